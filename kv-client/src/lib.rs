@@ -40,7 +40,7 @@
 //! * Sessions end with the process. After a restart, an application can't find out the outcome of a write from before.
 //!
 //! # Features
-//! * `cli`, on by default: the command line `kv`. It enables the other two.
+//! * `cli`, on by default: the command line `kv`. It enables `load`.
 //! * `backup`: the module `backup`, for backups and restores.
 //! * `load`: the module `load`, a load generator.
 //!
@@ -48,6 +48,10 @@
 //!
 //! # Testing an application
 //! [`testing::MemoryKv`] gives a [`Client`] on a store in memory. A test can make chosen operations fail.
+
+// The module `backup` names the library as `kv` does, which compiles it too.
+#[cfg(feature = "backup")]
+extern crate self as kv_client;
 
 // The layers. Each imports only those before it, by their full paths.
 #[doc(hidden)] // For the programs of this repository.

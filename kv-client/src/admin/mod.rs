@@ -26,6 +26,9 @@
 //! first. `Conflict` says that a later operation has replaced the one that was waited for. With a client in memory, each call
 //! fails with `Invalid`.
 
+#[cfg(any(feature = "backup", feature = "cli"))]
+#[doc(hidden)] // For the module `backup`, also as a part of `kv`.
+pub mod backup_calls;
 mod format;
 mod handle;
 mod members;

@@ -1,7 +1,5 @@
 //! Why a backup or a restore has failed.
 
-use crate::model::error;
-
 /// The result of a call on backups.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -11,7 +9,7 @@ pub type Result<T> = std::result::Result<T, Error>;
 pub enum Error {
     /// The cluster refuses, or does not answer.
     #[error(transparent)]
-    Cluster(#[from] error::Error),
+    Cluster(#[from] kv_client::Error),
     /// The store refuses, is full, does not answer, or another backup is writing to it.
     #[error("{0}")]
     Store(String),

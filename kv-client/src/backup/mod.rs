@@ -11,13 +11,14 @@
 //! store.back_up(&old, &BackupOptions::default()).await?;
 //!
 //! let backup = store.find(&At::Newest).await?;
+//! store.pin(&backup).await?;
 //! store.verify(&backup).await?.restore(&new).await?;
 //! # Ok(())
 //! # }
 //! ```
 
+// `kv` compiles this module as a part of itself, so it reaches the client only through the paths of `kv_client`.
 mod error;
-mod nodes;
 mod prefix;
 mod restore;
 mod store;

@@ -4,16 +4,13 @@ use std::{sync::Mutex, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
+use kv_client::{
+    Client, Consistency, Durability,
+    admin::backup_calls::{Nodes, lock},
+};
 use kv_core::backup::{BackupEntry, Restore};
 
-use super::{error::Result, nodes::Nodes, restore::note_everywhere, verify::Verified};
-use crate::{
-    api::client::Client,
-    model::{
-        poison::lock,
-        types::{Consistency, Durability},
-    },
-};
+use super::{error::Result, restore::note_everywhere, verify::Verified};
 
 /// So many batches of up to 128 puts are under way at once.
 const BATCHES_AT_ONCE: usize = 4;
@@ -32,6 +29,8 @@ pub struct Preview {
     pub overwritten: u64,
     /// Up to ten of those.
     pub examples: Vec<Bytes>,
+    /// How many others have the same value, but a time to live in the cluster or in the backup. They get the backup's.
+    pub other_ttls: u64,
 }
 
 impl Verified {
@@ -41,14 +40,17 @@ impl Verified {
     /// If the cluster or the store fails.
     pub async fn preview(&self, client: &Client, prefix: &[u8]) -> Result<Preview> {
         let preview = &Mutex::new(Preview::default());
-        let compare = |BackupEntry { key, entry, .. }| async move {
+        let compare = |BackupEntry { key, entry, ttl }| async move {
             let present = client.get(key.as_bytes()).consistency(Consistency::Linearizable).await?;
-            if present.is_some_and(|present| present.value != entry.value.as_bytes()) {
+            let Some(present) = present else { return Ok(()) };
+            if present.value != entry.value.as_bytes() {
                 let mut preview = lock(preview);
                 preview.overwritten += 1;
                 preview.examples.push(key.as_bytes().clone());
                 preview.examples.sort();
                 preview.examples.truncate(EXAMPLES_MAX);
+            } else if ttl.is_some() || client.ttl(key.as_bytes()).await?.is_some_and(|present| present.ttl.is_some()) {
+                lock(preview).other_ttls += 1;
             }
             Ok(())
         };
@@ -67,7 +69,7 @@ impl Verified {
     /// If the cluster or the store fails. Some keys may be written then.
     pub async fn restore_prefix(&self, client: &Client, prefix: &[u8]) -> Result<u64> {
         let nodes = Nodes::of(client).await?;
-        if nodes.cluster.routing.cluster() != self.backup.cluster {
+        if nodes.cluster_id() != self.backup.cluster {
             self.store.tracker.run(note_everywhere(&nodes, Restore::default(), self.floor())).await?;
         }
         let put = |BackupEntry { key, entry, ttl }| {

@@ -1,9 +1,10 @@
 //! Restores a whole backup into an empty cluster, whatever its nodes and shards.
 //!
 //! 1. The meta shard notes the restore. From then on only the same backup goes on with it.
-//! 2. Every shard closes to clients, and its revisions leap above all that the old cluster can have given.
-//! 3. The backup's shards are written one after the other, and the meta shard notes each.
-//! 4. Every shard opens, and the meta shard notes the end.
+//! 2. Every shard closes to writes. Only now a scan can prove that the cluster is empty; otherwise the restore ends.
+//! 3. Every shard closes to reads too, and its revisions leap above all that the old cluster can have given.
+//! 4. The backup's shards are written one after the other, and the meta shard notes each.
+//! 5. Every shard opens, and the meta shard notes the end.
 //!
 //! Each step may be repeated, so a restore that was interrupted goes on from the last note.
 
@@ -13,6 +14,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
+use kv_client::{Client, Consistency, admin::backup_calls::Nodes, text::shown};
 use kv_core::{
     backup::{BackupEntry, Restore, cover_the_ring},
     error::{Error as CoreError, ErrorKind},
@@ -28,11 +30,9 @@ use kv_proto::{
 
 use super::{
     error::{Error, Result},
-    nodes::Nodes,
     store::manifest::Backup,
     verify::Verified,
 };
-use crate::{api::client::Client, model::error::shown};
 
 /// So many batches of entries, or notes, are under way at once.
 const AT_ONCE: usize = 16;
@@ -52,12 +52,20 @@ pub async fn check_restore(client: &Client, backup: &Backup) -> Result<()> {
 /// If the cluster refuses, or does not answer.
 pub async fn cancel_restore(client: &Client) -> Result<bool> {
     let nodes = Nodes::of(client).await?;
-    let (_, last) = note(&nodes, META_SHARD, Restore::default(), 0).await?;
+    // First, so that the other shards open even if one has no leader.
+    let last = last_restore(&nodes).await?;
     if last.is_running() {
-        note(&nodes, META_SHARD, Restore { progress: Restore::CANCELLED, ..last }, 0).await?;
-        end(&nodes, last).await?;
+        cancel(&nodes, last).await?;
     }
-    Ok(last.is_running())
+    // After a recovery the meta shard may not know of a restore that still closes a shard.
+    let mut running = note_everywhere(&nodes, Restore::default(), 0).await?;
+    running.retain(Restore::is_running);
+    running.sort_by_key(|restore| (restore.number, restore.backup));
+    running.dedup_by_key(|restore| (restore.number, restore.backup));
+    for restore in &running {
+        cancel(&nodes, *restore).await?;
+    }
+    Ok(last.is_running() || !running.is_empty())
 }
 
 impl Verified {
@@ -70,14 +78,18 @@ impl Verified {
     pub async fn restore(&self, client: &Client) -> Result<u64> {
         let restoring = async {
             let (nodes, shards) = (Nodes::of(client).await?, &self.backup.manifest.shards);
-            let restore = next_restore(client, &nodes, &self.backup).await?;
+            let mut restore = next_restore(client, &nodes, &self.backup).await?;
+            if restore.progress == Restore::CHECKING {
+                close_if_empty(client, &nodes, restore, &self.backup).await?;
+                restore.progress = Restore::WRITING;
+            }
             advance(&nodes, restore).await?;
             note_everywhere(&nodes, restore, self.floor()).await?;
-            let (first, mut written) = (restore.progress as usize, 0);
+            let (first, mut written) = ((restore.progress - Restore::WRITING) as usize, 0);
             self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
             for at in first..shards.len() {
                 written += self.each_batch(at, b"", AT_ONCE, |batch| put(&nodes, restore, batch)).await?;
-                advance(&nodes, Restore { progress: at as u64 + 1, ..restore }).await?;
+                advance(&nodes, Restore { progress: Restore::WRITING + at as u64 + 1, ..restore }).await?;
             }
             end(&nodes, restore).await.map(|()| written)
         };
@@ -94,20 +106,43 @@ impl Verified {
 
 /// The restore of this backup that is under way, or else a new one.
 async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<Restore> {
-    let (_, last) = note(nodes, META_SHARD, Restore::default(), 0).await?;
-    let id = u64::from_str_radix(&backup.id, 16).unwrap_or_default();
-    if last.is_running() {
-        return if last.backup == id && last.progress < Restore::CANCELLED { Ok(last) } else { Err(in_the_way(last)) };
+    let (id, mut highest) = (u64::from_str_radix(&backup.id, 16).unwrap_or_default(), 0);
+    if !last_restore(nodes).await?.is_running() {
+        // A cluster that is plainly in use is not closed, not even for a moment.
+        check_empty(client, nodes, backup).await?;
+        // After a recovery a shard may know a later restore than the meta shard.
+        let restores = note_everywhere(nodes, Restore::default(), 0).await?;
+        highest = restores.iter().map(|restore| restore.number).max().unwrap_or(0);
     }
-    let first = client.scan_prefix("").keys_only().limit(1).stream().next().await.transpose()?;
-    let Some(first) = first else {
-        return Ok(Restore { number: last.number.saturating_add(1), backup: id, progress: 0 });
-    };
-    let (cluster, key) = (nodes.cluster.routing.cluster(), shown(&first.key));
+    // Read again: a restore that has begun meanwhile must not be replaced by a higher number.
+    match last_restore(nodes).await? {
+        last if !last.is_running() => {
+            Ok(Restore { number: highest.max(last.number).saturating_add(1), backup: id, progress: Restore::CHECKING })
+        }
+        last if last.backup == id && last.progress < Restore::CANCELLED => Ok(last),
+        last => Err(in_the_way(last)),
+    }
+}
+
+/// Closes all shards to writes. Opens them again if a client has written before that.
+async fn close_if_empty(client: &Client, nodes: &Nodes, restore: Restore, backup: &Backup) -> Result<()> {
+    advance(nodes, restore).await?;
+    note_everywhere(nodes, restore, 0).await?;
+    let checked = check_empty(client, nodes, backup).await;
+    if matches!(checked, Err(Error::Invalid(_))) {
+        cancel(nodes, restore).await?;
+    }
+    checked
+}
+
+async fn check_empty(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<()> {
+    let scan = client.scan_prefix("").consistency(Consistency::Linearizable).keys_only().limit(1);
+    let Some(first) = scan.stream().next().await.transpose()? else { return Ok(()) };
+    let (cluster, key) = (nodes.cluster_id(), shown(&first.key[..first.key.len().min(64)]));
     let origin =
         if cluster == backup.cluster { "this cluster".to_owned() } else { format!("cluster {}", backup.cluster) };
     Err(Error::Invalid(format!(
-        "cluster {cluster} is not empty: it has the key {key}. The backup is of {origin}. Check the endpoints; to write over \
+        "cluster {cluster} is not empty: it has the key \"{key}\". The backup is of {origin}. Check the endpoints; to write over \
          keys, use --prefix PREFIX, or --prefix '' for all"
     )))
 }
@@ -129,22 +164,31 @@ async fn advance(nodes: &Nodes, restore: Restore) -> Result<()> {
     if is_same && noted.progress < Restore::CANCELLED { Ok(()) } else { Err(in_the_way(noted)) }
 }
 
+async fn last_restore(nodes: &Nodes) -> Result<Restore> {
+    Ok(note(nodes, META_SHARD, Restore::default(), 0).await?.1)
+}
+
+async fn cancel(nodes: &Nodes, restore: Restore) -> Result<()> {
+    note(nodes, META_SHARD, Restore { progress: Restore::CANCELLED, ..restore }, 0).await?;
+    end(nodes, restore).await
+}
+
 async fn end(nodes: &Nodes, restore: Restore) -> Result<()> {
     let ended = Restore { progress: Restore::ENDED, ..restore };
     note_everywhere(nodes, ended, 0).await?;
     note(nodes, META_SHARD, ended, 0).await.map(drop)
 }
 
-/// Has all shards with keys take a note. Their arcs show that no split child was missed.
-pub(super) async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<()> {
+/// Has all shards with keys take a note, and returns their restores. Their arcs show that no split child was missed.
+pub(super) async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
     let mut retries = nodes.retries();
     loop {
         let mut shards: Vec<_> = nodes.with_map(|map| Some(map.map().shards.iter().map(|row| row.shard).collect()))?;
         shards.retain(|shard| *shard != META_SHARD);
         let notes = stream::iter(shards).map(|shard| note(nodes, shard, restore, floor));
         let noted: Vec<_> = notes.buffer_unordered(AT_ONCE).try_collect().await?;
-        if cover_the_ring(noted.into_iter().filter_map(|(arc, _)| arc)) {
-            return Ok(());
+        if cover_the_ring(noted.iter().filter_map(|(arc, _)| *arc)) {
+            return Ok(noted.into_iter().map(|(_, restore)| restore).collect());
         }
         retries.after(CoreError::not_applied(ErrorKind::StaleEpoch, "a shard is being split")).await?;
     }

@@ -10,6 +10,10 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::join3, stream};
+use kv_client::{
+    Client,
+    admin::backup_calls::{Nodes, lock},
+};
 use kv_core::{
     backup::{
         AppliedState, BackupAnswer, BackupStep, CHUNK_BYTES_MAX, Call, Cut, CutId, FileCheck, FileDescription,
@@ -24,7 +28,6 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     error::{Error, Result},
-    nodes::Nodes,
     store::{
         Store,
         lock::Lock,
@@ -32,7 +35,6 @@ use super::{
         upload::Uploads,
     },
 };
-use crate::{api::client::Client, model::poison::lock};
 
 /// The default of [`BackupOptions::bytes_per_second`].
 pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;
@@ -114,7 +116,7 @@ impl Store {
     /// If no backup was made. Only a store that fails at the very last write may have it all the same.
     pub async fn back_up(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
         let nodes = Nodes::of(client).await?;
-        let uploads = Uploads::new(self, nodes.cluster.routing.cluster(), &options.recipients)?;
+        let uploads = Uploads::new(self, nodes.cluster_id(), &options.recipients)?;
         let (run, store_lock) =
             (Run { store: self, nodes, uploads, options, state: Mutex::default() }, Lock::new(self));
         let (mut written, mut is_noted) = (None, false);
@@ -126,7 +128,7 @@ impl Store {
             let backup = written.insert(self.write_manifest(manifest).await?);
             is_noted = timeout(CLEAN_UP_WAIT, run.note(backup)).await.unwrap_or(false);
             match options.keep {
-                Some(keep) => self.prune(backup, keep).await,
+                Some(keep) => self.prune(backup, keep, &store_lock).await,
                 None => Ok(0),
             }
         };
@@ -305,7 +307,7 @@ impl Run<'_> {
         };
         Ok(Manifest {
             format: FORMAT,
-            cluster: Hex(self.nodes.cluster.routing.cluster().0),
+            cluster: Hex(self.nodes.cluster_id().0),
             millis: began.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
             recipients: self.uploads.recipients.keys().cloned().collect(),
             shards: shards.collect::<Option<_>>().ok_or_else(lost)?,

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex};
 
+use kv_client::admin::backup_calls::lock;
 use tokio::sync::watch;
 
 use super::error::{Error, Result};
-use crate::model::poison::lock;
 
 /// Follows and interrupts the calls on one [`Store`](super::Store). Its clones are the same tracker.
 #[derive(Clone, Debug, Default)]

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::try_join};
+use kv_client::{Client, admin::backup_calls::restore_user};
 use kv_core::{
     backup::{BackupEntry, BackupReader},
     command::transaction::TRANSACTION_KEYS_MAX,
     types::{Key, Value},
 };
-use kv_proto::v1::change_user_request::Change;
 use tokio::{sync::mpsc, task::spawn_blocking};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -21,7 +21,6 @@ use super::{
         manifest::{Backup, Shard},
     },
 };
-use crate::api::client::Client;
 
 /// A batch of entries ends once it has so many bytes. With one more entry it still fits into a transaction.
 const BATCH_BYTES: usize = 256 * 1024;
@@ -113,12 +112,10 @@ impl Verified {
     /// # Errors
     /// If the cluster does not require TLS, or the client's user is no administrator.
     pub async fn restore_users(&self, client: &Client) -> Result<Vec<String>> {
-        let (admin, mut added) = (client.admin(), Vec::new());
-        let present = admin.users().await?.users;
+        let (present, mut added) = (client.admin().users().await?.users, Vec::new());
         for user in self.reader.users.iter().collect::<Vec<_>>() {
             if present.iter().all(|other| other.name != user.name) {
-                let change = admin.change(&user.name, Change::Restore(user.encode().into()));
-                self.store.tracker.run(async { Ok(change.await?) }).await?;
+                self.store.tracker.run(async { Ok(restore_user(client, user).await?) }).await?;
                 added.push(user.name.clone());
             }
         }

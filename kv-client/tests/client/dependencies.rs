@@ -16,3 +16,14 @@ fn the_client_links_no_consensus_and_no_store() {
         assert!(!unwanted.contains(&name), "the client depends on {name}");
     }
 }
+
+/// An application's `count == numbers.sum()` is ambiguous once any crate that it links uses `serde_json`.
+#[test]
+fn the_default_features_leave_the_module_backup_out_of_the_library() {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "-p", "kv-client", "-e", "normal", "--depth", "0", "--format", "{f}", "--offline"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
+        .output()
+        .expect("cargo runs");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "cli,default,load", "{output:?}");
+}

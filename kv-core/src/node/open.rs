@@ -110,6 +110,7 @@ impl<S: StateStore> Node<S> {
         let mut opened = Self {
             surroundings: Surroundings {
                 node,
+                cluster: record.cluster_id(),
                 settings,
                 clock: Clock::new(now),
                 map,

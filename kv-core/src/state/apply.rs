@@ -67,7 +67,7 @@ impl ShardState {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
             let outcome = match command {
                 Command::Write(write) => self.write(tree, at, write)?,
-                Command::Transact(transaction) => self.transact(tree, at, transaction)?,
+                Command::Transact(transaction) => self.transact(tree, at, transaction, self.header.is_closed())?,
                 Command::Step(step) => self.participant(tree).step(at, step)?,
                 Command::Time(time) => self.set_time(*time),
                 Command::Expire(due) => self.expire(tree, due)?,
@@ -84,6 +84,10 @@ impl ShardState {
                 }
                 Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
                 Command::Note(note) => self.note(note),
+                Command::Restore(number, puts) if self.header.notes.restore.is_writing(*number) => {
+                    self.transact(tree, at, puts, false)?
+                }
+                Command::Restore(..) => CommandOutcome::RestoreOver,
                 Command::Split(split) => self.split(split),
                 Command::Settle(shard) => {
                     self.header.settle(*shard);
@@ -147,7 +151,8 @@ impl ShardState {
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = self.header.owns(&write.key);
         let is_locked = self.locks.of(&write.key).is_some();
-        self.once(at, write.session, Access { is_own, is_locked }, |state| state.writer(tree).run(write))
+        let is_closed = self.header.is_closed();
+        self.once(at, write.session, Access { is_own, is_closed, is_locked }, |state| state.writer(tree).run(write))
     }
 
     fn transact<S: StateStore>(
@@ -155,10 +160,11 @@ impl ShardState {
         tree: &Tree<'_, S>,
         at: LastApplied,
         transaction: &Transaction,
+        is_closed: bool,
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = transaction.keys().all(|key| self.header.owns(key));
         let is_locked = transaction.keys().any(|key| self.locks.of(key).is_some());
-        self.once(at, transaction.session, Access { is_own, is_locked }, |state| {
+        self.once(at, transaction.session, Access { is_own, is_closed, is_locked }, |state| {
             state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
         })
     }
@@ -179,10 +185,13 @@ impl ShardState {
         if let Some(answer) = stamp.and_then(|stamp| self.sessions.answer(stamp, at)) {
             return Ok(answer);
         }
-        // These two refusals are not remembered: the write did not run, and its client may send it again with the same
+        // These refusals are not remembered: the write did not run, and its client may send it again with the same
         // number.
         if !access.is_own {
             return Ok(CommandOutcome::NotInArc);
+        }
+        if access.is_closed {
+            return Ok(CommandOutcome::Closed);
         }
         if access.is_locked {
             return Ok(CommandOutcome::Locked);
@@ -335,6 +344,8 @@ impl ShardState {
 struct Access {
     /// All keys are in the arc.
     is_own: bool,
+    /// A restore keeps it out.
+    is_closed: bool,
     /// A transaction over shards has locked one of them.
     is_locked: bool,
 }

@@ -53,7 +53,9 @@ impl ShardState {
     fn keys_read_by(&self, command: &Command, mut note: impl FnMut(&Key)) {
         match command {
             Command::Write(write) => note(&write.key),
-            Command::Transact(transaction) => keys_read_in(transaction).for_each(note),
+            Command::Transact(transaction) | Command::Restore(_, transaction) => {
+                keys_read_in(transaction).for_each(note)
+            }
             Command::Expire(due) => due.iter().for_each(|(_, key)| note(key)),
             Command::Step(step) => match &**step {
                 Step::Finish(locks) => {

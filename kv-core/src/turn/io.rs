@@ -205,18 +205,12 @@ impl Operation {
             Self::OpenSession(..) | Self::WaitDurable { .. } => Need::Any,
             Self::Backup(request) => match &**request {
                 BackupRequest::Step(..) => Need::Backup,
+                BackupRequest::Note(note) if note.closes() => Need::Restore,
                 BackupRequest::Note(_) => Need::Admin,
                 BackupRequest::Put(_, puts) => Need::Transact(puts),
             },
             Self::Step(_) | Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
         }
-    }
-
-    /// Whether it reads or writes keys for a client. A restore keeps these out.
-    #[must_use]
-    pub fn is_on_keys(&self) -> bool {
-        use Operation::{Changes, Get, GetTtl, Page, Transact, Write};
-        matches!(self, Get { .. } | GetTtl { .. } | Page { .. } | Changes(_) | Write { .. } | Transact(_))
     }
 
     /// The level that the entry needs which it writes.

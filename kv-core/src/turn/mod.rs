@@ -37,7 +37,7 @@ use crate::{
     model::{
         error::Error,
         shard_map::CheckedMap,
-        types::{NodeId, ReplicaId, RequestId, ShardId, Time},
+        types::{ClusterId, NodeId, ReplicaId, RequestId, ShardId, Time},
     },
     storage::disk::{Lookup, StateStore},
 };
@@ -67,6 +67,7 @@ pub(crate) struct Context<'a, S> {
     /// The node's steady clock. It follows `now`, but never goes back, and never moves by more than a second at once.
     pub(crate) steady: Time,
     pub(crate) node: NodeId,
+    pub(crate) cluster: &'a ClusterId,
     pub(crate) settings: &'a Settings,
     pub(crate) store: &'a S,
     pub(crate) map: &'a CheckedMap,

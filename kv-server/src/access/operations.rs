@@ -80,6 +80,12 @@ impl<'a> Admission<'a> {
         Ok(PendingCharge::new(self.meter.clone(), lines))
     }
 
+    /// Checks only the right to an operation, for a call that is counted already.
+    pub(crate) fn check(&self, operation: &Operation) -> Result<(), Error> {
+        let user = self.user.as_ref();
+        self.allowed(user, &self.caller.proof, operation.need(), || self.line(user, operation))
+    }
+
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
     pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<OpenLine>, Error> {
         let (audit, line) = (&self.security.audit, || self.range_line(self.user.as_ref(), what, range));
@@ -138,7 +144,7 @@ impl<'a> Admission<'a> {
                     .or_else(|| keys.find(|key| lacks(Need::Read(key))))
                     .or(first)
             }
-            Need::Any | Need::Monitor | Need::Admin | Need::Backup => None,
+            Need::Any | Need::Monitor | Need::Admin | Need::Backup | Need::Restore => None,
         };
         Line { key: key.map(<[u8]>::to_vec), ..self.caller.line_as(user, what) }
     }

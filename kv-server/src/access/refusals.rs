@@ -31,6 +31,7 @@ pub(super) fn lacks(name: &str, need: Need<'_>) -> String {
         }
         Need::Monitor => format!("user {name} may not see the status and the metrics; that needs --monitor"),
         Need::Backup => format!("user {name} may not take backups; that needs --backup"),
+        Need::Restore => format!("user {name} may not restore a whole backup; that needs --admin and --all-keys"),
         Need::Admin => format!("user {name} may not do this; it needs --admin"),
     }
 }

@@ -887,7 +887,8 @@ pub struct RestoreProgress {
     /// The id of the backup.
     #[prost(fixed64, tag = "2")]
     pub backup: u64,
-    /// How many of the backup's shards are written. The highest number means ended, the one below it cancelled.
+    /// 0 until the cluster is proven empty; then 1 plus the number of the backup's shards that are written. The highest
+    /// number means ended, the one below it cancelled.
     #[prost(uint64, tag = "3")]
     pub progress: u64,
 }

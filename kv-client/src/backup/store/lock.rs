@@ -4,15 +4,20 @@
 //! Only the store's clock counts. A marker that is not renewed for a minute is removed, and its backup fails if it
 //! wakes up again.
 
-use std::time::Duration;
+use std::{
+    collections::BTreeMap,
+    sync::Mutex,
+    time::{Duration, SystemTime},
+};
 
-use object_store::{ObjectStoreExt, path::Path};
+use kv_client::admin::backup_calls::lock;
+use object_store::{ObjectMeta, ObjectStoreExt, path::Path};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Store, if_found, is_hex, path};
 use crate::backup::error::{Error, Result};
 
-const FOLDER: &str = "running";
+pub(super) const FOLDER: &str = "running";
 const RENEW_EVERY: Duration = Duration::from_secs(10);
 const STALE_SECONDS: i64 = 60;
 /// The work ends so long after the last good renewal began. A write that hangs could otherwise bring back a marker that
@@ -26,12 +31,14 @@ pub(crate) struct Lock<'a> {
     store: &'a Store,
     name: String,
     path: Path,
+    /// When the last good write of the marker began. Unlike timers, the wall clock counts a suspend of the machine.
+    written: Mutex<Option<SystemTime>>,
 }
 
 impl<'a> Lock<'a> {
     pub(crate) fn new(store: &'a Store) -> Self {
         let name = format!("{:016x}", fastrand::u64(..));
-        Self { store, path: path(FOLDER, &name), name }
+        Self { store, path: path(FOLDER, &name), name, written: Mutex::default() }
     }
 
     /// Does the work while no other backup does. The caller must [`release`](Self::release) the lock in any case.
@@ -57,9 +64,9 @@ impl<'a> Lock<'a> {
 
     async fn acquire(&self) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            self.store.put(&self.path, Vec::new()).await?;
+            self.write().await?;
             let mut others = self.store.objects_in(FOLDER).await?;
-            let now = others.remove(&self.name).ok_or_else(|| self.lost())?.last_modified;
+            let now = self.take_own(&mut others)?.last_modified;
             others.retain(|name, _| is_hex(name, 16));
             if others.values().all(|other| (now - other.last_modified).num_seconds() >= STALE_SECONDS) {
                 for other in others.values() {
@@ -79,7 +86,32 @@ impl<'a> Lock<'a> {
     /// Checks that the lock is still held, and keeps it for another minute.
     pub(crate) async fn renew(&self) -> Result<()> {
         self.store.ask("read", if_found(self.store.objects.head(&self.path))).await?.ok_or_else(|| self.lost())?;
-        self.store.put(&self.path, Vec::new()).await
+        self.write().await
+    }
+
+    async fn write(&self) -> Result<()> {
+        let began = SystemTime::now();
+        self.store.put(&self.path, Vec::new()).await?;
+        // After a suspend this write may have brought back a marker that another backup had removed.
+        self.check_age()?;
+        *lock(&self.written) = Some(began);
+        Ok(())
+    }
+
+    fn check_age(&self) -> Result<()> {
+        let age = lock(&self.written).and_then(|written| written.elapsed().ok());
+        if age > Some(VALID_FOR) { Err(self.expired()) } else { Ok(()) }
+    }
+
+    /// Takes this lock's marker out of a listing of its folder.
+    pub(super) fn take_own(&self, markers: &mut BTreeMap<String, ObjectMeta>) -> Result<ObjectMeta> {
+        markers.remove(&self.name).ok_or_else(|| self.lost())
+    }
+
+    /// Removes an object, unless another backup may have taken over while this machine slept.
+    pub(super) async fn remove(&self, object: &Path) -> Result<()> {
+        self.check_age()?;
+        self.store.remove(object).await
     }
 
     pub(crate) async fn release(&self) -> Result<()> {
@@ -87,7 +119,10 @@ impl<'a> Lock<'a> {
     }
 
     fn expired(&self) -> Error {
-        Error::Store(format!("{} was too slow to keep the lock {}; run the command again", self.store.url, self.path))
+        Error::Store(format!(
+            "{} was too slow to keep the lock {}, or this machine has slept; run the command again",
+            self.store.url, self.path
+        ))
     }
 
     fn lost(&self) -> Error {
@@ -106,12 +141,15 @@ mod tests {
 
     use super::*;
 
+    fn store_of(objects: Arc<dyn object_store::ObjectStore>) -> Store {
+        let (directory, url, identities, tracker) = Default::default();
+        Store { objects, directory, url, timeout: Duration::from_secs(120), identities, tracker }
+    }
+
     /// Works until others would take an unrenewed marker for stale, while each write of the store takes so long.
     async fn work_with_writes_of(seconds: u64) -> Result<()> {
         let objects = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
-        let (directory, url, identities, tracker) = Default::default();
-        let timeout = Duration::from_secs(120);
-        let store = Store { objects: objects.clone(), directory, url, timeout, identities, tracker };
+        let store = store_of(objects.clone());
         let work = async {
             objects.config_mut(|config| config.wait_put_per_call = Duration::from_secs(seconds));
             sleep(Duration::from_secs(STALE_SECONDS as u64)).await;
@@ -124,5 +162,19 @@ mod tests {
     async fn work_ends_before_its_marker_is_stale_if_a_renewal_hangs() {
         work_with_writes_of(5).await.unwrap();
         assert!(work_with_writes_of(70).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_suspend_the_lock_is_not_renewed_and_removes_nothing() {
+        let (store, file) = (store_of(Arc::new(InMemory::new())), path("files", "needed"));
+        let sleeper = Lock::new(&store);
+        let work = async {
+            store.put(&file, Vec::new()).await?;
+            *lock(&sleeper.written) = Some(SystemTime::now() - Duration::from_secs(STALE_SECONDS as u64));
+            assert!(sleeper.renew().await.is_err());
+            sleeper.remove(&file).await
+        };
+        assert!(sleeper.hold(work).await.unwrap_err().to_string().contains("has slept"));
+        assert_eq!(store.objects_in("files").await.unwrap().len(), 1);
     }
 }

@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeSet,
-    num::NonZeroUsize,
     str::FromStr,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -97,10 +96,10 @@ pub enum At {
 }
 
 /// A manifest that is not read yet.
-struct Listed {
+pub(super) struct Listed {
     time: SystemTime,
     id: String,
-    object: ObjectMeta,
+    pub(super) object: ObjectMeta,
 }
 
 impl Store {
@@ -137,7 +136,24 @@ impl Store {
         self.tracker.run(self.read_manifest(listed)).await?
     }
 
-    async fn manifests(&self) -> Result<Vec<Listed>> {
+    /// The backup to restore into a cluster. As [`Self::find`], but where several clusters share the store, only its id
+    /// chooses the backup of another one.
+    ///
+    /// # Errors
+    /// `Invalid` if there is none, or the choice is not clear.
+    pub async fn find_for(&self, at: &At, cluster: ClusterId) -> Result<Backup> {
+        let found = self.find(at).await?;
+        if matches!(at, At::Id(_)) || found.cluster == cluster {
+            return Ok(found);
+        }
+        if self.list().await?.iter().all(|other| other.as_ref().is_ok_and(|other| other.cluster == found.cluster)) {
+            return Ok(found);
+        }
+        let advice = "choose one of `kv backup list` with --at ID";
+        Err(Error::Invalid(format!("{} has backups of several clusters, or damaged ones; {advice}", self.url)))
+    }
+
+    pub(super) async fn manifests(&self) -> Result<Vec<Listed>> {
         let listed = |(name, object): (String, ObjectMeta)| {
             let (time, id) = name.strip_suffix(".json")?.rsplit_once('-').filter(|(_, id)| is_hex(id, 16))?;
             Some(Listed { time: humantime::parse_rfc3339(&time.replace('_', ":")).ok()?, id: id.to_owned(), object })
@@ -146,7 +162,7 @@ impl Store {
     }
 
     /// The outer error is the store's.
-    async fn read_manifest(&self, listed: &Listed) -> Result<Result<Backup>> {
+    pub(super) async fn read_manifest(&self, listed: &Listed) -> Result<Result<Backup>> {
         let read = async { self.objects.get(&listed.object.location).await?.bytes().await };
         let bytes = if listed.object.size <= BYTES_MAX { self.ask("read", read).await? } else { Default::default() };
         Ok(listed.decode(&bytes))
@@ -160,27 +176,6 @@ impl Store {
         let name = format!("{}-{id}.json", humantime::format_rfc3339_millis(time)).replace(':', "_");
         self.put(&path(FOLDER, &name), bytes).await?;
         Ok(Backup::new(id, time, manifest))
-    }
-
-    /// Keeps so many backups of the cluster that was just backed up, and returns the number of those removed. Those of
-    /// other clusters stay: an empty successor must not push out the backups of a lost cluster.
-    pub(crate) async fn prune(&self, newest: &Backup, keep: NonZeroUsize) -> Result<usize> {
-        let (mut left, mut old, mut needed) = (keep.get() - 1, Vec::new(), BTreeSet::new());
-        for listed in self.manifests().await?.into_iter().rev() {
-            let backup = self.read_manifest(&listed).await??;
-            let is_earlier = backup.cluster == newest.cluster && backup.id != newest.id;
-            if is_earlier && left == 0 {
-                old.push(listed.object.location);
-            } else {
-                left -= usize::from(is_earlier);
-                needed.extend(backup.manifest.files().map(|file| file.name.clone()));
-            }
-        }
-        // Manifests go first, so that none outlives its files.
-        for manifest in &old {
-            self.remove(manifest).await?;
-        }
-        self.remove_files_but(&needed).await.map(|()| old.len())
     }
 }
 

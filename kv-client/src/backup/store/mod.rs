@@ -6,12 +6,14 @@
 //! | `files/SOURCE-RANDOM` | a checkpoint file, perhaps encrypted; see [`upload`] and [`download`] |
 //! | `hashes/SOURCE-RANDOM-BYTES-SHA256` | nothing. It says that the file is complete, so that a later backup may use it |
 //! | `running/RANDOM` | nothing; the [`lock`] of a backup |
+//! | `running/pin-ID-RANDOM` | nothing; a restore reads this backup, so [`prune`] leaves it |
 //!
 //! Invariant: no file or manifest is ever overwritten, and no object with another kind of name is ever removed.
 
 pub(super) mod download;
 pub(super) mod lock;
 pub(super) mod manifest;
+mod prune;
 pub(super) mod upload;
 
 use std::{
@@ -20,6 +22,7 @@ use std::{
 };
 
 use futures_util::TryStreamExt;
+use kv_client::{text::shown, transport};
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, local::LocalFileSystem, path::Path, prefix::PrefixStore};
 use reqwest::Url;
 use tokio::{task::spawn_blocking, time::timeout};
@@ -28,7 +31,6 @@ use super::{
     error::{Error, Result},
     tracker::Tracker,
 };
-use crate::{net::transport, text::shown};
 
 /// How a store is opened.
 #[derive(Clone)]

@@ -12,6 +12,7 @@ use std::{
 use age::{Encryptor, stream::StreamWriter};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kv_client::admin::backup_calls::lock;
 use kv_core::{
     backup::{BACKUP_DIRECTORY, FileDescription},
     types::{ClusterId, ShardId},
@@ -20,11 +21,8 @@ use object_store::buffered::BufWriter;
 use ring::digest::{Context, SHA256};
 use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 
-use super::{Store, is_hex, manifest::File, path, sha256};
-use crate::{
-    backup::error::{Error, Result},
-    model::poison::lock,
-};
+use super::{Store, is_hex, lock::Lock, manifest::File, path, sha256};
+use crate::backup::error::{Error, Result};
 
 const HASHES: &str = "hashes";
 /// Bytes of one part of an upload, unless the file would have more than [`PARTS_MAX`]. Three are in memory at most.
@@ -157,13 +155,13 @@ impl Drop for Upload<'_> {
 }
 
 impl Store {
-    /// Removes all other files. The caller holds the lock.
-    pub(super) async fn remove_files_but(&self, needed: &BTreeSet<String>) -> Result<()> {
+    /// Removes all other files.
+    pub(super) async fn remove_files_but(&self, needed: &BTreeSet<String>, store_lock: &Lock<'_>) -> Result<()> {
         for folder in [HASHES, BACKUP_DIRECTORY] {
             for (name, object) in self.objects_in(folder).await? {
                 let name = file_of_hash(&name).map_or(name, |file| file.name);
                 if is_file_name(&name) && !needed.contains(&name) {
-                    self.remove(&object.location).await?;
+                    store_lock.remove(&object.location).await?;
                 }
             }
         }

@@ -3,6 +3,11 @@
 //! Results go to standard output, everything else to standard error. For the exit codes see [`output::exit`].
 
 mod args;
+// The library has this module only with its feature `backup`. With the default features it must not link `serde_json`,
+// whose comparisons with numbers make an application's `count == numbers.sum()` ambiguous.
+#[path = "../../backup/mod.rs"]
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "it is written for the library")]
+mod backup;
 mod commands;
 mod input;
 mod options;
@@ -12,7 +17,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
 use args::{Args, Command};
 use commands::{
-    backup, bench,
+    bench,
     cluster::{maintenance, nodes, shards, status, users},
     context,
     data::{export, import, keys, lock, scan, txn, watch},
@@ -75,8 +80,8 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             let source = import::open(&wanted)?;
             import::run(args.common.connect().await?, wanted, source, &output).await
         }
-        Command::Backup(command) => backup::run(&args.common, command, &output).await,
-        Command::Restore(wanted) => backup::restore::run(&args.common, wanted, &output).await,
+        Command::Backup(command) => commands::backup::run(&args.common, command, &output).await,
+        Command::Restore(wanted) => commands::backup::restore::run(&args.common, wanted, &output).await,
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,

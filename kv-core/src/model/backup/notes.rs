@@ -3,6 +3,9 @@
 //! The meta shard notes the time of the last backup, and decides which restore runs. That restore then closes every
 //! other shard to clients by the same note, and opens it again in the end. A split child inherits the note.
 //!
+//! A shard closes in two steps. First it refuses writes, when it applies them, so the note is a fence in its log. It still
+//! answers reads, by which the restore proves that the cluster is empty. Then it refuses reads too, and takes the entries.
+//!
 //! Invariant: a restore only moves forward, so a note that comes late or twice closes no shard again.
 
 use crate::model::{
@@ -18,7 +21,8 @@ pub struct Restore {
     pub number: u64,
     /// The id of the backup.
     pub backup: u64,
-    /// How many of the backup's shards are written, or [`Self::CANCELLED`], or [`Self::ENDED`].
+    /// [`Self::CHECKING`], [`Self::WRITING`] plus the number of the backup's shards that are written, [`Self::CANCELLED`],
+    /// or [`Self::ENDED`].
     pub progress: u64,
 }
 
@@ -50,6 +54,10 @@ pub struct Noted {
 }
 
 impl Restore {
+    /// The progress of a restore that has yet to prove the cluster empty.
+    pub const CHECKING: u64 = 0;
+    /// The progress of a restore that has proven it, and may write.
+    pub const WRITING: u64 = 1;
     /// The progress of a restore that writes no more, and has yet to open some shards.
     pub const CANCELLED: u64 = u64::MAX - 1;
     /// The progress of a restore that is over.
@@ -60,6 +68,17 @@ impl Restore {
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.number > 0 && self.progress != Self::ENDED
+    }
+
+    /// Whether it keeps reads out too.
+    #[inline]
+    pub(crate) fn hides_keys(&self) -> bool {
+        self.is_running() && self.progress != Self::CHECKING
+    }
+
+    /// Whether it has this number, and may write.
+    pub(crate) fn is_writing(&self, number: u64) -> bool {
+        self.number == number && (Self::WRITING..Self::CANCELLED).contains(&self.progress)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -79,8 +98,12 @@ impl BackupNotes {
         }
         let own = self.restore;
         let is_same = (restore.number, restore.backup) == (own.number, own.backup);
-        if restore.number > own.number || (is_same && restore.progress > own.progress) {
-            self.restore = restore;
+        match restore.progress {
+            progress if is_same => self.restore.progress = own.progress.max(progress),
+            _ if restore.number <= own.number => {}
+            Restore::CHECKING => self.restore = restore,
+            // This shard was never closed for it, or has lost that in a recovery. Clients may have written here.
+            _ => self.restore = Restore { progress: Restore::ENDED, ..restore },
         }
     }
 
@@ -95,6 +118,12 @@ impl BackupNotes {
 }
 
 impl Note {
+    /// Whether it begins a restore, or goes on with one.
+    #[must_use]
+    pub fn closes(&self) -> bool {
+        self.notes.restore.number > 0 && self.notes.restore.progress < Restore::CANCELLED
+    }
+
     /// A higher floor counts as this one, so that revisions stay exact in JSON.
     pub const FLOOR_MAX: Revision = Revision(3 << 51);
 }
@@ -111,11 +140,14 @@ mod tests {
             (notes.restore.backup, notes.restore.progress, notes.restore.is_running())
         };
         assert_eq!(take(0, 0, 0), (0, 0, false));
+        assert_eq!(take(1, 7, 0), (7, 0, true));
         assert_eq!(take(1, 7, 2), (7, 2, true));
         assert_eq!(take(1, 8, 3), (7, 2, true), "another backup");
         assert_eq!(take(1, 7, Restore::ENDED), (7, Restore::ENDED, false));
         assert_eq!(take(1, 7, 0), (7, Restore::ENDED, false), "a late beginning");
         assert_eq!(take(2, 7, 0), (7, 0, true));
         assert_eq!(take(1, 7, Restore::ENDED), (7, 0, true), "a late end");
+        assert_eq!(take(3, 7, Restore::WRITING), (7, Restore::ENDED, false), "no scan has proven this shard empty");
+        assert_eq!(take(4, 7, Restore::CANCELLED), (7, Restore::ENDED, false), "to cancel closes nothing");
     }
 }

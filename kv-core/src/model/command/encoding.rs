@@ -40,6 +40,7 @@ const TAG_GENERATION: u8 = 17;
 const TAG_TRIM_SESSIONS: u8 = 18;
 const TAG_DROP: u8 = 19;
 const TAG_NOTE: u8 = 20;
+const TAG_RESTORE: u8 = 21;
 
 const FLAG_DELETE: u8 = 1;
 const FLAG_ABSENT: u8 = 2;
@@ -129,7 +130,9 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
             let action = if write.action.is_extended() { 24 } else { 0 };
             64 + action + write.key.as_bytes().len() + write.action.value().map_or(0, |value| value.as_bytes().len())
         }
-        Command::Transact(transaction) => 64 + 16 * transaction.keys().count() + transaction.bytes(),
+        Command::Transact(transaction) | Command::Restore(_, transaction) => {
+            64 + 16 * transaction.keys().count() + transaction.bytes()
+        }
         Command::Step(step) => step.bytes_about(),
         Command::Expire(due) => 64 + due.iter().map(|(_, key)| 12 + key.as_bytes().len()).sum::<usize>(),
         Command::OpenSession(_)
@@ -216,6 +219,11 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_NOTE);
             note.notes.encode(out);
             put_varint(out, note.floor.0);
+        }
+        Command::Restore(number, puts) => {
+            put_u8(out, TAG_RESTORE);
+            put_varint(out, *number);
+            puts.encode(out);
         }
         Command::Discard(keys) => {
             put_u8(out, TAG_DISCARD);
@@ -323,6 +331,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_NOTE => {
             Ok(Command::Note(Box::new(Note { notes: BackupNotes::decode(reader)?, floor: Revision(reader.varint()?) })))
         }
+        TAG_RESTORE => Ok(Command::Restore(reader.varint()?, Box::new(Transaction::decode(reader)?))),
         TAG_DISCARD => {
             let count = reader.count(1)?;
             // A key takes far more memory than the byte that it needs here at least.

@@ -83,6 +83,8 @@ pub enum Command {
     Drop(Box<DroppedChild>),
     /// Notes a backup, or the progress of a restore.
     Note(Box<Note>),
+    /// Writes entries for the restore with this number. Nothing else writes while that runs.
+    Restore(u64, Box<Transaction>),
 }
 
 impl Command {
@@ -104,7 +106,9 @@ impl Command {
             | Self::Discard(_)
             | Self::Swept(_) => Level::MEMBERS,
             Self::Raise(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
-            Self::BeginGeneration(_) | Self::TrimSessions(_) | Self::Drop(_) | Self::Note(_) => Level::GENERATIONS,
+            Self::BeginGeneration(_) | Self::TrimSessions(_) | Self::Drop(_) | Self::Note(_) | Self::Restore(..) => {
+                Level::GENERATIONS
+            }
             Self::Cluster(command) => command.level(),
         }
     }
@@ -114,7 +118,7 @@ impl Command {
     pub fn stamp(&self) -> Option<SessionStamp> {
         match self {
             Self::Write(write) => write.session,
-            Self::Transact(transaction) => transaction.session,
+            Self::Transact(transaction) | Self::Restore(_, transaction) => transaction.session,
             Self::Step(step) => step.stamp(),
             _ => None,
         }
@@ -125,7 +129,7 @@ impl Command {
     pub fn needs_time(&self) -> bool {
         match self {
             Self::Write(write) => write.action.ttl().is_some(),
-            Self::Transact(transaction) => transaction.has_ttl(),
+            Self::Transact(transaction) | Self::Restore(_, transaction) => transaction.has_ttl(),
             Self::Step(step) => step.needs_time(),
             Self::Expire(_) => true,
             _ => false,
@@ -317,6 +321,10 @@ pub enum CommandOutcome {
     Divided,
     /// The note was taken, as far as it was news.
     Noted(Box<Noted>),
+    /// Not done, and not remembered: a restore has closed the shard.
+    Closed,
+    /// Not done: the restore of these entries is over.
+    RestoreOver,
     /// The outcome of a change of the cluster.
     Cluster(ClusterOutcome),
     /// Not done: the shard does not know the session. If the write was sent before, it may have been done then.

@@ -43,6 +43,8 @@ pub enum Need<'a> {
     Admin,
     /// To take backups. An administrator who may read all keys has this right too.
     Backup,
+    /// To close the cluster for a restore, which only an administrator who may write all keys could finish.
+    Restore,
 }
 
 impl Rights {
@@ -68,6 +70,7 @@ impl Rights {
             Need::Monitor => self.monitor || self.admin,
             Need::Admin => self.admin,
             Need::Backup => self.backup || (self.admin && self.allow(Need::Read(b""))),
+            Need::Restore => self.admin && has(&self.write, b""),
         }
     }
 

@@ -15,7 +15,7 @@ use self::{
 use crate::{
     model::{
         shard_map::CheckedMap,
-        types::{NodeId, Time},
+        types::{ClusterId, NodeId, Time},
     },
     turn::{Context, Outbox, TurnBudget, Unique, WritePressure, io::Output, settings::Settings},
 };
@@ -26,6 +26,7 @@ const DISK_BYTES_PER_BYTE: u64 = 2;
 /// The owner of all that a [`Context`] refers to.
 pub(super) struct Surroundings<S> {
     pub(super) node: NodeId,
+    pub(super) cluster: ClusterId,
     pub(super) settings: Settings,
     pub(super) clock: Clock,
     pub(super) map: CheckedMap,
@@ -43,6 +44,7 @@ impl<S> Surroundings<S> {
             now: self.clock.now(),
             steady: self.clock.steady(),
             node: self.node,
+            cluster: &self.cluster,
             settings: &self.settings,
             store: &self.store,
             map: &self.map,

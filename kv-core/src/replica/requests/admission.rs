@@ -3,7 +3,7 @@
 use super::{
     DurableWait, Requests,
     answers::too_many_answers,
-    backups::check_open,
+    backups::check_for_client,
     proposals::{Queued, Waiting, check_async},
     reads::{Read, Target, Waiter},
     refusals::{check_leading, check_row, not_leading, not_serving},
@@ -143,9 +143,7 @@ impl Requests {
             point!(CameTooLate);
             return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at"));
         }
-        if request.operation.is_on_keys() {
-            check_open(machine)?;
-        }
+        check_for_client(&request.operation, machine)?;
         match &request.operation {
             Operation::TransferLeader { .. } => Ok(()),
             Operation::Backup(_) => check_leading(consensus, machine, cx),

@@ -3,7 +3,7 @@
 
 use super::{
     Requests,
-    backups::check_open,
+    backups::{RESTORE_OVER, check_readable, closed},
     cold::{ColdGet, age_after_fetch, begin_fetch},
     proposals::Waiting,
     reads::{Proven, Read, Target, Waiter},
@@ -21,7 +21,12 @@ use crate::{
         consensus::Consensus,
         machine::{Applied, Machine},
     },
-    state::{ShardState, TokenState, Tree, memtable::tree::Miss, transactions::locks::Intent},
+    state::{
+        ShardState, TokenState, Tree,
+        memtable::tree::Miss,
+        record::token_state::{flip_tag, tagged_durability},
+        transactions::locks::Intent,
+    },
     storage::disk::{StateStore, StoreError},
     turn::{
         Context,
@@ -58,6 +63,7 @@ impl Requests {
             self.proposals.note_generation_applied();
         }
         let token = Token { shard: self.shard, term, index };
+        let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
         let mut looked_up = Ok(());
         for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
@@ -264,7 +270,7 @@ impl Requests {
             return Ok(());
         };
         // The read may have come while the state was being loaded, or lagged.
-        if let Err(error) = check_open(machine) {
+        if let Err(error) = check_readable(machine) {
             cx.reply(read.request, Err(error));
             return Ok(());
         }
@@ -337,7 +343,7 @@ impl Requests {
     /// Answers the waits for durability whose write is committed or lost.
     pub(super) fn answer_durable_waits<S: StateStore>(&mut self, state: &ShardState, cx: &mut Context<'_, S>) {
         self.durable_waits.retain(|wait| {
-            let result = match state.durability(wait.token) {
+            let result = match tagged_durability(state.header(), *cx.cluster, wait.token) {
                 TokenState::Undecided => return true,
                 TokenState::Durable => Ok(Answer::Durable),
                 TokenState::Lost => {
@@ -432,6 +438,8 @@ fn answer_of<S: StateStore>(
         CommandOutcome::NotCounted(reason) => Err(reason.into()),
         CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
         CommandOutcome::Noted(noted) => Ok(Answer::Backup(Box::new(BackupAnswer::Noted(*noted)))),
+        CommandOutcome::Closed => Err(closed()),
+        CommandOutcome::RestoreOver => Err(Error::invalid(RESTORE_OVER)),
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
         CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_AT_ONCE_MS)),

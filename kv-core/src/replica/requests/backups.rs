@@ -16,19 +16,40 @@ use crate::{
     },
     replica::{consensus::Consensus, machine::Machine},
     storage::disk::StateStore,
-    turn::{Context, WriteKind},
+    turn::{Context, WriteKind, io::Operation},
 };
 
-const RESTORING: &str = "a restore is under way; if it was interrupted, run the same `kv restore` again";
+const RESTORING: &str =
+    "a restore is under way; if it was interrupted, run the same `kv restore` again, or `kv restore --cancel`";
+pub(super) const RESTORE_OVER: &str =
+    "another `kv restore` has ended this restore, or a recovery has; `kv restore --cancel` opens all shards";
 
-/// Refuses a client while a restore runs.
+/// Refuses a client's write while a restore runs. A state that lags refuses it when it applies it.
 #[inline]
 pub(crate) fn check_open(machine: &Machine) -> Result<(), Error> {
-    if machine.state().is_some_and(|state| state.header().notes.restore.is_running()) { Err(closed()) } else { Ok(()) }
+    if machine.state().is_some_and(|state| state.header().is_closed()) { Err(closed()) } else { Ok(()) }
+}
+
+/// Refuses a read while a restore writes.
+#[inline]
+pub(super) fn check_readable(machine: &Machine) -> Result<(), Error> {
+    if machine.state().is_some_and(|state| state.header().notes.restore.hides_keys()) { Err(closed()) } else { Ok(()) }
+}
+
+/// Refuses an operation on keys that a restore keeps out.
+#[inline]
+pub(super) fn check_for_client(operation: &Operation, machine: &Machine) -> Result<(), Error> {
+    use Operation::{Changes, Get, GetTtl, Page, Transact, Write};
+    match operation {
+        Write { .. } | Transact(_) => check_open(machine),
+        Operation::Step(step) if step.transaction().is_some() => check_open(machine),
+        Get { .. } | GetTtl { .. } | Page { .. } | Changes(_) => check_readable(machine),
+        _ => Ok(()),
+    }
 }
 
 #[cold]
-fn closed() -> Error {
+pub(super) fn closed() -> Error {
     Error::not_applied(ErrorKind::NoQuorum, RESTORING).with(|detail| detail.retry_after_ms = Some(RETRY_MUCH_LATER_MS))
 }
 
@@ -73,15 +94,7 @@ impl Requests {
             }
             BackupRequest::Put(number, puts) => {
                 self.check_transaction(&puts, None, consensus, machine, cx)?;
-                // A state that lags may not know that the restore has ended, and that clients have written since.
-                let state = machine.state().filter(|state| self.proposals.is_caught_up(state, consensus.term()));
-                let state =
-                    state.ok_or_else(|| Error::not_applied(ErrorKind::NoQuorum, "the leader is catching up"))?;
-                let restore = state.header().notes.restore;
-                if restore.number != number || !restore.is_running() {
-                    return Err(Error::invalid("another `kv restore` has finished or cancelled this restore"));
-                }
-                Command::Transact(Box::new(puts))
+                Command::Restore(number, Box::new(puts))
             }
         };
         self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });

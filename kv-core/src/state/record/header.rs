@@ -61,6 +61,12 @@ impl StateHeader {
         self.has_position(ring::position(key.as_bytes()))
     }
 
+    /// Whether a restore keeps the writes of clients out.
+    #[inline]
+    pub(crate) fn is_closed(&self) -> bool {
+        self.notes.restore.is_running()
+    }
+
     /// Draws the next revision.
     #[inline]
     pub(crate) fn next_revision(&mut self) -> Revision {

@@ -2,11 +2,20 @@
 //!
 //! Terms never decrease along a log. So the list of first indexes gives the term of every applied index, beginning with
 //! the first in the list.
+//!
+//! A restored cluster has the shards, terms and indexes of the lost one again. So after a restore the term in a token
+//! carries a *tag* of the cluster and the restore, in bits that no real term reaches.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    model::types::{LogIndex, Term, Token},
+    model::types::{ClusterId, LogIndex, Term, Token},
     state::record::{StateHeader, TERMS_MAX},
 };
+
+/// A tag stands above so many bits. It has 20 bits itself, so that terms stay exact in JSON.
+const TERM_BITS: u32 = 32;
+const TAGS: u64 = (1 << 20) - 1;
 
 /// The fate of the write that a token identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +40,27 @@ pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
             header.terms.remove(0);
         }
         debug_assert!(header.terms.len() <= TERMS_MAX, "a header with more terms would not decode");
+    }
+}
+
+/// Puts the tag on a token of this state, or takes it off. Without a restore there is none.
+#[inline]
+pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -> Token {
+    let tag = match header.notes.restore.number {
+        0 => return token,
+        number => 1 + xxh3_64_with_seed(&cluster.0.to_le_bytes(), number) % TAGS,
+    };
+    Token { term: Term(token.term.0 ^ (tag << TERM_BITS)), ..token }
+}
+
+/// The fate of a token that a client has brought.
+pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
+    let token = flip_tag(header, cluster, token);
+    match (token.term.0 >> TERM_BITS, header.notes.restore.number) {
+        (0, _) | (_, 0) => durability(header, token),
+        // This replica may not have applied a later restore yet.
+        _ if token.index > header.index => TokenState::Undecided,
+        _ => TokenState::Forgotten,
     }
 }
 
@@ -73,6 +103,23 @@ mod tests {
         assert_eq!(ask(&header, 3, 6), TokenState::Lost, "a later term is applied below it");
         assert_eq!(ask(&header, 7, 6), TokenState::Undecided);
         assert_eq!(ask(&header, 8, 6), TokenState::Undecided);
+    }
+
+    #[test]
+    fn a_restored_shard_knows_only_the_tokens_that_it_has_given_since() {
+        let mut header = StateHeader::default();
+        record_term(&mut header, LogIndex(1), Term(1));
+        let (own, lost, plain) =
+            (ClusterId(1), ClusterId(2), Token { shard: ShardId(1), term: Term(1), index: LogIndex(1) });
+        assert_eq!(flip_tag(&header, own, plain), plain);
+        header.notes.restore.number = 1;
+        let given = flip_tag(&header, own, plain);
+        assert_eq!(tagged_durability(&header, own, given), TokenState::Durable);
+        for foreign in [plain, flip_tag(&header, lost, plain)] {
+            assert_eq!(tagged_durability(&header, own, foreign), TokenState::Forgotten);
+        }
+        header.notes.restore.number = 2;
+        assert_eq!(tagged_durability(&header, own, given), TokenState::Forgotten);
     }
 
     #[test]

@@ -82,7 +82,9 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         Command::Write(Write { session: Some(_), action: Action::Increment(..), .. }) => OUTCOME_BYTES + 8,
         // It adds nothing, but may drop any session, as if the bound were passed.
         Command::TrimSessions(_) => SESSION_BYTES_MAX,
-        Command::Transact(transaction) => transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX),
+        Command::Transact(transaction) | Command::Restore(_, transaction) => {
+            transaction.session.map_or(0, |_| OUTCOME_BYTES_MAX)
+        }
         Command::Step(step) => step.stamp().map_or(0, |_| OUTCOME_BYTES_MAX),
         Command::Write(Write { session: Some(_), return_previous: false, .. }) => OUTCOME_BYTES,
         Command::Write(Write { session: Some(_), return_previous: true, .. }) => OUTCOME_BYTES_MAX,

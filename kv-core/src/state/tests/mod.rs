@@ -8,6 +8,7 @@ mod dropped;
 mod golden;
 mod model;
 mod replicas;
+mod restores;
 mod session_bounds;
 mod steps;
 

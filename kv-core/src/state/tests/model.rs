@@ -24,7 +24,7 @@ impl Model {
             Command::DescribeNode(_) | Command::Cluster(_) => return CommandOutcome::Misplaced,
             Command::Raise(_) | Command::BeginGeneration(_) => return CommandOutcome::Raised,
             Command::TrimSessions(_) => return CommandOutcome::Trimmed,
-            Command::Note(_) => return CommandOutcome::Misplaced,
+            Command::Note(_) | Command::Restore(..) => return CommandOutcome::Misplaced,
             Command::Recover { .. } => return CommandOutcome::Recovered,
             Command::Mark => return CommandOutcome::Marked,
             Command::Split(_) | Command::Settle(_) | Command::Drop(_) | Command::Discard(_) | Command::Swept(_) => {

@@ -47,6 +47,10 @@ impl<S: StateStore> Participant<'_, S> {
         if !step.positions().into_iter().all(|position| self.writer.header.has_position(position)) {
             return Ok(CommandOutcome::NotInArc);
         }
+        // The other steps end transactions that were decided before, or abort them.
+        if self.writer.header.is_closed() && matches!(step, Step::Prepare(_) | Step::Decide(_)) {
+            return Ok(CommandOutcome::Closed);
+        }
         let mut changes = Vec::new();
         let answer = match step {
             Step::Prepare(prepare) => self.prepare(prepare)?,

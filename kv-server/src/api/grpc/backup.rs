@@ -71,13 +71,15 @@ impl Backup for BackupService {
         let note = Note { notes: BackupNotes { backup_seconds: 0, restore }, floor: Revision(request.floor) };
         let verb = match restore.progress {
             _ if shard != META_SHARD || restore.number == 0 => None,
-            0 => Some("begin"),
+            Restore::CHECKING => Some("begin"),
             Restore::CANCELLED => Some("cancel"),
             Restore::ENDED => Some("end"),
             _ => None,
         };
         let what = verb.map(|verb| format!("{verb} the restore of backup {:016x}", restore.backup));
         self.counted(async {
+            let operation = Operation::Backup(Box::new(BackupRequest::Note(note)));
+            Admission::new(&self.shared.security, &caller).check(&operation)?;
             let mut response = v1::NoteResponse::default();
             let noted = async { self.note(shard, note).await.map(|noted| response = noted) };
             user_store::recorded(&self.shared, &caller, what.as_deref(), noted).await?;

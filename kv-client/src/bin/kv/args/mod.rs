@@ -42,7 +42,7 @@ pub(crate) struct Args {
 
 const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 failure, 2 usage, 3 key not found, 4 condition did not hold, 5 unavailable, 6 deadline passed,
-7 denied, 8 outcome unknown (a write may have happened)";
+7 denied, 8 outcome unknown (a write may have happened), 9 a backup is whole but --keep has failed";
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]

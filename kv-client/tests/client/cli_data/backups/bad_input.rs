@@ -3,7 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use super::{
-    Cluster, backed_up, files,
+    Cluster, backed_up, files, json,
     s3::{S3, Trouble, URL},
 };
 
@@ -92,4 +92,23 @@ fn a_store_that_refuses_or_hangs_gets_no_backup() {
     s3.trouble("", 0, Trouble::Hangs);
     cluster.kv(&format!("backup {URL} --store-timeout 200ms")).fails(5, "no answer within 200ms");
     assert_eq!(s3.count("backups/"), 1);
+}
+
+#[test]
+fn of_several_clusters_in_one_store_only_an_id_chooses_another_one() {
+    let ((first, url), second, new) = (backed_up(), Cluster::start(), Cluster::start());
+    second.ok("put other data");
+    let id = json(&second.ok(&format!("backup {url} -o json")))["id"].as_str().unwrap().to_owned();
+    new.kv(&format!("restore {url}")).fails(2, "several clusters");
+    first.kv(&format!("restore {url} --prefix other --yes")).fails(2, "several clusters");
+    second.ok(&format!("restore {url} --prefix other"));
+    assert_eq!(new.ok(&format!("restore {url} --at {id}")), "OK  1 key written\n");
+}
+
+#[test]
+fn a_whole_backup_whose_keep_fails_has_an_exit_code_of_its_own() {
+    let (cluster, url) = backed_up();
+    fs::write(files(&url, "backups").pop().unwrap(), "").unwrap();
+    let ran = cluster.kv(&format!("backup {url} --keep 1"));
+    assert!(ran.code == 9 && ran.out.starts_with("OK") && ran.err.contains("The backup is whole"), "{ran:?}");
 }

@@ -1,10 +1,12 @@
 //! Backups and restores that stand still in the middle, because the store hangs, while something else happens.
 
+use kv_proto::v1::{NoteRestoreRequest, RestoreProgress, backup_client::BackupClient};
 use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
+use tonic::transport::Endpoint;
 
 use super::s3::{S3, Trouble, URL};
-use crate::cli_data::{Cluster, Running, until};
+use crate::cli_data::{Cluster, Running, json, until};
 
 fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &'static str, after: usize) -> Running {
     s3.trouble(request, after, Trouble::Hangs);
@@ -33,7 +35,7 @@ fn a_backup_keeps_a_second_one_out_until_it_is_interrupted_or_a_minute_dead() {
     drop(hanging(&s3, &cluster, "backup", "PUT files/", 0));
     s3.heal();
     cluster.kv(&format!("backup {URL}")).fails(5, "a minute if it was killed");
-    s3.pass_a_minute();
+    s3.pass_minutes(1);
     cluster.ok(&format!("backup {URL} --keep 1"));
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
@@ -95,4 +97,72 @@ fn an_interrupted_restore_takes_no_other_backup_and_can_be_cancelled() {
     new.ok("del --all-keys --yes");
     new.ok(&format!("restore {URL}"));
     assert_eq!(new.content(), content);
+}
+
+#[test]
+fn a_write_between_the_first_look_and_the_closing_is_kept_and_ends_the_restore() {
+    let s3 = S3::start();
+    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    old.fill(100, 10);
+    old.ok(&format!("backup {URL}"));
+    let id = json(&old.ok(&format!("backup list {URL} -o json")))["backups"][0]["id"].as_str().unwrap().to_owned();
+    // A restore that found the cluster empty, and was killed before it closed a shard.
+    note_restore(&new, 0, RestoreProgress { number: 1, backup: u64::from_str_radix(&id, 16).unwrap(), progress: 0 });
+    new.ok("put key-1 acknowledged");
+    new.kv(&format!("restore {URL}")).fails(2, "is not empty");
+    assert_eq!((new.ok("get key-1").trim(), new.content().len()), ("acknowledged", 1));
+    new.ok("put key-2 open");
+}
+
+#[test]
+fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
+    let cluster = Cluster::start();
+    (0..2).for_each(|progress| note_restore(&cluster, 1, RestoreProgress { number: 1, backup: 7, progress }));
+    until(|| cluster.kv("export --timeout 300ms").err.contains("kv restore --cancel"));
+    assert!(cluster.ok("restore --cancel").contains("is cancelled"));
+    cluster.fill(100, 10);
+}
+
+/// Gives one shard of a single node a note, and no other.
+fn note_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (address, request) = (
+        cluster.nodes.url().replace("kv://", "http://"),
+        NoteRestoreRequest { shard, restore: Some(restore), floor: 0 },
+    );
+    let channel = runtime.block_on(Endpoint::from_shared(address).unwrap().connect()).unwrap();
+    until(|| runtime.block_on(BackupClient::new(channel.clone()).note_restore(request)).is_ok());
+}
+
+#[test]
+fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
+    let s3 = S3::start();
+    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    old.fill(100, 10);
+    old.ok(&format!("backup {URL}"));
+    drop(hanging(&s3, &new, "restore", "HEAD files/", 0));
+    s3.heal();
+    for (minutes, backups) in [(47 * 60, 2), (60, 1)] {
+        s3.pass_minutes(minutes);
+        old.ok(&format!("backup {URL} --keep 1"));
+        assert_eq!(old.ok(&format!("backup verify {URL}")).lines().count(), backups);
+    }
+    assert_eq!(s3.count("running/"), 0);
+
+    s3.trouble("PUT ", 0, Trouble::Refuses);
+    let read_only = new.kv(&format!("restore {URL}"));
+    assert!(read_only.code == 0 && read_only.err.contains("could remove this backup"), "{read_only:?}");
+}
+
+#[test]
+fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 10);
+    cluster.ok(&format!("backup {URL}"));
+    let verify = hanging(&s3, &cluster, "backup verify", "HEAD files/", 0);
+    // Encrypted files are others, so that no old one is needed.
+    cluster.ok(&format!("backup {URL} --keep 1 --encrypt-to {}", cluster.identity("identity").1));
+    s3.heal();
+    ends(verify, 0, "was removed meanwhile");
 }

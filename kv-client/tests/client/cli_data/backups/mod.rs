@@ -87,7 +87,13 @@ fn keys_that_were_deleted_by_mistake_come_back_with_tls_and_users() {
     cluster.variables.clear();
     assert!(cluster.ok("status").contains("the last backup is of"));
     cluster.kv(&format!("restore {url}")).fails(2, "choose an earlier one");
+    cluster.kv(&format!("restore {url} --with-users --yes")).fails(2, "choose an earlier one");
     let restore = format!("restore {url} --at {}", taken["id"].as_str().unwrap());
+    let reader = cluster.ok("user add reader --admin --all-keys=read").trim().to_owned();
+    cluster.variables = vec![("KV_TOKEN", reader)];
+    cluster.kv(&restore).fails(7, "needs --admin and --all-keys");
+    cluster.variables.clear();
+    assert!(cluster.ok("restore --cancel").contains("no restore"));
     cluster.ok(&restore);
     assert_eq!(cluster.content(), content);
 
@@ -132,6 +138,9 @@ fn a_prefix_is_restored_after_a_word_on_what_it_overwrites() {
     assert_eq!(cluster.ok(&format!("{restore} --yes")), "OK  11 keys written\n");
     assert_eq!((cluster.ok("get key-10"), cluster.content().len()), (value, 101));
     assert_eq!(cluster.ok("get key-20").trim(), "new");
+
+    cluster.ok(&format!("put key-12 {} --ttl 1h", cluster.ok("get key-12").trim()));
+    cluster.kv(&restore).fails(2, "only the time to live of 1 key");
 }
 
 #[test]

@@ -29,8 +29,8 @@ pub(super) struct S3 {
 #[derive(Default)]
 struct State {
     /// By their names below the URL, each with the minute in which it was written.
-    objects: BTreeMap<String, (u8, Vec<u8>)>,
-    minute: u8,
+    objects: BTreeMap<String, (u32, Vec<u8>)>,
+    minute: u32,
     trouble: Option<(&'static str, usize, Trouble)>,
     is_troubled: bool,
 }
@@ -83,8 +83,8 @@ impl S3 {
         self.healed.notify_all();
     }
 
-    pub(super) fn pass_a_minute(&self) {
-        self.state.lock().unwrap().minute += 1;
+    pub(super) fn pass_minutes(&self, minutes: u32) {
+        self.state.lock().unwrap().minute += minutes;
     }
 
     pub(super) fn count(&self, folder: &str) -> usize {
@@ -129,7 +129,8 @@ impl State {
         } else if let Some(folder) = between(name, "prefix=kv/", '/') {
             let rows =
                 self.objects.iter().filter(|(name, _)| name.starts_with(folder)).map(|(name, (minute, bytes))| {
-                    let time = format!("<LastModified>2000-01-01T00:{minute:02}:00Z</LastModified>");
+                    let (day, hour, minute) = (1 + minute / (24 * 60), minute / 60 % 24, minute % 60);
+                    let time = format!("<LastModified>2000-01-{day:02}T{hour:02}:{minute:02}:00Z</LastModified>");
                     format!("<Contents><Key>kv/{name}</Key><Size>{}</Size>{time}</Contents>", bytes.len())
                 });
             format!("<ListBucketResult>{}</ListBucketResult>", rows.collect::<Vec<_>>().concat())

@@ -199,7 +199,7 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
         (Command::Write(write), CommandOutcome::Counted { revision, number }) => {
             add(&write.key, *revision, Some(&counter::value_of(*number)), EventKind::Delete);
         }
-        (Command::Transact(transaction), CommandOutcome::Transacted(transacted)) => {
+        (Command::Transact(transaction) | Command::Restore(_, transaction), CommandOutcome::Transacted(transacted)) => {
             let Transacted::Committed { revisions, .. } = &**transacted else { return };
             for (mutation, revision) in transaction.mutations.iter().zip(revisions) {
                 add(&mutation.key, *revision, mutation.put.as_ref().map(|(value, _)| value), EventKind::Delete);

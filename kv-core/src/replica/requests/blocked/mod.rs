@@ -144,7 +144,9 @@ impl Blocked {
         self.bytes += bytes;
         let lock = match command {
             Command::Write(write) => state.lock_of(&write.key),
-            Command::Transact(transaction) => transaction.keys().find_map(|key| state.lock_of(key)),
+            Command::Transact(transaction) | Command::Restore(_, transaction) => {
+                transaction.keys().find_map(|key| state.lock_of(key))
+            }
             _ => None,
         };
         // A later command of the same entry may have freed the lock. No lock has the default name.

@@ -16,7 +16,7 @@ use crate::{
         machine::Machine,
         requests::refusals::{hint, not_leading},
     },
-    state::{ShardState, sessions},
+    state::{ShardState, record::token_state::flip_tag, sessions},
     storage::disk::StateStore,
     turn::{
         Context,
@@ -127,6 +127,7 @@ impl Proposals {
                 debug_assert!(!waiting.answered, "a request is answered once");
                 waiting.answered = true;
                 let token = Token { shard: consensus.shard(), term, index };
+                let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
                 cx.reply(waiting.request, Ok(Answer::Accepted { token }));
             }
             self.add(index, &command, early.then_some(cx.now), &mut share);
@@ -162,7 +163,7 @@ impl Proposals {
         // applies.
         let may_be_gone = self.splits > 0;
         let may_be_locked = self.prepares > 0 || state.lock_of(&write.key).is_some();
-        if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked {
+        if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked || state.header().is_closed() {
             return false;
         }
         let settings = cx.settings;

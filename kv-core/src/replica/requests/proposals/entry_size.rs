@@ -37,7 +37,7 @@ pub(super) fn entry_commands<'a>(
 fn added_bytes(command: &Command) -> usize {
     match command {
         Command::Write(_) => LOOKUP_BYTES,
-        Command::Transact(transaction) => added_for_keys(transaction),
+        Command::Transact(transaction) | Command::Restore(_, transaction) => added_for_keys(transaction),
         Command::Step(step) => match &**step {
             Step::Finish(locks) => LOOKUP_BYTES * locks.len(),
             step => step.transaction().map_or(0, added_for_keys),

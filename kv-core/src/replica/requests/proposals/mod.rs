@@ -8,7 +8,7 @@
 //! outcome of a write that is not applied is unknown: it may have reached another replica, and even an entry that is
 //! overwritten here may be committed elsewhere.
 //!
-//! The leader acknowledges an async write *early*, before any sync, unless a pending split, lock or session eviction
+//! The leader acknowledges an async write *early*, before any sync, unless a pending split, lock, restore or session eviction
 //! could still reject it. Then it waits as a sync write does. To know that, the leader keeps *totals* over all its
 //! entries that are not applied yet.
 
@@ -125,7 +125,7 @@ pub(super) struct Proposals {
     sessions: usize,
     /// Splits that are not applied yet: a write behind one may find its key gone.
     splits: usize,
-    /// The same for steps that lock keys: a write behind one may find its key locked.
+    /// The same for steps that lock keys, and for notes: a write behind one may find its key locked, or its shard closed.
     prepares: usize,
     /// Commands of [`is_upkeep`] that are not applied yet.
     upkeep: usize,
@@ -174,12 +174,6 @@ impl Proposals {
     /// Whether commands wait to be proposed.
     pub(super) fn has_queued(&self) -> bool {
         !self.queued.is_empty()
-    }
-
-    /// Whether a leader's state has all entries of earlier terms, and all that this leader has applied before.
-    pub(super) fn is_caught_up(&self, state: &ShardState, term: Term) -> bool {
-        let (index, last_term) = state.applied();
-        last_term == term && index >= self.taken
     }
 
     /// Whether a split waits.
@@ -233,7 +227,7 @@ impl Proposals {
             let counts = [
                 (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut share.sessions),
                 (matches!(command, Command::Split(_)), &mut self.splits, &mut share.splits),
-                (is_prepare(command), &mut self.prepares, &mut share.prepares),
+                (may_block_writes(command), &mut self.prepares, &mut share.prepares),
                 (is_upkeep(command), &mut self.upkeep, &mut share.upkeep),
                 (matches!(command, Command::Mark), &mut self.marks, &mut share.marks),
                 (matches!(command, Command::Expire(_)), &mut self.expiries, &mut share.expiries),
@@ -414,8 +408,12 @@ fn is_upkeep(command: &Command) -> bool {
     )
 }
 
-fn is_prepare(command: &Command) -> bool {
-    matches!(command, Command::Step(step) if matches!(**step, Step::Prepare(_)))
+fn may_block_writes(command: &Command) -> bool {
+    match command {
+        Command::Step(step) => matches!(**step, Step::Prepare(_)),
+        Command::Note(note) => note.closes(),
+        _ => false,
+    }
 }
 
 /// Refuses writes that can't be async. For others the totals decide.

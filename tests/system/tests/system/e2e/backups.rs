@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kv_client::{
-    ErrorKind,
+    Durability, ErrorKind, Fate, Token,
     backup::{At, BackupOptions, Store, StoreOptions},
 };
 use kv_core::level::Level;
@@ -53,7 +53,7 @@ async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
     let old = client(&lost).await;
     old.put("key", "kept").await.unwrap();
     let drill = Drill::back_up(&old, &store, "drill/").await.unwrap();
-    old.put("key", "lost").await.unwrap();
+    let lost_token = old.put("key", "lost").await.unwrap().token.unwrap();
     let last = old.get("key").await.unwrap().unwrap().revision;
     drop(lost);
 
@@ -64,6 +64,11 @@ async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
     let entry = new.get("key").await.unwrap().unwrap();
     assert!(entry.value == "kept" && entry.revision.0 > last.0 + (1 << 30), "{entry:?} after {last}");
     assert_eq!(new.put("key", "late").if_revision(last).await.unwrap_err().kind(), ErrorKind::Conflict);
+    let token = new.put("key", "new").durability(Durability::Async).await.unwrap().token.unwrap();
+    assert_eq!(new.wait_durable(token).await.unwrap(), Fate::Durable);
+    // The lost cluster may have given a token for the same place in its log.
+    let twin = Token { term: lost_token.term, ..token };
+    assert_eq!(new.wait_durable(twin).await.unwrap(), Fate::Unknown);
     let cause = format!("belongs to cluster {}, not {}", new.cluster_id().await.unwrap(), drill.backup.cluster);
     until("the old client names the cause", || async {
         let error = old.put("key", "stray").deadline(Duration::from_secs(1)).await.unwrap_err();

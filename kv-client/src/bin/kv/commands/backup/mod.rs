@@ -5,17 +5,18 @@ mod session;
 
 use std::{num::NonZeroUsize, path::PathBuf};
 
-use kv_client::{
-    backup::{At, BYTES_PER_SECOND_DEFAULT, Backup, BackupOptions, Error, Store, Taken},
-    console::counted,
-};
+use kv_client::console::counted;
 use serde_json::{Value, json};
 
 use self::session::{Session, StoreTimeout, URLS, stopped};
 use crate::{
+    backup::{At, BYTES_PER_SECOND_DEFAULT, Backup, BackupOptions, Error, Store, Taken},
     options::Common,
     output::{Format, Output, bytes, exit::Exit, table},
 };
+
+/// The exit code of a backup that is whole, and so must not be taken again at once.
+const NOT_PRUNED: u8 = 9;
 
 /// Takes a backup, or looks at those of a store.
 #[derive(Debug, clap::Args)]
@@ -72,9 +73,8 @@ pub(crate) async fn run(common: &Common, command: BackupCommand, output: &Output
 
 async fn take(common: &Common, command: BackupCommand, output: &Output) -> Result<(), Exit> {
     let (client, session) = (common.connect().await?, Session::new(&command.timeout, None)?);
-    let (url, mut options) = (command.url.unwrap_or_default(), BackupOptions::default());
-    (options.keep, options.recipients, options.bytes_per_second) =
-        (command.keep, command.encrypt_to, command.bytes_per_second);
+    let BackupCommand { url, keep, encrypt_to: recipients, bytes_per_second, .. } = command;
+    let (url, options) = (url.unwrap_or_default(), BackupOptions { keep, recipients, bytes_per_second });
     let taking = async { Store::create(&url, session.options.clone()).await?.back_up(&client, &options).await };
     let state = "No backup was made. Earlier ones are whole, and the next one uses the files that were copied.";
     let Taken { backup, sent_bytes, pause, removed, is_noted, .. } =
@@ -97,7 +97,8 @@ async fn take(common: &Common, command: BackupCommand, output: &Output) -> Resul
             bytes(sent_bytes)
         ))?;
     }
-    removed.map(drop).map_err(stopped("The backup is whole, but older ones or their files are not removed."))
+    let state = "The backup is whole, but older ones or their files are not removed. The next backup tries that again.";
+    removed.map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
 
 async fn list(store: &Store, output: &Output) -> Result<(), Exit> {
@@ -128,6 +129,7 @@ async fn verify(
     }
     let (mut whole, mut errors) = (Vec::new(), Vec::new());
     for backup in backups {
+        let id = backup.as_ref().ok().filter(|_| at.is_none()).map(|backup| backup.id.clone());
         let verifying = async {
             let backup = backup?;
             match backup.is_encrypted && !has_identity {
@@ -136,6 +138,10 @@ async fn verify(
             }
         };
         match session.follow(verifying).await {
+            // `--keep` removes a backup's manifest before its files.
+            Err(Error::Damaged(_)) if is_removed(store, id.as_deref()).await => {
+                eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
+            }
             Ok((backup, keys)) if output.format == Format::Json => whole.push(json!({ "id": backup.id, "keys": keys })),
             Ok((backup, keys)) => {
                 let proven = keys.map_or_else(|| "hashes only; its content needs --identity".to_owned(), counted);
@@ -149,6 +155,11 @@ async fn verify(
         output.line(json!({ "whole": whole }))?;
     }
     end(errors)
+}
+
+async fn is_removed(store: &Store, id: Option<&str>) -> bool {
+    let Some(id) = id else { return false };
+    matches!(store.find(&At::Id(id.to_owned())).await, Err(Error::Invalid(_)))
 }
 
 /// Tells all errors, and ends with the last.

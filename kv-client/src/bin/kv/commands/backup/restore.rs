@@ -6,11 +6,7 @@ use std::{
     path::PathBuf,
 };
 
-use kv_client::{
-    Client,
-    backup::{At, Error, Preview, Verified, cancel_restore, check_restore},
-    console::counted,
-};
+use kv_client::{Client, console::counted};
 use serde_json::json;
 
 use super::{
@@ -18,6 +14,7 @@ use super::{
     session::{Session, StoreTimeout, URLS, stopped},
 };
 use crate::{
+    backup::{At, Error, Preview, Verified, cancel_restore, check_restore},
     input,
     options::Common,
     output::{Format, Output, exit::Exit, progress, shown},
@@ -58,13 +55,20 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
     let Some(url) = wanted.url.as_ref().filter(|_| !wanted.cancel) else { return cancel(common, output).await };
     let session = Session::new(&wanted.timeout, wanted.identity.as_deref())?;
     let store = session.open(url).await?;
-    let backup = store.find(wanted.at.as_ref().unwrap_or(&At::Newest)).await.map_err(unchanged)?;
     let (client, prefix) = (common.connect().await?, wanted.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes()));
+    let (cluster, at) = (client.cluster_id().await?, wanted.at.unwrap_or_default());
+    let backup = store.find_for(&at, cluster).await.map_err(unchanged)?;
     if prefix.is_none() {
         check_restore(&client, &backup).await.map_err(unchanged)?;
     }
+    match store.pin(&backup).await {
+        Err(Error::Store(cause)) => {
+            eprintln!("kv: {cause}\n    So `kv backup --keep` could remove this backup meanwhile.")
+        }
+        pinned => pinned.map_err(unchanged)?,
+    }
     let verified = session.follow(store.verify(&backup)).await.map_err(unchanged)?;
-    let is_foreign = client.cluster_id().await? != backup.cluster;
+    let is_foreign = cluster != backup.cluster;
     let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
     eprintln!("{} is whole: {} of {origin}", name(&backup), counted(verified.keys()));
 
@@ -72,9 +76,11 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
     if let Some(prefix) = prefix {
         let preview = session.follow(verified.preview(&client, prefix)).await.map_err(unchanged)?;
         tell_preview(&preview);
-        (keys, must_ask) = (preview.keys, is_foreign || preview.overwritten > 0);
+        (keys, must_ask) = (preview.keys, is_foreign || preview.overwritten + preview.other_ttls > 0);
     }
-    if keys == 0 && !wanted.with_users {
+    // Only the users may be wanted. But an empty backup must not pass for the one that brings the keys back.
+    let is_for_users = wanted.with_users && (verified.keys() > 0 || matches!(at, At::Id(_)));
+    if keys == 0 && !is_for_users {
         let advice = "if it was taken after they were lost, choose an earlier one of `kv backup list` with --at";
         return Err(unchanged(Error::Invalid(format!("the backup has no keys to restore; {advice}"))));
     }
@@ -122,7 +128,7 @@ fn unchanged(error: Error) -> Exit {
     }
 }
 
-fn tell_preview(Preview { keys, overwritten, examples, .. }: &Preview) {
+fn tell_preview(Preview { keys, overwritten, examples, other_ttls }: &Preview) {
     eprintln!(
         "it has {} with this prefix, and would overwrite other values of {}",
         counted(*keys),
@@ -131,6 +137,9 @@ fn tell_preview(Preview { keys, overwritten, examples, .. }: &Preview) {
     examples.iter().for_each(|key| eprintln!("  {}", shown(key)));
     if let more @ 1.. = overwritten - examples.len() as u64 {
         eprintln!("  and {more} more");
+    }
+    if *other_ttls > 0 {
+        eprintln!("it would change only the time to live of {}", counted(*other_ttls));
     }
 }
 

@@ -4,10 +4,10 @@ use std::{io::Read, path::Path, pin::pin, time::Duration};
 
 use futures_util::FutureExt;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use kv_client::backup::{Error, Progress, Store, StoreOptions};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    backup::{Error, Progress, Store, StoreOptions},
     input,
     options::typed,
     output::{bytes, exit::Exit},
@@ -37,8 +37,7 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(timeout: &StoreTimeout, identity: Option<&Path>) -> Result<Self, Exit> {
-        let mut options = StoreOptions::default();
-        options.timeout = timeout.store_timeout;
+        let mut options = StoreOptions { timeout: timeout.store_timeout, ..StoreOptions::default() };
         if let Some((file, name)) = identity.map(input::open).transpose()? {
             let read = file.take(IDENTITY_BYTES_MAX).read_to_string(&mut options.identities);
             read.map_err(|error| Exit::Usage(format!("{name}: {error}")))?;

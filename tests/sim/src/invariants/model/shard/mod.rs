@@ -182,7 +182,7 @@ impl Shard {
                 self.header.last_session.0 += if leap.is_none() { RECOVERY_LEAP } else { 0 };
                 CommandOutcome::Recovered
             }
-            Command::Note(_) => unreachable!("no run restores a backup"),
+            Command::Note(_) | Command::Restore(..) => unreachable!("no run restores a backup"),
             Command::Split(split) => self.split(split),
             Command::Settle(shard) => {
                 let before = self.header.offshoots.len();

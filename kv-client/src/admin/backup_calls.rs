@@ -1,4 +1,4 @@
-//! The calls of the service `Backup`, on connections of their own.
+//! The calls of the service `Backup`, on connections of their own, and all else that backups need of the client's inside.
 
 use std::{
     collections::BTreeMap,
@@ -12,12 +12,13 @@ use kv_core::{
     error::{Error, ErrorKind},
     router::Remedy,
     shard_map::{CheckedMap, ShardRow},
-    types::{NodeId, ShardId},
+    types::{ClusterId, NodeId, ShardId},
+    users::User,
 };
 use kv_proto::{
     convert::{backup_result_from_wire, backup_step_to_wire, unexpected_answer},
     limits::BACKUP_STEPS_MAX,
-    v1::{self, backup_client::BackupClient},
+    v1::{self, backup_client::BackupClient, change_user_request::Change},
 };
 use tokio::{
     sync::OnceCell,
@@ -25,9 +26,9 @@ use tokio::{
 };
 use tonic::{Code, Request, Response, Status, transport::Channel};
 
+pub use crate::model::poison::lock;
 use crate::{
     api::{backend::TIMEOUT_MAX, client::Client},
-    model::poison::lock,
     net::{cluster::Cluster, convert},
 };
 
@@ -39,40 +40,48 @@ const CALL_WAIT: Duration = Duration::from_secs(7);
 const DISK_WAIT: Duration = Duration::from_secs(25);
 
 /// The nodes of a cluster.
-pub(super) struct Nodes {
-    pub(super) cluster: Arc<Cluster>,
-    pub(super) patience: Duration,
+pub struct Nodes {
+    cluster: Arc<Cluster>,
+    /// Time for a step, retries included.
+    pub patience: Duration,
     channels: Mutex<BTreeMap<NodeId, Arc<OnceCell<Channel>>>>,
     /// The node to ask next for a shard, unless that is its preferred leader.
     leaders: Mutex<BTreeMap<ShardId, NodeId>>,
 }
 
 /// The attempts at one step.
-pub(super) struct Retries<'a> {
+pub struct Retries<'a> {
     nodes: &'a Nodes,
     until: Instant,
     pause: Duration,
 }
 
 impl Nodes {
-    pub(super) async fn of(client: &Client) -> super::Result<Self> {
+    /// Those of a client.
+    pub async fn of(client: &Client) -> crate::model::error::Result<Self> {
         let cluster = Arc::clone(client.backend.cluster(client.backend.end_of_call(None)).await?);
         let patience = client.backend.deadline().min(TIMEOUT_MAX).max(PATIENCE_MIN);
         Ok(Self { cluster, patience, channels: Mutex::default(), leaders: Mutex::default() })
     }
 
+    /// The id of their cluster.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.cluster.routing.cluster()
+    }
+
     /// Looks at the client's map.
-    pub(super) fn with_map<T>(&self, look: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
+    pub fn with_map<T>(&self, look: impl FnOnce(&CheckedMap) -> Option<T>) -> Result<T, Error> {
         let found = self.cluster.routing.router().checked_map().and_then(look);
         found.ok_or_else(|| Error::not_applied(ErrorKind::StaleEpoch, "the map lacks a shard"))
     }
 
-    pub(super) fn retries(&self) -> Retries<'_> {
+    /// Begins a step.
+    pub fn retries(&self) -> Retries<'_> {
         Retries { nodes: self, until: Instant::now() + self.patience, pause: Duration::from_millis(10) }
     }
 
     /// Sends steps once, all at the same time. Those for one node keep their order among the results.
-    pub(super) async fn run(&self, cut: CutId, mut calls: Vec<Call>) -> Vec<(Call, Result<BackupAnswer, Error>)> {
+    pub async fn run(&self, cut: CutId, mut calls: Vec<Call>) -> Vec<(Call, Result<BackupAnswer, Error>)> {
         calls.sort_by_key(|call| call.node);
         let mut batches = Vec::new();
         for to_one in calls.chunk_by(|one, next| one.node == next.node) {
@@ -96,7 +105,7 @@ impl Nodes {
     }
 
     /// Calls the likely leader of a shard once. After a failure the next call goes to a likelier one.
-    pub(super) async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
+    pub async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         shard: ShardId,
         message: M,
@@ -144,12 +153,17 @@ impl Nodes {
     }
 }
 
+/// Adds a user of a backup, with its tokens.
+pub async fn restore_user(client: &Client, user: &User) -> crate::model::error::Result<()> {
+    client.admin().change(&user.name, Change::Restore(user.encode().into())).await.map(drop)
+}
+
 impl Retries<'_> {
     /// Waits before the next attempt, and has the map refreshed.
     ///
     /// # Errors
     /// This error, if it is final or the time is over.
-    pub(super) async fn after(&mut self, error: Error) -> Result<(), Error> {
+    pub async fn after(&mut self, error: Error) -> Result<(), Error> {
         match Remedy::of(error.kind()) {
             _ if Instant::now() >= self.until => return Err(error),
             Remedy::Nothing => return Err(error),

@@ -1,0 +1,58 @@
+//! Tests of the fence that a restore puts into a shard's log. A leader that lags proposes writes behind it.
+
+use super::*;
+use crate::model::{
+    backup::{BackupNotes, Note, Restore},
+    command::{
+        Lifetime, Mutation, Transaction,
+        two_phase::{Owner, Prepare, Step},
+    },
+    types::Generation,
+};
+
+fn note(progress: u64) -> Command {
+    let restore = Restore { number: 1, backup: 7, progress };
+    Command::Note(Box::new(Note { notes: BackupNotes { backup_seconds: 0, restore }, ..Note::default() }))
+}
+
+fn value(text: &'static str) -> Value {
+    Value::new(text).unwrap()
+}
+
+fn putting(text: &'static str) -> Transaction {
+    let mutations = vec![Mutation { key: key(0), put: Some((value(text), Lifetime::Forever)) }];
+    Transaction { mutations, ..Transaction::default() }
+}
+
+fn writes_of_clients() -> [Command; 3] {
+    let (action, condition) = (Action::Put(value("client")), Condition::Always);
+    let owner =
+        Owner { primary: Position(1), session: SessionId(1), sequence: Sequence(1), user: UserId::NOBODY, digest: 2 };
+    let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, is_read_only: false };
+    [
+        Command::Write(Write { key: key(0), action, condition, return_previous: false, session: None }),
+        Command::Transact(Box::new(putting("client"))),
+        Command::Step(Box::new(Step::Prepare(prepare))),
+    ]
+}
+
+#[test]
+fn between_its_notes_only_the_restore_writes() {
+    let mut replica = Replica::new(Some(Arc::RING));
+    let mut apply = |command| replica.apply(Term(1), &[command]).remove(0);
+    let restored = |number| Command::Restore(number, Box::new(putting("restored")));
+    apply(Command::BeginGeneration(Generation(7)));
+    for progress in [Restore::CHECKING, Restore::WRITING] {
+        assert_eq!(apply(restored(1)), CommandOutcome::RestoreOver, "the cluster is not proven empty");
+        apply(note(progress));
+        writes_of_clients().into_iter().for_each(|write| assert_eq!(apply(write), CommandOutcome::Closed));
+    }
+    assert_eq!(apply(restored(2)), CommandOutcome::RestoreOver);
+    assert!(matches!(apply(restored(1)), CommandOutcome::Transacted(_)));
+    apply(note(Restore::ENDED));
+    let [write, ..] = writes_of_clients();
+    assert!(matches!(apply(write), CommandOutcome::Written { .. }));
+    assert_eq!(apply(restored(1)), CommandOutcome::RestoreOver, "a batch that comes late");
+    assert_eq!(replica.get(&key(0)).unwrap().value, value("client"));
+    replica.reload();
+}
