@@ -71,12 +71,14 @@ impl Restore {
     }
 
     /// Whether it keeps reads out too.
+    #[cfg(feature = "node")]
     #[inline]
     pub(crate) fn hides_keys(&self) -> bool {
         self.is_running() && self.progress != Self::CHECKING
     }
 
     /// Whether it has this number, and may write.
+    #[cfg(feature = "files")]
     pub(crate) fn is_writing(&self, number: u64) -> bool {
         self.number == number && (Self::WRITING..Self::CANCELLED).contains(&self.progress)
     }
