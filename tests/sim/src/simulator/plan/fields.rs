@@ -90,7 +90,7 @@ impl Plan {
             members: level older second upgrades back_percent joins moves stands splits own_splits users kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent;
-            backups: operators pause_micros_max delay_micros_max;
+            backups: operators pause_micros_max delay_micros_max lopsided_percent;
             names: often trees_go_back;
         );
         let bounds = &mut self.settings.session_bounds;

@@ -4,6 +4,10 @@
 //! Their steps are late or lost, and reach a node across any partition, so they also meet deposed leaders. Now and then
 //! an operator vanishes in the middle of a backup, and releases nothing.
 //!
+//! Equal delays seldom leave a transaction the time to pass between two marks. So some cuts are *lopsided*: one shard
+//! gets its `Mark` late, and the others get theirs at once, ahead of a `Finish` that is under way. If that shard's `Hold`
+//! was late too, the holds of the others end before its mark.
+//!
 //! *Never produced*: a fault of the store, and a restore. The client's tests have both.
 
 use std::collections::BTreeMap;
@@ -13,7 +17,7 @@ use fastrand::Rng;
 use kv_core::{
     backup::{
         BACKUP_DIRECTORY, BackupAnswer, BackupReader, BackupRequest, BackupShard, BackupStep, Call, Cut, CutId,
-        FileCheck, FileDescription, FileSource, OfferedFiles,
+        FileCheck, FileDescription, FileSource, HOLD_MICROS_MAX, OfferedFiles,
     },
     disk::DiskError,
     error::{Error, ErrorKind},
@@ -55,6 +59,8 @@ pub(crate) struct Backups {
 struct Running {
     began: Moment,
     cut: Cut,
+    /// The shard whose steps are late, if the cut is lopsided.
+    late_shard: Option<ShardId>,
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
     /// Empty until the cut is complete.
@@ -86,6 +92,16 @@ impl FileSource for Store {
 
 fn path_of(file: &FileDescription) -> String {
     format!("{BACKUP_DIRECTORY}/{}", file.hash)
+}
+
+/// The delay of a step in a lopsided cut, in microseconds.
+fn lopsided_delay(call: Call, late_shard: Option<ShardId>, rng: &mut Rng) -> u64 {
+    match call.step {
+        _ if late_shard != Some(call.shard) => 0,
+        BackupStep::Hold if rng.u32(..3) == 0 => rng.u64(HOLD_MICROS_MAX / 2..HOLD_MICROS_MAX),
+        BackupStep::Mark => rng.u64(..HOLD_MICROS_MAX),
+        _ => 0,
+    }
 }
 
 impl Backups {
@@ -167,12 +183,17 @@ impl World {
         let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
         let Some(cut) = asked.map(|process| Cut::new(process.node.map())) else { return self.schedule_backup() };
         let (id, calls, began) = (CutId(self.backups.rng.u64(..)), cut.calls(), self.observer.own_moment());
-        let running = Running { began, cut, awaited: calls.len(), results: Vec::new(), copies: BTreeMap::new() };
+        let (rng, percent) = (&mut self.backups.rng, self.plan.backups.lopsided_percent);
+        let is_lopsided = percent > 0 && rng.u32(..100) < percent;
+        let late_shard = is_lopsided.then(|| rng.choice(&calls)).flatten().map(|call| call.shard);
+        let (awaited, results, copies) = (calls.len(), Vec::new(), BTreeMap::new());
+        let running = Running { began, cut, late_shard, awaited, results, copies };
         self.backups.running.insert(id, running);
         self.send_steps(id, calls);
     }
 
     fn send_steps(&mut self, cut: CutId, calls: Vec<Call>) {
+        let late_shard = self.backups.running.get(&cut).and_then(|backup| backup.late_shard);
         for call in calls {
             let (id, delay_max) = (self.next_own_request(), self.plan.backups.delay_micros_max);
             let Backups { rng, asked, .. } = &mut self.backups;
@@ -181,6 +202,7 @@ impl World {
             let (after, event) = match rng.u32(..500) {
                 _ if self.quiet || matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
                 0 => (LOOK_MICROS, BackupEvent::Look(id, None)),
+                _ if late_shard.is_some() => (lopsided_delay(call, late_shard, rng), arrive),
                 1..=10 => (rng.u64(..=10 * delay_max), arrive),
                 _ => (rng.u64(..=delay_max), arrive),
             };

@@ -11,6 +11,8 @@ pub struct Backups {
     pub pause_micros_max: u64,
     /// The longest delay of a step of the cut, in microseconds. One step in fifty takes ten times as long.
     pub delay_micros_max: u64,
+    /// Percentage of the cuts in which one shard gets its steps far later than the others instead.
+    pub lopsided_percent: u32,
 }
 
 impl Plan {
@@ -29,6 +31,7 @@ impl Plan {
             operators: [1, 1, 1, 2][rng.usize(..4)],
             pause_micros_max: [200_000, 2_000_000][rng.usize(..2)],
             delay_micros_max: [1_000, 30_000, 100_000][rng.usize(..3)],
+            lopsided_percent: [0, 50, 90][rng.usize(..3)],
         };
     }
 }

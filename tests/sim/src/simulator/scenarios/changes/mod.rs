@@ -64,6 +64,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a disk is lost while its shard has no majority", replacements::spares, replacements::no_majority),
     ("a disk is lost twice among partitions", replacements::spares, replacements::lost_twice),
     ("an empty node comes after its member was declared dead", replacements::short_minutes, replacements::dead_member),
+    ("a node that has missed a split is needed for the next", two_splits_and_short_log, splits::late_for_two_splits),
 ];
 
 /// So many seeds in a row play each scenario once.
@@ -107,6 +108,11 @@ fn second_level(plan: &mut Plan) {
 
 fn two_splits(plan: &mut Plan) {
     plan.members.splits = 2;
+}
+
+fn two_splits_and_short_log(plan: &mut Plan) {
+    two_splits(plan);
+    short_log(plan);
 }
 
 fn small_blocks(plan: &mut Plan) {

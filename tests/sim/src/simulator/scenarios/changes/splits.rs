@@ -3,6 +3,7 @@
 use kv_core::{
     command::{Command, decode_batch},
     log::record::{LogEntry, Record},
+    shard_map::Split,
 };
 
 use super::stage::{CHILD, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
@@ -110,6 +111,23 @@ pub(super) fn drops_replayed(stage: &mut Stage) -> Reached {
         stage.request_split()?;
         stage.until_dropped(children)?;
     }
+    stage.world.schedule_start(c, 0);
+    Ok(())
+}
+
+/// A node is down until it is too late to copy the child. The child is being split by then, and loses another node, so
+/// that split can't end without the late one.
+pub(super) fn late_for_two_splits(stage: &mut Stage) -> Reached {
+    let [_, b, c, ..] = stage.nodes(SHARD);
+    stage.crash(c);
+    stage.request_split()?;
+    stage.until_dropped(1)?;
+    stage.pass(3 * SECOND);
+    stage.request_split_of(CHILD)?;
+    stage.until("the child's split is prepared", |world| {
+        world.membership.map.members.splits.get(&CHILD).is_some_and(Split::is_prepared)
+    })?;
+    stage.lose(b);
     stage.world.schedule_start(c, 0);
     Ok(())
 }

@@ -133,10 +133,15 @@ impl<'a> Stage<'a> {
 
     /// Has the split of [`SHARD`] planned.
     pub(crate) fn request_split(&mut self) -> Reached {
+        self.request_split_of(SHARD)
+    }
+
+    /// Has the split of a shard planned.
+    pub(super) fn request_split_of(&mut self, shard: ShardId) -> Reached {
         self.request(
-            SHARD,
-            |row| ClusterCommand::Split { shard: SHARD, epoch: row.epoch },
-            |map| map.members.is_splitting(SHARD),
+            shard,
+            |row| ClusterCommand::Split { shard, epoch: row.epoch },
+            |map| map.members.splits.contains_key(&shard),
         )
     }
 
