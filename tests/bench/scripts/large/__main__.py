@@ -33,7 +33,7 @@ SETS: dict[str, list[Part]] = {
     "cluster": [storage.elections, changes.move],
     "tight": [changes.join],
     "whole": [changes.split, changes.busy_split],
-    "copied": [backups.backup],
+    "copied": [storage.start, storage.gets, changes.member, backups.backup],
     "little": [storage.in_turn],
     "etcd": [Etcd.start, Etcd.gets, backups.backup, Etcd.member],
 }
@@ -54,7 +54,7 @@ def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
         "cluster": (3, usual, 1024 * 1024, 1024),
         "tight": (3, tight, 320 * 1024, 1024),
         "whole": (3, f"{usual} --shards 1", 1024 * 1024, 1024),
-        "copied": (1, alone, 4096 * 1024, 1024),
+        "copied": (1, alone, options.etcd_mib * 1024, 1024),
         "little": (3, "", 100_000, 128),
     }[name]
     return Cluster(options, name, founders, flags, max(1, round(keys * scale)), value_bytes)
@@ -84,7 +84,7 @@ def parse() -> Namespace:
     option("--results", Path, None, "append results to this file and write the page beside it, not into docs/")
     option("--mib", int, 8192, "MiB of values in the set `long`")
     option("--short-keys", int, 20_000_000, "keys in the set `short`")
-    option("--etcd-mib", int, 5120, "MiB of values in the set `etcd`")
+    option("--etcd-mib", int, 5120, "MiB of values in the sets `etcd` and `copied`")
     option("--scale", float, 1, "a factor for the sizes of all sets, to try the setup")
     option("--move-mib", float, 4, "the move rate of `join`, in MiB a second")
     option("--overwrite-share", float, 0.6, "puts for each key in `overwrite`")
