@@ -126,7 +126,8 @@ def measure(part: Part, subject: Cluster | Etcd, options: Namespace) -> dict[str
         signal.alarm(options.fill_secs + options.limit_secs)
         if part not in (storage.fill, storage.in_turn):
             subject.prepare()
-            signal.alarm(options.limit_secs + (options.overwrite_secs if part is storage.overwrite else 0))
+            writes: dict[Part, int] = {storage.overwrite: options.overwrite_secs, backups.backup: options.fill_secs}
+            signal.alarm(options.limit_secs + writes.get(part, 0))
         subject.reports.clear()
         for node in subject.nodes:
             node.reset_peak()

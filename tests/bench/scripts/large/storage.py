@@ -192,8 +192,9 @@ def in_turn(cluster: Cluster) -> Figures:
         for each in (cluster, baseline):
             each.fill()
         for mix in ("put", "get"):
-            words = f"--mix {mix} --out 256 --warm-up 300ms --duration {options.secs * 200}ms"
-            rounds = [[each.bench(words) for each in (cluster, baseline)] for _ in range(5)]
+            words = f"--mix {mix} --out 256 --warm-up 200ms --duration {options.secs * 60}ms"
+            # Short turns meet the same swings of a shared machine.
+            rounds = [[each.bench(words) for each in (cluster, baseline)] for _ in range(25)]
             for name, reports in zip(("", f", version {version[0]}"), zip(*rounds, strict=True), strict=True):
                 yield f"{mix}s per second{name}", statistics.median(one["operations_per_second"] for one in reports)
                 cpu = statistics.median(one["servers"]["cpu_micros_per_operation"] for one in reports)
