@@ -29,6 +29,8 @@ const HASHES: &str = "hashes";
 const PART_BYTES: u64 = 8 * 1024 * 1024;
 /// S3 takes 10,000.
 const PARTS_MAX: u64 = 9_000;
+/// A file in a directory is written and synced in such parts. One sync of it all would stall a node's log on the same disk.
+const SYNCED_PART_BYTES: u64 = 2 * 1024 * 1024;
 
 type Recipient = Box<dyn age::Recipient + Send + Sync>;
 
@@ -88,7 +90,10 @@ impl<'a> Uploads<'a> {
 
     pub(crate) fn begin(&self, shard: ShardId, file: &FileDescription) -> Result<Upload<'_>> {
         let name = format!("{}-{:016x}", self.source(shard, file), fastrand::u64(..));
-        let part_bytes = PART_BYTES.max(file.bytes / PARTS_MAX) as usize;
+        let part_bytes = match self.store.directory {
+            Some(_) => SYNCED_PART_BYTES as usize,
+            None => PART_BYTES.max(file.bytes / PARTS_MAX) as usize,
+        };
         let writer =
             BufWriter::with_capacity(Arc::clone(&self.store.objects), path(BACKUP_DIRECTORY, &name), part_bytes);
         let (encrypted, recipients) = (Encrypted::default(), self.recipients.values().map(|key| &**key as _));
@@ -128,10 +133,22 @@ impl Upload<'_> {
     }
 
     async fn send(&mut self, bytes: Bytes) -> Result<()> {
+        if self.file.stored_bytes % SYNCED_PART_BYTES + bytes.len() as u64 >= SYNCED_PART_BYTES {
+            self.sync_parts().await?;
+        }
         self.hasher.update(&bytes);
         self.file.stored_bytes += bytes.len() as u64;
         let writer = self.writer.as_mut().expect("only `finish` takes it");
         self.uploads.store.ask("write to", writer.put(bytes)).await
+    }
+
+    /// Syncs what a directory has of the file so far. `object_store` stages it under this name, from its first part on.
+    async fn sync_parts(&mut self) -> Result<()> {
+        let store = self.uploads.store;
+        let Some(directory) = &store.directory else { return Ok(()) };
+        let staged = directory.join(BACKUP_DIRECTORY).join(format!("{}#1", self.file.name));
+        let syncing = spawn_blocking(move || std::fs::File::open(staged).map_or(Ok(()), |file| file.sync_data()));
+        store.ask("write to", async { syncing.await? }).await
     }
 
     /// Makes the file durable, and then says that it is complete.
