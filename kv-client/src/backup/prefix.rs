@@ -8,9 +8,9 @@ use kv_client::{
     Client, Consistency, Durability,
     admin::backup_calls::{Nodes, lock},
 };
-use kv_core::backup::{BackupEntry, Restore};
+use kv_core::backup::BackupEntry;
 
-use super::{error::Result, restore::note_everywhere, verify::Verified};
+use super::{error::Result, verify::Verified};
 
 /// So many batches of up to 128 puts are under way at once.
 const BATCHES_AT_ONCE: usize = 4;
@@ -70,7 +70,7 @@ impl Verified {
     pub async fn restore_prefix(&self, client: &Client, prefix: &[u8]) -> Result<u64> {
         let nodes = Nodes::of(client).await?;
         if nodes.cluster_id() != self.backup.cluster {
-            self.store.tracker.run(note_everywhere(&nodes, Restore::default(), self.floor())).await?;
+            self.store.tracker.run(self.leap(&nodes)).await?;
         }
         let put = |BackupEntry { key, entry, ttl }| {
             let put = client.put(key.as_bytes(), entry.value.as_bytes().clone());

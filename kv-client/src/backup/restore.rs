@@ -78,11 +78,7 @@ impl Verified {
     pub async fn restore(&self, client: &Client) -> Result<u64> {
         let restoring = async {
             let (nodes, shards) = (Nodes::of(client).await?, &self.backup.manifest.shards);
-            let mut restore = next_restore(client, &nodes, &self.backup).await?;
-            if restore.progress == Restore::CHECKING {
-                close_if_empty(client, &nodes, restore, &self.backup).await?;
-                restore.progress = Restore::WRITING;
-            }
+            let restore = self.close(client, &nodes).await?;
             advance(&nodes, restore).await?;
             note_everywhere(&nodes, restore, self.floor()).await?;
             let (first, mut written) = ((restore.progress - Restore::WRITING) as usize, 0);
@@ -96,8 +92,42 @@ impl Verified {
         self.store.tracker.run(Box::pin(restoring)).await
     }
 
+    /// Begins [`Self::restore`]: closes the cluster to writes, and proves it empty. Call it before [`Self::restore_users`], so that
+    /// a cluster which refuses the keys gets no users.
+    ///
+    /// # Errors
+    /// As [`Self::restore`].
+    pub async fn begin_restore(&self, client: &Client) -> Result<()> {
+        self.store.tracker.run(Box::pin(async { self.close(client, &Nodes::of(client).await?).await.map(drop) })).await
+    }
+
+    async fn close(&self, client: &Client, nodes: &Nodes) -> Result<Restore> {
+        let mut restore = next_restore(client, nodes, &self.backup).await?;
+        if restore.progress == Restore::CHECKING {
+            close_if_empty(client, nodes, restore, &self.backup).await?;
+            restore.progress = Restore::WRITING;
+        }
+        Ok(restore)
+    }
+
+    /// Makes the revisions and write tokens of a serving cluster differ from those of the backup's, by a restore that has ended.
+    pub(super) async fn leap(&self, nodes: &Nodes) -> Result<()> {
+        let mut restores = note_everywhere(nodes, Restore::default(), 0).await?;
+        restores.push(last_restore(nodes).await?);
+        if let Some(running) = restores.iter().find(|restore| restore.is_running()) {
+            return Err(in_the_way(*running));
+        }
+        let number = restores.iter().map(|restore| restore.number).max().unwrap_or(0).saturating_add(1);
+        let ended = Restore { number, backup: 0, progress: Restore::ENDED };
+        // The meta shard decides between this and a whole restore that begins now.
+        match note(nodes, META_SHARD, ended, 0).await?.1 {
+            other if other.is_running() => Err(in_the_way(other)),
+            _ => note_everywhere(nodes, ended, self.floor()).await.map(drop),
+        }
+    }
+
     /// A revision above all that the backup's cluster can have given, also after the backup.
-    pub(super) fn floor(&self) -> u64 {
+    fn floor(&self) -> u64 {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Leap::new(now.as_micros() as u64, fastrand::u64(..)).from(highest)
@@ -150,7 +180,9 @@ async fn check_empty(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<
 fn in_the_way(Restore { backup, progress, .. }: Restore) -> Error {
     Error::Invalid(match progress {
         Restore::ENDED => "another `kv restore` has finished or cancelled this restore".to_owned(),
-        Restore::CANCELLED => "a restore is half cancelled; finish that with `kv restore --cancel`".to_owned(),
+        Restore::CANCELLED => {
+            "a restore is half cancelled, by a person or a recovery; finish that with `kv restore --cancel`".to_owned()
+        }
         _ => format!(
             "the cluster is restoring another backup; go on with --at {backup:016x}, or give that up with `kv restore --cancel`"
         ),
@@ -180,7 +212,7 @@ async fn end(nodes: &Nodes, restore: Restore) -> Result<()> {
 }
 
 /// Has all shards with keys take a note, and returns their restores. Their arcs show that no split child was missed.
-pub(super) async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
+async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
     let mut retries = nodes.retries();
     loop {
         let mut shards: Vec<_> = nodes.with_map(|map| Some(map.map().shards.iter().map(|row| row.shard).collect()))?;

@@ -124,8 +124,7 @@ impl Store {
             self.remove_halves().await?;
             run.uploads.look().await?;
             let manifest = run.copy().await?;
-            store_lock.renew().await?;
-            let backup = written.insert(self.write_manifest(manifest).await?);
+            let backup = written.insert(self.write_manifest(manifest, &store_lock).await?);
             is_noted = timeout(CLEAN_UP_WAIT, run.note(backup)).await.unwrap_or(false);
             match options.keep {
                 Some(keep) => self.prune(backup, keep, &store_lock).await,

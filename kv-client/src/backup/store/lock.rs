@@ -98,7 +98,7 @@ impl<'a> Lock<'a> {
         Ok(())
     }
 
-    fn check_age(&self) -> Result<()> {
+    pub(super) fn check_age(&self) -> Result<()> {
         let age = lock(&self.written).and_then(|written| written.elapsed().ok());
         if age > Some(VALID_FOR) { Err(self.expired()) } else { Ok(()) }
     }

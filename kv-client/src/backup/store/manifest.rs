@@ -18,7 +18,7 @@ use kv_core::{
 use object_store::{ObjectMeta, ObjectStoreExt};
 use serde::{Deserialize, Serialize};
 
-use super::{Store, is_hex, path, sha256};
+use super::{Store, is_hex, lock::Lock, path, sha256};
 use crate::backup::error::{Error, Result};
 
 const FOLDER: &str = "backups";
@@ -169,12 +169,17 @@ impl Store {
     }
 
     /// Makes the backup exist.
-    pub(crate) async fn write_manifest(&self, manifest: Manifest) -> Result<Backup> {
+    pub(crate) async fn write_manifest(&self, manifest: Manifest, lock: &Lock<'_>) -> Result<Backup> {
         let bytes = serde_json::to_vec_pretty(&manifest).expect("it has only texts, numbers and lists");
         let (id, time) = (sha256(&bytes)[..16].to_owned(), UNIX_EPOCH + Duration::from_millis(manifest.millis));
         // Some file systems take no colon.
         let name = format!("{}-{id}.json", humantime::format_rfc3339_millis(time)).replace(':', "_");
+        lock.renew().await?;
         self.put(&path(FOLDER, &name), bytes).await?;
+        // During a suspend of this machine, another backup may have removed the files that no manifest named yet.
+        if let Err(expired) = lock.check_age() {
+            return self.remove(&path(FOLDER, &name)).await.and(Err(expired));
+        }
         Ok(Backup::new(id, time, manifest))
     }
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::{ClusterState, is_cluster_key};
 use crate::{
     model::{
+        backup::Restore,
         codec::{CodecError, Reader},
         command::{ClusterCommand, ClusterOutcome, CommandOutcome, NotChanged},
         level::Level,
@@ -86,6 +87,10 @@ impl MetaShard {
         if let ClusterCommand::Recover(map) = command {
             header.level = header.level.max(map.members.level);
             header.revision = header.revision.max(Revision(map.version.0));
+            if header.notes.restore.is_running() {
+                // Shards may have lost entries that its progress counts as written.
+                header.notes.restore.progress = Restore::CANCELLED;
+            }
             for node in self.cluster.recover(map, &self.nodes, &mut changes) {
                 self.record_node(records, &node);
             }

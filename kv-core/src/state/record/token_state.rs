@@ -55,11 +55,11 @@ pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -
 
 /// The fate of a token that a client has brought.
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
-    let token = flip_tag(header, cluster, token);
+    let (has_tag, token) = (token.term.0 >> TERM_BITS != 0, flip_tag(header, cluster, token));
     match (token.term.0 >> TERM_BITS, header.notes.restore.number) {
         (0, _) | (_, 0) => durability(header, token),
         // This replica may not have applied a later restore yet.
-        _ if token.index > header.index => TokenState::Undecided,
+        _ if has_tag && token.index > header.index => TokenState::Undecided,
         _ => TokenState::Forgotten,
     }
 }
@@ -115,7 +115,7 @@ mod tests {
         header.notes.restore.number = 1;
         let given = flip_tag(&header, own, plain);
         assert_eq!(tagged_durability(&header, own, given), TokenState::Durable);
-        for foreign in [plain, flip_tag(&header, lost, plain)] {
+        for foreign in [plain, Token { index: LogIndex(9), ..plain }, flip_tag(&header, lost, plain)] {
             assert_eq!(tagged_durability(&header, own, foreign), TokenState::Forgotten);
         }
         header.notes.restore.number = 2;

@@ -4,9 +4,10 @@ use super::*;
 use crate::model::{
     backup::{BackupNotes, Note, Restore},
     command::{
-        Lifetime, Mutation, Transaction,
+        ClusterCommand, Lifetime, Mutation, Transaction,
         two_phase::{Owner, Prepare, Step},
     },
+    level::Level,
     types::Generation,
 };
 
@@ -55,4 +56,14 @@ fn between_its_notes_only_the_restore_writes() {
     assert_eq!(apply(restored(1)), CommandOutcome::RestoreOver, "a batch that comes late");
     assert_eq!(replica.get(&key(0)).unwrap().value, value("client"));
     replica.reload();
+}
+
+#[test]
+fn a_restore_does_not_go_on_after_a_recovery() {
+    let (mut meta, mut map) = (Replica::new(None), crate::membership::founding::tests::record(1, 1, 1).layout());
+    map.members.level = Level::NEWEST;
+    let recover = Command::Cluster(Box::new(ClusterCommand::Recover(map)));
+    meta.apply(Term(1), &[recover.clone(), note(Restore::CHECKING), note(Restore::WRITING + 2), recover]);
+    meta.apply(Term(1), &[note(Restore::WRITING + 3)]);
+    assert_eq!(meta.state.header().notes.restore.progress, Restore::CANCELLED);
 }

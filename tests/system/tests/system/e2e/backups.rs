@@ -101,3 +101,18 @@ async fn the_calls_on_backups_run_in_a_task_of_their_own() {
     });
     assert_eq!(task.await.unwrap().unwrap(), [1; 3]);
 }
+
+#[tokio::test]
+async fn a_cluster_that_takes_a_foreign_prefix_confirms_no_write_of_the_lost_one() {
+    let (_directory, store) = store().await;
+    let start = async || TestCluster::start_with(1, None, |config| config.shards = 1).await.unwrap();
+    let (lost, successor) = (start().await, start().await);
+    let (old, new) = (client(&lost).await, client(&successor).await);
+    old.put("key", "kept").await.unwrap();
+    let backup = store.back_up(&old, &BackupOptions::default()).await.unwrap().backup;
+    let token = old.put("key", "lost").durability(Durability::Async).await.unwrap().token.unwrap();
+    while new.put("other", "").await.unwrap().token.unwrap().index <= token.index {}
+    let verified = store.verify(&backup).await.unwrap();
+    until("the prefix is restored", || async { verified.restore_prefix(&new, b"").await.ok() }).await;
+    assert_eq!(new.wait_durable(token).await.unwrap(), Fate::Unknown);
+}

@@ -90,6 +90,9 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
     }
 
     let writing = async {
+        if wanted.with_users && prefix.is_none() {
+            verified.begin_restore(&client).await?;
+        }
         // Users come first: once all keys are there, the same command would be refused.
         let users = if wanted.with_users { verified.restore_users(&client).await? } else { Vec::new() };
         match prefix {
