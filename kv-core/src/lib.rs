@@ -52,7 +52,7 @@ pub use self::{
 pub use self::{
     membership::{founding, identity, placement},
     model::{
-        codec,
+        cluster_settings, codec,
         command::{self, counter},
         configuration, error, leap, level, policy, range, ring, shard_map, types,
     },

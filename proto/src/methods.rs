@@ -83,7 +83,7 @@ methods! {
     /// Follows the shard map.
     WatchTopology { path: "/kv.v1.Cluster/WatchTopology", label: "other", effect: Read, need: Any, peers: Never }
     /// Reads the state of a node.
-    Status { path: "/kv.v1.Cluster/Status", label: "other", effect: Read, need: Monitor, peers: Never }
+    Status { path: "/kv.v1.Cluster/Status", label: "other", effect: Read, need: Monitor, peers: Members }
     /// Hands the leadership of a shard to another node.
     TransferLeader { path: "/kv.v1.Cluster/TransferLeader", label: "other", effect: Write, need: Admin, peers: Never }
     /// Drains or removes a node.
@@ -94,7 +94,7 @@ methods! {
     SplitShard { path: "/kv.v1.Cluster/SplitShard", label: "other", effect: Write, need: Admin, peers: Members }
     /// Lets an upgraded cluster change by itself.
     AcceptPlan { path: "/kv.v1.Cluster/AcceptPlan", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Holds the level, or invites hosts for good.
+    /// Holds the level, invites hosts for good, or changes a setting.
     ChangePolicy { path: "/kv.v1.Cluster/ChangePolicy", label: "other", effect: Write, need: Admin, peers: Members }
     /// Lets a host join.
     Invite { path: "/kv.v1.Cluster/Invite", label: "other", effect: Write, need: Admin, peers: Never }

@@ -1,4 +1,4 @@
-//! Names of nodes and shards, and sizes, in sentences.
+//! Names of nodes and shards, sizes and times, in sentences.
 
 use kv_core::types::{META_SHARD, NodeId, ShardId};
 
@@ -6,13 +6,13 @@ use kv_core::types::{META_SHARD, NodeId, ShardId};
 const NAMES_MAX: usize = 16;
 
 /// "node 1", or "nodes 1, 2 and 3".
-pub(super) fn node_names(nodes: &[NodeId]) -> String {
+pub fn node_names(nodes: &[NodeId]) -> String {
     let numbers: Vec<_> = nodes.iter().map(ToString::to_string).collect();
     format!("{} {}", if numbers.len() == 1 { "node" } else { "nodes" }, listed(&numbers))
 }
 
 /// "shard 7", "the meta shard", or "shards 1, 2 and meta".
-pub(super) fn shard_names(shards: &[ShardId]) -> String {
+pub fn shard_names(shards: &[ShardId]) -> String {
     match shards {
         [META_SHARD] => "the meta shard".to_owned(),
         [shard] => format!("shard {shard}"),
@@ -26,13 +26,25 @@ pub(super) fn shard_names(shards: &[ShardId]) -> String {
 }
 
 /// "900 B", or "1.2 GiB".
-pub(super) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     match (bytes.max(1).ilog2() / 10).min(4) as usize {
         0 => format!("{bytes} B"),
         unit => {
             format!("{:.1} {}", bytes as f64 / (1_u64 << (10 * unit)) as f64, ["KiB", "MiB", "GiB", "TiB"][unit - 1])
         }
     }
+}
+
+/// "1 node", or "3 nodes".
+pub fn count(number: u64, what: &str) -> String {
+    format!("{number} {what}{}", if number == 1 { "" } else { "s" })
+}
+
+/// "40 seconds", or "3 days".
+pub fn span(seconds: u64) -> String {
+    let units = [(365 * 86_400, "year"), (86_400, "day"), (3_600, "hour"), (60, "minute")];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "second"));
+    count(seconds / length, unit)
 }
 
 fn listed(names: &[String]) -> String {

@@ -29,7 +29,9 @@
 #[cfg(any(feature = "backup", feature = "cli"))]
 #[doc(hidden)] // For the module `backup`, also as a part of `kv`.
 pub mod backup_calls;
-mod format;
+pub mod doctor;
+#[doc(hidden)] // For the programs of this repository.
+pub mod format;
 mod handle;
 mod members;
 mod policy;
@@ -51,6 +53,7 @@ pub use self::{
         layout::{Layout, Node, Plan, Replica, Shard, Standing},
         outlook::{Outlook, RepairHold},
         reason::{Reason, Step},
+        settings::Setting,
     },
     users::{
         Act, Changed, NewToken, User, UserList,

@@ -1,8 +1,8 @@
-//! The standing decisions of administrators: the hold of the cluster's level, and invitations without an end.
+//! The standing decisions of administrators: the hold of the cluster's level, invitations without an end, and settings.
 
 use futures_util::future::join_all;
 use kv_core::{level::Level, types::NodeId};
-use kv_proto::v1::{ChangePolicyRequest, change_policy_request::Change, cluster_client::ClusterClient};
+use kv_proto::v1::{ChangePolicyRequest, SettingChange, change_policy_request::Change, cluster_client::ClusterClient};
 use tokio::time::timeout_at;
 use tonic::Code;
 
@@ -71,6 +71,25 @@ impl Admin {
     /// If the meta shard does not answer.
     pub async fn standing_invitations(&self) -> Result<Vec<String>> {
         self.change_policy(None).await
+    }
+
+    /// Gives all nodes a value for one of [`Layout::settings`](super::Layout::settings), in place of their own. A lower
+    /// `replication` deletes replicas.
+    ///
+    /// # Errors
+    /// `Invalid` for a wrong name or value, with the nearest right one. After an unknown outcome, repeat the call.
+    pub async fn set(&self, name: &str, value: &str) -> Result<()> {
+        let change = SettingChange { name: name.to_owned(), value: Some(value.to_owned()) };
+        self.change_policy(Some(Change::Setting(change))).await.map(drop)
+    }
+
+    /// Lets each node go by its own value again. No shard gives up a replica for that.
+    ///
+    /// # Errors
+    /// As [`Admin::set`].
+    pub async fn unset(&self, name: &str) -> Result<()> {
+        let change = SettingChange { name: name.to_owned(), value: None };
+        self.change_policy(Some(Change::Setting(change))).await.map(drop)
     }
 
     async fn change_policy(&self, change: Option<Change>) -> Result<Vec<String>> {

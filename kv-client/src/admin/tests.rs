@@ -51,6 +51,7 @@ fn shard(id: u64, nodes: &[u64]) -> Shard {
         replicas: replicas(nodes),
         plan: None,
         splits_into: None,
+        is_stopped: false,
         copying: Vec::new(),
         reason: None,
     }

@@ -4,6 +4,7 @@
 
 pub(crate) mod backup;
 mod bounds;
+pub mod cluster_settings;
 pub mod codec;
 pub mod command;
 pub mod configuration;

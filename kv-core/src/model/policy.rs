@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{
+    cluster_settings::{ClusterSettings, Setting, encode_value},
     codec::{CodecError, Reader, put_bytes, put_u8},
     shard_map::ADDRESS_BYTES_MAX,
 };
@@ -17,6 +18,8 @@ pub struct Policy {
     pub holds_level: bool,
     /// Patterns of the hosts on which nodes may join a cluster with TLS.
     pub invited: BTreeSet<String>,
+    /// The settings that change while the cluster runs.
+    pub settings: ClusterSettings,
 }
 
 /// A change of them. A second one of the same kind changes nothing.
@@ -30,6 +33,8 @@ pub enum PolicyChange {
     Invite(String),
     /// Removes one.
     Withdraw(String),
+    /// Gives a setting a valid value, or leaves it to each node.
+    Set(Setting, Option<u64>),
 }
 
 /// Whether a host matches a pattern, in which one `*` stands for any text without a dot or a colon.
@@ -49,6 +54,7 @@ impl Policy {
             PolicyChange::HoldLevel(holds) => next.holds_level = *holds,
             PolicyChange::Invite(pattern) => drop(next.invited.insert(pattern.clone())),
             PolicyChange::Withdraw(pattern) => drop(next.invited.remove(pattern)),
+            PolicyChange::Set(setting, value) => next.settings.set(*setting, *value),
         }
         (next.invited.len() <= INVITED_MAX).then_some(next)
     }
@@ -57,13 +63,17 @@ impl Policy {
         let mut out = vec![u8::from(self.holds_level)];
         super::codec::put_varint(&mut out, self.invited.len() as u64);
         self.invited.iter().for_each(|pattern| put_bytes(&mut out, pattern.as_bytes()));
+        if self.settings.version() > 0 {
+            out.extend(self.settings.encode());
+        }
         out
     }
 
     pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let holds_level = reader.bool()?;
         let invited = (0..reader.count(1)?).map(|_| decode_pattern(reader)).collect::<Result<_, _>>()?;
-        Ok(Self { holds_level, invited })
+        let settings = (reader.remaining() > 0).then(|| ClusterSettings::decode(reader)).transpose()?;
+        Ok(Self { holds_level, invited, settings: settings.unwrap_or_default() })
     }
 }
 
@@ -76,6 +86,10 @@ impl PolicyChange {
                 put_u8(out, if matches!(self, Self::Invite(_)) { 2 } else { 3 });
                 put_bytes(out, pattern.as_bytes());
             }
+            Self::Set(setting, value) => {
+                out.extend([4, *setting as u8]);
+                encode_value(*value, out);
+            }
         }
     }
 
@@ -85,6 +99,10 @@ impl PolicyChange {
             1 => reader.bool().map(Self::HoldLevel),
             2 => decode_pattern(reader).map(Self::Invite),
             3 => decode_pattern(reader).map(Self::Withdraw),
+            4 => {
+                let setting = *Setting::ALL.get(usize::from(reader.u8()?)).ok_or(CodecError("a known setting"))?;
+                Ok(Self::Set(setting, setting.decode_value(reader)?))
+            }
             _ => Err(CodecError("a known change of the policy")),
         }
     }
@@ -109,6 +127,19 @@ mod tests {
         {
             assert!(!matches(pattern, host), "{pattern} {host}");
         }
+    }
+
+    #[test]
+    fn settings_keep_their_bytes_and_only_valid_values_decode() {
+        let (change, mut bytes) = (PolicyChange::Set(Setting::RepairMinutes, Some(30)), Vec::new());
+        change.encode(&mut bytes);
+        assert_eq!(bytes, [4, 4, 1, 30]);
+        let decode = |bytes: Vec<u8>| PolicyChange::decode(&mut Reader::new(bytes.into()));
+        assert_eq!(decode(bytes).unwrap(), change);
+        assert!([[4, 4, 1, 61], [4, 0, 1, 0], [4, 7, 1, 1]].iter().all(|bytes| decode(bytes.to_vec()).is_err()));
+        let policy = Policy::default().after(&change).unwrap().after(&change).unwrap();
+        assert_eq!(policy.encode(), [0, 0, 1, 0, 0, 0, 0, 1, 30, 0, 0]);
+        assert_eq!(Policy::decode(&mut Reader::new(policy.encode().into())).unwrap(), policy);
     }
 
     #[test]

@@ -81,16 +81,30 @@ impl<S: StateStore> Node<S> {
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.backup_files.advance(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
+        self.setting_sync.follow_meta(&self.replicas, &mut self.surroundings.settings);
         self.peers.tick();
         self.claims.tick(self.surroundings.settings.tick_micros, &self.peers);
         if self.surroundings.clock.tick().is_multiple_of(MEMBERS_TICKS) {
             self.tick_members(outputs);
         }
         let room_bytes = self.surroundings.room_bytes();
-        self.planning.tick(room_bytes, &self.peers, &mut self.replicas, self.surroundings.view(), outputs);
+        self.planning.tick(
+            room_bytes,
+            &self.setting_sync,
+            &self.peers,
+            &mut self.replicas,
+            self.surroundings.view(),
+            outputs,
+        );
         let (splits, mut scope) = self.lend_to_splits(outputs);
         splits.tick(&mut scope);
-        self.repair.tick(&self.peers, &mut self.replicas, self.surroundings.view(), outputs);
+        self.repair.tick(
+            self.setting_sync.dead_minutes(),
+            &self.peers,
+            &mut self.replicas,
+            self.surroundings.view(),
+            outputs,
+        );
         self.user_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         coordinator.tick(&mut shards, &mut cx);
@@ -142,7 +156,13 @@ impl<S: StateStore> Node<S> {
                 map_sync::described(from, &description, replicas, &surroundings.map, outputs);
             }
             PeerMessage::ClusterTell(fact) => meta::reported(from, *fact, replicas, surroundings.view(), outputs),
-            PeerMessage::DiskUsage(usage) => self.planning.usage_told(from, &usage, replicas, &surroundings.map),
+            PeerMessage::DiskUsage(usage) => {
+                self.planning.usage_told(from, &usage, replicas, &surroundings.map);
+                self.setting_sync.tell(from, outputs);
+            }
+            PeerMessage::Settings(told) => {
+                self.setting_sync.told(from, &told, &surroundings.map, &mut surroundings.settings)
+            }
             PeerMessage::Unheard { nodes } => self.repair.unheard_told(from, nodes, replicas),
             PeerMessage::UsersVersion(version) => self.user_sync.version_told(from, version, replicas, outputs),
             PeerMessage::UsersTell { users, is_current } => {

@@ -57,7 +57,7 @@ use self::{
 };
 pub use self::{
     first_start::{OpenLogError, open_log},
-    members::{planning::PlannerStatus, repair::RepairHold},
+    members::{planning::PlannerStatus, repair::RepairHold, setting_sync::SettingSync},
     open::{OpenError, Opening},
     status::NodeStatus,
     surroundings::clock::STEADY_STEP_MICROS_MAX,
@@ -88,6 +88,7 @@ pub struct Node<S> {
     peers: Peers,
     map_sync: MapSync,
     user_sync: UserSync,
+    setting_sync: SettingSync,
     levels: Levels,
     lifecycle: Lifecycle,
     repair: Repair,
@@ -196,6 +197,7 @@ impl<S: StateStore> Node<S> {
     }
 
     fn map_changed(&mut self, outputs: &mut Vec<Output>) {
+        self.setting_sync.follow_meta(&self.replicas, &mut self.surroundings.settings);
         outputs.push(Output::MapChanged(self.map().clone()));
         self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
         // A quiescent replica does not look at the map.

@@ -7,7 +7,7 @@ use super::{
     coordinator::Coordinator,
     members::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
-        user_sync::UserSync,
+        setting_sync::SettingSync, user_sync::UserSync,
     },
     replicas::{Replicas, backup_files::BackupFiles, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
     splits::Splits,
@@ -108,6 +108,7 @@ impl<S: StateStore> Node<S> {
         let replicas = open_replicas(node, &founding, recovered, &footers, &settings, seed)?;
         let (map_sync, map) = MapSync::open(founding, stored);
         let mut opened = Self {
+            setting_sync: SettingSync::new(&settings, record.replication),
             surroundings: Surroundings {
                 node,
                 cluster: record.cluster_id(),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Node, members::planning::PlannerStatus, surroundings::Surroundings};
+use super::{Node, SettingSync, members::planning::PlannerStatus, surroundings::Surroundings};
 use crate::{
     membership::placement::Tolerance,
     model::{
@@ -71,6 +71,12 @@ impl<S: StateStore> Node<S> {
         self.replicas.state(META_SHARD).map(ShardState::policy)
     }
 
+    /// The settings that change while the cluster runs, as this node knows them.
+    #[must_use]
+    pub fn cluster_settings(&self) -> &SettingSync {
+        &self.setting_sync
+    }
+
     /// The last backup and the last restore; `None` unless this node leads the meta shard.
     #[must_use]
     pub fn backup_notes(&self) -> Option<BackupNotes> {
@@ -114,7 +120,7 @@ impl<S: StateStore> Node<S> {
     /// The failures that the cluster can bear, with the nodes that this one hears.
     #[must_use]
     pub fn tolerance(&self) -> Tolerance {
-        self.planning.tolerance(&self.peers, self.map())
+        Tolerance::new(self.map(), self.setting_sync.replication(), |_, node| self.peers.hears(node))
     }
 
     /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use axum::http::HeaderMap;
 use kv_core::{
     error::{Error, ErrorKind},
-    users::{Proof, Rights, User, Users},
+    users::{Need, Proof, Rights, User, Users},
 };
 use tokio::time::sleep;
 use tonic::Extensions;
@@ -62,6 +62,12 @@ impl Caller {
 
     pub(super) fn user_in<'a>(&self, users: &'a Users) -> Option<&'a Arc<User>> {
         users.identify(&self.proof, clock::seconds())
+    }
+
+    /// Whether the caller, whom the guard has let in, may also see something. A member decides for its own callers.
+    pub(crate) fn may(&self, security: &Security, need: Need<'_>) -> bool {
+        let has_right = |users: Arc<Users>| self.user_in(&users).is_some_and(|user| user.rights.allow(need));
+        self.is_forwarded() || security.users.table().is_none_or(has_right)
     }
 
     /// The audit log's line for an operation of this caller.

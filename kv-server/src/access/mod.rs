@@ -2,7 +2,7 @@
 //!
 //! | port | call | the caller needs |
 //! |---|---|---|
-//! | clients, HTTP | health checks | nothing |
+//! | clients, HTTP | health checks, and the files of the page, which hold no data | nothing |
 //! | clients, HTTP | all others, while authentication is off | a client's certificate, unless the settings waive it; never a node's |
 //! | clients, HTTP | all others, once it is on | to be a user with the right that the [table of methods](kv_proto::methods) names |
 //! | any | an operation on a key | the right that the decoded operation names ([`Admission::admit`]) |
@@ -62,21 +62,25 @@ const HEALTH: [&str; 2] = ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Heal
 const HTTP_HEALTH: [&str; 2] = ["/health", "/ready"];
 /// The beginning of all paths of the HTTP port that serve keys.
 pub(crate) const HTTP_DATA: &str = "/v1/";
+/// The files of the page.
+pub(crate) const PAGE_FILES: [&str; 5] = ["/", "/ui/page.css", "/ui/page.js", "/ui/keys.js", "/ui/icon.svg"];
+/// The stream with all that the page shows of the cluster.
+pub(crate) const PAGE_EVENTS: &str = "/ui/events";
 
 /// The right that a call needs before its body is read.
 fn need_of(path: &str) -> Need<'static> {
     match path {
-        "/metrics" => Need::Monitor,
+        "/metrics" | PAGE_EVENTS => Need::Monitor,
         _ if path.starts_with(HTTP_DATA) => Need::Any,
         _ => Method::of_path(path).unwrap_or(Method::Other).need(),
     }
 }
 
 impl Attempt<'_> {
-    fn is_health_check(self) -> bool {
+    fn is_open_to_all(self) -> bool {
         match self {
             Self::Call(Port::Clients, path) => HEALTH.contains(&path),
-            Self::Call(Port::Http, path) => HTTP_HEALTH.contains(&path),
+            Self::Call(Port::Http, path) => HTTP_HEALTH.contains(&path) || PAGE_FILES.contains(&path),
             _ => false,
         }
     }
@@ -84,6 +88,9 @@ impl Attempt<'_> {
 
 /// Has each call of a port checked before its body is read.
 pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router {
+    // Inside the guard, so that only a caller who is let in can have spans sent.
+    #[cfg(feature = "traces")]
+    let routes = crate::telemetry::traces::Traces::wrap(shared.traces.get(), routes);
     if shared.security.tls.is_none() {
         return routes;
     }
@@ -125,7 +132,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
     let attempt = Attempt::Call(port, path);
     check(shared, &origin, attempt)?;
     let caller = Caller::new(origin, port, headers);
-    if port == Port::Peers || attempt.is_health_check() {
+    if port == Port::Peers || attempt.is_open_to_all() {
         return Ok(caller);
     }
     let Some(users) = shared.security.users.table() else { return Ok(caller) };
@@ -202,7 +209,7 @@ fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> 
             Err(unknown_call())
         }
         (Credentials::Plain, _) => Ok(()),
-        _ if attempt.is_health_check() => Ok(()),
+        _ if attempt.is_open_to_all() => Ok(()),
         (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
         (Credentials::Anonymous, _) if is_for_clients && !needs_certificate => Ok(()),
         (Credentials::Anonymous, _) => {

@@ -269,6 +269,7 @@ pub(super) fn policy_change(request: &v1::ChangePolicyRequest) -> Result<PolicyC
         Some(Change::HoldLevel(holds)) => PolicyChange::HoldLevel(*holds),
         Some(Change::Invite(text)) => PolicyChange::Invite(pattern(text)?),
         Some(Change::Withdraw(text)) => PolicyChange::Withdraw(pattern(text)?),
+        Some(Change::Setting(change)) => super::settings::parse(change)?,
     })
 }
 

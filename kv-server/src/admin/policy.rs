@@ -1,12 +1,12 @@
-//! The hold of the cluster's level, and standing invitations.
+//! The hold of the cluster's level, standing invitations, and settings.
 
 use std::sync::Arc;
 
 use kv_client::transport::host_of;
-use kv_core::{error::Error, level::Level, policy::PolicyChange};
+use kv_core::{cluster_settings::Setting, error::Error, level::Level, policy::PolicyChange};
 use kv_proto::v1::{self, change_policy_request::Change};
 
-use super::membership;
+use super::{membership, settings};
 use crate::{shared::Shared, support::clock};
 
 /// The words of the audit; `None` for a read.
@@ -17,7 +17,26 @@ pub(crate) fn describe(request: &v1::ChangePolicyRequest) -> Result<Option<Strin
         PolicyChange::HoldLevel(false) => Some("finish the upgrade".to_owned()),
         PolicyChange::Invite(pattern) => Some(format!("invite {pattern:?} for good")),
         PolicyChange::Withdraw(pattern) => Some(format!("withdraw the invitation of {pattern:?}")),
+        PolicyChange::Set(setting, None) => Some(format!("unset {}", setting.name())),
+        PolicyChange::Set(setting, Some(value)) => {
+            Some(format!("set {} to {}", setting.name(), settings::shown(setting, value)))
+        }
     })
+}
+
+/// Refuses more replicas than there are nodes for.
+pub(crate) fn check(shared: &Shared, request: &v1::ChangePolicyRequest) -> Result<(), Error> {
+    let PolicyChange::Set(Setting::Replication, Some(wanted)) = membership::policy_change(request)? else {
+        return Ok(());
+    };
+    let map = shared.view.known_map()?;
+    let nodes = map.map().nodes.iter().filter(|node| map.map().members.standing(node.node).takes_replicas()).count();
+    if wanted <= nodes as u64 {
+        return Ok(());
+    }
+    Err(Error::invalid(format!(
+        "{wanted} replicas need as many active nodes, and the cluster has {nodes}; add nodes first"
+    )))
 }
 
 /// Carries out the request of an administrator.
@@ -37,6 +56,9 @@ pub(crate) async fn change(
             Err(Error::invalid("a cluster without TLS needs no invitation"))
         }
         None | Some(Change::HoldLevel(false)) if level < Level::GENERATIONS => Ok(v1::ChangePolicyResponse::default()),
+        Some(Change::Setting(_)) if level < Level::GENERATIONS => Err(Error::invalid(format!(
+            "settings need level 3, and the cluster is at {level}; upgrade all nodes, and end any hold with `kv upgrade finish`"
+        ))),
         _ => membership::apply_to_policy(shared, request).await,
     }
 }

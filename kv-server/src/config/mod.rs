@@ -12,6 +12,7 @@ use std::{
 
 use kv_client::transport::host_of;
 use kv_core::{
+    cluster_settings::MOVED_BYTES_MIN,
     founding::{FoundingSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     settings::Settings,
     shard_map::ADDRESS_BYTES_MAX,
@@ -41,9 +42,6 @@ const ELECTION_TICKS_MAX: u64 = 10_000;
 
 /// Most event loops. One of them runs all turns, and can't keep more busy.
 const LOOPS_MAX: usize = 16;
-
-/// Least rate of moves, and least size for splits. At a lower rate a stream would be given up between two pieces.
-const MOVED_BYTES_MIN: u64 = 65_536;
 
 /// Configuration of a server.
 #[derive(Clone, Debug)]
@@ -76,7 +74,11 @@ pub struct Config {
     pub http_listen: Option<String>,
     /// Whether the HTTP port also serves keys, under `/v1/`.
     pub http_data: bool,
-    /// Further names under which callers reach those keys, such as `kv.example.com`. IP addresses, `localhost` and the
+    /// Whether the HTTP port also serves the page that shows the cluster, at `/`.
+    pub ui: bool,
+    /// Whether that page offers to change keys. It needs `http_data`.
+    pub ui_write: bool,
+    /// Further names under which callers reach keys and page, such as `kv.example.com`. IP addresses, `localhost` and the
     /// hosts of the node's own addresses need no entry.
     pub http_hosts: Vec<String>,
     /// Origins of web pages that may use those keys, such as `https://app.example.com`.
@@ -102,6 +104,8 @@ pub struct Config {
     pub tls: Option<TlsConfig>,
     /// The audit log; `None` for none.
     pub audit_log: Option<AuditLog>,
+    /// The OpenTelemetry collector for traces, as `http://HOST:PORT`. It needs the feature `traces`.
+    pub traces: Option<String>,
     /// Approximate memory that the node may use, in bytes. All memory limits follow from it, except those that are set
     /// explicitly. Defaults to half of what the process may use.
     pub memory_bytes: Option<usize>,
@@ -143,6 +147,8 @@ impl Config {
             client_address: None,
             http_listen: None,
             http_data: false,
+            ui: false,
+            ui_write: false,
             http_hosts: Vec::new(),
             http_origins: Vec::new(),
             data: data.into(),
@@ -155,6 +161,7 @@ impl Config {
             insecure: false,
             tls: None,
             audit_log: None,
+            traces: None,
             memory_bytes: None,
             unread_bytes_max: 0,
             connections_max: CONNECTIONS_MAX,
@@ -244,6 +251,7 @@ impl Config {
             ));
         }
         Sites::check(self).or_else(mistake)?;
+        self.traces.as_deref().map_or(Ok(()), check_collector).or_else(mistake)?;
         self.check_settings()
     }
 
@@ -294,6 +302,22 @@ impl Config {
             return mistake("`join` names only this node itself; name some members of the cluster");
         }
         Ok(())
+    }
+}
+
+fn check_collector(url: &str) -> Result<(), String> {
+    if !url
+        .parse::<axum::http::Uri>()
+        .is_ok_and(|url| url.scheme_str() == Some("http") && url.port().is_some() && url.path() == "/")
+    {
+        return Err(format!(
+            "`traces` is {url:?}; it is a collector's port for gRPC, without TLS: http://127.0.0.1:4317"
+        ));
+    }
+    if cfg!(feature = "traces") {
+        Ok(())
+    } else {
+        Err("this build has no traces; build it with `--features traces`".to_owned())
     }
 }
 
@@ -388,6 +412,11 @@ mod tests {
         assert!(message(Config { node: NodeId(4), ..config() }).contains("node 4 is not in the cluster"));
         assert!(message(Config { shards: 0, ..config() }).contains("0 shards"));
         assert!(message(Config { weight: 0, ..config() }).contains("weight is 0"));
+        assert!(message(Config { ui: true, ..config() }).contains("--ui needs the HTTP port"));
+        assert!(message(Config { ui_write: true, ..config() }).contains("--http-data"));
+        let traced = |url: &str| Config { traces: Some(url.to_owned()), ..config() };
+        assert!(message(traced("localhost:4317")).contains("http://"));
+        assert_eq!(traced("http://localhost:4317").check().is_ok(), cfg!(feature = "traces"));
         assert!(message(Config { unread_bytes_max: 1_000, ..config() }).contains("1000 bytes of unread answers"));
         assert!(message(Config { memory_bytes: Some(1_000), ..config() }).contains("1000 bytes of memory"));
         let settings = Settings { election_ticks: 2, ..Settings::default() };

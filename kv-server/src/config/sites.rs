@@ -7,17 +7,24 @@ use super::Config;
 /// The configured names and origins, in the spelling that browsers send.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sites {
+    /// `--http-data`, `--ui` and `--ui-write`.
+    pub(crate) has_keys: bool,
+    pub(crate) has_page: bool,
+    pub(crate) has_editor: bool,
     hosts: Vec<String>,
     origins: Vec<String>,
 }
 
 impl Sites {
-    /// Those of a checked configuration; `None` if the HTTP port serves no data.
+    /// Those of a checked configuration; `None` if the HTTP port serves neither keys nor the page.
     pub(crate) fn of(config: &Config) -> Option<Self> {
         let own = [config.http_listen.as_deref(), config.own_address(), config.client_address.as_deref()];
         let own = own.into_iter().flatten().chain([config.client_listen.as_str(), "localhost"]);
         let hosts = own.chain(config.http_hosts.iter().map(String::as_str)).filter_map(authority);
-        config.http_data.then(|| Self {
+        (config.http_data || config.ui).then(|| Self {
+            has_keys: config.http_data,
+            has_page: config.ui,
+            has_editor: config.ui_write,
             hosts: hosts.map(|(host, _)| host).collect(),
             origins: config.http_origins.iter().filter_map(|text| origin(text)).collect(),
         })
@@ -25,8 +32,12 @@ impl Sites {
 
     /// Checks the settings, and says what to change.
     pub(super) fn check(config: &Config) -> Result<(), String> {
-        if config.http_data && config.http_listen.is_none() {
-            return Err("--http-data needs the HTTP port; pass --http HOST:PORT, such as 127.0.0.1:7301".to_owned());
+        if (config.http_data || config.ui) && config.http_listen.is_none() {
+            let flag = if config.http_data { "--http-data" } else { "--ui" };
+            return Err(format!("{flag} needs the HTTP port; pass --http HOST:PORT, such as 127.0.0.1:7301"));
+        }
+        if config.ui_write && !(config.ui && config.http_data) {
+            return Err("--ui-write needs the page and the keys; pass --ui and --http-data too".to_owned());
         }
         if let Some(text) = config.http_hosts.iter().find(|text| !matches!(authority(text), Some((_, None)))) {
             return Err(format!(

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kv_core::{
     checkpoint::job::{FileDescription, MANIFEST_FILES_MAX, Manifest},
+    cluster_settings::ClusterSettings,
     codec::{CodecError, Reader},
     command::{
         ClusterCommand,
@@ -99,6 +100,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             Body::Time(v1::TimeReport { micros: time.0, applied: applied.0, wants_answer })
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
+        PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
         }
@@ -221,6 +223,10 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             report: TimeReport { time: LogTime(micros), applied: LogIndex(applied), wants_answer },
         },
         Body::UsersVersion(version) => PeerMessage::UsersVersion(version),
+        Body::Settings(bytes) => {
+            let settings = ClusterSettings::decode(&mut Reader::new(bytes));
+            PeerMessage::Settings(Box::new(settings.map_err(|error| Error::invalid(error.to_string()))?))
+        }
         Body::UsersTell(v1::UsersTell { users, is_current }) => {
             let users = Users::decode(users).map_err(|error| Error::invalid(error.to_string()))?;
             PeerMessage::UsersTell { users: users.into(), is_current }

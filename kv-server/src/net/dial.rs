@@ -36,11 +36,19 @@ pub(crate) struct Dialer {
     tls: Option<Arc<NodeTls>>,
     /// Limits the log messages about failed TLS handshakes.
     failures: LogRateLimit,
+    /// The connections on which traced calls are passed on.
+    #[cfg(feature = "traces")]
+    pub(crate) for_traces: std::sync::Mutex<std::collections::BTreeMap<kv_core::types::NodeId, Channel>>,
 }
 
 impl Dialer {
     pub(crate) fn new(tls: Option<Arc<NodeTls>>) -> Self {
-        Self { tls, failures: LogRateLimit::default() }
+        Self {
+            tls,
+            failures: LogRateLimit::default(),
+            #[cfg(feature = "traces")]
+            for_traces: Default::default(),
+        }
     }
 
     /// Connects to a node: at `peer` with TLS, or at `plain` without it.

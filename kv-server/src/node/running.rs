@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     event_loop::{EventLoop, EventLoopParts},
-    tasks::{contact_list, disk_space},
+    tasks::{contact_list, disk_space, vitals},
     threads::client_loops::ClientLoops,
 };
 use crate::{
@@ -52,6 +52,10 @@ pub(super) fn run_loops(parts: EventLoopParts, around: Surroundings) -> io::Resu
     let mut client_loops = ClientLoops::default();
     let serves = async {
         shared.clients.set_loops(client_loops.start(config.loops - 1, runtime.handle(), &shared.identity)?);
+        #[cfg(feature = "traces")]
+        if let Some(traces) = config.traces.as_deref().map(crate::telemetry::traces::Traces::start).transpose()? {
+            shared.traces.get_or_init(|| traces);
+        }
         let closed = serve_ports(listeners, &config, &shared)?;
         spawn_tasks(&config, data, parts.description.join_request(), &shared);
         let node = EventLoop::new(parts);
@@ -96,6 +100,10 @@ fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Ar
     if let Some(tls) = shared.security.tls.clone() {
         shared.spawn("the monitor of certificates", |shared| async move { tls.follow_files(&shared.metrics).await });
     }
+    let minute =
+        Duration::from_micros(config.settings.tick_micros.saturating_mul(config.settings.silence_ticks.max(1)));
+    shared.spawn("the monitor of rates", vitals::note_rates);
+    shared.spawn("the monitor of growth", |shared| vitals::note_sizes(shared, minute));
     shared.spawn("the audit of events", cluster_events::record);
     shared.spawn("the copy of the users on the disk", |shared| async move {
         shared.security.users.keep_stored(&shared.identity, &shared.clients, &shared.stop).await;
@@ -154,4 +162,8 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     shared.lifecycle.closing_last.cancel();
     // Clients that are still connected lose their connection when the process ends.
     let _closed = timeout(CLOSE_WAIT, closed.peers.cancelled()).await;
+    #[cfg(feature = "traces")]
+    if let Some(traces) = shared.traces.get() {
+        traces.finish().await;
+    }
 }

@@ -14,9 +14,11 @@ use std::{
     time::Duration,
 };
 
+use futures_util::{Stream, StreamExt};
 use kv_client::transport::{host_of, names};
 use kv_core::{
     checkpoint::newest_footers,
+    cluster_settings::{LOG_LEVELS, Setting},
     level::Level,
     log::{Log, LogSettings, record::Recovered},
     node::{self, Node, OpenError, OpenLogError, Opening},
@@ -26,6 +28,7 @@ use kv_core::{
     users::load_users,
 };
 use tokio::sync::watch;
+use tokio_stream::wrappers::WatchStream;
 
 use super::{event_loop::description::OwnDescription, running::Surroundings};
 use crate::{
@@ -205,6 +208,13 @@ impl Server {
     pub fn reload_certificates(&self) -> Result<bool, Failure> {
         let reloaded = self.shared.security.tls.as_ref().map_or(Ok(false), |tls| tls.reload());
         reloaded.map_err(|reason| Failure::new(Trouble::Configuration, reason))
+    }
+
+    /// The cluster's setting `log-level`, now and after each change of a setting; `None` while the cluster has no value. The
+    /// program owns the logger, so it has to follow.
+    pub fn log_levels(&self) -> impl Stream<Item = Option<&'static str>> + Send + Unpin + use<> {
+        let levels = WatchStream::new(self.shared.settings.subscribe());
+        levels.map(|settings| LOG_LEVELS.get(settings.get(Setting::LogLevel)? as usize).copied())
     }
 
     /// Why it has ended or is about to end.

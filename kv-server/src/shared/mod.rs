@@ -14,7 +14,8 @@ pub(crate) mod view;
 use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use futures_util::FutureExt;
-use kv_core::types::NodeId;
+use kv_core::{cluster_settings::ClusterSettings, types::NodeId};
+use tokio::sync::watch;
 
 use self::{
     clients::Clients, identity::NodeIdentity, inbox::Inbox, lifecycle::Lifecycle, peering::Peering, security::Security,
@@ -24,7 +25,7 @@ use crate::{
     config::{Config, memory_budget::MemoryBudget},
     net::{dial::Dialer, tls::NodeTls},
     support::{faults::Faults, stop::Stop},
-    telemetry::metrics::Metrics,
+    telemetry::{metrics::Metrics, vitals::Vitals},
 };
 
 /// The parts of a node that its tasks and threads share.
@@ -39,6 +40,8 @@ pub(crate) struct Shared {
     pub(crate) inbox: Arc<Inbox>,
     /// The map, addresses and leaders.
     pub(crate) view: Arc<ClusterView>,
+    /// The values that the cluster has for its settings.
+    pub(crate) settings: watch::Sender<ClusterSettings>,
     /// Its relations with its peers.
     pub(crate) peering: Peering,
     /// Opens connections to them.
@@ -51,6 +54,11 @@ pub(crate) struct Shared {
     pub(crate) memory: MemoryBudget,
     /// Metrics.
     pub(crate) metrics: Arc<Metrics>,
+    /// Its recent past.
+    pub(crate) vitals: Arc<Vitals>,
+    /// With `--traces`: their exporter.
+    #[cfg(feature = "traces")]
+    pub(crate) traces: std::sync::OnceLock<Arc<crate::telemetry::traces::Traces>>,
     /// Injected faults.
     pub(crate) faults: Faults,
 }
@@ -70,6 +78,10 @@ impl Shared {
             dialer: Arc::new(Dialer::new(tls.clone())),
             clients: Clients::new(&memory, &metrics),
             security: Security::new(tls, files, &metrics),
+            settings: watch::Sender::default(),
+            vitals: Arc::default(),
+            #[cfg(feature = "traces")]
+            traces: Default::default(),
             faults: config.faults.clone(),
             stop,
             lifecycle,

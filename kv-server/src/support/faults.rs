@@ -8,7 +8,7 @@ use std::{
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::{Duration, Instant, UNIX_EPOCH},
 };
 
 use kv_core::disk::{DiskError, DiskErrorKind};
@@ -29,6 +29,9 @@ struct Asked {
     /// Microseconds.
     log_delay: AtomicU64,
     disk_full: AtomicBool,
+    /// 0 for no limit.
+    disk_free_max: AtomicU64,
+    clock_ahead_seconds: AtomicU64,
     paused: AtomicBool,
     turn_panics: AtomicBool,
     lookup_panics: AtomicBool,
@@ -54,6 +57,16 @@ impl Faults {
     /// Makes the disk appear full, or no longer. The node notices within about a second.
     pub fn fill_disk(&self, is_full: bool) {
         self.asked.disk_full.store(is_full, Ordering::Release);
+    }
+
+    /// Makes the disk appear to have at most so many bytes free. Zero ends that.
+    pub fn limit_disk(&self, free_bytes: u64) {
+        self.asked.disk_free_max.store(free_bytes, Ordering::Release);
+    }
+
+    /// Makes the time of day in the node's status run ahead. Zero ends that.
+    pub fn advance_clock(&self, by: Duration) {
+        self.asked.clock_ahead_seconds.store(by.as_secs(), Ordering::Release);
     }
 
     /// Stalls the node from its next turn until [`Faults::resume`]. Its connections stay open.
@@ -102,7 +115,17 @@ impl Faults {
 
     /// The free space to report, given the actual one.
     pub(crate) fn disk_free(&self, bytes: u64) -> u64 {
-        if self.asked.disk_full.load(Ordering::Acquire) { 0 } else { bytes }
+        match self.asked.disk_free_max.load(Ordering::Acquire) {
+            _ if self.asked.disk_full.load(Ordering::Acquire) => 0,
+            0 => bytes,
+            limit => bytes.min(limit),
+        }
+    }
+
+    /// The time since 1970 to report.
+    pub(crate) fn time_of_day(&self) -> Duration {
+        let ahead = Duration::from_secs(self.asked.clock_ahead_seconds.load(Ordering::Acquire));
+        UNIX_EPOCH.elapsed().unwrap_or_default().saturating_add(ahead)
     }
 
     /// Called in a turn. Waits while the node is stalled, unless it is ending.

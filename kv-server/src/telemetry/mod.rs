@@ -1,5 +1,8 @@
-//! What a node tells its operator about itself: its [`status`], its [`metrics`] and its [`audit`] log.
+//! What a node tells its operator about itself: its [`status`], its [`metrics`], its [`vitals`] and its [`audit`] log.
 
 pub(crate) mod audit;
 pub(crate) mod metrics;
 pub(crate) mod status;
+#[cfg(feature = "traces")]
+pub(crate) mod traces;
+pub(crate) mod vitals;

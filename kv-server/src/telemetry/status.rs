@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_core::{
     backup::BackupNotes,
-    node::{NodeStatus, PlannerStatus, ShardStatus},
+    node::{NodeStatus, PlannerStatus, SettingSync, ShardStatus},
     placement::Tolerance,
     policy::Policy,
     shard_map::Members,
@@ -26,8 +26,12 @@ pub(crate) struct Report {
     pub(crate) user_store: Option<Arc<UserStore>>,
     /// The changes of members that the node's map shows.
     pub(crate) members: Members,
+    /// The number of shards on that map.
+    pub(crate) map_shards: usize,
     /// The standing decisions of administrators, if the node has a replica of the meta shard.
     pub(crate) policy: Option<Policy>,
+    /// The settings that can change; `None` until the cluster is founded.
+    pub(crate) settings: Option<SettingSync>,
     /// Whether the node serves requests.
     pub(crate) ready: bool,
     /// Whether all its replicas have caught up, so that the next node may be stopped.

@@ -7,6 +7,7 @@ mod cluster;
 mod command_line;
 mod connections;
 mod data;
+mod doctor;
 mod durability;
 mod failed_calls;
 mod frames;

@@ -867,6 +867,119 @@ pub struct StatusResponse {
     /// Whether it keeps the cluster's level where it is: by --hold-level, or by its replica of the meta shard.
     #[prost(bool, tag = "29")]
     pub holds_level: bool,
+    /// The settings that can change while the cluster runs, as this node goes by them. Not set by older builds.
+    #[prost(message, repeated, tag = "30")]
+    pub settings: ::prost::alloc::vec::Vec<SettingStatus>,
+    /// The number of their changes that it knows.
+    #[prost(uint64, tag = "31")]
+    pub settings_version: u64,
+    /// Not set by older builds.
+    #[prost(message, optional, tag = "32")]
+    pub vitals: ::core::option::Option<Vitals>,
+}
+/// A setting at one node.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettingStatus {
+    /// Its name.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Its value as people write it; empty if the node does not tell its own.
+    #[prost(string, tag = "2")]
+    pub value: ::prost::alloc::string::String,
+    /// Whether that is the cluster's value, and not the node's own.
+    #[prost(bool, tag = "3")]
+    pub is_set: bool,
+}
+/// The condition of a node and of its machine.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Vitals {
+    /// Its clock, in milliseconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub clock_ms: u64,
+    /// Files and connections that its process has open; 0 = absent.
+    #[prost(uint64, tag = "2")]
+    pub open_files: u64,
+    /// The limit of these.
+    #[prost(uint64, tag = "3")]
+    pub open_files_max: u64,
+    /// With TLS: the days until its certificate, or an authority that has signed it, expires.
+    #[prost(double, optional, tag = "4")]
+    pub certificate_days: ::core::option::Option<f64>,
+    /// Whether it refuses writes for lack of space.
+    #[prost(bool, tag = "5")]
+    pub disk_full: bool,
+    /// Whether its disk does not answer.
+    #[prost(bool, tag = "6")]
+    pub log_stalled: bool,
+    /// The times of its log's syncs in the last minute.
+    #[prost(message, repeated, tag = "7")]
+    pub syncs: ::prost::alloc::vec::Vec<Bucket>,
+    /// The growth of one copy of the cluster's data, estimated from the node's replicas.
+    #[prost(double, tag = "8")]
+    pub growth_bytes_per_day: f64,
+    /// The time over which it was measured, up to a day; 0 = absent: the node has not run for long enough.
+    #[prost(uint64, tag = "9")]
+    pub growth_seconds: u64,
+    /// The times of the requests that it has answered in the last five seconds, but for those that are meant to wait.
+    #[prost(message, repeated, tag = "10")]
+    pub requests: ::prost::alloc::vec::Vec<Bucket>,
+    /// Requests that failed in that time, but not by their condition or a redirection.
+    #[prost(double, tag = "11")]
+    pub failed_per_second: f64,
+    /// Its ten busiest shards, by a sample of five seconds.
+    #[prost(message, repeated, tag = "12")]
+    pub shards: ::prost::alloc::vec::Vec<Busy>,
+    /// Likewise the busiest beginnings of keys, as far as the caller may read them.
+    #[prost(message, repeated, tag = "13")]
+    pub prefixes: ::prost::alloc::vec::Vec<Busy>,
+    /// All operations of its replicas, by that sample.
+    #[prost(double, tag = "14")]
+    pub operations_per_second: f64,
+    /// Its last operations that took 100 ms or more, the newest last.
+    #[prost(message, repeated, tag = "15")]
+    pub slow: ::prost::alloc::vec::Vec<SlowOperation>,
+}
+/// A part of a histogram of times.
+#[derive(Clone, Copy, PartialEq, ::prost::Message)]
+pub struct Bucket {
+    /// The upper bound. The last one is infinite.
+    #[prost(double, tag = "1")]
+    pub seconds: f64,
+    /// The rate of the events that took at most so long.
+    #[prost(double, tag = "2")]
+    pub per_second: f64,
+}
+/// A shard or a prefix with its load.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Busy {
+    /// The shard, if it is one.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The prefix, if it is one: a key up to its first `/` or `:`, and at most 32 bytes of it.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// Its operations.
+    #[prost(double, tag = "3")]
+    pub per_second: f64,
+}
+/// An operation that took long.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SlowOperation {
+    /// When it ended, in seconds since 1970.
+    #[prost(uint64, tag = "1")]
+    pub seconds: u64,
+    /// Its method, as in the metrics.
+    #[prost(string, tag = "2")]
+    pub method: ::prost::alloc::string::String,
+    /// Its shard.
+    #[prost(uint64, tag = "3")]
+    pub shard: u64,
+    /// The time from its arrival to its answer.
+    #[prost(uint64, tag = "4")]
+    pub took_ms: u64,
+    /// Whether it succeeded.
+    #[prost(bool, tag = "5")]
+    pub succeeded: bool,
 }
 /// The last backup and the last restore.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -923,6 +1036,9 @@ pub struct Outlook {
     /// Shards are split until there are so many.
     #[prost(uint64, tag = "5")]
     pub shards_min: u64,
+    /// Silent minutes after which a node is replaced; 0 = absent: 10.
+    #[prost(uint32, tag = "6")]
+    pub repair_minutes: u32,
 }
 /// A node that is not heard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -930,7 +1046,7 @@ pub struct SilentNode {
     /// The node.
     #[prost(uint64, tag = "1")]
     pub node: u64,
-    /// Its silent minutes within the last hour. At 10 it is replaced.
+    /// Its silent minutes within the last hour.
     #[prost(uint32, tag = "2")]
     pub minutes: u32,
 }
@@ -1137,7 +1253,7 @@ pub struct ChangePolicyRequest {
     #[prost(bool, tag = "4")]
     pub forwarded: bool,
     /// Not set for a read.
-    #[prost(oneof = "change_policy_request::Change", tags = "1, 2, 3")]
+    #[prost(oneof = "change_policy_request::Change", tags = "1, 2, 3, 5")]
     pub change: ::core::option::Option<change_policy_request::Change>,
 }
 /// Nested message and enum types in `ChangePolicyRequest`.
@@ -1154,7 +1270,20 @@ pub mod change_policy_request {
         /// Takes such a pattern back.
         #[prost(string, tag = "3")]
         Withdraw(::prost::alloc::string::String),
+        /// Changes a setting of the cluster.
+        #[prost(message, tag = "5")]
+        Setting(super::SettingChange),
     }
+}
+/// A change of a setting of the cluster. A wrong name or value is refused with the nearest right one.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SettingChange {
+    /// The name, such as `replication`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// The value as people write it, such as `64MiB`. Without one each node goes by its own again.
+    #[prost(string, optional, tag = "2")]
+    pub value: ::core::option::Option<::prost::alloc::string::String>,
 }
 /// The policy after the change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1256,6 +1385,8 @@ pub enum RepairHold {
     ZoneSilent = 2,
     /// More than a fifth of the nodes are silent, and more than one.
     ManySilent = 3,
+    /// The setting `repair-paused` is on.
+    Paused = 4,
 }
 impl RepairHold {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1268,6 +1399,7 @@ impl RepairHold {
             Self::Replacing => "REPAIR_HOLD_REPLACING",
             Self::ZoneSilent => "REPAIR_HOLD_ZONE_SILENT",
             Self::ManySilent => "REPAIR_HOLD_MANY_SILENT",
+            Self::Paused => "REPAIR_HOLD_PAUSED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1277,6 +1409,7 @@ impl RepairHold {
             "REPAIR_HOLD_REPLACING" => Some(Self::Replacing),
             "REPAIR_HOLD_ZONE_SILENT" => Some(Self::ZoneSilent),
             "REPAIR_HOLD_MANY_SILENT" => Some(Self::ManySilent),
+            "REPAIR_HOLD_PAUSED" => Some(Self::Paused),
             _ => None,
         }
     }
@@ -5595,7 +5728,7 @@ pub struct PeerMessage {
     /// The content.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -5679,6 +5812,9 @@ pub mod peer_message {
         /// A replica's estimate of its shard's time, from level 3 on.
         #[prost(message, tag = "26")]
         Time(super::TimeReport),
+        /// The cluster's settings, in kv-core's encoding. From level 3 on.
+        #[prost(bytes, tag = "27")]
+        Settings(::prost::bytes::Bytes),
     }
 }
 /// A step of a transaction over shards, or its answer.

@@ -18,6 +18,7 @@ use super::{
     layout::{Layout, Node, Plan, Replica, Shard, Standing},
     outlook::Outlook,
     report::{Asked, NodeAnswer, report},
+    settings::Setting,
 };
 use crate::text::shown;
 
@@ -26,8 +27,7 @@ impl Layout {
     pub(crate) fn new(map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> Self {
         let answers: BTreeMap<_, _> =
             told.iter().filter_map(|(node, told)| Some((*node, told.answer.as_ref().ok()?))).collect();
-        let groups: BTreeMap<_, _> =
-            map.shards.iter().map(|row| (row.shard, Group::new(row.shard, &answers))).collect();
+        let groups = Group::all(map.shards.iter().map(|row| row.shard), &answers);
         let nodes = map.nodes.iter().map(|node| {
             let answer = answers.get(&node.node);
             let report = match told.get(&node.node).map(|told| &told.answer) {
@@ -66,7 +66,8 @@ impl Layout {
         });
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
-        let founding = answers.values().map(|answer| &answer.status).find(|status| status.replication > 0);
+        let founded = answers.values().map(|answer| &answer.status).filter(|status| status.replication > 0);
+        let founding = founded.max_by_key(|status| status.settings_version);
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
         let (seconds, restore) = (notes.backup_seconds, restore_from_wire(notes.restore));
         let mut layout = Self {
@@ -74,6 +75,7 @@ impl Layout {
             restoring: restore.is_running().then(|| format!("{:016x}", restore.backup)),
             replication: founding.map(|status| status.replication as usize),
             founded_shards: founding.map(|status| status.founded_shards),
+            settings: Setting::all(&answers),
             tolerance: Tolerance::default(),
             broken_links: BrokenLink::all(&answers),
             awaits_acceptance: map.members.awaits_acceptance,
@@ -141,6 +143,7 @@ fn shard(row: &ShardRow, map: &ShardMap, group: Option<&Group<'_>>) -> Shard {
         epoch: row.epoch,
         data_bytes: group.and_then(|group| group.leading?.data_bytes),
         leader: group.and_then(|group| group.leader),
+        is_stopped: group.and_then(|group| group.leading).is_some_and(|leading| !leading.trouble.is_empty()),
         replicas: replicas(&row.replicas),
         plan: plan.map(|plan| Plan { replicas: replicas(&plan.replicas), others: replicas(&plan.others) }),
         splits_into: split.map(|split| split.child),

@@ -28,8 +28,20 @@ pub(crate) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
-    pub(crate) fn new(shard: ShardId, answers: &BTreeMap<NodeId, &'a NodeAnswer>) -> Self {
-        let said = answers.values().flat_map(|answer| &answer.status.shards).filter(|said| said.shard == shard.0);
+    /// The groups of these shards.
+    pub(crate) fn all(
+        shards: impl Iterator<Item = ShardId>,
+        answers: &BTreeMap<NodeId, &'a NodeAnswer>,
+    ) -> BTreeMap<ShardId, Self> {
+        let mut said: BTreeMap<_, _> = shards.map(|shard| (shard, Vec::new())).collect();
+        for replica in answers.values().flat_map(|answer| &answer.status.shards) {
+            said.entry(ShardId(replica.shard)).and_modify(|said| said.push(replica));
+        }
+        said.into_iter().map(|(shard, said)| (shard, Self::new(&said))).collect()
+    }
+
+    fn new(said: &[&'a v1::ShardStatus]) -> Self {
+        let said = said.iter().copied();
         let newest = said.clone().max_by_key(|said| (said.term, said.leader));
         let leading = said.filter(|said| said.role() == v1::ReplicaRole::Leader).max_by_key(|said| said.term);
         Self { leader: newest.filter(|said| said.leader != 0).map(|said| NodeId(said.leader)), leading }
@@ -40,7 +52,14 @@ impl<'a> Group<'a> {
         let planned = shard.planned_nodes();
         let has_to_go = |node: &NodeId| layout.node(*node).is_some_and(|node| !node.standing.takes_replicas());
         if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(has_to_go) {
-            return layout.is_spread_due(shard).then(|| unplanned(shard, layout));
+            let set =
+                layout.replication.filter(|_| shard.shard != META_SHARD && layout.setting("replication").is_some());
+            let takers = || layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
+            return match set {
+                Some(wanted) if planned.len() > wanted => Some(Reason::Queued),
+                Some(wanted) if planned.len() < wanted && takers() >= wanted => Some(unplanned(shard, layout)),
+                _ => layout.is_spread_due(shard).then(|| unplanned(shard, layout)),
+            };
         }
         if self.leader.is_none() {
             let is_silent = |node: &NodeId| layout.node(*node).is_some_and(|node| node.report.is_err());

@@ -12,6 +12,7 @@ use super::{
     outlook::Outlook,
     reason::{Reason, Step, sentences},
     report::NodeReport,
+    settings::Setting,
 };
 use crate::{
     admin::format::{node_names, shard_names, size},
@@ -53,6 +54,8 @@ pub struct Layout {
     pub last_backup: Option<std::time::SystemTime>,
     /// The id of the backup that is being restored. Until that has ended, the cluster serves no keys.
     pub restoring: Option<String>,
+    /// The settings that change while the cluster runs; empty if no node tells them.
+    pub settings: Vec<Setting>,
 }
 
 /// The standing of a node in its cluster.
@@ -168,6 +171,8 @@ pub struct Shard {
     pub data_bytes: Option<u64>,
     /// The node that leads it, if that is known.
     pub leader: Option<NodeId>,
+    /// Whether that leader answers nobody, because its state is lost or disputed.
+    pub is_stopped: bool,
     /// Its replicas. That of the preferred leader comes first.
     pub replicas: Vec<Replica>,
     /// The change of its replicas that is under way.
@@ -238,6 +243,12 @@ impl Layout {
         self.shards.iter().find(|known| known.shard == shard)
     }
 
+    /// The cluster's value of a setting; `None` if each node goes by its own.
+    #[must_use]
+    pub fn setting(&self, name: &str) -> Option<&str> {
+        self.settings.iter().find(|setting| setting.name == name)?.value.as_deref()
+    }
+
     /// Whether a node can take a replica of a shard that is to stand on these nodes.
     pub(crate) fn has_room(&self, node: &Node, planned: &[NodeId]) -> bool {
         node.standing.takes_replicas() && !node.is_silent() && !planned.contains(&node.node)
@@ -300,7 +311,10 @@ impl Layout {
     #[must_use]
     pub fn plan(&self) -> Option<Vec<String>> {
         let outlook = self.outlook.as_ref()?;
-        let mut plan = vec!["a node that is silent for 10 minutes of an hour is replaced".to_owned()];
+        let mut plan = vec![match self.setting("repair-paused") {
+            Some("true") => "no silent node is replaced while repairs are paused".to_owned(),
+            _ => format!("a node that is silent for {} minutes of an hour is replaced", outlook.repair_minutes),
+        }];
         plan.extend(outlook.split_bytes.map(|bytes| format!("a shard of more than {} is split", size(bytes))));
         let due = self.due();
         plan.extend(due.is_empty().then(|| "no change is due now".to_owned()));

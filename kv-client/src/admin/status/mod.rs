@@ -8,13 +8,14 @@ pub(super) mod outlook;
 mod readiness;
 pub(super) mod reason;
 pub(crate) mod report;
+pub(super) mod settings;
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::SystemTime};
 
 use futures_util::future::{join, join_all};
 use kv_core::{
     shard_map::ShardMap,
-    types::{NodeId, Revision, ShardId},
+    types::{ClusterId, NodeId, Revision, ShardId},
 };
 use kv_proto::{
     convert::map_from_wire,
@@ -98,6 +99,11 @@ const MAPS_MAX: usize = 4;
 /// # Errors
 /// `Denied` if a node denies the status, and none gives it.
 pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
+    answers_of_all(cluster).await.map(|(map, told)| detail(cluster.routing.cluster(), &map, &told))
+}
+
+/// The newest map and the answers for [`ask_all`].
+pub(super) async fn answers_of_all(cluster: &Cluster) -> Result<(ShardMap, BTreeMap<NodeId, Asked>), Error> {
     let routing = &cluster.routing;
     let mut map = routing.router().map().cloned().unwrap_or_default();
     let mut told = BTreeMap::new();
@@ -116,7 +122,7 @@ pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
         Some(Err(reason)) if told.values().all(|told| told.answer.is_err()) => {
             Err(Error::not_applied(ErrorKind::Denied, reason.clone()))
         }
-        _ => Ok(detail(cluster, &map, &told)),
+        _ => Ok((map, told)),
     }
 }
 
@@ -136,7 +142,7 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
 }
 
 /// The state of the cluster by this map and these answers.
-fn detail(cluster: &Cluster, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> ClusterDetail {
+pub(super) fn detail(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> ClusterDetail {
     let mut replicas: BTreeMap<(ShardId, NodeId), &v1::ShardStatus> = BTreeMap::new();
     let (mut nodes, mut details) = (Vec::with_capacity(map.nodes.len()), BTreeMap::new());
     for (node, told) in map.nodes.iter().filter_map(|node| Some((node, told.get(&node.node)?))) {
@@ -152,8 +158,7 @@ fn detail(cluster: &Cluster, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> 
         let places: Vec<_> = row.replicas.iter().map(|place| place.node).collect();
         shard(row.shard, &places, &replicas)
     });
-    let status =
-        ClusterStatus { cluster: cluster.routing.cluster(), map_version: map.version, shards: shards.collect(), nodes };
+    let status = ClusterStatus { cluster, map_version: map.version, shards: shards.collect(), nodes };
     ClusterDetail { status, nodes: details, layout: Layout::new(map, told) }
 }
 
@@ -211,7 +216,7 @@ async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, NotConnected>
     let question = async {
         let channel = dialer.channel(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let mut other = client.clone();
+        let (mut other, began) = (client.clone(), SystemTime::now());
         let (status, topology) = join(
             client.status(dialer.request(StatusRequest {})),
             other.topology(dialer.request(TopologyRequest::default())),
@@ -219,7 +224,8 @@ async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, NotConnected>
         .await;
         let status = status.map_err(|status| describe(&status))?.into_inner();
         // A node that is not founded yet has a status, and no map.
-        Ok(NodeAnswer { status, map: topology.ok().and_then(|topology| topology.into_inner().map) })
+        let map = topology.ok().and_then(|topology| topology.into_inner().map);
+        Ok(NodeAnswer { status, map, during: began..SystemTime::now() })
     };
     timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent()))
 }

@@ -2,15 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use kv_core::types::{NodeId, ShardId};
+use kv_core::{
+    cluster_settings::REPAIR_MINUTES_DEFAULT,
+    types::{NodeId, ShardId},
+};
 use kv_proto::v1;
 
 /// The changes that a cluster is about to make by itself, as the leader of its meta shard sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outlook {
-    /// The nodes that are not heard, with their silent minutes within the last hour. At 10 a node is replaced.
+    /// The nodes that are not heard, with their silent minutes within the last hour.
     pub silent: BTreeMap<NodeId, u32>,
+    /// The silent minutes at which a node is replaced.
+    pub repair_minutes: u32,
     /// The reason why none of them is replaced for now.
     pub hold: Option<RepairHold>,
     /// The size beyond which a shard is split; `None` if none is.
@@ -31,6 +36,8 @@ pub enum RepairHold {
     ZoneSilent,
     /// More than a fifth of the nodes are silent, and more than one.
     ManySilent,
+    /// The setting `repair-paused` is on.
+    Paused,
 }
 
 impl Outlook {
@@ -42,9 +49,11 @@ impl Outlook {
                 v1::RepairHold::Replacing => Some(RepairHold::Replacing),
                 v1::RepairHold::ZoneSilent => Some(RepairHold::ZoneSilent),
                 v1::RepairHold::ManySilent => Some(RepairHold::ManySilent),
+                v1::RepairHold::Paused => Some(RepairHold::Paused),
             },
             split_bytes: Some(told.split_bytes).filter(|bytes| *bytes > 0),
             oversized: told.oversized.iter().copied().map(ShardId).collect(),
+            repair_minutes: if told.repair_minutes == 0 { REPAIR_MINUTES_DEFAULT } else { told.repair_minutes },
             shards_min: told.shards_min,
         }
     }
@@ -54,7 +63,8 @@ impl Outlook {
         let minutes = self.silent.get(&node)?;
         let fate = match self.hold {
             _ if !takes_replicas => "",
-            None => "; at 10 its replicas are made anew where other nodes can take them",
+            None => &format!("; at {} its replicas are made anew where other nodes can take them", self.repair_minutes),
+            Some(RepairHold::Paused) => "; repairs wait for `kv config unset repair-paused`",
             Some(RepairHold::Replacing) => "; its repair waits for that of another node",
             Some(RepairHold::ZoneSilent) => "; a whole zone is silent, so only `kv node remove` replaces it",
             Some(RepairHold::ManySilent) => "; many nodes are silent, so only `kv node remove` replaces it",

@@ -32,6 +32,26 @@ impl Layout {
         Zones::new(nodes.iter().filter_map(|node| Some((*node, self.node(*node)?.zone.as_str())))).crowding(nodes)
     }
 
+    /// The shards that have half of their replicas or more in one zone, ascending. Nodes that all name one zone are not meant to
+    /// survive it, and have none.
+    #[must_use]
+    pub fn crowded_shards(&self) -> Vec<ShardId> {
+        let (zones, nodes): (_, Vec<_>) = (self.zones(), self.nodes.iter().map(|node| node.node).collect());
+        let has_several = zones.crowding(&nodes) < nodes.len();
+        let is_crowded = |shard: &&Shard| {
+            let crowding = zones.crowding(&shard.nodes());
+            has_several && crowding > 1 && 2 * crowding >= shard.replicas.len()
+        };
+        self.shards.iter().filter(is_crowded).map(|shard| shard.shard).collect()
+    }
+
+    /// Whether a shard has a leader that works. Its followers' word counts, unless other leaders miss that node.
+    #[must_use]
+    pub fn is_served(&self, shard: &Shard) -> bool {
+        let leader = shard.leader.and_then(|leader| self.node(leader));
+        !shard.is_stopped && leader.is_some_and(|leader| leader.report.is_ok() || leader.is_heard != Some(false))
+    }
+
     /// The newest shard that was split off a shard; `None` if there is none, or no node can tell.
     #[must_use]
     pub fn split_off(&self, shard: ShardId) -> Option<ShardId> {

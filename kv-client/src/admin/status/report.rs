@@ -1,6 +1,9 @@
 //! The state of nodes, shards and replicas, as the nodes report it.
 
-use std::time::Duration;
+use std::{
+    ops::Range,
+    time::{Duration, SystemTime},
+};
 
 use kv_core::types::{ClusterId, MapVersion, NodeId, Revision, ShardId};
 use kv_proto::v1;
@@ -171,7 +174,7 @@ pub(crate) struct Asked {
     /// Its answer, or the reason why there is none.
     pub(crate) answer: Result<NodeAnswer, String>,
     /// Whether the reason is that the caller lacks the right.
-    pub(super) is_denied: bool,
+    pub(crate) is_denied: bool,
 }
 
 /// The answer of a node.
@@ -180,6 +183,8 @@ pub(crate) struct NodeAnswer {
     pub(crate) status: v1::StatusResponse,
     /// The map that it knows. Only one of a founded cluster has a map.
     pub(crate) map: Option<v1::ShardMap>,
+    /// From the question to the answer, by this machine's clock.
+    pub(crate) during: Range<SystemTime>,
 }
 
 /// A node's words about itself.

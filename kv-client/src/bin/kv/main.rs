@@ -18,7 +18,7 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use args::{Args, Command};
 use commands::{
     bench,
-    cluster::{maintenance, nodes, shards, status, users},
+    cluster::{config, doctor, maintenance, nodes, shards, status, users},
     context,
     data::{export, import, keys, lock, scan, txn, watch},
 };
@@ -83,6 +83,8 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Backup(command) => commands::backup::run(&args.common, command, &output).await,
         Command::Restore(wanted) => commands::backup::restore::run(&args.common, wanted, &output).await,
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
+        Command::Doctor(wanted) => doctor::run(&args.common, wanted, &output).await,
+        Command::Config(command) => config::run(&args.common, command, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,
         Command::Upgrade(command) => maintenance::upgrade(&args.common, command, &output).await,

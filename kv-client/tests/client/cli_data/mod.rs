@@ -1,10 +1,11 @@
-//! The commands on ranges, expiry, counters, transactions, watches, locks and backups: `kv` against real nodes.
+//! The commands on ranges, expiry, counters, transactions, watches, locks, backups and settings: `kv` against real nodes.
 //!
 //! No test sleeps for a fixed time. Each waits for a line or a state, with a limit that only a broken build reaches.
 
 mod backups;
 mod files;
 mod keys;
+mod operating;
 mod running;
 
 use std::{

@@ -36,6 +36,8 @@ pub struct PlannerInput {
     pub oversized: BTreeSet<ShardId>,
     /// Nodes that have been silent for long enough to be declared dead, whether or not a hold prevents that.
     pub long_silent: BTreeSet<NodeId>,
+    /// An administrator has set the number of replicas, so a shard with more gives them up.
+    pub lowers_replicas: bool,
     /// Shards are split until there are so many.
     pub shards_min: usize,
     /// No shard is split once there are so many.

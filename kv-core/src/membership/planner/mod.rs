@@ -18,8 +18,8 @@
 //!
 //! The meta shard comes before all others, then shards with the fewest replicas on nodes that answer.
 //!
-//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Only the removal of a node does,
-//! if there is no other node for its replicas: then four become three. Two stay two, since a single copy would be
+//! Invariant: by itself nothing lowers the number of a shard's replicas that answer. Setting `replication` does. So does
+//! the removal of a node, if there is no other node for its replicas: then four become three. Two stay two, since a single copy would be
 //! worse. The meta shard alone gives way: to three replicas where only three survive the loss of a zone, and for a node
 //! that drains, as long as it bears as many failures as the other shards.
 //!
@@ -208,7 +208,15 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
         let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
             known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
-        let before = present.len().max(planned.len());
+        let mut before = present.len().max(planned.len());
+        if row.shard != META_SHARD
+            && self.situation.planner_input.lowers_replicas
+            && before > self.situation.replication
+        {
+            before = self.situation.replication;
+            // The preferred leader stays, and the fullest nodes give their replicas up.
+            nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
+        }
         let (wanted, to_bear) = self.aim(row.shard, before, &going);
         self.shrink(&mut nodes, wanted);
         while nodes.len() < wanted
@@ -251,7 +259,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures
     /// that it must still bear, unless a person removes them.
     fn aim(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
-        if shard != META_SHARD || going.is_empty() {
+        if shard != META_SHARD {
+            // A shard with more replicas than it should have keeps all that let it bear more failures.
+            return (self.wanted(shard, before).max(2 * borne(before) + 1), borne(before));
+        }
+        if going.is_empty() {
             return (self.wanted(shard, before), borne(before));
         }
         let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active));

@@ -9,6 +9,7 @@
 //! | [`meta`] | the way to the meta shard |
 //! | [`map_sync`] | its map |
 //! | [`user_sync`] | its table of users |
+//! | [`setting_sync`] | the cluster's settings |
 //! | [`levels`] | the level of the cluster, of its shards and of its connections |
 //! | [`lifecycle`] | the replicas that come and go |
 //! | **at the leader of the meta shard** | |
@@ -24,4 +25,5 @@ pub(super) mod peers;
 pub(super) mod planning;
 pub(super) mod repair;
 pub(super) mod replacement;
+pub(super) mod setting_sync;
 pub(super) mod user_sync;

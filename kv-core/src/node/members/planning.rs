@@ -10,16 +10,16 @@
 
 use std::collections::BTreeMap;
 
-use super::{meta, peers::Peers, repair::RepairHold};
+use super::{meta, peers::Peers, repair::RepairHold, setting_sync::SettingSync};
 use crate::{
     membership::{
         founding::FoundingRecord,
-        placement::Tolerance,
         planner::{DiskUsage, PlannerInput, ShardSize, Situation, next_commands},
     },
     model::{
+        cluster_settings::Setting,
         level::Level,
-        shard_map::{CheckedMap, ShardMap},
+        shard_map::CheckedMap,
         types::{NodeId, ShardId},
     },
     node::{replicas::Replicas, surroundings::view::NodeView},
@@ -35,8 +35,6 @@ pub(crate) struct Planning {
     ticks: u64,
     /// The number of nodes at the founding.
     founders: usize,
-    /// The number of replicas that a shard should have.
-    replication: usize,
     room: BTreeMap<NodeId, u64>,
     sizes: BTreeMap<ShardId, ShardSize>,
     /// Shards that are too large, with the tick since which they are.
@@ -60,13 +58,14 @@ pub struct PlannerStatus {
 
 impl Planning {
     pub(crate) fn new(record: &FoundingRecord) -> Self {
-        Self { founders: record.members.len(), replication: record.replication as usize, ..Self::default() }
+        Self { founders: record.members.len(), ..Self::default() }
     }
 
     /// Reports this node's room and shards when that is due. At the leader of the meta shard, also runs the planner.
     pub(crate) fn tick(
         &mut self,
         room_bytes: u64,
+        settings: &SettingSync,
         peers: &Peers,
         replicas: &mut Replicas,
         view: NodeView<'_>,
@@ -80,14 +79,15 @@ impl Planning {
         let usage = DiskUsage { room_bytes, shards: led.map(|replica| (replica.shard(), replica.size())).collect() };
         if !meta::is_led_here(replicas) {
             // What a former leader has heard is outdated by the time it leads again.
-            *self = Self { founders: self.founders, replication: self.replication, ..Self::default() };
+            *self = Self { founders: self.founders, ..Self::default() };
             return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
         }
         self.usage_told(view.node, &usage, replicas, view.map);
         self.note_oversized(view);
-        let (map, planner_input) = (view.map.map(), &self.planner_input(peers, replicas, view));
+        let (map, planner_input) = (view.map.map(), &self.planner_input(settings, peers, replicas, view));
         let is_reached = |node: NodeId| peers.hears(node);
-        for command in next_commands(&Situation { map, replication: self.replication, is_reached, planner_input }) {
+        for command in next_commands(&Situation { map, replication: settings.replication(), is_reached, planner_input })
+        {
             meta::propose(command, replicas);
         }
     }
@@ -113,10 +113,17 @@ impl Planning {
         self.oversized = self.sizes.iter().filter(is_oversized).map(since).collect();
     }
 
-    fn planner_input(&self, peers: &Peers, replicas: &Replicas, view: NodeView<'_>) -> PlannerInput {
+    fn planner_input(
+        &self,
+        settings: &SettingSync,
+        peers: &Peers,
+        replicas: &Replicas,
+        view: NodeView<'_>,
+    ) -> PlannerInput {
         debug_assert!(self.oversized.values().all(|since| *since <= self.ticks), "sizes are forgotten with the ticks");
         let has_lasted = |since: u64| self.ticks - since >= view.settings.silence_ticks;
         let silences = meta::silences(replicas);
+        let dead = silences.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
         PlannerInput {
             room: view.nodes().map(|node| (node, self.room.get(&node).copied().unwrap_or(0))).collect(),
             bytes: self.sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect(),
@@ -126,7 +133,8 @@ impl Planning {
                 .filter(|(_, since)| has_lasted(**since))
                 .map(|(shard, _)| *shard)
                 .collect(),
-            long_silent: silences.iter().filter(|(_, silence)| silence.is_dead()).map(|(node, _)| *node).collect(),
+            long_silent: dead.map(|(node, _)| *node).collect(),
+            lowers_replicas: settings.of_cluster().get(Setting::Replication).is_some(),
             shards_min: self.shards_min(peers, view),
             shards_max: view.settings.shards_max,
         }
@@ -139,11 +147,6 @@ impl Planning {
         let nodes = view.nodes().filter(serves).count();
         let wanted = nodes.saturating_mul(view.settings.shards_per_node).min(view.settings.shards_max);
         if nodes > self.founders { wanted } else { 0 }
-    }
-
-    /// The failures that the cluster can bear, with the nodes that this one hears.
-    pub(crate) fn tolerance(&self, peers: &Peers, map: &ShardMap) -> Tolerance {
-        Tolerance::new(map, self.replication, |_, node| peers.hears(node))
     }
 
     /// `None` unless this node leads a cluster that can change.

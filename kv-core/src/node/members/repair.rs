@@ -4,7 +4,7 @@
 //! those that answer doesn't hear it: so a single bad link kills nobody. The leader notes each minute in the meta
 //! shard's state, and the next leader goes on counting.
 //!
-//! A node that has been silent for 10 minutes of the last hour is dead. But nothing is done while so many nodes are
+//! A node that has been silent for `repair-minutes` of the last hour is dead. But nothing is done while so many nodes are
 //! silent that the network is the likelier cause: then people decide.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,12 +49,15 @@ pub enum RepairHold {
     ZoneSilent,
     /// More than a fifth of the nodes are silent, and more than one.
     ManySilent,
+    /// An administrator has paused repairs.
+    Paused,
 }
 
 impl Repair {
     /// Reports the members that this node doesn't hear, when that is due. At the leader of the meta shard, judges them.
     pub(crate) fn tick(
         &mut self,
+        dead_minutes: Option<u32>,
         peers: &Peers,
         replicas: &mut Replicas,
         view: NodeView<'_>,
@@ -81,7 +84,7 @@ impl Repair {
         if u64::from(self.checks) * CHECK_TICKS >= view.settings.silence_ticks {
             self.note_minute(replicas);
         }
-        self.change_standings(&silent, peers, replicas, view.map.map());
+        self.change_standings(&silent, dead_minutes, peers, replicas, view.map.map());
     }
 
     /// A peer tells which members it doesn't hear.
@@ -118,16 +121,27 @@ impl Repair {
     }
 
     /// Declares a node dead, or back.
-    fn change_standings(&mut self, silent: &BTreeSet<NodeId>, peers: &Peers, replicas: &mut Replicas, map: &ShardMap) {
+    fn change_standings(
+        &mut self,
+        silent: &BTreeSet<NodeId>,
+        dead_minutes: Option<u32>,
+        peers: &Peers,
+        replicas: &mut Replicas,
+        map: &ShardMap,
+    ) {
         let silences = meta::silences(replicas);
         let silence = |node: NodeId| silences.get(&node).copied().unwrap_or_default();
         let standing = |node: NodeId| map.members.standing(node);
         let nodes = || map.nodes.iter().map(|node| node.node);
         let back =
             nodes().find(|node| standing(*node) == Standing::Dead && peers.hears(*node) && silence(*node).is_back());
-        let dead =
-            nodes().find(|node| standing(*node).takes_replicas() && silent.contains(node) && silence(*node).is_dead());
-        self.hold = if silent.is_empty() { None } else { hold(map, silent) };
+        let is_dead = |node: NodeId| dead_minutes.is_some_and(|minutes| silence(node).is_dead(minutes));
+        let dead = nodes().find(|node| standing(*node).takes_replicas() && silent.contains(node) && is_dead(*node));
+        self.hold = match dead_minutes {
+            _ if silent.is_empty() => None,
+            None => Some(RepairHold::Paused),
+            Some(_) => hold(map, silent),
+        };
         let change = match (back, dead) {
             (Some(node), _) => ClusterCommand::Back { node },
             (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {

@@ -358,7 +358,9 @@ impl SnapshotSender {
     }
 
     fn pace(&mut self, settings: &Settings, outputs: &mut Vec<Output>) {
-        self.owed_bytes = self.owed_bytes.saturating_sub(settings.move_bytes_per_tick());
+        // Bytes that went without a limit must not count against one that is set later.
+        let rate = settings.move_bytes_per_tick();
+        self.owed_bytes = if rate == 0 { 0 } else { self.owed_bytes.saturating_sub(rate) };
         for number in self.streams.keys().copied().collect::<Vec<_>>() {
             self.read_next_piece(number, settings, outputs);
         }

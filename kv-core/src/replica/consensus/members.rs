@@ -203,10 +203,10 @@ impl Consensus {
             |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
         let voters = &self.configuration.voters;
         match next_step(&self.configuration, plan, self.id, is_ready) {
-            // Two voters can't outvote each other, so a wrong state among them would stay for good.
+            // Nobody outvotes one or two voters, so a wrong state among them would stay for good.
             NextStep::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
-                    && voters.len() + promote.len() - demote.len() == 2
+                    && voters.len() + promote.len() - demote.len() <= 2
                     && voters.iter().any(|voter| !demote.contains(voter) && doubts(*voter)) =>
             {
                 return true;

@@ -33,6 +33,7 @@ impl Verification {
     }
 
     pub(super) fn tick(&mut self, move_bytes: u64) {
-        self.owed_bytes = self.owed_bytes.saturating_sub(move_bytes.saturating_mul(RATE_FACTOR));
+        let paid = if move_bytes == 0 { u64::MAX } else { move_bytes.saturating_mul(RATE_FACTOR) };
+        self.owed_bytes = self.owed_bytes.saturating_sub(paid);
     }
 }

@@ -4,8 +4,6 @@ use crate::model::codec::{CodecError, Reader, put_u64};
 
 /// Minutes that count.
 const MINUTES: u32 = 60;
-/// Silent minutes after which a node is taken for dead.
-const DEAD_MINUTES: u32 = 10;
 
 /// A bit for each of the last 60 minutes, the last one lowest. It is set if the node was silent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -24,10 +22,10 @@ impl Silence {
         self.0.count_ones()
     }
 
-    /// Whether the node has been silent for so long that its replicas are to be made anew, and still is.
+    /// Whether the node has been silent for so many minutes, and still is.
     #[must_use]
-    pub fn is_dead(self) -> bool {
-        self.minutes() >= DEAD_MINUTES && self.0 & 1 == 1
+    pub fn is_dead(self, dead_minutes: u32) -> bool {
+        self.minutes() >= dead_minutes && self.0 & 1 == 1
     }
 
     /// Whether the node has answered for as long as it was silent.
@@ -65,11 +63,11 @@ mod tests {
     #[test]
     fn ten_minutes_of_the_last_hour_are_too_many() {
         let nine = minutes(Silence::default(), 9, true);
-        assert!(!nine.is_dead());
-        assert!(minutes(nine, 1, true).is_dead());
+        assert!(!nine.is_dead(10));
+        assert!(minutes(nine, 1, true).is_dead(10));
         // A node that comes and goes is found too, but only while it is away.
         let flapping = minutes(nine, 40, false);
-        assert!(!flapping.is_dead() && flapping.after(true).is_dead());
+        assert!(!flapping.is_dead(10) && flapping.after(true).is_dead(10));
         // Older silence is forgotten.
         assert_eq!(minutes(nine, 60, false), Silence::default());
     }

@@ -21,6 +21,7 @@ use crate::{
     checkpoint::job::Manifest,
     membership::planner::DiskUsage,
     model::{
+        cluster_settings::ClusterSettings,
         command::{
             ClusterCommand,
             two_phase::{Step, StepAnswer, StepFailure},
@@ -194,6 +195,8 @@ pub enum PeerMessage {
     },
     /// Tells the version of the sender's table of users; 0 if it has none.
     UsersVersion(u64),
+    /// Tells the cluster's settings, in answer to [`Self::DiskUsage`].
+    Settings(Box<ClusterSettings>),
     /// Gives the table of users to a node with an older one.
     UsersTell {
         /// The memtable.
@@ -326,6 +329,7 @@ impl PeerMessage {
             | Self::DescribeNode(_)
             | Self::DiskUsage(_)
             | Self::UsersVersion(_)
+            | Self::Settings(_)
             | Self::UsersTell { .. }
             | Self::ClusterTell(_)
             | Self::StepAnswer { .. }
@@ -354,6 +358,7 @@ impl PeerMessage {
             Self::DiskUsage(usage) => 48 * usage.shards.len(),
             Self::Step { step, .. } => step.bytes_about(),
             Self::StepAnswer { result, .. } => (**result).as_ref().map_or(0, StepAnswer::bytes_about),
+            Self::Settings(_) => size_of::<ClusterSettings>(),
             Self::Unheard { nodes } => 8 * nodes.len(),
             _ => 0,
         }

@@ -95,6 +95,12 @@ impl Parcel {
         if !shared.peering.links.allows(shared.identity.node(), node) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, format!("a test has cut the link to node {node}")));
         }
+        #[cfg(feature = "traces")]
+        if crate::telemetry::traces::Trace::current().is_some() {
+            let Self { user, shard, call, patience, .. } = self;
+            return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, patience))
+                .await;
+        }
         forwarder
             .call_for(
                 self.user,

@@ -12,6 +12,8 @@ mod reader;
 mod route;
 mod scan;
 mod session_token;
+#[cfg(feature = "traces")]
+pub(super) mod traced;
 mod watch;
 
 use std::{sync::Arc, time::Duration};
@@ -25,6 +27,8 @@ use kv_core::{
 use kv_proto::v1;
 
 use self::{detour::forwarder, route::Route, scan::Scans, watch::WatchDriver};
+#[cfg(feature = "traces")]
+use crate::telemetry::traces;
 use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
 pub(crate) use self::detour::{Parcel, passed_on_to};
@@ -58,7 +62,14 @@ impl Gateway {
         timeout: Duration,
         call: v1::op::Operation,
     ) -> Result<v1::result::Result, Error> {
-        let counted = self.shared.metrics.requests.call(Method::of_wire(Some(&call)));
+        let method = Method::of_wire(Some(&call));
+        let counted = self.shared.metrics.requests.call(method);
+        #[cfg(feature = "traces")]
+        if traces::Trace::current().is_some() {
+            let routed = Route::new(&self.shared, &self.calls, timeout, self.is_here_only).call(caller, call);
+            let name = (method.label(), opentelemetry::trace::SpanKind::Server);
+            return counted.answered(traces::span(name, self.shared.identity.node(), None, Box::pin(routed)).await);
+        }
         counted.answered(Route::new(&self.shared, &self.calls, timeout, self.is_here_only).call(caller, call).await)
     }
 

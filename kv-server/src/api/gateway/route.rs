@@ -162,6 +162,9 @@ impl<'a> Route<'a> {
             deadline: self.deadline,
             operation,
         };
+        #[cfg(feature = "traces")]
+        return super::traced::ask_here(self.shared, request).await;
+        #[cfg(not(feature = "traces"))]
         self.shared.inbox.call(request).await
     }
 }

@@ -8,9 +8,9 @@ use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
     level::Level,
-    node::{PlannerStatus, RepairHold, Role, ShardStatus},
     shard_map::{CheckedMap, ShardMap, Standing},
     types::{MapVersion, NodeId, RequestId, ShardId},
+    users::Need,
 };
 use kv_proto::v1::{self, cluster_server::Cluster};
 use tokio_stream::wrappers::WatchStream;
@@ -20,12 +20,12 @@ use crate::{
     access::Caller,
     admin::{
         membership::{self, AdminOperation},
-        policy, user_store,
+        policy, status, user_store,
     },
     convert::{durability_to_wire, error_to_status, id_to_wire, map_to_wire_since, unknown_call},
     shared::Shared,
     support::clock,
-    telemetry::metrics::{Method, process_usage},
+    telemetry::metrics::Method,
 };
 
 /// Time limit for a transfer to start.
@@ -68,48 +68,13 @@ impl Cluster for ClusterService {
         Ok(Response::new(Box::pin(stream::select(maps, revoked).take_until(closing))))
     }
 
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
-        let shared = &self.shared;
-        let report = shared.inbox.report(&shared.stop).await.map_err(|error| error_to_status(&error))?;
-        let map_version = shared.view.map_version().0;
-        let unreached = shared.peering.contacts.unreached().into_iter();
-        let unreached =
-            unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
-        let record = shared.identity.cluster().map(|cluster| &cluster.record);
-        Ok(Response::new(v1::StatusResponse {
-            cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-            node: shared.identity.node().0,
-            incarnation: id_to_wire(shared.identity.incarnation().0),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            map_version,
-            uptime_ms: shared.lifecycle.uptime_micros() / 1_000,
-            ready: report.ready,
-            holds_level: shared.peering.hold.holds() || report.policy.as_ref().is_some_and(|policy| policy.holds_level),
-            shards: report.shards().iter().map(shard_status).collect(),
-            log_bytes: report.log_bytes,
-            disk_free_bytes: report.disk_free_bytes,
-            requests_outstanding: report.requests_outstanding as u64,
-            usage: Some(v1::Usage {
-                log_syncs: report.log_syncs,
-                log_written_bytes: report.log_written_bytes,
-                process: process_usage::of_this_process().map(|usage| v1::ProcessUsage {
-                    process: usage.process,
-                    started: usage.started,
-                    cpu_micros: usage.cpu_micros,
-                    voluntary_switches: usage.voluntary_switches,
-                    resident_bytes: usage.resident_bytes,
-                }),
-            }),
-            commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
-            caught_up: Some(report.caught_up),
-            room_bytes: report.node.as_ref().map(|node| node.room_bytes),
-            outlook: report.outlook.as_ref().map(outlook),
-            replication: record.map_or(0, |record| record.replication),
-            founded_shards: record.map_or(0, |record| record.shards),
-            unreached: unreached.collect(),
-            unready_reason: shared.lifecycle.unready().unwrap_or_default(),
-            backups: report.backups.map(kv_proto::convert::notes_to_wire),
-        }))
+    async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+        let mut status = status::of_node(&self.shared).await.map_err(|error| error_to_status(&error))?;
+        if let Some(vitals) = &mut status.vitals {
+            let caller = Caller::of(request.extensions());
+            vitals.prefixes.retain(|busy| caller.may(&self.shared.security, Need::Read(&busy.prefix)));
+        }
+        Ok(Response::new(status))
     }
 
     async fn transfer_leader(
@@ -185,7 +150,8 @@ impl Cluster for ClusterService {
             return Err(unknown_call());
         }
         let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
-        let what = policy::describe(&request).map_err(|error| error_to_status(&error))?;
+        let what = policy::check(&self.shared, &request).and_then(|()| policy::describe(&request));
+        let what = what.map_err(|error| error_to_status(&error))?;
         let (is_forwarded, mut response) = (request.forwarded, v1::ChangePolicyResponse::default());
         let change = async { policy::change(&self.shared, request).await.map(|policy| response = policy) };
         self.audited(&caller, what.as_deref(), is_forwarded, change).await?;
@@ -266,74 +232,5 @@ fn topology(shared: &Shared, map: &CheckedMap, since: MapVersion) -> v1::Topolog
         node: shared.identity.node().0,
         map: Some(map_to_wire_since(map, since)),
         durability: durability_to_wire(durability).into(),
-    }
-}
-
-fn outlook(outlook: &PlannerStatus) -> v1::Outlook {
-    let hold = match outlook.hold {
-        None => v1::RepairHold::Unspecified,
-        Some(RepairHold::Replacing) => v1::RepairHold::Replacing,
-        Some(RepairHold::ZoneSilent) => v1::RepairHold::ZoneSilent,
-        Some(RepairHold::ManySilent) => v1::RepairHold::ManySilent,
-    };
-    v1::Outlook {
-        silent: outlook.silent.iter().map(|&(node, minutes)| v1::SilentNode { node: node.0, minutes }).collect(),
-        hold: hold.into(),
-        split_bytes: outlook.split_bytes,
-        oversized: outlook.oversized.iter().map(|shard| shard.0).collect(),
-        shards_min: outlook.shards_min as u64,
-    }
-}
-
-fn trouble(shard: &ShardStatus) -> String {
-    if shard.quarantined {
-        format!("out of service: {}", shard.quarantine_reason)
-    } else if shard.has_lost_state {
-        "its state is lost, and it waits for that of another replica; if none has one, stop all nodes and restore a copy \
-         with `kv-server recover`, which without a copy begins this shard empty"
-            .to_owned()
-    } else if shard.disputed {
-        "replicas hold different states and no majority agrees on one; it answers nobody until one does".to_owned()
-    } else {
-        String::new()
-    }
-}
-
-fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
-    let role = match shard.role {
-        _ if shard.quarantined => v1::ReplicaRole::Quarantined,
-        Role::Leader => v1::ReplicaRole::Leader,
-        Role::Follower => v1::ReplicaRole::Follower,
-        Role::Candidate | Role::PreCandidate => v1::ReplicaRole::Candidate,
-    };
-    v1::ShardStatus {
-        shard: shard.shard.0,
-        replica: shard.replica.0,
-        role: role.into(),
-        term: shard.term.0,
-        leader: shard.leader.map_or(0, |node| node.0),
-        commit: shard.commit.0,
-        applied: shard.applied.0,
-        last: shard.last_index.0,
-        checkpoint: shard.checkpoint.map_or(0, |index| index.0),
-        log_bytes: shard.log_bytes as u64,
-        table_bytes: shard.table_bytes as u64,
-        revision: shard.revision.0,
-        verified: shard.live,
-        followers: shard
-            .followers
-            .iter()
-            .map(|follower| v1::FollowerStatus {
-                replica: follower.replica.0,
-                node: follower.node.0,
-                matched: follower.matched.0,
-                active: follower.active,
-                snapshot: follower.snapshot,
-                snapshot_bytes: follower.snapshot_bytes,
-                snapshot_sent_bytes: follower.snapshot_sent_bytes,
-            })
-            .collect(),
-        trouble: trouble(shard),
-        data_bytes: Some(shard.data_bytes),
     }
 }

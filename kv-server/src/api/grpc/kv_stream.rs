@@ -37,6 +37,12 @@ use crate::{
     support::clock,
     telemetry::metrics::Method,
 };
+#[cfg(feature = "traces")]
+use crate::{
+    api::gateway::traced,
+    convert::answer_to_wire,
+    telemetry::traces::{Trace, within},
+};
 
 /// Time for a client to send its greeting. After that the stream is closed.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
@@ -53,10 +59,15 @@ pub(crate) fn open(
     inbound: Streaming<v1::BatchRequestMessage>,
 ) -> ResponseStream {
     let (sender, messages) = ResponseSender::new(connection);
-    tokio::spawn(
-        StreamReader { shared: Arc::clone(gateway.shared()), gateway: gateway.clone(), caller, sender }.run(inbound),
-    );
+    spawn(StreamReader { shared: Arc::clone(gateway.shared()), gateway: gateway.clone(), caller, sender }.run(inbound));
     messages
+}
+
+/// Starts a task, which goes on with the trace of this one.
+fn spawn(task: impl Future<Output = ()> + Send + 'static) {
+    #[cfg(feature = "traces")]
+    let task = within(Trace::current(), task);
+    tokio::spawn(task);
 }
 
 struct StreamReader {
@@ -192,11 +203,10 @@ impl StreamReader {
                     };
                     if let Some((to, call)) = detour {
                         let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
-                        self.pass_on(
-                            id,
-                            Parcel { to, shard: ShardId(op.shard), user, call, patience: deadline },
-                            charge,
-                        );
+                        // The caller can't reach that node.
+                        let parcel = Parcel { to, shard: ShardId(op.shard), user, call, patience: deadline };
+                        let gateway = self.gateway.clone();
+                        self.answer_later(id, charge, async move { gateway.pass_on(parcel).await });
                         continue;
                     }
                     let request = Request {
@@ -206,6 +216,13 @@ impl StreamReader {
                         deadline: now.plus_micros(deadline.as_micros() as u64),
                         operation,
                     };
+                    #[cfg(feature = "traces")]
+                    if self.sender.is_from_node() && Trace::current().is_some() {
+                        let shared = Arc::clone(&self.shared);
+                        let work = async move { traced::ask_here(&shared, request).await.and_then(answer_to_wire) };
+                        self.answer_later(id, charge, work);
+                        continue;
+                    }
                     asked.push((ReplyTo::Stream(Arc::clone(&self.sender), id, charge), request));
                 }
                 Err(error) => {
@@ -231,11 +248,16 @@ impl StreamReader {
         refused && admission.is_limited()
     }
 
-    /// Passes an operation on to a node that the caller can't reach.
-    fn pass_on(&self, id: u64, parcel: Parcel, charge: Option<Box<PendingCharge>>) {
-        let (gateway, sender) = (self.gateway.clone(), Arc::clone(&self.sender));
-        tokio::spawn(async move {
-            let result = gateway.pass_on(parcel).await;
+    /// Answers an operation from a task of its own.
+    fn answer_later(
+        &self,
+        id: u64,
+        charge: Option<Box<PendingCharge>>,
+        work: impl Future<Output = Result<v1::result::Result, Error>> + Send + 'static,
+    ) {
+        let sender = Arc::clone(&self.sender);
+        spawn(async move {
+            let result = work.await;
             if let Some(charge) = charge {
                 charge.answered(&result);
             }

@@ -21,7 +21,7 @@ use kv_core::error::Error;
 
 use super::{problem::Problem, query::quoted};
 use crate::{
-    access::{Caller, HTTP_DATA},
+    access::{Caller, HTTP_DATA, PAGE_EVENTS},
     config::Sites,
     net::{port::Port, tls::Credentials},
     telemetry::metrics::Metrics,
@@ -55,13 +55,15 @@ pub(super) struct Rules {
     pub(super) metrics: Arc<Metrics>,
 }
 
-/// Applies the rules to a request for data. It runs before `access`, because a preflight has no credentials.
+/// Applies the rules to a request for keys, or for the events of the page. It runs before `access`, because a preflight has no credentials.
 pub(super) async fn screen(State(rules): State<Arc<Rules>>, request: Request, next: Next) -> Response {
-    if !request.uri().path().starts_with(HTTP_DATA) {
+    let is_for_page = request.uri().path() == PAGE_EVENTS;
+    if !is_for_page && !request.uri().path().starts_with(HTTP_DATA) {
         return next.run(request).await;
     }
-    let judged = match &rules.sites {
+    let judged = match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
         Some(sites) => judge(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
+        None if is_for_page => Err(Error::denied("this node serves no page; start it with --ui")),
         // With 404 a script would take every key for absent.
         None => Err(Error::denied("this node serves no data over HTTP; start it with --http-data")),
     };

@@ -46,7 +46,7 @@ const ID_CHARS_MAX: usize = 8_000;
 /// The id in place of a longer one. No token is so short.
 const RELIST: &str = "relist";
 /// Headers of a stream. The second keeps nginx from holding events back.
-const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
+pub(super) const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
 
 /// The responses of a watch that has started.
 pub(super) struct Feed(BoxStream<'static, Result<v1::WatchResponse, Error>>);

@@ -1,4 +1,4 @@
-//! The HTTP port: liveness, readiness and metrics ([`probes`]), and with `--http-data` the keys under `/v1/`.
+//! The HTTP port: liveness, readiness and metrics ([`probes`]), with `--ui` the [`page`], and with `--http-data` the keys under `/v1/`.
 //!
 //! A request for data passes these parts in turn:
 //!
@@ -19,6 +19,7 @@ mod json;
 mod keys;
 mod limits;
 mod listing;
+mod page;
 mod probes;
 mod problem;
 mod query;
@@ -32,7 +33,7 @@ use axum::{
     http::{HeaderValue, Method, StatusCode, Version, header, request::Parts},
     middleware::{from_fn, from_fn_with_state, map_request, map_response},
     response::{IntoResponse, Response},
-    routing::any,
+    routing::{any, get},
 };
 use kv_core::error::{Error, ErrorKind};
 use tokio_util::sync::DropGuard;
@@ -40,11 +41,12 @@ use tokio_util::sync::DropGuard;
 use self::{
     call::Call,
     limits::{Slot, Slots},
+    page::Page,
     problem::Problem,
     query::Query,
 };
 use crate::{
-    access::{self, Caller, HTTP_DATA, Origin},
+    access::{self, Caller, HTTP_DATA, Origin, PAGE_EVENTS},
     api::gateway::Gateway,
     config::Sites,
     net::{accept::listener::PortListener, port::Port},
@@ -59,9 +61,12 @@ const KEEP_ALIVE: &str = "timeout=5";
 /// Serves until the node closes. It drops `serves_data` once the node stops and all requests for data are answered.
 pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
     let slots = Slots::new(listener.connections_max());
-    let api = Arc::new(Api { gateway: Gateway::new(&shared), slots });
-    let data = Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer));
-    let router = probes::routes(&shared).merge(data.with_state(Arc::clone(&api)));
+    let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
+    let files = page.as_ref().map_or_else(page::absent, Page::files);
+    let api = Arc::new(Api { gateway: Gateway::new(&shared), slots, page });
+    let data =
+        Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer)).route(PAGE_EVENTS, get(answer));
+    let router = probes::routes(&shared).merge(files).merge(data.with_state(Arc::clone(&api)));
     let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard(router, Port::Http, &shared)
         .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
@@ -93,6 +98,7 @@ async fn close_unless_kept(mut response: Response) -> Response {
 struct Api {
     gateway: Gateway,
     slots: Slots,
+    page: Option<Arc<Page>>,
 }
 
 async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
@@ -131,6 +137,9 @@ impl Api {
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let call = Call { gateway: &self.gateway, caller: Caller::of(&head.extensions), head, query };
         let (path, method) = (head.uri.path(), &head.method);
+        if let Some(page) = self.page.as_ref().filter(|_| path == PAGE_EVENTS) {
+            return page.events(call);
+        }
         let key = match path.strip_prefix("/v1/keys/") {
             Some(rest) => Some(call.query.key_of_path(rest)?),
             None if path == "/v1/keys" => call.query.key()?,

@@ -2,8 +2,9 @@
 
 use std::io::IsTerminal;
 
-use kv_server::{Failure, Trouble};
-use tracing_subscriber::EnvFilter;
+use futures_util::StreamExt;
+use kv_server::{Failure, Server, Trouble};
+use tracing_subscriber::{EnvFilter, Registry, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
 use crate::output;
 
@@ -59,7 +60,7 @@ fn is_directive(word: &str) -> bool {
 }
 
 /// Starts to log to stderr: as text if that is a terminal, else as JSON.
-pub(crate) fn begin(level: &str) -> Result<(), Failure> {
+pub(crate) fn begin(level: &str) -> Result<Logger, Failure> {
     let mistake = |what: &str| {
         let message = format!(
             "the log level `{level}` is not known: {what}; it is error, warn, info or debug, or a filter such as \
@@ -71,14 +72,45 @@ pub(crate) fn begin(level: &str) -> Result<(), Failure> {
     if let Some(word) = level.split(',').map(str::trim).find(|word| !is_directive(word)) {
         return Err(mistake(&format!("`{word}` is no level")));
     }
-    let filter = EnvFilter::try_new(with_moved_modules(level)).map_err(|error| mistake(&error.to_string()))?;
-    let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| output::Log);
+    let own = with_moved_modules(level);
+    let (filter, handle) = reload::Layer::new(EnvFilter::try_new(&own).map_err(|error| mistake(&error.to_string()))?);
+    let (filtered, logs) =
+        (Registry::default().with(filter), tracing_subscriber::fmt::layer().with_writer(|| output::Log));
     if std::io::stderr().is_terminal() {
-        logs.init();
+        filtered.with(logs).init();
     } else {
-        logs.json().flatten_event(true).with_span_list(false).init();
+        filtered.with(logs.json().flatten_event(true).with_span_list(false)).init();
     }
-    Ok(())
+    Ok(Logger { own, handle })
+}
+
+/// The logger of the process.
+#[derive(Clone)]
+pub(crate) struct Logger {
+    /// The filter of `--log-level`.
+    own: String,
+    handle: reload::Handle<EnvFilter, Registry>,
+}
+
+impl Logger {
+    /// Follows the cluster's setting for as long as this node runs.
+    pub(crate) fn follow(&self, server: &Server) {
+        let (Self { own, handle }, mut levels, mut present) = (self.clone(), server.log_levels(), None);
+        tokio::spawn(async move {
+            while let Some(level) = levels.next().await {
+                let filter = match level {
+                    // The libraries would log each frame, on all nodes at once.
+                    Some("debug") => "info,kv_server=debug,kv_client=debug",
+                    level => level.unwrap_or(&own),
+                };
+                if std::mem::replace(&mut present, level) != level
+                    && let Err(error) = handle.reload(EnvFilter::new(filter))
+                {
+                    tracing::error!(%error, "the log level stays as it is");
+                }
+            }
+        });
+    }
 }
 
 #[cfg(test)]

@@ -28,11 +28,12 @@ const WITH_USERS: &str = "TLS required, authentication on: peers need certificat
 /// Runs the node.
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
-    logging::begin(keys.log_level())?;
+    let logger = logging::begin(keys.log_level())?;
     let (stop_delay, config) = (keys.stop_delay(), keys.config()?);
     raise_file_limit();
     let (members, join, protection) = (config.members.clone(), config.join.join(","), protection(&config));
     let (serves_data, peers) = (config.http_data, config.peers.join(","));
+    let page_scheme = config.ui.then_some(if config.tls.is_some() { "https" } else { "http" });
     let data = config.data.display().to_string();
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     let ending = runtime.block_on(async {
@@ -41,6 +42,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
         let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
         let server = Server::start(config)?;
+        logger.follow(&server);
         let addresses = server.addresses();
         print_line(cli::version());
         match server.node() {
@@ -54,6 +56,9 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
         let keys = if serves_data { "  with keys under /v1/" } else { "" };
         print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
+        if let Some(scheme) = page_scheme {
+ print_line(format_args!("page {scheme}://{http}/"));
+}
         print_line(if server.has_users() { WITH_USERS } else { protection });
         tokio::select! {
             ending = until_ended(&server, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
@@ -117,12 +122,14 @@ fn protection(config: &Config) -> &'static str {
 fn reload(server: &Server) {
     match server.reload_certificates() {
         Ok(true) => tracing::info!("SIGHUP: the node uses its new certificate files"),
-        Ok(false) => tracing::info!("SIGHUP: no certificate file has changed; other settings need a restart"),
+        Ok(false) => {
+            tracing::info!("SIGHUP: no certificate file has changed; other settings need a restart, or `kv config`")
+        }
         Err(reason) => tracing::warn!(%reason, "SIGHUP: the node keeps the certificate files from before"),
     }
 }
 
-fn raise_file_limit() {
+pub(crate) fn raise_file_limit() {
     match raise_to_hard_limit() {
         Ok(files) if files < FILES_WANTED => {
             tracing::warn!(files, wanted = FILES_WANTED, "the limit of open files is low; raise it (ulimit -n)");

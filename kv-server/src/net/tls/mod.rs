@@ -83,6 +83,13 @@ impl NodeTls {
         Some(format!("the node's certificate {what} {time}, so nobody can connect; {advice}"))
     }
 
+    /// Days until the node's certificate, or an authority that has signed it, expires.
+    pub(crate) fn days_left(&self) -> f64 {
+        let keys = self.keys();
+        let signers = keys.authorities.iter().filter(|authority| authority.is_own);
+        days_until(signers.map(|authority| authority.expires).fold(*keys.valid.end(), Ord::min))
+    }
+
     /// Publishes the days that the certificate and the authorities have left. Returns whether any has few, and warns of
     /// those if `warns`.
     fn check_ends(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
@@ -90,7 +97,7 @@ impl NodeTls {
         let own = days_until(*keys.valid.end());
         let authorities = || keys.authorities.iter().map(|authority| (authority, days_until(authority.expires)));
         let first = authorities().map(|(_, days)| days).fold(f64::INFINITY, f64::min);
-        own_days.set(authorities().filter(|(authority, _)| authority.is_own).map(|(_, days)| days).fold(own, f64::min));
+        own_days.set(self.days_left());
         authority_days.set(first);
         if warns && own < WARNING_DAYS {
             let file = self.config.certificate.display();

@@ -18,15 +18,18 @@ use crate::{
         call_backlog::CallBacklog,
         response_stream::{CallSender, ReplyTo, ResponseSender},
     },
-    shared::inbox::Inbox,
+    shared::{Shared, inbox::Inbox},
     support::stop::stopping,
-    telemetry::metrics::Metrics,
+    telemetry::{metrics::Metrics, vitals::Vitals},
 };
 
 /// The open requests of a node, and the results that have not left yet.
 pub(super) struct Answers {
     inbox: Arc<Inbox>,
     metrics: Arc<Metrics>,
+    vitals: Arc<Vitals>,
+    /// Requests to skip before the next sample.
+    gap: u32,
     pending: PendingRequests,
     slow: SlowRequests,
     /// Streams with results that are not flushed yet.
@@ -38,9 +41,11 @@ pub(super) struct Answers {
 }
 
 impl Answers {
-    pub(super) fn new(inbox: Arc<Inbox>, metrics: Arc<Metrics>, call_backlog: Option<CallBacklog>) -> Self {
+    pub(super) fn new(shared: &Shared, call_backlog: Option<CallBacklog>) -> Self {
         let (pending, slow, answered, called) = Default::default();
-        Self { inbox, metrics, pending, slow, answered, called, call_backlog }
+        let (inbox, metrics, vitals) =
+            (Arc::clone(&shared.inbox), Arc::clone(&shared.metrics), Arc::clone(&shared.vitals));
+        Self { inbox, metrics, vitals, gap: 0, pending, slow, answered, called, call_backlog }
     }
 
     /// Number of requests that wait for the core.
@@ -56,6 +61,7 @@ impl Answers {
             self.answer(pending, Err(refusal), now);
             return None;
         }
+        self.gap = self.gap.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
         request.id = self.pending.add(pending);
         Some(request)
     }
@@ -95,7 +101,7 @@ impl Answers {
             let took = Duration::from_micros(now.micros_since(pending.since));
             self.metrics.requests.answered(pending.method, took, result.as_ref().err());
         }
-        self.slow.answered(&pending, now, result.is_ok());
+        self.slow.answered(&pending, now, result.is_ok(), &self.vitals);
         match pending.reply_to {
             ReplyTo::Stream(sender, operation, charge) => {
                 if let Some(charge) = charge {

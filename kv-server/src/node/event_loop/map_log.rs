@@ -1,9 +1,22 @@
-//! Logs how members and shards change, from the difference between two maps. So each node's log has all of it.
+//! Logs how members, shards and settings change, from the difference to those before. So each node's log has all of it.
 
 use kv_core::{
+    cluster_settings::ClusterSettings,
     shard_map::{CheckedMap, NodeDescription, ShardMap, Standing},
     types::NodeId,
 };
+use tokio::sync::watch;
+
+use crate::admin::settings;
+
+/// Logs the changes of the cluster's settings, and passes them on.
+pub(super) fn publish_settings(now: &ClusterSettings, published: &watch::Sender<ClusterSettings>) {
+    if published.borrow().version() != now.version() {
+        let changes = settings::changes(&published.borrow(), now).join("; ");
+        tracing::info!(changes, "the node goes by new settings of the cluster");
+        published.send_replace(*now);
+    }
+}
 
 /// Logs the changes that a new map brings to node `own`. `before` is `None` at its start.
 pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardMap) {

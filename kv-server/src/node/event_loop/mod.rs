@@ -135,7 +135,7 @@ impl EventLoop {
         let peers = Peers::start(&shared);
         let has_client_loops = !shared.clients.loops().is_empty();
         let call_backlog = has_client_loops.then(|| CallBacklog::new(shared.memory.settings.answer_bytes_max));
-        let answers = Answers::new(Arc::clone(&shared.inbox), Arc::clone(&shared.metrics), call_backlog);
+        let answers = Answers::new(&shared, call_backlog);
         let mut this = Self {
             shared,
             peers,
@@ -290,6 +290,7 @@ impl EventLoop {
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
                 self.inputs.push(Input::HoldLevel(self.shared.peering.hold.holds()));
                 self.shared.lifecycle.set_idle(is_idle);
+                map_log::publish_settings(node.cluster_settings().of_cluster(), &self.shared.settings);
             }
         }
     }
@@ -396,7 +397,9 @@ impl EventLoop {
             user_store: self.node.as_ref().and_then(Node::user_store).cloned(),
             outlook: self.node.as_ref().and_then(Node::planner_status),
             policy: self.node.as_ref().and_then(Node::policy).cloned(),
+            settings: self.node.as_ref().map(|node| *node.cluster_settings()),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),
+            map_shards: self.node.as_ref().map_or(0, |node| node.map().shards.len()),
             ready: self.shared.lifecycle.is_ready(),
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),
             inbox_events: self.shared.inbox.len(),

@@ -1,30 +1,42 @@
-//! Logs requests that took too long.
+//! Notes requests that took too long.
 
 use kv_core::types::Time;
+use kv_proto::v1;
 
 use crate::{
-    node::event_loop::pending_requests::Pending, support::log_rate_limit::LogRateLimit, telemetry::metrics::Method,
+    node::event_loop::pending_requests::Pending,
+    support::{clock, log_rate_limit::LogRateLimit},
+    telemetry::{metrics::Method, vitals::Vitals},
 };
 
-/// Requests that take longer are logged.
-const SLOW_MICROS: u64 = 1_000_000;
+/// Requests that take longer go into the vitals.
+const SLOW_MICROS: u64 = 100_000;
+/// Those that take longer still are logged too.
+const LOGGED_MICROS: u64 = 1_000_000;
 
-/// Logs slow requests, at most one a second.
+/// Notes and logs slow requests, at most one a second.
 #[derive(Default)]
 pub(crate) struct SlowRequests {
     log_limit: LogRateLimit,
+    note_limit: LogRateLimit,
 }
 
 impl SlowRequests {
     /// Called when a request is answered.
-    pub(crate) fn answered(&self, pending: &Pending, now: Time, succeeded: bool) {
+    pub(crate) fn answered(&self, pending: &Pending, now: Time, succeeded: bool, vitals: &Vitals) {
         let took = now.micros_since(pending.since);
         // Waiting for durability or for changes is expected to take long.
         if took < SLOW_MICROS || matches!(pending.method, Method::WaitDurable | Method::Changes) {
             return;
         }
-        let Some(unnamed) = self.log_limit.check() else { return };
         let (what, shard, took_ms) = (pending.method.label(), pending.shard, took / 1_000);
-        tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
+        let logged = (took >= LOGGED_MICROS).then(|| self.log_limit.check()).flatten();
+        if let Some(unnamed) = logged {
+            tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
+        }
+        if self.note_limit.check().or(logged).is_some() {
+            let (seconds, method) = (clock::seconds(), what.to_owned());
+            vitals.note_slow(v1::SlowOperation { seconds, method, shard: shard.0, took_ms, succeeded });
+        }
     }
 }

@@ -2,3 +2,4 @@
 
 pub(crate) mod contact_list;
 pub(crate) mod disk_space;
+pub(crate) mod vitals;

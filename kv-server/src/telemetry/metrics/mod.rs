@@ -25,13 +25,13 @@ use prometheus::{Gauge, Histogram, IntCounter, IntCounterVec};
 use self::{
     gauges::{Gauges, label},
     process::Process,
-    registry::{Registry, take_over},
+    registry::{Registry, sum_of, take_over},
     security::Security,
 };
 use crate::telemetry::status::Report;
 pub(crate) use kv_proto::methods::Method;
 
-pub(crate) use self::{requests::Requests, security::SocketCounters};
+pub(crate) use self::{registry::Buckets, requests::Requests, security::SocketCounters};
 
 /// In seconds, from the sync of a fast disk to a delay that stops a node.
 const SYNC_BUCKETS: [f64; 14] =
@@ -76,6 +76,13 @@ impl UnreadCounters {
     pub(crate) fn unlisted() -> Self {
         Self { streams: unlisted_counter(), connections: unlisted_counter() }
     }
+}
+
+/// A reading of the counts since the start from which the node's vitals follow.
+pub(crate) struct Totals {
+    pub(crate) requests: Buckets,
+    pub(crate) failed: u64,
+    pub(crate) syncs: Buckets,
 }
 
 /// A node's registry, with the handles that are used often.
@@ -267,6 +274,11 @@ impl Metrics {
     /// Counts a replica's state that was replaced because a majority holds another one.
     pub(crate) fn state_replaced(&self, shard: ShardId) {
         self.refusals.states_replaced.with_label_values(&[label(shard)]).inc();
+    }
+
+    pub(crate) fn totals(&self) -> Totals {
+        let syncs = sum_of(&SYNC_BUCKETS, [&self.work.log_sync_seconds]);
+        Totals { requests: self.requests.times(), failed: self.requests.failures(), syncs }
     }
 
     /// Renders all metrics in Prometheus' text format, with gauges from the report.

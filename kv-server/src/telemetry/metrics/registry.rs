@@ -91,6 +91,21 @@ pub(super) fn take_over(counter: &IntCounter, total: u64) {
     counter.inc_by(total);
 }
 
+/// The upper bounds of a histogram, each with the number of events up to it.
+pub(crate) type Buckets = Vec<(f64, u64)>;
+
+/// The sum of histograms with these bounds, and with an infinite one.
+pub(super) fn sum_of<'a>(bounds: &[f64], histograms: impl IntoIterator<Item = &'a Histogram>) -> Buckets {
+    let mut sum: Buckets = bounds.iter().chain(&[f64::INFINITY]).map(|bound| (*bound, 0)).collect();
+    for metric in histograms.into_iter().filter(|it| it.get_sample_count() > 0).map(prometheus::core::Metric::metric) {
+        let histogram = metric.get_histogram();
+        let counts =
+            histogram.get_bucket().iter().map(|it| it.cumulative_count()).chain([histogram.get_sample_count()]);
+        sum.iter_mut().zip(counts).for_each(|((_, all), count)| *all += count);
+    }
+    sum
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -13,7 +13,7 @@ use kv_core::error::{Error, ErrorKind, Outcome};
 use kv_proto::methods::{Effect, Method};
 use prometheus::{Histogram, IntCounter};
 
-use super::registry::Registry;
+use super::registry::{Buckets, Registry, sum_of};
 
 /// In seconds, from a response out of memory to the longest that a client should wait.
 const BUCKETS: [f64; 17] = [
@@ -111,6 +111,28 @@ impl Requests {
                 self.limited.inc();
             }
         }
+    }
+
+    /// The times of the operations on keys that were carried out, but for those that are meant to wait.
+    pub(super) fn times(&self) -> Buckets {
+        let is_timed =
+            |method: &Method| method.label() != "other" && !matches!(method, Method::WaitDurable | Method::Changes);
+        let histograms = Method::ALL.into_iter().filter(is_timed).flat_map(|method| {
+            let last = if method.effect() == Effect::ConditionalWrite { End::Conflict } else { End::Ok };
+            &self.seconds[method as usize][..=last as usize]
+        });
+        sum_of(&BUCKETS, histograms)
+    }
+
+    /// The number of failures. A condition that does not hold is none, nor is a redirection.
+    pub(super) fn failures(&self) -> u64 {
+        let is_usual = |kind| matches!(kind, ErrorKind::Conflict | ErrorKind::NotLeader | ErrorKind::StaleEpoch);
+        ErrorKind::ALL
+            .into_iter()
+            .zip(&self.failed)
+            .filter(|(kind, _)| !is_usual(*kind))
+            .map(|(_, failed)| failed.get())
+            .sum()
     }
 
     /// Counts a single call that is refused without being executed.

@@ -2,6 +2,7 @@
 
 mod browsers;
 mod keys;
+mod page;
 mod port;
 mod support;
 mod users;

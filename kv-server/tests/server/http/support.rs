@@ -197,6 +197,10 @@ impl Connection {
             assert!(count > 0, "the stream has ended");
             let chunk = self.bytes(count + 2).await;
             self.text += str::from_utf8(&chunk[..count]).unwrap();
+            // A comment is no event.
+            if self.text == ":\n\n" {
+                self.text.clear();
+            }
         }
         let block: String = self.text.drain(..self.text.find("\n\n").unwrap() + 2).collect();
         let field = |name| block.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned);

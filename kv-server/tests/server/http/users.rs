@@ -5,7 +5,7 @@ use kv_server::testing::{TestCluster, until};
 
 use crate::http::support::{Caller, with_data};
 
-async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
+pub(super) async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Caller {
     let made = cluster.client().await.unwrap().admin().add_user(name, rights).await.unwrap();
     Caller::of(cluster, 1).with(&format!("authorization: Bearer {}", made.token.reveal()))
 }

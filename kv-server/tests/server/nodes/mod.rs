@@ -1,6 +1,7 @@
 //! The life of a node as its operator sees it: addresses, settings at a restart, and the log.
 
 mod addresses;
+mod cluster_settings;
 mod log;
 mod maintenance;
 mod peer_list;

@@ -6,6 +6,6 @@ mod command_line;
 mod ends;
 mod readers;
 mod rights;
-mod support;
+pub(crate) mod support;
 mod users;
 mod wrong;

@@ -136,7 +136,12 @@ pub const ROWS: &[Row] = &[
         (&["join", "leave", "drain", "replace", "split"], ""),
         "L S O R D A",
     ),
-    row("backups, and their restore on new nodes", (NONE, "`sim --backups`"), (&["backup"], ""), "L S O R A"),
+    row(
+        "backups, and their restore on new nodes",
+        (NONE, "`sim --backups`, without the restore"),
+        (&["backup"], ""),
+        "L S O R A",
+    ),
     row("ten times the load", (NONE, "`sim --overload`"), (NONE, "`attack`"), "B A"),
     row("a peer that lies", (NONE, "fuzzing"), (NONE, "no"), "L S R B"),
     row("garbage from disk or network; floods", (NONE, "fuzzing"), (NONE, "`attack`"), "B, no panic"),

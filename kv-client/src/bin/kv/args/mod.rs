@@ -12,6 +12,8 @@ use crate::{
         backup::{BackupCommand, restore::Restore},
         bench,
         cluster::{
+            config::{self, ConfigCommand},
+            doctor::{self, Doctor},
             maintenance::UpgradeCommand,
             nodes::NodeCommand,
             shards::ShardCommand,
@@ -42,7 +44,8 @@ pub(crate) struct Args {
 
 const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 failure, 2 usage, 3 key not found, 4 condition did not hold, 5 unavailable, 6 deadline passed,
-7 denied, 8 outcome unknown (a write may have happened), 9 a backup is whole but --keep has failed";
+7 denied, 8 outcome unknown (a write may have happened), 9 a backup is whole but --keep has failed,
+10 and 11 the doctor has a warning, or a critical finding";
 
 /// The subcommands.
 #[derive(Debug, Subcommand)]
@@ -79,6 +82,12 @@ pub(crate) enum Command {
     Restore(Restore),
     /// Show nodes, shards, leaders, terms and lag
     Status(Status),
+    /// Look for trouble, present and coming, and say what to do
+    #[command(after_help = doctor::EXIT_CODES)]
+    Doctor(Doctor),
+    /// Show and change the settings of the running cluster
+    #[command(subcommand, after_help = config::SETTINGS)]
+    Config(ConfigCommand),
     /// List, invite, drain and remove nodes, and ask whether one can stop
     #[command(subcommand)]
     Node(NodeCommand),

@@ -74,6 +74,7 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
     new.nodes.kill(1).unwrap();
     new.nodes.restart(1).unwrap();
     until(|| new.kv("status").out.contains("no key is served until backup"));
+    assert!(new.kv("doctor").out.contains("is restored [restore]"));
     for line in ["get key-1", "get key-2 --consistency stale", "put key-3 early", "export"] {
         until(|| {
             let ran = new.kv(&format!("{line} --timeout 300ms"));

@@ -116,6 +116,36 @@ fn a_founded_cluster_stays_as_it_is() {
 }
 
 #[test]
+fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
+    let mut cluster = Cluster::new(6, 24, 3);
+    for (replication, is_set, replicas) in [(5, true, 5), (3, false, 5), (3, true, 3), (1, true, 1), (3, false, 3)] {
+        (cluster.replication, cluster.planner_input.lowers_replicas) = (replication, is_set);
+        cluster.settle();
+        let map = cluster.map();
+        assert!(map.shards[1..].iter().all(|row| row.replicas.len() == replicas) && map.shards[0].replicas.len() == 5);
+        let held: Vec<_> = (1..=6).map(|node| cluster.replicas(NodeId(node))).collect();
+        assert!(held.iter().all(|held| held.abs_diff(4 * replicas) <= 2), "{held:?}");
+    }
+    // The replica that stays is neither silent nor about to go.
+    (cluster.replication, cluster.planner_input.lowers_replicas, cluster.silent) = (1, true, [NodeId(1)].into());
+    cluster.stand(2, Standing::Draining);
+    cluster.settle();
+    assert_eq!((cluster.replicas(NodeId(1)), cluster.replicas(NodeId(2))), (0, 0));
+}
+
+#[test]
+fn shards_with_more_replicas_than_at_the_founding_are_repaired_and_keep_them() {
+    for standing in [Standing::Dead, Standing::Draining, Standing::Leaving] {
+        let mut cluster = Cluster { replication: 1, ..Cluster::new(6, 12, 3) };
+        cluster.silent.extend((standing == Standing::Dead).then_some(NodeId(2)));
+        cluster.stand(2, standing);
+        cluster.settle();
+        assert_eq!(cluster.replicas(NodeId(2)), 0, "{standing:?}");
+        assert!(cluster.map().shards[1..].iter().all(|row| row.replicas.len() == 3), "{standing:?}");
+    }
+}
+
+#[test]
 fn a_single_node_grows_to_three_and_back() {
     let mut cluster = Cluster::new(1, 12, 3);
     let second = cluster.join(1);

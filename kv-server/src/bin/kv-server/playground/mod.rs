@@ -22,11 +22,13 @@ use self::{command::split_script, run::Session};
 use crate::{
     cli, logging,
     output::{flushed, print_line},
+    serve::raise_file_limit,
 };
 
 /// Runs the cluster and the commands, until a signal ends them.
 pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
-    logging::begin(&arguments.log_level)?;
+    let logger = logging::begin(&arguments.log_level)?;
+    raise_file_limit();
     let system = |error: std::io::Error| Failure::new(Trouble::Internal, error.to_string());
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     runtime.block_on(async {
@@ -35,7 +37,7 @@ pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
         let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
         tokio::select! {
-            played = play(arguments) => played.map(ExitCode::from),
+            played = play(arguments, &logger) => played.map(ExitCode::from),
             _ = terminate.recv() => Ok(ExitCode::from(SIGNALLED + 15)),
             _ = interrupt.recv() => Ok(ExitCode::from(SIGNALLED + 2)),
             // The terminal was closed.
@@ -44,15 +46,18 @@ pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
     })
 }
 
-async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
+async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8, Failure> {
     let began = Instant::now();
     let shards = arguments.shards;
     let keeps_data = arguments.data.is_some();
-    let change = |config: &mut Config| (config.shards, config.http_data) = (shards, true);
+    let change = |config: &mut Config| {
+        (config.shards, config.http_data, config.ui, config.ui_write) = (shards, true, true, true)
+    };
     let (cluster, scheme) = match arguments.secure {
         true => (TestCluster::start_secure_with(arguments.nodes, arguments.data, change).await?, "https"),
         false => (TestCluster::start_with(arguments.nodes, arguments.data, change).await?, "http"),
     };
+    cluster.nodes().filter_map(|node| cluster.server(node)).for_each(|server| logger.follow(server));
     let mut session = Session::begin(cluster).await?;
     if let Some(script) = arguments.execute {
         let status = execute(&mut session, &script).await;
@@ -75,6 +80,9 @@ async fn play(arguments: cli::Playground) -> Result<u8, Failure> {
     }
     if arguments.secure {
         print_line(format_args!("  export KV_ENDPOINTS='{}'", session.cluster.url()));
+    }
+    if let Some(http) = session.cluster.nodes().find_map(|node| session.cluster.addresses(node)?.http) {
+        print_line(format_args!("open {scheme}://{http}/ in a browser, and watch the ring while you kill a node"));
     }
     print_line(
         "try  put hello world   get hello   status   \\kill 2   \\restart 2   \\partition 1 2,3   \\heal   \\help",

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use fastrand::Rng;
 use kv_core::{
     checkpoint::job::{FileDescription, Manifest},
+    cluster_settings::{ClusterSettings, Setting},
     command::{ClusterCommand, Newcomer},
     configuration::Configuration,
     error::Error,
@@ -36,7 +37,7 @@ use super::{
 };
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 24;
+pub(super) const KINDS: usize = 25;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -66,6 +67,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::Step { .. } => 21,
         PeerMessage::StepAnswer { .. } => 22,
         PeerMessage::Time { .. } => 23,
+        PeerMessage::Settings(_) => 24,
     }
 }
 
@@ -179,6 +181,13 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             let rows = map(random).shards.into_iter();
             let shards = rows.map(|row| (row.shard, ShardSize { bytes: number_of(random), arc: row.arc })).collect();
             PeerMessage::DiskUsage(DiskUsage { room_bytes: number_of(random), shards })
+        }
+        24 => {
+            let mut settings = ClusterSettings::default();
+            Setting::ALL
+                .into_iter()
+                .for_each(|setting| settings.set(setting, Some(setting.nearest(number_of(random)))));
+            PeerMessage::Settings(Box::new(settings))
         }
         19 => PeerMessage::UsersVersion(number_of(random)),
         20 => {

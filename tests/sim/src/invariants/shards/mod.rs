@@ -5,4 +5,5 @@ pub mod map_is_state;
 pub mod moves_end;
 pub mod nothing_left_over;
 pub mod one_owner;
+pub mod settings_hold;
 pub mod splits_bounded;

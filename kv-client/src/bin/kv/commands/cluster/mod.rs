@@ -1,5 +1,7 @@
 //! Commands that show and change the nodes, shards and users of a cluster.
 
+pub(crate) mod config;
+pub(crate) mod doctor;
 pub(crate) mod maintenance;
 pub(crate) mod nodes;
 mod notes;

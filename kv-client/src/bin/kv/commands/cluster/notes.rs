@@ -3,7 +3,7 @@
 
 use kv_client::{
     NodeId, ShardId,
-    admin::{Layout, Node, Shard, Standing, Tolerance},
+    admin::{Layout, Node, Shard, Standing, Tolerance, format},
 };
 use kv_core::level::Level;
 
@@ -30,7 +30,7 @@ pub(crate) fn notes(layout: &Layout) -> Vec<String> {
 /// "can lose now: 1 node, or 1 zone", with the number of shards that miss replicas.
 pub(crate) fn tolerance(layout: &Layout) -> String {
     let Tolerance { node_failures, zone_failures, zones, shards_missing_replicas: missing, .. } = layout.tolerance;
-    let count = |number, what| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
+    let count = |number, what| format::count(number as u64, what);
     let mut text = format!("can lose now: {}", count(node_failures, "node"));
     if zones > 0 {
         text += &format!(", {}", count(zone_failures, "zone"));
@@ -110,6 +110,7 @@ fn upgrade(layout: &Layout) -> Option<String> {
 fn single_copies(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.replicas.len() == 1)?;
     let advice = match layout.replication {
+        Some(1) if layout.setting("replication").is_some() => "; `kv config set replication 3` adds replicas",
         Some(1) => "; the cluster was founded with `--replication 1`",
         _ if layout.nodes.len() < 3 => "; `kv-server serve --join` adds a node",
         _ => "",
@@ -117,14 +118,9 @@ fn single_copies(layout: &Layout) -> Option<String> {
     Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
 }
 
-/// Nodes that all name one zone are not meant to survive it.
 fn crowded(layout: &Layout) -> Option<String> {
-    let is_crowded = |shard: &Shard| {
-        let crowding = layout.crowding(&shard.nodes());
-        crowding > 1 && 2 * crowding >= shard.replicas.len()
-    };
-    let nodes: Vec<_> = layout.nodes.iter().map(|node| node.node).collect();
-    let shards = shards_have(layout, is_crowded).filter(|_| layout.crowding(&nodes) < nodes.len())?;
+    let crowded = layout.crowded_shards();
+    let shards = shards_have(layout, |shard| crowded.binary_search(&shard.shard).is_ok())?;
     let advice = if layout.level < Level::GENERATIONS.0 {
         "Once all nodes are upgraded, the cluster spreads them as far as its zones allow."
     } else {

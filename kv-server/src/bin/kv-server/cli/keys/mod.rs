@@ -57,7 +57,18 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_HTTP_DATA", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     http_data: Option<bool>,
-    /// Further names under which callers reach /v1/: NAME,NAME. IP addresses, localhost and the hosts of this node's
+    /// Also serve a live page of the cluster at the HTTP port. Needs --http.
+    #[arg(long, env = "KV_UI", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    ui: Option<bool>,
+    /// Let that page offer to change keys. Needs --ui and --http-data.
+    #[arg(long, env = "KV_UI_WRITE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    ui_write: Option<bool>,
+    /// Send traces to this OpenTelemetry collector, by OTLP over gRPC: `http://HOST:4317`. Needs a build with the feature `traces`.
+    #[arg(long, env = "KV_TRACES", value_name = "URL")]
+    traces: Option<String>,
+    /// Further names under which callers reach /v1/ and the page: NAME,NAME. IP addresses, localhost and the hosts of this node's
     /// addresses need no entry.
     #[arg(long, env = "KV_HTTP_HOSTS", value_name = "NAMES")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
@@ -215,7 +226,7 @@ impl Keys {
             peers, cluster_id, hold_level, stop_delay_ms,
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
-            http_data, http_hosts, http_origins, watch_history_bytes,
+            http_data, ui, ui_write, traces, http_hosts, http_origins, watch_history_bytes,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes,
             move_bytes_per_second, split_bytes, shards_per_node, engine, loops, memory_bytes, unread_bytes_max, connections_max)
     }
@@ -302,6 +313,8 @@ impl Keys {
         config.client_address = self.client_address;
         config.http_listen = self.http;
         config.http_data = self.http_data.unwrap_or(false);
+        (config.ui, config.ui_write) = (self.ui.unwrap_or(false), self.ui_write.unwrap_or(false));
+        config.traces = self.traces.as_deref().map(typed::text).filter(|url| !url.is_empty());
         config.http_hosts = parse_list(self.http_hosts.as_deref());
         config.http_origins = parse_list(self.http_origins.as_deref());
         config.shards = self.shards.unwrap_or(config.shards);

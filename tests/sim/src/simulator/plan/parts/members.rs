@@ -33,6 +33,8 @@ pub struct Members {
     pub own_splits: u64,
     /// How often in a simulated minute an operator changes the users, on average.
     pub users: f64,
+    /// How often in a simulated minute an operator changes a setting of the cluster, on average.
+    pub settings: f64,
     /// The operations that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
     pub kept: Kept,
 }
@@ -52,6 +54,7 @@ impl Default for Members {
             splits: 0,
             own_splits: 0,
             users: 0.0,
+            settings: 0.0,
             kept: Kept::All,
         }
     }
@@ -82,6 +85,7 @@ impl Members {
             splits: if is_calm || splits > 3 { 0 } else { splits },
             own_splits: if is_calm || own_splits > 3 { 0 } else { own_splits },
             users: [0.0, 0.0, 0.0, 60.0][Rng::with_seed(mix(seed, "has users")).usize(..4)],
+            settings: if others && Rng::with_seed(mix(seed, "has settings")).u32(..5) == 0 { 12.0 } else { 0.0 },
             ..Self::default()
         }
     }
@@ -89,7 +93,7 @@ impl Members {
     /// Whether members change in this run, so that the groups of shards do.
     #[must_use]
     pub fn change(&self) -> bool {
-        self.joins > 0 || self.moves > 0.0 || self.stands > 0.0 || self.splits > 0 || self.own_splits > 0
+        self.joins > 0 || self.moves + self.stands + self.settings > 0.0 || self.splits > 0 || self.own_splits > 0
     }
 
     /// The older build of the founder with this number.

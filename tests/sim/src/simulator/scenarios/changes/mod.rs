@@ -2,7 +2,7 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`moves`], [`replacements`], [`rounds`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
+//! ([`moves`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
 //! it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
@@ -13,6 +13,7 @@
 mod moves;
 mod replacements;
 mod rounds;
+mod settings;
 mod splits;
 pub(crate) mod stage;
 
@@ -65,6 +66,8 @@ const SCENARIOS: &[Scenario] = &[
     ("a disk is lost twice among partitions", replacements::spares, replacements::lost_twice),
     ("an empty node comes after its member was declared dead", replacements::short_minutes, replacements::dead_member),
     ("a node that has missed a split is needed for the next", two_splits_and_short_log, splits::late_for_two_splits),
+    ("three replicas become five, and three again", short_log, settings::five_and_back),
+    ("a repair is put off, and paused", short_minutes, settings::repair_waits),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -17,6 +17,7 @@ use crate::{
             map_is_state,
             moves_end::{self, MovesEnd},
             nothing_left_over::{self, Holding},
+            settings_hold,
         },
     },
     simulator::world::cluster::machine::Machine,
@@ -78,6 +79,9 @@ impl World {
         if let Some(shard) = self.shards().into_iter().find(|shard| self.observer.has_leftovers(*shard)) {
             return Some((nothing_left_over::NAME, format!("shard {shard} has records of one that was split off")));
         }
+        if let Err(what) = self.check_settings() {
+            return Some((settings_hold::NAME, what));
+        }
         let groups = &self.observer.groups;
         if let Err(what) = map_is_state::check(&map, groups) {
             return Some((map_is_state::NAME, what));
@@ -86,6 +90,16 @@ impl World {
         let left = nothing_left_over::check(&map, groups, &holdings).err();
         let left = left.or_else(|| (0..self.machines.len()).find_map(|node| self.dropped_on_disk(node)))?;
         Some((nothing_left_over::NAME, left))
+    }
+
+    /// Whether the cluster's settings hold by now.
+    pub(crate) fn check_settings(&self) -> Result<(), String> {
+        let map = &self.membership.map;
+        let running = map.nodes.iter().filter_map(|node| self.machines.get(node.node.0 as usize - 1)?.process.as_ref());
+        let known: Vec<_> = running.clone().map(|process| *process.node.cluster_settings().of_cluster()).collect();
+        let takers = running.filter(|process| map.members.standing(process.node.id()).takes_replicas()).count();
+        let replicas: Vec<_> = map.shards.iter().skip(1).map(|row| row.replicas.len()).collect();
+        settings_hold::check(&known, &replicas, takers)
     }
 
     /// Describes a record that a shard has dropped, and that the files of a running node still have.

@@ -166,6 +166,7 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::Step { step, .. } => step.level(),
         PeerMessage::Time { .. } => Level::GENERATIONS,
+        PeerMessage::Settings(_) => Level::GENERATIONS,
         PeerMessage::MapChanges(_)
         | PeerMessage::DiskUsage(_)
         | PeerMessage::UsersVersion(_)

@@ -1,4 +1,4 @@
-//! An operator who asks for other replicas for shards, and drains and removes nodes or takes them back.
+//! An operator who asks for other replicas for shards, drains and removes nodes or takes them back, and changes settings.
 //!
 //! The cluster plans replicas by itself too, for nodes that join, drain or leave, and for shards that have too few. The
 //! operator comes in its way.
@@ -15,10 +15,12 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 use kv_core::{
+    cluster_settings::Setting,
     command::{ClusterCommand, ClusterOutcome},
     error::{Error, Outcome},
     io::{Answer, Input, Operation},
     level::Level,
+    policy::PolicyChange,
     shard_map::{ShardMap, ShardRow, Standing},
     types::{META_SHARD, NodeId, RequestId, ShardId},
 };
@@ -47,6 +49,8 @@ pub(crate) enum Kind {
     Replicas,
     /// Another standing for a node.
     Standing,
+    /// Another value for a setting of the cluster.
+    Setting,
 }
 
 /// An event about operations.
@@ -76,6 +80,17 @@ impl AdminOperation {
     }
 }
 
+/// Draws a change of a setting, mostly of the number of replicas. No check could excuse the faults of a single replica.
+fn draw_setting(rng: &mut Rng) -> ClusterCommand {
+    let (setting, values) = match rng.u32(..6) {
+        0 => (Setting::MoveBytesPerSecond, [0, 64 << 10]),
+        1 => (Setting::RepairMinutes, [2, 60]),
+        2 => (Setting::RepairPaused, [0, 1]),
+        _ => (Setting::Replication, [3, 5]),
+    };
+    ClusterCommand::Policy(PolicyChange::Set(setting, (rng.u32(..5) > 0).then(|| values[rng.usize(..2)])))
+}
+
 fn places(nodes: &[NodeId]) -> BTreeSet<usize> {
     nodes.iter().map(|node| node.0 as usize - 1).collect()
 }
@@ -84,7 +99,8 @@ impl World {
     /// Schedules the operator's next operation, if the plan has any.
     pub(super) fn schedule_operations(&mut self) {
         let members = &self.plan.members;
-        let kinds = [(Kind::Replicas, members.moves), (Kind::Standing, members.stands)];
+        let kinds =
+            [(Kind::Replicas, members.moves), (Kind::Standing, members.stands), (Kind::Setting, members.settings)];
         let kinds: Vec<_> = kinds.into_iter().filter(|(_, often)| *often > 0.0).collect();
         if let Some((after, kind)) = chance::next_of(&mut self.membership.operations_rng, &kinds) {
             self.push_member_event(after, MemberEvent::Operator(OperatorEvent::Drawn(kind)));
@@ -115,6 +131,7 @@ impl World {
         let command = match kind {
             Kind::Replicas => self.draw_replicas(&mut rng),
             Kind::Standing => self.draw_standing(&mut rng),
+            Kind::Setting => Some(draw_setting(&mut rng)),
         };
         if let Some(command) = command {
             let number = self.counts.operations_drawn;

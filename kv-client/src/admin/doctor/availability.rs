@@ -1,0 +1,119 @@
+//! Whether all shards serve, and which failures they can still bear.
+
+use std::collections::BTreeSet;
+
+use kv_core::types::ShardId;
+
+use super::{
+    evidence::{Check, Evidence},
+    finding::Finding,
+};
+use crate::{
+    admin::{
+        format::{count, shard_names},
+        status::{
+            layout::{Node, Shard, Standing},
+            reason::{Reason, sentences},
+        },
+    },
+    text::shown,
+};
+
+/// Causes come before their effects.
+pub(super) const CHECKS: &[Check] =
+    &[leaders, restore, silent_nodes, unready_nodes, links, damage, tolerance, zones, stuck];
+
+fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
+    let unserved: Vec<_> = layout.shards.iter().filter(|shard| !layout.is_served(shard)).collect();
+    let lacks_majority = |shard: &&Shard| {
+        let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
+        2 * silent.count() >= shard.replicas.len()
+    };
+    let advice = if unserved.iter().any(lacks_majority) {
+        "Bring the silent nodes back. Only if they are lost for good, stop the others and run `kv-server recover`."
+    } else if unserved.iter().any(|shard| shard.is_stopped) {
+        "See the finding on damaged replicas."
+    } else {
+        "An election takes about a second. If this lasts, check the links between the nodes, and their disks."
+    };
+    let shards: Vec<_> = unserved.iter().map(|shard| shard.shard).collect();
+    (!shards.is_empty())
+        .then(|| Finding::critical("no-leader", format!("No working leader for {}", shard_names(&shards)), advice))
+}
+
+fn restore(evidence: &Evidence<'_>) -> Option<Finding> {
+    let what = format!("No key is served until backup {} is restored", evidence.layout.restoring.as_ref()?);
+    Some(Finding::critical("restore", what, "If `kv restore` has stopped, run it again, or with `--cancel`."))
+}
+
+fn silent_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
+    let is_needed = |node: &Node| node.replicas > 0 || node.standing != Standing::Draining;
+    let (nodes, (is_silent, reason)) = evidence
+        .nodes_with(|node| Some((node.is_silent(), node.report.as_ref().err().filter(|_| is_needed(node))?)))?;
+    let advice = if is_silent {
+        "Check process, machine and network. For a node that is lost for good, add another and run `kv node remove NODE`."
+    } else {
+        "Peers still get answers. Check the load, and the network from here."
+    };
+    Some(Finding::warning("node-silent", format!("No answer from {nodes}: {}", shown(reason.as_bytes())), advice))
+}
+
+fn unready_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, reason) = evidence.nodes_with(|node| node.unready_reason.as_ref())?;
+    let advice = "That is usual during a start or a stop. If it lasts, read the node's log.";
+    Some(Finding::warning("node-unready", format!("Not ready: {nodes} ({reason})"), advice))
+}
+
+fn links(evidence: &Evidence<'_>) -> Option<Finding> {
+    let links = &evidence.layout.broken_links;
+    let worst = links.iter().max_by_key(|link| link.from.len())?;
+    let broken = count(links.iter().map(|link| link.from.len() as u64).sum(), "broken link");
+    let advice = "Check firewalls, and the addresses for peers. `kv node list` shows each link.";
+    Some(Finding::warning("links", format!("{broken}: {worst}"), advice))
+}
+
+fn damage(evidence: &Evidence<'_>) -> Option<Finding> {
+    let troubled = |node: &Node| {
+        let replicas = evidence.answers.get(&node.node).copied().into_iter().flat_map(|answer| &answer.status.shards);
+        replicas.filter(|replica| !replica.trouble.is_empty())
+    };
+    let (nodes, trouble) = evidence.nodes_with(|node| troubled(node).next().map(|it| shown(it.trouble.as_bytes())))?;
+    let shards: BTreeSet<_> = evidence.layout.nodes.iter().flat_map(troubled).map(|it| ShardId(it.shard)).collect();
+    let what = format!("Damage in {} on {nodes}: {trouble}", shard_names(&Vec::from_iter(shards)));
+    Some(Finding::warning("replica-damaged", what, "Read the node's log, check its disk and memory, and restart it."))
+}
+
+fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
+    let takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
+    let wanted = layout.replication.unwrap_or(3);
+    let advice = match wanted.max(3).saturating_sub(takers) {
+        lacking @ 1.. => format!("Add {} with `kv-server serve --join`.", count(lacking as u64, "node")),
+        _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
+        _ => "Stop no other node until the replicas are back. `kv status` shows what they wait for.".to_owned(),
+    };
+    // It is too late for this warning once a shard has stopped.
+    if layout.tolerance.node_failures == 0 && layout.shards.iter().all(|shard| layout.is_served(shard)) {
+        return Some(Finding::warning(
+            "no-failure-tolerated",
+            "The next failure of a node can stop shards".to_owned(),
+            advice,
+        ));
+    }
+    let missing = layout.tolerance.shards_missing_replicas;
+    let what = format!("Too few live replicas in {missing} of {} shards, counting the meta shard", layout.shards.len());
+    (missing > 0).then(|| Finding::warning("replicas-missing", what, advice))
+}
+
+fn zones(evidence: &Evidence<'_>) -> Option<Finding> {
+    let shards = evidence.layout.crowded_shards();
+    let what = format!("The loss of one zone would stop {}", shard_names(&shards));
+    let advice = "Add nodes in a further zone: it takes three. The cluster then spreads its replicas.";
+    (!shards.is_empty()).then(|| Finding::warning("zones", what, advice))
+}
+
+fn stuck(evidence: &Evidence<'_>) -> Option<Finding> {
+    let steps = evidence.layout.shards.iter().filter_map(Shard::step);
+    let steps: Vec<_> = steps.filter(|step| matches!(step.reason, Reason::NoRoom | Reason::DisksFull { .. })).collect();
+    let what = format!("A change is stuck; {}", sentences(&steps).first()?);
+    Some(Finding::warning("change-stuck", what, "Add a node or disk space, or take the drain back with `--cancel`."))
+}

@@ -1,0 +1,77 @@
+//! The facts that every check reads.
+
+use std::collections::BTreeMap;
+
+use kv_core::types::NodeId;
+use kv_proto::v1;
+
+use super::finding::Finding;
+use crate::admin::{
+    format::node_names,
+    status::{
+        layout::{Layout, Node, Shard},
+        report::{Asked, NodeAnswer},
+    },
+};
+
+/// Looks for one kind of trouble.
+pub(super) type Check = fn(&Evidence<'_>) -> Option<Finding>;
+
+pub(super) struct Evidence<'a> {
+    pub(super) layout: &'a Layout,
+    pub(super) answers: BTreeMap<NodeId, &'a NodeAnswer>,
+}
+
+impl<'a> Evidence<'a> {
+    pub(super) fn new(layout: &'a Layout, told: &'a BTreeMap<NodeId, Asked>) -> Self {
+        let answers =
+            layout.nodes.iter().filter_map(|node| Some((node.node, told.get(&node.node)?.answer.as_ref().ok()?)));
+        Self { layout, answers: answers.collect() }
+    }
+
+    /// The vitals of all nodes that tell them.
+    pub(super) fn vitals(&self) -> impl Iterator<Item = (NodeId, &'a v1::Vitals)> {
+        self.answers.iter().filter_map(|(node, answer)| Some((*node, answer.status.vitals.as_ref()?)))
+    }
+
+    /// The names of the nodes that have a symptom, and the worst of these.
+    pub(super) fn nodes_with<T: PartialOrd>(&self, symptom: impl Fn(&'a Node) -> Option<T>) -> Option<(String, T)> {
+        let (nodes, symptoms): (Vec<_>, Vec<_>) =
+            self.layout.nodes.iter().filter_map(|node| Some((node.node, symptom(node)?))).unzip();
+        let worst = symptoms.into_iter().reduce(|worst, next| if next > worst { next } else { worst })?;
+        Some((node_names(&nodes), worst))
+    }
+
+    /// The same by their vitals.
+    pub(super) fn vitals_with<T: PartialOrd>(&self, symptom: impl Fn(&v1::Vitals) -> Option<T>) -> Option<(String, T)> {
+        self.nodes_with(|node| symptom(self.answers.get(&node.node)?.status.vitals.as_ref()?))
+    }
+}
+
+/// The part of the ring that a shard has.
+pub(super) fn share(shard: &Shard) -> f64 {
+    shard.arc.as_ref().map_or(0.0, |arc| arc.end().saturating_sub(*arc.start()) as f64 / u64::MAX as f64)
+}
+
+/// The seconds within which this part of the events ended, interpolated as Prometheus does; `None` without events.
+#[must_use]
+pub fn quantile(buckets: &[v1::Bucket], part: f64) -> Option<f64> {
+    let rank = buckets.last().map(|all| all.per_second * part).filter(|rank| *rank > 0.0)?;
+    let at = buckets.iter().position(|bucket| bucket.per_second >= rank)?;
+    let (below, bucket) = (buckets[..at].last().copied().unwrap_or_default(), buckets[at]);
+    let within = (rank - below.per_second) / (bucket.per_second - below.per_second);
+    Some(below.seconds + if bucket.seconds.is_finite() { (bucket.seconds - below.seconds) * within } else { 0.0 })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quantile_lies_within_its_bucket_and_is_never_infinite() {
+        let buckets = [(1.0, 4.0), (3.0, 8.0), (f64::INFINITY, 16.0)];
+        let buckets = buckets.map(|(seconds, per_second)| v1::Bucket { seconds, per_second });
+        assert_eq!([0.125, 0.375, 0.99].map(|part| quantile(&buckets, part)), [0.5, 2.0, 3.0].map(Some));
+        assert_eq!((quantile(&[], 0.5), quantile(&[v1::Bucket::default()], 0.5)), (None, None));
+    }
+}

@@ -1,0 +1,73 @@
+//! The machines below the nodes: disks, clocks and limits.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::{
+    evidence::{Check, Evidence, quantile},
+    finding::Finding,
+};
+use crate::admin::{format::span, status::report::NodeAnswer};
+
+pub(super) const CHECKS: &[Check] = &[full_disks, stalled_disks, syncs, clocks, files];
+
+/// A disk is slow if a tenth of its syncs take longer.
+const SYNC_SECONDS_MAX: f64 = 0.05;
+/// Fewer syncs in a second say too little about a disk.
+const SYNC_RATE_MIN: f64 = 0.5;
+/// No clock that is synchronized at all is off by so much.
+const CLOCK_SECONDS_MAX: f64 = 2.0;
+/// With a lower limit a node keeps too few of its data files open.
+const FILES_MIN: u64 = 4_096;
+
+fn full_disks(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, ()) = evidence.vitals_with(|vitals| vitals.disk_full.then_some(()))?;
+    let advice = "Enlarge the disk, or delete keys. Never delete files of the data directory.";
+    Some(Finding::critical("disk-full", format!("The disk is full on {nodes}, so puts are refused there"), advice))
+}
+
+fn stalled_disks(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, ()) = evidence.vitals_with(|vitals| vitals.log_stalled.then_some(()))?;
+    let advice = "Read the kernel's log. If the disk is failing, replace the node.";
+    Some(Finding::critical("disk-stalled", format!("The disk does not answer on {nodes}"), advice))
+}
+
+fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, seconds) = evidence.vitals_with(|vitals| {
+        vitals.syncs.last().filter(|all| all.per_second >= SYNC_RATE_MIN)?;
+        quantile(&vitals.syncs, 0.9).filter(|seconds| *seconds > SYNC_SECONDS_MAX)
+    })?;
+    let what = format!("Slow syncs on {nodes}: a tenth took {:.0} ms or more in the last minute", 1_000.0 * seconds);
+    let advice = "Writes wait for them. Look for other users of the disk and for a limit of IOPS, or use an SSD.";
+    Some(Finding::warning("slow-syncs", what, advice))
+}
+
+/// The least and the most seconds by which a node's clock can be ahead of this machine's.
+fn offset(answer: &NodeAnswer) -> Option<(f64, f64)> {
+    let told = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
+    let ahead_of = |time: SystemTime| Some(told - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
+    ahead_of(answer.during.end).zip(ahead_of(answer.during.start))
+}
+
+/// Compares with the median of the nodes, so that neither this machine's clock nor a slow answer counts.
+fn clocks(evidence: &Evidence<'_>) -> Option<Finding> {
+    let mut offsets: Vec<_> = evidence.answers.values().filter_map(|answer| offset(answer)).collect();
+    offsets.sort_by(|one, other| one.0.total_cmp(&other.0));
+    let median = *offsets.get(offsets.len() / 2)?;
+    let (nodes, seconds) = evidence.nodes_with(|node| {
+        let own = offset(evidence.answers.get(&node.node)?)?;
+        Some((own.0 - median.1).max(median.0 - own.1)).filter(|gap| *gap > CLOCK_SECONDS_MAX)
+    })?;
+    let what = format!("The clock is off by up to {} on {nodes}", span(seconds.round() as u64));
+    let advice = "Run NTP. No read or write depends on it, but certificates, rotated tokens and the audit do.";
+    Some(Finding::warning("clocks", what, advice))
+}
+
+fn files(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, (open, limit)) = evidence.vitals_with(|vitals| {
+        let (open, limit) = (vitals.open_files, vitals.open_files_max);
+        // Clients get half of the files.
+        (limit < FILES_MIN || open > limit / 2).then_some((open, limit))
+    })?;
+    let what = format!("The limit of open files is low on {nodes}: {limit}, with {open} in use");
+    Some(Finding::warning("file-limit", what, "Raise `ulimit -n`, or `LimitNOFILE` in systemd, and restart the node."))
+}

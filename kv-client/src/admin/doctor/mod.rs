@@ -1,0 +1,86 @@
+//! Looks for trouble in a cluster, present and coming: the findings of `kv doctor` and of the page.
+//!
+//! All of it follows from one answer of each node, so it works while no shard has a leader.
+
+mod availability;
+mod capacity;
+mod evidence;
+mod finding;
+mod machines;
+mod upkeep;
+
+use std::{cmp::Reverse, collections::BTreeMap, ops::Range, time::SystemTime};
+
+use kv_core::{
+    shard_map::ShardMap,
+    types::{ClusterId, NodeId},
+};
+use kv_proto::v1;
+
+use self::evidence::Evidence;
+#[doc(hidden)] // For the server.
+pub use self::evidence::quantile;
+pub use self::{
+    capacity::{Capacity, Disk, HORIZON_DAYS},
+    finding::{Finding, Severity},
+};
+use super::{
+    handle::Admin,
+    status::{
+        ClusterDetail, answers_of_all, detail,
+        report::{Asked, NodeAnswer},
+    },
+};
+use crate::model::error::Result;
+
+/// The result of [`Admin::checkup`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Checkup {
+    /// The things that need a person, the worst first. A healthy cluster has none.
+    pub findings: Vec<Finding>,
+    /// How long the disks will last.
+    pub capacity: Capacity,
+    /// The state of the cluster.
+    pub detail: ClusterDetail,
+}
+
+/// The status of a node with the time from question to answer, or why there is none.
+#[doc(hidden)] // For the server.
+pub type Answer = std::result::Result<(v1::StatusResponse, Range<SystemTime>), String>;
+
+impl Admin {
+    /// Asks every node, and looks for trouble. It needs the right to monitor.
+    ///
+    /// # Errors
+    /// Those of [`Client::status`](crate::Client::status).
+    pub async fn checkup(&self) -> Result<Checkup> {
+        let cluster = self.backend.cluster(self.backend.end_of_call(None)).await?;
+        let (map, told) = answers_of_all(cluster).await?;
+        Ok(Checkup::new(cluster.routing.cluster(), &map, &told))
+    }
+}
+
+impl Checkup {
+    /// The same from answers that a node has gathered.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(cluster: ClusterId, map: &ShardMap, answers: BTreeMap<NodeId, Answer>) -> Self {
+        let told = answers.into_iter().map(|(node, answer)| {
+            let answer = answer.map(|(status, during)| NodeAnswer { status, map: None, during });
+            (node, Asked { address: String::new(), answer, is_denied: false })
+        });
+        Self::new(cluster, map, &told.collect())
+    }
+
+    fn new(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> Self {
+        let detail = detail(cluster, map, told);
+        let evidence = Evidence::new(&detail.layout, told);
+        let capacity = Capacity::new(&evidence);
+        let checks = [availability::CHECKS, machines::CHECKS, upkeep::CHECKS].concat();
+        let mut findings: Vec<_> =
+            checks.iter().filter_map(|check| check(&evidence)).chain(capacity.finding()).collect();
+        findings.sort_by_key(|finding| Reverse(finding.severity));
+        Self { findings, capacity, detail }
+    }
+}

@@ -1,0 +1,106 @@
+//! The chores of an operator: certificates, backups, upgrades, and the spread of the load.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use kv_core::{
+    level::Level,
+    types::{META_SHARD, ShardId},
+};
+
+use super::{
+    evidence::{Check, Evidence, share},
+    finding::Finding,
+};
+use crate::{
+    admin::format::{node_names, span},
+    text::shown,
+};
+
+pub(super) const CHECKS: &[Check] = &[certificates, backup, versions, repairs, hot_shard];
+
+/// As in the node's log.
+const CERTIFICATE_DAYS_MIN: f64 = 14.0;
+/// A daily backup that takes two hours, as in the alert rules.
+const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3_600);
+/// A new cluster with less data is taken for a trial, which needs no backup.
+const TRIAL_BYTES_MAX: u64 = 1024 * 1024;
+/// No shard is hot with fewer operations in a second.
+const HOT_RATE_MIN: f64 = 500.0;
+
+fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, overdue) = evidence
+        .vitals_with(|vitals| vitals.certificate_days.filter(|days| *days < CERTIFICATE_DAYS_MIN).map(|days| -days))?;
+    let when = if overdue < 0.0 {
+        format!("expires in {}", span((-overdue * 86_400.0) as u64))
+    } else {
+        "has expired".to_owned()
+    };
+    let what = format!("A certificate of {nodes}, or its authority, {when}");
+    let advice = "Renew it, for example with `kv-server certificates`. The node needs no restart.";
+    Some(Finding::due_in(-overdue, "certificates", what, advice))
+}
+
+fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
+    // Only this node knows of backups, and only from level 3 on.
+    let leader = &answers.get(&layout.shard(META_SHARD)?.leader?)?.status;
+    leader.backups.filter(|_| layout.level >= Level::GENERATIONS.0)?;
+    let Some(last) = layout.last_backup else {
+        let is_old = answers.values().any(|answer| Duration::from_millis(answer.status.uptime_ms) > BACKUP_AGE_MAX);
+        let bytes = layout.shards.iter().filter_map(|shard| shard.data_bytes).fold(0, u64::saturating_add);
+        let (what, advice) = ("The cluster was never backed up", "Run `kv backup URL` from a daily timer.");
+        return (is_old || bytes > TRIAL_BYTES_MAX).then(|| Finding::warning("backup", what.to_owned(), advice));
+    };
+    let now = UNIX_EPOCH.checked_add(Duration::from_millis(leader.vitals.as_ref()?.clock_ms))?;
+    let age = now.duration_since(last).ok().filter(|age| *age > BACKUP_AGE_MAX)?;
+    let what = format!("The last backup is {} old", span(age.as_secs()));
+    Some(Finding::warning("backup", what, "Read the log of its timer, and run `kv backup URL`."))
+}
+
+fn versions(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
+    let mut builds = BTreeMap::<_, Vec<_>>::new();
+    for (node, answer) in answers {
+        let build = format!("{} {:.8}", answer.status.version, answer.status.commit);
+        builds.entry(shown(build.trim().as_bytes())).or_default().push(*node);
+    }
+    let (what, advice) = if builds.len() > 1 {
+        let builds: Vec<_> = builds.iter().map(|(build, nodes)| format!("{build} on {}", node_names(nodes))).collect();
+        (format!("The versions differ: {}", builds.join("; ")), "Upgrade the other nodes, one by one.")
+    } else if layout.is_level_held {
+        (
+            format!("An upgrade is held at level {}", layout.level),
+            "Once no node has to go back, run `kv upgrade finish`.",
+        )
+    } else if layout.level < Level::NEWEST.0 {
+        let what = format!("The cluster works at level {}, and this version knows {}", layout.level, Level::NEWEST);
+        (what, "The level rises a minute after all nodes are upgraded and answer.")
+    } else {
+        return None;
+    };
+    Some(Finding::warning("versions", what, advice))
+}
+
+fn repairs(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
+    let advice = match layout.setting("repair-paused") {
+        Some("true") => "After the maintenance, run `kv config unset repair-paused`.",
+        _ if layout.awaits_acceptance => "Read `kv node list --plan`, and run it with `--accept`.",
+        _ => return None,
+    };
+    Some(Finding::warning("repairs-off", "The cluster replaces no lost node by itself".to_owned(), advice))
+}
+
+/// A shard is hot with a quarter of all operations, and three times its part of the ring.
+fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
+    let mut rates = BTreeMap::<_, f64>::new();
+    for busy in evidence.vitals().flat_map(|(_, vitals)| &vitals.shards) {
+        *rates.entry(ShardId(busy.shard)).or_default() += busy.per_second;
+    }
+    let (shard, rate) = rates.into_iter().max_by(|one, other| one.1.total_cmp(&other.1))?;
+    let part = rate / evidence.vitals().map(|(_, vitals)| vitals.operations_per_second).sum::<f64>();
+    let is_hot = rate >= HOT_RATE_MIN && part > (3.0 * share(evidence.layout.shard(shard)?)).max(0.25);
+    let what = format!("Shard {shard} takes {:.0} % of all operations, {rate:.0} a second", 100.0 * part);
+    let advice = "Most likely one key or hash tag is hot, which no split can part. Spread it, or cache its reads.";
+    is_hot.then(|| Finding::warning("hot-shard", what, advice))
+}

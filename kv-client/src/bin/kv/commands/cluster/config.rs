@@ -1,0 +1,104 @@
+//! `config`: the settings that change while the cluster runs.
+
+use clap::Subcommand;
+use kv_client::admin::{Layout, Setting, format::node_names};
+use serde_json::{Map, json};
+
+use super::notes::shards_have;
+use crate::{
+    options::Common,
+    output::{Format, Output, exit::Exit, progress::report, shown, table},
+};
+
+/// The settings, for `--help`.
+pub(crate) const SETTINGS: &str = "\
+Settings:
+  replication            Replicas of each shard: 1, 3 or 5
+  move-bytes-per-second  Rate at which a node sends to new replicas, such as 64MiB; 0 for no limit
+  split-bytes            Size at which a shard is split, for good, such as 4GiB; 0 for never
+  shards-per-node        A cluster that has grown splits up to so many; 0 for never
+  repair-minutes         Silent minutes within an hour after which a node is replaced: 1 to 60
+  repair-paused          true: no silent node is replaced
+  log-level              error, warn, info or debug";
+
+/// The subcommands of `config`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Show each setting, and where its value comes from
+    List,
+    /// Give all nodes a value, in place of their flags
+    #[command(after_help = SETTINGS)]
+    Set {
+        /// The setting
+        name: String,
+        /// Its value
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+        /// Agree to a replication of 1, which deletes all other copies
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Let each node go by its flag again
+    Unset {
+        /// The setting
+        name: String,
+    },
+}
+
+pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output) -> Result<(), Exit> {
+    let admin = common.connect().await?.admin();
+    let is_replication = |name: &str| name.trim().trim_start_matches(['-', '_']).eq_ignore_ascii_case("replication");
+    let sentence = match command {
+        ConfigCommand::List => return list(&admin.layout().await?, output),
+        ConfigCommand::Set { name, value, yes } => {
+            if is_replication(&name) && value.trim().replace('_', "").parse() == Ok(1_u64) && !yes {
+                let warning = "with one replica, a lost disk loses data; add --yes to delete all other copies";
+                return Err(Exit::Usage(warning.to_owned()));
+            }
+            admin.set(&name, &value).await.map_err(Exit::Order)?;
+            if let Some(shards) = admin.layout().await.ok().as_ref().and_then(oversized) {
+                eprintln!(
+                    "kv: {shards} more than split-bytes. Splits begin in a minute and can't be undone; a higher value stops them"
+                );
+            }
+            let next = if is_replication(&name) { "; `kv status --settled --wait 1h` follows the moves" } else { "" };
+            format!("{} is {}{next}", name.trim(), value.trim())
+        }
+        ConfigCommand::Unset { name } => {
+            admin.unset(&name).await.map_err(Exit::Order)?;
+            let next = if is_replication(&name) { "; a shard with more replicas keeps them" } else { "" };
+            format!("each node goes by its own {}{next}", name.trim())
+        }
+    };
+    report(&shown(sentence.as_bytes()), true, output)
+}
+
+fn oversized(layout: &Layout) -> Option<String> {
+    let limit = layout.outlook.as_ref()?.split_bytes?;
+    shards_have(layout, |shard| shard.data_bytes > Some(limit))
+}
+
+fn list(layout: &Layout, output: &Output) -> Result<(), Exit> {
+    if layout.settings.is_empty() {
+        return Err(Exit::Failure("no node tells its settings; they need version 0.1.2. See `kv status`".to_owned()));
+    }
+    if output.format != Format::Json {
+        return output.line(table(["SETTING", "VALUE", "FROM"], layout.settings.iter().map(row).collect()));
+    }
+    let settings = layout.settings.iter().map(|setting| {
+        let values = setting.in_force.iter();
+        let nodes = values.flat_map(|(value, nodes)| nodes.iter().map(move |node| (node.to_string(), json!(value))));
+        (setting.name.clone(), json!({ "value": setting.value, "nodes": nodes.collect::<Map<_, _>>() }))
+    });
+    output.line(json!(settings.collect::<Map<_, _>>()))
+}
+
+fn row(setting: &Setting) -> [String; 3] {
+    let own = setting.in_force.iter().map(|(value, nodes)| match setting.in_force.len() {
+        1 => value.clone(),
+        _ => format!("{value} on {}", node_names(nodes)),
+    });
+    let own = own.reduce(|all, next| format!("{all}; {next}")).unwrap_or("-".to_owned());
+    let from = if setting.value.is_some() { "kv config" } else { "flag or default" };
+    [setting.name.clone(), setting.value.clone().unwrap_or(own), from.to_owned()]
+}

@@ -1,0 +1,41 @@
+//! `kv config` and `kv doctor`.
+
+use super::*;
+
+#[test]
+fn a_setting_is_set_listed_and_unset_and_a_mistake_changes_nothing() {
+    let cluster = Cluster::start();
+    let listed = || json(&cluster.ok("config list -o json"));
+    until(|| cluster.kv("config set split-bytes 1073741824").code == 0);
+    let before = listed();
+    assert_eq!(before["split-bytes"], json(r#"{"value": "1GiB", "nodes": {"1": "1GiB"}}"#));
+    cluster.kv("config set split-size 1GiB").fails(2, "the nearest is `split-bytes`");
+    cluster.kv("config set split-bytes 2GB").fails(2, "the nearest value is `2GiB`");
+    cluster.kv("config set Replication 01").fails(2, "--yes");
+    assert_eq!(listed(), before);
+    cluster.ok("config unset split-bytes");
+    assert_eq!(listed()["split-bytes"], json(r#"{"value": null, "nodes": {"1": "4GiB"}}"#));
+    let (help, table) = (cluster.ok("config set --help"), cluster.ok("config list"));
+    assert!(before.as_object().unwrap().keys().all(|name| help.contains(name) && table.contains(name)));
+}
+
+#[test]
+fn the_doctor_ends_by_its_worst_finding() {
+    let (cluster, store) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let doctor = || cluster.kv("doctor --ignore no-failure-tolerated,file-limit,slow-syncs -o json");
+    until(|| doctor().code == 0);
+    assert!(cluster.kv("doctor").out.contains("Add 2 nodes"));
+    cluster.ok("upgrade hold");
+    assert!(doctor().out.contains("An upgrade is held"));
+    cluster.ok("upgrade finish");
+    cluster.ok(&format!("backup {}", store.path().display()));
+    let faults = cluster.nodes.faults(1).unwrap();
+    faults.advance_clock(Duration::from_secs(30 * 3_600 + 60));
+    let ran = doctor();
+    assert_eq!(
+        (ran.code, json(&ran.out)["findings"][0]["what"].as_str()),
+        (10, Some("The last backup is 30 hours old"))
+    );
+    faults.fill_disk(true);
+    until(|| doctor().code == 11);
+}

@@ -1,0 +1,144 @@
+//! Reads and writes the names and values of the cluster's settings as people do.
+
+use kv_core::{
+    cluster_settings::{ClusterSettings, LOG_LEVELS, Setting},
+    error::Error,
+    node::SettingSync,
+    policy::PolicyChange,
+};
+use kv_proto::v1;
+
+/// No name or value is longer, and no error quotes more.
+const TEXT_CHARS_MAX: usize = 64;
+const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+/// Pairs of off and on.
+const SWITCHES: [&str; 8] = ["false", "true", "no", "yes", "off", "on", "0", "1"];
+
+/// The change that a request asks for.
+pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
+    let (name, names) = (plain(&change.name).replace('_', "-"), Setting::ALL.map(Setting::name));
+    let setting = Setting::ALL[position(name.trim_start_matches('-'), &names).map_err(|nearest| {
+        Error::invalid(format!("there is no setting {name:?}; the nearest is `{nearest}`, of {}", names.join(", ")))
+    })?];
+    let value = change.value.as_deref().map(plain).map(|text| {
+        value(setting, &text)
+            .map_err(|advice| Error::invalid(format!("{} can't be {text:?}; {advice}", setting.name())))
+    });
+    Ok(PolicyChange::Set(setting, value.transpose()?))
+}
+
+fn plain(text: &str) -> String {
+    let mut letters = text.trim().chars();
+    let kept: String = letters.by_ref().take(TEXT_CHARS_MAX).collect();
+    kept.to_lowercase() + letters.next().map_or("", |_| "...")
+}
+
+/// The position of a word, or else the word that is most like it.
+fn position<'a>(text: &str, words: &[&'a str]) -> Result<usize, &'a str> {
+    let likeness = |word: &&str| strsim::jaro_winkler(text, word);
+    let nearest = || words.iter().copied().max_by(|one, other| likeness(one).total_cmp(&likeness(other)));
+    words.iter().position(|word| *word == text).ok_or_else(|| nearest().unwrap_or_default())
+}
+
+fn value(setting: Setting, text: &str) -> Result<u64, String> {
+    let nearest = |value: &str| format!("the nearest value is `{value}`");
+    let (digits, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
+    let number = || digits.trim().replace('_', "").parse::<u64>().ok();
+    let read = match setting {
+        Setting::LogLevel => position(text, &LOG_LEVELS).map_err(nearest)? as u64,
+        Setting::RepairPaused => position(text, &SWITCHES).map_err(nearest)? as u64 % 2,
+        Setting::MoveBytesPerSecond | Setting::SplitBytes => {
+            let power = UNITS.iter().position(|known| unit.is_empty() || unit.starts_with(&known[..1].to_lowercase()));
+            let (number, power) = number().zip(power).ok_or("write a whole number with a unit, such as `64MiB`")?;
+            let bytes = number.checked_mul(1 << (10 * power)).ok_or("`0` stands for no limit")?;
+            // The least size is no good advice for a unit that was forgotten.
+            if unit.is_empty() && setting.nearest(bytes) != bytes {
+                return Err(format!("add a unit, as in `{number}MiB` or `{number}GiB`"));
+            }
+            if !unit.is_empty() && !unit.eq_ignore_ascii_case(UNITS[power]) {
+                return Err(nearest(&shown(setting, setting.nearest(bytes))));
+            }
+            bytes
+        }
+        _ => number().filter(|_| unit.is_empty()).ok_or("write a whole number without a unit, such as `3`")?,
+    };
+    if setting.nearest(read) == read { Ok(read) } else { Err(nearest(&shown(setting, setting.nearest(read)))) }
+}
+
+/// A value, in a form that is read back exactly.
+pub(crate) fn shown(setting: Setting, value: u64) -> String {
+    let power = (value.trailing_zeros() as usize / 10).min(UNITS.len() - 1);
+    match setting {
+        Setting::LogLevel => LOG_LEVELS[setting.nearest(value) as usize].to_owned(),
+        Setting::RepairPaused => (value != 0).to_string(),
+        Setting::MoveBytesPerSecond | Setting::SplitBytes if value > 0 => {
+            format!("{}{}", value >> (10 * power), UNITS[power])
+        }
+        _ => value.to_string(),
+    }
+}
+
+/// A sentence for each setting that has changed.
+pub(crate) fn changes(before: &ClusterSettings, now: &ClusterSettings) -> Vec<String> {
+    let value = |setting| now.get(setting).map_or("unset".to_owned(), |value| shown(setting, value));
+    let changed = Setting::ALL.into_iter().filter(|setting| before.get(*setting) != now.get(*setting));
+    changed.map(|setting| format!("{} is {}", setting.name(), value(setting))).collect()
+}
+
+/// The settings of a node, for its status.
+pub(crate) fn to_wire(settings: &SettingSync) -> Vec<v1::SettingStatus> {
+    let status = |setting: Setting| {
+        let is_set = settings.of_cluster().get(setting).is_some();
+        let is_known = is_set || setting != Setting::LogLevel;
+        let value = if is_known { shown(setting, settings.value(setting)) } else { String::new() };
+        v1::SettingStatus { name: setting.name().to_owned(), value, is_set }
+    };
+    Setting::ALL.map(status).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(name: &str, value: &str) -> Result<PolicyChange, Error> {
+        parse(&v1::SettingChange { name: name.to_owned(), value: Some(value.to_owned()) })
+    }
+
+    #[test]
+    fn each_value_is_read_as_it_is_shown_and_as_people_type_it() {
+        for setting in Setting::ALL {
+            for value in [0, 1, 3, 70_000, 3 << 30, 1 << 60, u64::MAX].map(|value| setting.nearest(value)) {
+                assert_eq!(
+                    read(setting.name(), &shown(setting, value)).unwrap(),
+                    PolicyChange::Set(setting, Some(value))
+                );
+            }
+        }
+        for typed in ["1MiB", " 1\u{a0}mib\r", "1_048_576", "1024 KiB"] {
+            assert_eq!(read("Split_Bytes", typed).unwrap(), PolicyChange::Set(Setting::SplitBytes, Some(1 << 20)));
+        }
+    }
+
+    #[test]
+    fn a_wrong_name_or_value_is_refused_with_the_nearest_right_one() {
+        for (name, value, advice) in [
+            ("replicas", "3", "`replication`"),
+            ("move-rate", "1", "`move-bytes-per-second`"),
+            ("replication", "4", "`5`"),
+            ("replication", "-1", "whole number"),
+            ("split-bytes", "4GB", "`4GiB`"),
+            ("split-bytes", "4", "`4GiB`"),
+            ("split-bytes", "1KiB", "`64KiB`"),
+            ("split-bytes", "1.5GiB", "whole number"),
+            ("split-bytes", "99999999999TiB", "`0`"),
+            ("repair-minutes", "90", "`60`"),
+            ("repair-minutes", "1h", "without a unit"),
+            ("repair-paused", "ture", "`true`"),
+            ("log-level", "warning\u{1b}", "`warn`"),
+        ] {
+            let error = read(name, value).unwrap_err();
+            assert!(error.message().contains(advice) && !error.message().contains(char::is_control), "{error}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! The status of this node, as operators and the pages of other nodes get it.
+
+use kv_core::{
+    cluster_settings::Setting,
+    error::Error,
+    node::{PlannerStatus, RepairHold, Role, SettingSync, ShardStatus},
+};
+use kv_proto::v1;
+
+use super::settings;
+use crate::{
+    convert::id_to_wire,
+    shared::Shared,
+    support::open_files::open_files_max,
+    telemetry::{metrics::process_usage, status::Report},
+};
+
+/// The status. It has prefixes of keys, which not every caller may see.
+///
+/// # Errors
+/// If the event loop does not answer.
+pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error> {
+    let report = shared.inbox.report(&shared.stop).await?;
+    let map_version = shared.view.map_version().0;
+    let unreached = shared.peering.contacts.unreached().into_iter();
+    let unreached =
+        unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
+    let settings = report.settings.unwrap_or_default();
+    let record = shared.identity.cluster().map(|cluster| &cluster.record);
+    Ok(v1::StatusResponse {
+        cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
+        node: shared.identity.node().0,
+        incarnation: id_to_wire(shared.identity.incarnation().0),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        map_version,
+        uptime_ms: shared.lifecycle.uptime_micros() / 1_000,
+        ready: report.ready,
+        holds_level: shared.peering.hold.holds() || report.policy.as_ref().is_some_and(|policy| policy.holds_level),
+        shards: report.shards().iter().map(shard_status).collect(),
+        log_bytes: report.log_bytes,
+        disk_free_bytes: report.disk_free_bytes,
+        requests_outstanding: report.requests_outstanding as u64,
+        usage: Some(v1::Usage {
+            log_syncs: report.log_syncs,
+            log_written_bytes: report.log_written_bytes,
+            process: process_usage::of_this_process().map(|usage| v1::ProcessUsage {
+                process: usage.process,
+                started: usage.started,
+                cpu_micros: usage.cpu_micros,
+                voluntary_switches: usage.voluntary_switches,
+                resident_bytes: usage.resident_bytes,
+            }),
+        }),
+        commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
+        caught_up: Some(report.caught_up),
+        room_bytes: report.node.as_ref().map(|node| node.room_bytes),
+        outlook: report.outlook.as_ref().map(|planned| outlook(planned, &settings)),
+        replication: settings.value(Setting::Replication) as u32,
+        founded_shards: record.map_or(0, |record| record.shards),
+        unreached: unreached.collect(),
+        unready_reason: shared.lifecycle.unready().unwrap_or_default(),
+        backups: report.backups.map(kv_proto::convert::notes_to_wire),
+        settings: report.settings.as_ref().map(settings::to_wire).unwrap_or_default(),
+        settings_version: settings.of_cluster().version(),
+        vitals: Some(vitals(shared, &report)),
+    })
+}
+
+fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
+    v1::Vitals {
+        clock_ms: shared.faults.time_of_day().as_millis() as u64,
+        open_files: process_usage::files().map_or(0, |(open, _)| open),
+        open_files_max: open_files_max(),
+        certificate_days: shared.security.tls.as_ref().map(|tls| tls.days_left()),
+        disk_full: report.node.as_ref().is_some_and(|node| node.disk_full),
+        log_stalled: report.node.as_ref().is_some_and(|node| node.log_stalled),
+        ..shared.vitals.to_wire()
+    }
+}
+
+fn outlook(outlook: &PlannerStatus, settings: &SettingSync) -> v1::Outlook {
+    let hold = match outlook.hold {
+        None => v1::RepairHold::Unspecified,
+        Some(RepairHold::Replacing) => v1::RepairHold::Replacing,
+        Some(RepairHold::ZoneSilent) => v1::RepairHold::ZoneSilent,
+        Some(RepairHold::ManySilent) => v1::RepairHold::ManySilent,
+        Some(RepairHold::Paused) => v1::RepairHold::Paused,
+    };
+    v1::Outlook {
+        silent: outlook.silent.iter().map(|&(node, minutes)| v1::SilentNode { node: node.0, minutes }).collect(),
+        hold: hold.into(),
+        repair_minutes: settings.value(Setting::RepairMinutes) as u32,
+        split_bytes: outlook.split_bytes,
+        oversized: outlook.oversized.iter().map(|shard| shard.0).collect(),
+        shards_min: outlook.shards_min as u64,
+    }
+}
+
+fn trouble(shard: &ShardStatus) -> String {
+    if shard.quarantined {
+        format!("out of service: {}", shard.quarantine_reason)
+    } else if shard.has_lost_state {
+        "its state is lost, and it waits for that of another replica; if none has one, stop all nodes and restore a copy \
+         with `kv-server recover`, which without a copy begins this shard empty"
+            .to_owned()
+    } else if shard.disputed {
+        "replicas hold different states and no majority agrees on one; it answers nobody until one does".to_owned()
+    } else {
+        String::new()
+    }
+}
+
+fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
+    let role = match shard.role {
+        _ if shard.quarantined => v1::ReplicaRole::Quarantined,
+        Role::Leader => v1::ReplicaRole::Leader,
+        Role::Follower => v1::ReplicaRole::Follower,
+        Role::Candidate | Role::PreCandidate => v1::ReplicaRole::Candidate,
+    };
+    v1::ShardStatus {
+        shard: shard.shard.0,
+        replica: shard.replica.0,
+        role: role.into(),
+        term: shard.term.0,
+        leader: shard.leader.map_or(0, |node| node.0),
+        commit: shard.commit.0,
+        applied: shard.applied.0,
+        last: shard.last_index.0,
+        checkpoint: shard.checkpoint.map_or(0, |index| index.0),
+        log_bytes: shard.log_bytes as u64,
+        table_bytes: shard.table_bytes as u64,
+        revision: shard.revision.0,
+        verified: shard.live,
+        followers: shard
+            .followers
+            .iter()
+            .map(|follower| v1::FollowerStatus {
+                replica: follower.replica.0,
+                node: follower.node.0,
+                matched: follower.matched.0,
+                active: follower.active,
+                snapshot: follower.snapshot,
+                snapshot_bytes: follower.snapshot_bytes,
+                snapshot_sent_bytes: follower.snapshot_sent_bytes,
+            })
+            .collect(),
+        trouble: trouble(shard),
+        data_bytes: Some(shard.data_bytes),
+    }
+}

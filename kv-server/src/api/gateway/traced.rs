@@ -1,0 +1,83 @@
+//! The spans of a single call on its way to a replica.
+//!
+//! An operation on a batch stream has no field for a trace, since every operation would pay for it. So a traced call is passed
+//! on in a stream of its own, with the trace in the stream's metadata. These streams share one connection to each node.
+
+use std::sync::Arc;
+
+use futures_util::{FutureExt, future::BoxFuture};
+use kv_client::{
+    forward::Forwarder,
+    transport::{Dial, NotConnected},
+};
+use kv_core::{
+    error::{Error, ErrorKind},
+    io::{Answer, Request},
+    types::{Epoch, NodeId, ShardId, UserId},
+};
+use kv_proto::{methods::Effect, v1};
+use opentelemetry::trace::SpanKind;
+use tonic::{metadata::MetadataMap, transport::Channel};
+
+use crate::{
+    convert::method_of,
+    net::dial::{Dialer, Pings},
+    shared::{Shared, view::ClusterView},
+    support::locks::lock,
+    telemetry::traces::{Trace, span},
+};
+
+/// Asks a replica here. For a sync write the span ends when the leader has committed and applied it.
+pub(crate) async fn ask_here(shared: &Shared, request: Request) -> Result<Answer, Error> {
+    let name = if method_of(&request.operation).effect() == Effect::Read { "read" } else { "commit" };
+    let shard = Some(("kv.shard", request.shard.0));
+    span((name, SpanKind::Internal), shared.identity.node(), shard, shared.inbox.call(request)).await
+}
+
+/// Passes a call on as [`Forwarder::call_for`] does, with the trace of this task.
+pub(super) async fn forward(
+    shared: &Shared,
+    user: UserId,
+    to: (NodeId, &str),
+    row: (ShardId, Epoch),
+    call: v1::op::Operation,
+    patience: std::time::Duration,
+) -> Result<v1::result::Result, Error> {
+    let forwarded = async {
+        let metadata = Trace::current().map(|trace| trace.metadata()).unwrap_or_default();
+        let dial = TracedDial { dialer: Arc::clone(&shared.dialer), view: Arc::clone(&shared.view), metadata };
+        Forwarder::with_dialer(Arc::new(dial))
+            .call_for(user, shared.identity.cluster_id(), to, row, call, patience)
+            .await
+    };
+    let result = span(("forward", SpanKind::Client), shared.identity.node(), Some(("kv.to", to.0.0)), forwarded).await;
+    if result.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::Timeout)) {
+        lock(&shared.dialer.for_traces).remove(&to.0);
+    }
+    result
+}
+
+struct TracedDial {
+    dialer: Arc<Dialer>,
+    view: Arc<ClusterView>,
+    metadata: MetadataMap,
+}
+
+impl Dial for TracedDial {
+    fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
+        if let Some(channel) = lock(&self.dialer.for_traces).get(&node) {
+            return std::future::ready(Ok(channel.clone())).boxed();
+        }
+        Box::pin(async move {
+            let channel = self.dialer.connect_member(self.view.peer_addresses(node), address, Pings::Frequent).await?;
+            let mut kept = lock(&self.dialer.for_traces);
+            kept.retain(|other, _| self.view.map().is_some_and(|map| map.node(*other).is_some()));
+            kept.insert(node, channel.clone());
+            Ok(channel)
+        })
+    }
+
+    fn metadata(&self) -> MetadataMap {
+        self.metadata.clone()
+    }
+}

@@ -1,0 +1,80 @@
+//! The recent events as this node has seen them. It notes them while no page is open too, since people come after the trouble.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use kv_client::admin::format::{node_names, shard_names};
+use kv_core::{shard_map::ShardMap, types::NodeId};
+use tokio::time::sleep;
+
+use crate::{
+    admin::settings,
+    shared::Shared,
+    support::{clock, locks::lock},
+};
+
+/// Events that are kept. A further one replaces the oldest.
+const EVENTS_MAX: usize = 12;
+
+/// Events with their seconds since 1970, the newest first.
+#[derive(Default)]
+pub(super) struct Journal(Mutex<VecDeque<(u64, String)>>);
+
+/// The peers that answer this node.
+pub(super) fn answering(shared: &Shared) -> BTreeSet<NodeId> {
+    let map = shared.view.map();
+    let nodes = map.iter().flat_map(|map| &map.map().nodes).map(|node| node.node);
+    nodes.filter(|node| shared.peering.starts.is_answering(*node)).collect()
+}
+
+impl Journal {
+    pub(super) fn events(&self) -> VecDeque<(u64, String)> {
+        lock(&self.0).clone()
+    }
+
+    pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
+        self.note(vec!["this node has started".to_owned()]);
+        let look = || (answering(&shared), shared.view.map(), *shared.settings.borrow());
+        let (mut peers_before, mut map_before, mut settings_before) = look();
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            let (peers, map, settings) = look();
+            for (verb, nodes) in
+                [("lost contact with", &peers_before - &peers), ("in contact with", &peers - &peers_before)]
+            {
+                self.note((!nodes.is_empty()).then(|| format!("{verb} {}", node_names(&Vec::from_iter(nodes)))));
+            }
+            if let Some((before, now)) =
+                map_before.as_ref().zip(map.as_ref()).filter(|(before, now)| !Arc::ptr_eq(before, now))
+            {
+                self.note(changes(before.map(), now.map()));
+            }
+            self.note(settings::changes(&settings_before, &settings));
+            (peers_before, map_before, settings_before) = (peers, map, settings);
+        }
+    }
+
+    fn note(&self, events: impl IntoIterator<Item = String>) {
+        let mut kept = lock(&self.0);
+        events.into_iter().for_each(|event| kept.push_front((clock::seconds(), event)));
+        kept.truncate(EVENTS_MAX);
+    }
+}
+
+/// The changes of members and shards. Single moves would push all else out.
+fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
+    let joined = now.nodes.iter().filter(|node| before.node(node.node).is_none());
+    let mut events: Vec<_> = joined.map(|node| format!("node {} has joined", node.node)).collect();
+    for node in before.nodes.iter().map(|node| node.node) {
+        let standing = now.members.standing(node);
+        events.extend(
+            (standing != before.members.standing(node)).then(|| format!("node {node} is {standing:?}").to_lowercase()),
+        );
+    }
+    let new: Vec<_> = now.shards.iter().map(|row| row.shard).filter(|shard| before.row(*shard).is_none()).collect();
+    events.extend((!new.is_empty()).then(|| format!("splitting has made {}", shard_names(&new))));
+    events
+}

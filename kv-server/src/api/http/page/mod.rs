@@ -1,0 +1,141 @@
+//! The page that shows the cluster. Its templates, styles and scripts are in the package's `templates/`.
+//!
+//! The files hold no data, so anybody gets them. The script then opens one stream of events, with the user's token, and each
+//! event has the HTML of its screen. Keys come from `/v1/`, as for any other caller.
+//!
+//! * [`survey`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
+//! * [`screens`] renders it for one user, with the [`pictures`] and the node's [`journal`].
+//!
+//! Invariant: text reaches a browser only through a template, which escapes it, or as `textContent`.
+
+mod journal;
+mod pictures;
+mod screens;
+mod survey;
+mod view;
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use askama::Template;
+use axum::{
+    Router,
+    body::Body,
+    extract::{Request, State},
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
+    routing::get,
+};
+use futures_util::{StreamExt, stream};
+use kv_core::users::Need;
+use serde_json::json;
+use tokio::time::timeout;
+
+use self::{
+    journal::Journal,
+    screens::{Reader, Wanted},
+    survey::Survey,
+    view::View,
+};
+use super::{call::Call, events::HEADERS, json::line, problem::Problem};
+use crate::{
+    access::{Caller, PAGE_FILES},
+    config::Sites,
+    shared::Shared,
+};
+
+/// Longest silence of a stream. By it the script tells a lost node from a quiet cluster.
+const BEAT: Duration = Duration::from_secs(2);
+
+const PROTECTIONS: [(&str, &str); 4] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; \
+         form-action 'none'; frame-ancestors 'none'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+/// Type and text of the [`PAGE_FILES`] behind the first.
+const FILES: [(&str, &str); PAGE_FILES.len() - 1] = [
+    ("text/css", include_str!("../../../../templates/page.css")),
+    ("text/javascript", include_str!("../../../../templates/page.js")),
+    ("text/javascript", include_str!("../../../../templates/keys.js")),
+    ("image/svg+xml", include_str!("../../../../templates/icon.svg")),
+];
+
+#[derive(Template)]
+#[template(path = "frame.html")]
+struct Frame<'a> {
+    sites: &'a Sites,
+    needs_token: bool,
+}
+
+/// The page of a node.
+pub(super) struct Page {
+    shared: Arc<Shared>,
+    sites: Sites,
+    survey: Arc<Survey>,
+    journal: Arc<Journal>,
+}
+
+/// The route of a node without a page.
+pub(super) fn absent() -> Router {
+    Router::new().route("/", get((StatusCode::NOT_FOUND, "this node serves no page; start it with --ui\n")))
+}
+
+impl Page {
+    pub(super) fn start(sites: &Sites, shared: &Arc<Shared>) -> Arc<Self> {
+        let (survey, journal) = (Arc::<Survey>::default(), Arc::<Journal>::default());
+        // The node can serve without these tasks.
+        tokio::spawn(Arc::clone(&survey).run(Arc::clone(shared)));
+        tokio::spawn(Arc::clone(&journal).run(Arc::clone(shared)));
+        Arc::new(Self { shared: Arc::clone(shared), sites: sites.clone(), survey, journal })
+    }
+
+    pub(super) fn files(self: &Arc<Self>) -> Router {
+        let mut router = Router::new().route(PAGE_FILES[0], get(frame)).with_state(Arc::clone(self));
+        for (path, (kind, text)) in PAGE_FILES[1..].iter().zip(FILES) {
+            router = router.route(path, get((PROTECTIONS, [(header::CONTENT_TYPE, kind)], text)));
+        }
+        router
+    }
+
+    /// Streams a screen until the node stops or the user loses a right. A reader that lags skips views.
+    pub(super) fn events(self: &Arc<Self>, call: Call<'_>) -> Result<Response, Problem> {
+        let (wanted, shared, caller) = (Wanted::parse(&call.query)?, Arc::clone(&self.shared), call.caller.clone());
+        let ended = async move {
+            tokio::select! {
+                () = shared.lifecycle.closing.cancelled() => {}
+                _ = caller.until_revoked(&shared.security, &shared.view) => {}
+            }
+        };
+        let state = (Arc::clone(self), call.caller, self.survey.subscribe());
+        let events = stream::unfold(state, move |(page, caller, mut views)| async move {
+            let view = timeout(BEAT, views.changed()).await.ok().and_then(|_| views.borrow_and_update().clone());
+            let event = view.map_or_else(|| ":\n\n".to_owned(), |view| page.event(&view, wanted, &caller));
+            caller
+                .may(&page.shared.security, Need::Monitor)
+                .then_some((Ok::<_, Infallible>(event), (page, caller, views)))
+        });
+        Ok((HEADERS, Body::from_stream(events.take_until(ended))).into_response())
+    }
+
+    fn event(&self, view: &View, wanted: Wanted, caller: &Caller) -> String {
+        let security = &self.shared.security;
+        let reader = Reader {
+            name: caller.line(security, "").user,
+            has_keys: self.sites.has_keys,
+            may_read: &|prefix| caller.may(security, Need::Read(prefix)),
+        };
+        let html = screens::render(view, wanted, &reader, &self.journal);
+        format!("event: screen\ndata: {}\n", line(&json!({ "html": html, "title": view.headline() })))
+    }
+}
+
+async fn frame(State(page): State<Arc<Page>>, request: Request) -> impl IntoResponse {
+    let needs_token = !Caller::of(request.extensions()).may(&page.shared.security, Need::Any);
+    let html = Frame { sites: &page.sites, needs_token }.to_string();
+    (PROTECTIONS, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], html)
+}

@@ -1,0 +1,243 @@
+//! Renders the screens. The compiler checks their templates against these types.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use askama::Template;
+use kv_client::{
+    ReplicaStatus, ShardStatus,
+    admin::{Node, Shard, doctor::quantile, format},
+    text::shown,
+};
+use kv_core::{
+    error::Error,
+    types::{NodeId, ShardId},
+};
+use kv_proto::v1;
+
+use super::{
+    journal::Journal,
+    pictures::{State, curve},
+    view::{Traffic, View, is_sound},
+};
+use crate::api::http::query::Query;
+
+/// Most rows of shards, and of the other long lists.
+const SHARDS_MAX: usize = 100;
+const ROWS_MAX: usize = 15;
+/// The number of classes `n0`, `n1` and so on in the styles.
+const COLOURS: u64 = 8;
+
+/// The screen that a page asks for.
+#[derive(Clone, Copy)]
+pub(super) struct Wanted {
+    screen: &'static str,
+    /// Only the shards of this node.
+    node: Option<u64>,
+    /// The shards from this one on, and not the worst.
+    from: Option<u64>,
+}
+
+impl Wanted {
+    pub(super) fn parse(query: &Query) -> Result<Self, Error> {
+        query.allow("the page", &["screen", "node", "from"])?;
+        let screens = ["overview", "nodes", "shards", "keys", "hot"];
+        let screen =
+            |text: &str| screens.into_iter().find(|it| *it == text).ok_or(format!("it can be {}", screens.join(", ")));
+        let number = |name| query.read(name, |text| text.parse().map_err(|_| "it is no number".to_owned()));
+        Ok(Self {
+            screen: query.read("screen", screen)?.unwrap_or(screens[0]),
+            node: number("node")?,
+            from: number("from")?,
+        })
+    }
+}
+
+/// The person in front of a page.
+pub(super) struct Reader<'a> {
+    /// Empty without authentication.
+    pub(super) name: String,
+    /// Whether the port serves keys at all.
+    pub(super) has_keys: bool,
+    pub(super) may_read: &'a dyn Fn(&[u8]) -> bool,
+}
+
+#[derive(Template)]
+#[template(path = "screen.html", whitespace = "minimize")]
+struct Screen<'a> {
+    view: &'a View,
+    wanted: Wanted,
+    reader: &'a Reader<'a>,
+    journal: &'a Journal,
+}
+
+pub(super) fn render(view: &View, wanted: Wanted, reader: &Reader<'_>, journal: &Journal) -> String {
+    Screen { view, wanted, reader, journal }.to_string()
+}
+
+impl Screen<'_> {
+    fn curves(&self) -> (String, String) {
+        let traffic = self.view.traffic.iter();
+        (curve(traffic.clone().map(|it| it.rate)), curve(traffic.map(|it| it.p99.unwrap_or(0.0))))
+    }
+
+    fn data_bytes(&self) -> u64 {
+        self.view.layout().shards.iter().filter_map(|shard| shard.data_bytes).fold(0, u64::saturating_add)
+    }
+
+    fn least_room(&self) -> String {
+        size(&self.view.checkup.capacity.disks.iter().map(|disk| disk.room_bytes).min())
+    }
+
+    fn backup(&self) -> String {
+        match self.view.layout().last_backup {
+            Some(last) => format!("{} ago", format::span(last.elapsed().unwrap_or_default().as_secs())),
+            None if self.view.layout().outlook.is_some() => "none".to_owned(),
+            None => "not known".to_owned(),
+        }
+    }
+
+    /// The nodes, those in trouble first.
+    fn nodes(&self) -> Vec<&Node> {
+        let mut nodes = Vec::from_iter(&self.view.layout().nodes);
+        nodes.sort_by_key(|node| Reverse(condition(node).0));
+        nodes
+    }
+
+    /// The traffic of a node, and the p99 of its syncs.
+    fn traffic_of(&self, node: &Node) -> Option<(Traffic, Option<f64>)> {
+        self.view.vitals.get(&node.node).map(|vitals| (Traffic::of([vitals]), quantile(&vitals.syncs, 0.99)))
+    }
+
+    /// The class and the sign of a link.
+    fn link(&self, from: &Node, to: &Node) -> (&'static str, &'static str) {
+        let mut broken = self.view.layout().broken_links.iter();
+        match from.report {
+            _ if from.node == to.node => ("none", ""),
+            Ok(_) if to.is_silent() || broken.any(|it| it.to == to.node && it.from.contains(&from.node)) => {
+                ("critical", "×")
+            }
+            Ok(_) if to.report.is_ok() => ("ok", "✓"),
+            _ => ("none", "?"),
+        }
+    }
+
+    /// The rows of the table of shards, and the number of further ones.
+    fn shards(&self) -> (Vec<(&Shard, &ShardStatus, State)>, usize) {
+        let (Wanted { node, from, .. }, detail) = (self.wanted, &self.view.checkup.detail);
+        let all = detail.layout.shards.iter().zip(&detail.status.shards).zip(&self.view.states);
+        let mut rows: Vec<_> = all.map(|((shard, status), state)| (shard, status, *state)).collect();
+        rows.retain(|(shard, ..)| {
+            Some(shard.shard.0) >= from && node.is_none_or(|node| shard.replicas.iter().any(|it| it.node.0 == node))
+        });
+        rows.sort_by_key(|(.., state)| from.is_none().then_some(Reverse(*state)));
+        let further = rows.len().saturating_sub(SHARDS_MAX);
+        rows.truncate(SHARDS_MAX);
+        (rows, further)
+    }
+
+    /// The busiest shards or prefixes of all nodes, with their rates and their percent of all operations.
+    fn busiest<'a, K: Ord>(
+        &'a self,
+        list: fn(&v1::Vitals) -> &[v1::Busy],
+        key: impl Fn(&'a v1::Busy) -> Option<K>,
+    ) -> Vec<(K, f64, f64)> {
+        let (mut rates, nodes) = (BTreeMap::<K, f64>::new(), self.view.vitals.values());
+        for (key, rate) in nodes.clone().flat_map(list).filter_map(|busy| Some((key(busy)?, busy.per_second))) {
+            *rates.entry(key).or_default() += rate;
+        }
+        let all: f64 = nodes.map(|vitals| vitals.operations_per_second).sum();
+        let mut rows: Vec<_> = rates.into_iter().map(|(key, rate)| (key, rate, (100.0 * rate / all).round())).collect();
+        rows.sort_by(|one, other| other.1.total_cmp(&one.1));
+        rows.truncate(10);
+        rows
+    }
+
+    fn busy_shards(&self) -> Vec<(u64, f64, f64)> {
+        self.busiest(|vitals| &vitals.shards, |busy| Some(busy.shard))
+    }
+
+    fn busy_prefixes(&self) -> Vec<(String, f64, f64)> {
+        let is_shown = |busy: &v1::Busy| self.reader.has_keys && (self.reader.may_read)(&busy.prefix);
+        self.busiest(|vitals| &vitals.prefixes, |busy| is_shown(busy).then(|| shown(&busy.prefix)))
+    }
+
+    fn slow(&self) -> Vec<(NodeId, &v1::SlowOperation)> {
+        let all = self.view.vitals.iter().flat_map(|(node, vitals)| vitals.slow.iter().map(|slow| (*node, slow)));
+        let mut rows: Vec<_> = all.collect();
+        rows.sort_by_key(|(_, slow)| Reverse((slow.seconds, slow.took_ms)));
+        rows.truncate(ROWS_MAX);
+        rows
+    }
+}
+
+/// The colour of a node's condition, and the word for it.
+fn condition(node: &Node) -> (State, &'static str) {
+    match &node.report {
+        Err(_) if node.is_silent() => (State::Unserved, "silent"),
+        Err(_) => (State::Degraded, "no answer"),
+        Ok(_) if node.is_unreachable => (State::Unserved, "cut off"),
+        Ok(report) if !report.ready => (State::Degraded, "not ready"),
+        Ok(_) if node.standing.name() != "active" => (State::Changing, node.standing.name()),
+        Ok(_) => (State::Whole, "up"),
+    }
+}
+
+// Templates pass their values by reference.
+
+fn colour(node: &NodeId) -> String {
+    format!("n{}", node.0 % COLOURS)
+}
+
+fn replica_colour(replica: &ReplicaStatus) -> String {
+    if is_sound(replica) { colour(&replica.node) } else { "lost".to_owned() }
+}
+
+/// The committed entries that the furthest replica lacks.
+fn lag(shard: &ShardStatus) -> u64 {
+    let of_replica = |replica: &ReplicaStatus| {
+        replica
+            .report
+            .as_ref()
+            .map(|own| own.lag)
+            .or(replica.followed.map(|it| shard.commit.saturating_sub(it.matched)))
+    };
+    shard.replicas.iter().filter_map(of_replica).max().unwrap_or(0)
+}
+
+fn shard_name(shard: &ShardId) -> String {
+    if shard.0 == 0 { "meta".to_owned() } else { shard.to_string() }
+}
+
+fn size(bytes: &Option<u64>) -> String {
+    bytes.map_or("–".to_owned(), format::size)
+}
+
+fn days(days: &f64) -> String {
+    format::span((days * 86_400.0) as u64)
+}
+
+/// A number with about three digits.
+fn number(value: &f64) -> String {
+    match *value {
+        value @ 10_000.0.. => format!("{:.1}k", value / 1_000.0),
+        value @ (0.0 | 10.0..) => format!("{value:.0}"),
+        value @ 1.0.. => format!("{value:.1}"),
+        value => format!("{value:.2}"),
+    }
+}
+
+fn millis(seconds: &Option<f64>) -> String {
+    seconds.map_or("–".to_owned(), |seconds| format!("{} ms", number(&(1_000.0 * seconds))))
+}
+
+/// A time in UTC, with its day unless that is the view's.
+fn time(view: &View, seconds: &u64) -> String {
+    // The formatter fails beyond the year 9999.
+    let seconds = *seconds.min(&(1 << 37));
+    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string();
+    text[if seconds / 86_400 == view.seconds / 86_400 { 11 } else { 0 }..19].replace('T', " ")
+}

@@ -1,0 +1,142 @@
+//! Asks all nodes for their status, but only while a page is open. No leader takes part.
+//!
+//! A survey costs time for each replica of the cluster, so a large cluster is asked less often. A peer that goes or comes
+//! brings a few quick surveys at any size.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use futures_util::{
+    FutureExt,
+    future::{self, BoxFuture, join_all},
+};
+use kv_client::admin::doctor::Answer;
+use kv_core::{
+    shard_map::{CheckedMap, NodeDescription},
+    types::NodeId,
+};
+use kv_proto::{
+    limits::MESSAGE_BYTES_MAX,
+    v1::{self, cluster_client::ClusterClient},
+};
+use tokio::{
+    sync::{Notify, watch},
+    task::spawn_blocking,
+    time::{Instant, sleep, sleep_until, timeout},
+};
+use tonic::{Code, transport::Channel};
+
+use super::{
+    journal::answering,
+    view::{TOO_OLD, View},
+};
+use crate::{admin::status, convert::id_to_wire, net::dial::Pings, shared::Shared};
+
+/// The time from one survey to the next, at least and for each replica.
+const PERIOD_MIN: Duration = Duration::from_secs(1);
+const PERIOD_PER_REPLICA: Duration = Duration::from_micros(600);
+/// Quick surveys after a peer has gone or come. The elections are over by then.
+const QUICK_SURVEYS: u32 = 4;
+/// A survey waits so long for a node, so that one which hangs does not hide the others.
+const ANSWER_WAIT: Duration = Duration::from_millis(900);
+/// Connections and curves outlast the last page for so long: a change of the screen opens a new stream.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// A connection, which may take longer than one survey to open.
+type Connection = future::Shared<BoxFuture<'static, Result<Channel, String>>>;
+
+#[derive(Default)]
+pub(super) struct Survey {
+    views: watch::Sender<Option<Arc<View>>>,
+    opened: Notify,
+}
+
+impl Survey {
+    /// The newest view, and those that follow.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<View>>> {
+        let mut views = self.views.subscribe();
+        if views.borrow().is_some() {
+            views.mark_changed();
+        }
+        self.opened.notify_one();
+        views
+    }
+
+    pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
+        loop {
+            self.opened.notified().await;
+            let (mut connections, mut peers, mut quick, mut due) =
+                (BTreeMap::new(), answering(&shared), 1, Instant::now());
+            while !self.views.is_closed() || timeout(LINGER, self.opened.notified()).await.is_ok() {
+                let began = Instant::now();
+                if std::mem::replace(&mut peers, answering(&shared)) != peers {
+                    quick = QUICK_SURVEYS;
+                }
+                let Some(map) = shared.view.map().filter(|_| quick > 0 || began >= due) else {
+                    sleep(PERIOD_MIN / 4).await;
+                    continue;
+                };
+                let replicas: usize = map.map().shards.iter().map(|row| row.replicas.len()).sum();
+                (quick, due) = (quick.saturating_sub(1), began + PERIOD_PER_REPLICA * replicas as u32);
+                self.publish(&shared, map, &mut connections).await;
+                sleep_until(began + PERIOD_MIN).await;
+            }
+            self.views.send_replace(None);
+        }
+    }
+
+    async fn publish(
+        &self,
+        shared: &Arc<Shared>,
+        map: Arc<CheckedMap>,
+        connections: &mut BTreeMap<NodeId, Option<Connection>>,
+    ) {
+        let nodes = &map.map().nodes;
+        *connections = nodes.iter().map(|node| (node.node, connections.remove(&node.node).flatten())).collect();
+        let questions: Vec<_> =
+            nodes.iter().zip(connections.values_mut()).map(|(node, kept)| answer(shared, node, kept)).collect();
+        let answers = join_all(questions).await.into_iter().collect();
+        let (own, before) = ((shared.identity.cluster_id(), shared.identity.node()), self.views.borrow().clone());
+        // With thousands of shards this would delay the event loop.
+        if let Ok(view) = spawn_blocking(move || View::new(own, map.map(), answers, before.as_deref())).await {
+            self.views.send_replace(Some(Arc::new(view)));
+        }
+    }
+}
+
+async fn answer(shared: &Arc<Shared>, node: &NodeDescription, connection: &mut Option<Connection>) -> (NodeId, Answer) {
+    let began = SystemTime::now();
+    let status = match timeout(ANSWER_WAIT, ask(shared, node, connection)).await {
+        Ok(status) => status.inspect_err(|_| *connection = None),
+        Err(_) => Err(format!("timed out after {} ms", ANSWER_WAIT.as_millis())),
+    };
+    (node.node, status.map(|status| (status, began..SystemTime::now())))
+}
+
+async fn ask(
+    shared: &Arc<Shared>,
+    node: &NodeDescription,
+    connection: &mut Option<Connection>,
+) -> Result<v1::StatusResponse, String> {
+    if node.node == shared.identity.node() {
+        return status::of_node(shared).await.map_err(|error| error.message().to_owned());
+    }
+    let channel = connection.get_or_insert_with(|| connect(shared, node)).clone().await?;
+    let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    match client.status(v1::StatusRequest {}).await.map(tonic::Response::into_inner) {
+        Ok(status) if status.incarnation == id_to_wire(node.incarnation.0) => Ok(status),
+        Ok(_) => Err("another node has its address".to_owned()),
+        Err(refusal) if refusal.code() == Code::Unimplemented => Err(TOO_OLD.to_owned()),
+        Err(refusal) => Err(refusal.message().to_owned()),
+    }
+}
+
+fn connect(shared: &Arc<Shared>, node: &NodeDescription) -> Connection {
+    let (dialer, peers, address) =
+        (Arc::clone(&shared.dialer), shared.view.peer_addresses(node.node), node.client_address.clone());
+    let task = tokio::spawn(async move { dialer.connect_member(peers, &address, Pings::Frequent).await });
+    task.map(|ended| ended.map_err(|error| error.to_string())?.map_err(|reason| reason.to_string())).boxed().shared()
+}

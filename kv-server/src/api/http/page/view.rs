@@ -1,0 +1,147 @@
+//! The cluster as one survey has found it. All open pages share it, whatever their screen or user.
+
+use std::collections::BTreeMap;
+
+use kv_client::{
+    ReplicaStatus,
+    admin::{
+        Layout,
+        doctor::{Answer, Checkup, quantile},
+        format::count,
+    },
+};
+use kv_core::{
+    shard_map::ShardMap,
+    types::{ClusterId, NodeId},
+};
+use kv_proto::v1;
+
+use super::pictures::{self, POINTS_MAX, Piece, State};
+use crate::support::clock;
+
+/// Stands for the answer of an older node with TLS, which tells its status only to clients.
+pub(super) const TOO_OLD: &str = "its version is too old";
+
+pub(super) struct View {
+    /// The node that has asked, and when.
+    pub(super) node: NodeId,
+    pub(super) seconds: u64,
+    pub(super) checkup: Checkup,
+    pub(super) vitals: BTreeMap<NodeId, v1::Vitals>,
+    /// The state of each shard of the layout. The meta shard is the first.
+    pub(super) states: Vec<State>,
+    pub(super) ring: Vec<Piece>,
+    /// The traffic of this survey, and of those before.
+    pub(super) traffic: Vec<Traffic>,
+}
+
+/// The requests of some nodes.
+#[derive(Clone, Copy)]
+pub(super) struct Traffic {
+    pub(super) rate: f64,
+    pub(super) failed: f64,
+    pub(super) p50: Option<f64>,
+    pub(super) p99: Option<f64>,
+}
+
+impl Traffic {
+    pub(super) fn of<'a>(nodes: impl IntoIterator<Item = &'a v1::Vitals>) -> Self {
+        let (mut sum, mut failed) = (Vec::<v1::Bucket>::new(), 0.0);
+        for vitals in nodes {
+            sum.iter_mut().zip(&vitals.requests).for_each(|(all, one)| all.per_second += one.per_second);
+            sum.extend(vitals.requests.iter().skip(sum.len()));
+            failed += vitals.failed_per_second;
+        }
+        Self {
+            rate: sum.last().map_or(0.0, |all| all.per_second),
+            failed,
+            p50: quantile(&sum, 0.5),
+            p99: quantile(&sum, 0.99),
+        }
+    }
+}
+
+/// Whether a replica takes part in its group.
+pub(super) fn is_sound(replica: &ReplicaStatus) -> bool {
+    let is_followed = replica.followed.map(|followed| followed.active && !followed.snapshot);
+    let serves = replica.report.as_ref().map(|own| own.verified && own.trouble.is_empty());
+    is_followed.into_iter().chain(serves).min().unwrap_or(false)
+}
+
+impl View {
+    pub(super) fn new(
+        (cluster, node): (ClusterId, NodeId),
+        map: &ShardMap,
+        answers: BTreeMap<NodeId, Answer>,
+        before: Option<&Self>,
+    ) -> Self {
+        let vitals: BTreeMap<_, _> = answers
+            .iter()
+            .filter_map(|(node, answer)| Some((*node, answer.as_ref().ok()?.0.vitals.clone()?)))
+            .collect();
+        let checkup = Checkup::of(cluster, map, answers);
+        let layout = &checkup.detail.layout;
+        let states =
+            layout.shards.iter().zip(&checkup.detail.status.shards).map(|(shard, status)| match shard.reason {
+                _ if !layout.is_served(shard) => State::Unserved,
+                _ if !status.replicas.iter().all(is_sound) => State::Degraded,
+                Some(_) => State::Changing,
+                None => State::Whole,
+            });
+        let states: Vec<_> = states.collect();
+        let pieces = layout.shards.iter().zip(&states).filter_map(|(shard, state)| {
+            Some(Piece::new(
+                shard.arc.as_ref()?,
+                *state,
+                shard.shard,
+                shard.leader.filter(|_| *state != State::Unserved),
+            ))
+        });
+        let ring = pictures::ring(pieces.collect());
+        let mut traffic = vec![Traffic::of(vitals.values())];
+        traffic.extend(before.into_iter().flat_map(|before| &before.traffic).take(POINTS_MAX - 1));
+        Self { node, seconds: clock::seconds(), checkup, vitals, states, ring, traffic }
+    }
+
+    pub(super) fn layout(&self) -> &Layout {
+        &self.checkup.detail.layout
+    }
+
+    /// The number of shards with keys.
+    pub(super) fn shards(&self) -> usize {
+        self.states.len().saturating_sub(1)
+    }
+
+    /// The number of these in a state.
+    pub(super) fn shards_in(&self, state: &State) -> usize {
+        self.states.iter().skip(1).filter(|other| *other == state).count()
+    }
+
+    pub(super) fn served(&self) -> usize {
+        self.shards() - self.shards_in(&State::Unserved)
+    }
+
+    /// Whether running nodes withhold their status. Their shards would pass for lost.
+    pub(super) fn is_partial(&self) -> bool {
+        self.layout().nodes.iter().any(|node| node.report.as_ref().is_err_and(|reason| reason == TOO_OLD))
+    }
+
+    /// The class of the worst finding.
+    pub(super) fn class(&self) -> &'static str {
+        if self.is_partial() {
+            "busy"
+        } else {
+            self.checkup.findings.first().map_or("ok", |worst| worst.severity.name())
+        }
+    }
+
+    pub(super) fn headline(&self) -> String {
+        match (self.shards() - self.served(), self.checkup.findings.len() as u64) {
+            _ if self.is_partial() => "Being upgraded".to_owned(),
+            (0, 0) => "Healthy".to_owned(),
+            _ if self.layout().restoring.is_some() => "Closed for a restore".to_owned(),
+            (0, findings) => format!("Serving, with {}", count(findings, "finding")),
+            (unserved, _) => format!("{unserved} of {} not served", count(self.shards() as u64, "shard")),
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The busiest shards and prefixes, from a sample of the requests.
+//!
+//! The first requests of a window all count. Then the gaps grow to 128 on average, and a request stands for its gap. They are
+//! random, so that no rhythm of a client hides a key.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use kv_core::{io::Operation, types::ShardId};
+use kv_proto::v1;
+
+const WINDOW: Duration = Duration::from_millis(4_900);
+const GAP_MAX: u32 = 256;
+/// Prefixes that are counted. Beyond that the rarer half is forgotten.
+const PREFIXES_MAX: usize = 512;
+const PREFIX_BYTES_MAX: usize = 32;
+/// So many shards and prefixes are told.
+const TOLD_MAX: usize = 10;
+
+#[derive(Default)]
+pub(super) struct Busiest {
+    since: Option<Instant>,
+    samples: u32,
+    /// The requests that were skipped before the next sample.
+    gap: u32,
+    shards: BTreeMap<ShardId, u64>,
+    prefixes: BTreeMap<Vec<u8>, u64>,
+    /// The shards, the prefixes and the rate of the last whole window.
+    told: (Vec<v1::Busy>, Vec<v1::Busy>, f64),
+}
+
+/// The first key of an operation, if it is one on single keys.
+pub(super) fn key_of(operation: &Operation) -> Option<&[u8]> {
+    match operation {
+        Operation::Get { key, .. } | Operation::GetTtl { key, .. } => Some(key.as_bytes()),
+        Operation::Write { write, .. } => Some(write.key.as_bytes()),
+        Operation::Transact(transaction) => transaction.keys().next().map(|key| &key.as_bytes()[..]),
+        _ => None,
+    }
+}
+
+impl Busiest {
+    /// Counts a request, and returns the next gap.
+    pub(super) fn sample(&mut self, shard: ShardId, key: Option<&[u8]>) -> u32 {
+        if let Some(key) = key.map(|key| &key[..key.len().min(PREFIX_BYTES_MAX)]) {
+            if self.prefixes.len() == PREFIXES_MAX {
+                self.prefixes = take_most(&mut self.prefixes, PREFIXES_MAX / 2).collect();
+            }
+            let prefix = key.split_inclusive(|byte| b"/:".contains(byte)).next().unwrap_or(key);
+            *self.prefixes.entry(prefix.to_vec()).or_default() += u64::from(self.gap) + 1;
+            *self.shards.entry(shard).or_default() += u64::from(self.gap) + 1;
+        }
+        self.samples = self.samples.saturating_add(1);
+        self.gap = fastrand::u32(..=(self.samples / 16).min(GAP_MAX));
+        self.gap
+    }
+
+    /// Ends the window if its time is up.
+    pub(super) fn roll(&mut self, now: Instant) {
+        let lasted = now - *self.since.get_or_insert(now);
+        if lasted < WINDOW {
+            return;
+        }
+        let rate = |count: u64| count as f64 / lasted.as_secs_f64();
+        let busy = |shard, prefix, count| v1::Busy { shard, prefix, per_second: rate(count) };
+        let all = rate(self.shards.values().sum());
+        let shards = take_most(&mut self.shards, TOLD_MAX).map(|(shard, count)| busy(shard.0, Bytes::new(), count));
+        let prefixes = take_most(&mut self.prefixes, TOLD_MAX).map(|(prefix, count)| busy(0, prefix.into(), count));
+        (self.told, self.since, self.samples) = ((shards.collect(), prefixes.collect(), all), Some(now), 0);
+    }
+
+    pub(super) fn fill(&self, vitals: &mut v1::Vitals) {
+        (vitals.shards, vitals.prefixes, vitals.operations_per_second) = self.told.clone();
+    }
+}
+
+/// Empties the counts, and returns so many of the highest.
+fn take_most<K>(counts: &mut BTreeMap<K, u64>, most: usize) -> impl Iterator<Item = (K, u64)> + use<K> {
+    let mut all = Vec::from_iter(std::mem::take(counts));
+    all.sort_by_key(|(_, count)| Reverse(*count));
+    all.into_iter().take(most)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hot_prefix_is_found_among_a_million_others_from_a_small_sample() {
+        fastrand::seed(1);
+        let (mut busiest, began, mut request) = (Busiest::default(), Instant::now(), 0);
+        busiest.roll(began);
+        while request < 1_000_000 {
+            let (shard, key) = if request % 4 == 0 { (7, format!("hot/{request}")) } else { (8, request.to_string()) };
+            request += 1 + busiest.sample(ShardId(shard), Some(key.as_bytes()));
+            assert!(busiest.prefixes.len() <= PREFIXES_MAX && busiest.samples < 11_000);
+        }
+        busiest.roll(began + Duration::from_secs(10));
+        let (shards, prefixes, all) = &busiest.told;
+        assert_eq!((shards[1].shard, &prefixes[0].prefix[..]), (7, &b"hot/"[..]));
+        assert!((prefixes[0].per_second - 25_000.0).abs() < 2_000.0 && (all - 100_000.0).abs() < 100.0);
+    }
+}

@@ -1,0 +1,65 @@
+//! The recent past of a node, for the doctor and the page, which have no Prometheus to remember it: rates, the busiest
+//! shards and prefixes, slow operations, and the growth of the data. All of it is in memory, and bounded.
+
+mod busiest;
+mod growth;
+mod rates;
+
+use std::{collections::VecDeque, sync::Mutex, time::Instant};
+
+use kv_core::{io::Request, node::ShardStatus, shard_map::ShardMap};
+use kv_proto::v1;
+
+use self::{busiest::Busiest, growth::Growth, rates::Rates};
+use super::metrics::Metrics;
+use crate::support::locks::lock;
+
+/// Slow operations that are kept. A further one replaces the oldest.
+const SLOW_MAX: usize = 20;
+
+/// The recent past of a node.
+#[derive(Default)]
+pub(crate) struct Vitals {
+    rates: Mutex<Rates>,
+    busiest: Mutex<Busiest>,
+    growth: Mutex<Growth>,
+    slow: Mutex<VecDeque<v1::SlowOperation>>,
+}
+
+impl Vitals {
+    /// Called once a second.
+    pub(crate) fn note_second(&self, metrics: &Metrics, now: Instant) {
+        lock(&self.rates).note(metrics.totals(), now);
+        lock(&self.busiest).roll(now);
+    }
+
+    /// Called once a minute.
+    pub(crate) fn note_sizes(&self, replicas: &[ShardStatus], map: &ShardMap, now: Instant) {
+        if let Some(bytes) = growth::cluster_bytes(replicas, map) {
+            lock(&self.growth).note(bytes, now);
+        }
+    }
+
+    /// Counts a request, and returns how many to skip before the next one.
+    #[cold]
+    pub(crate) fn sample(&self, request: &Request) -> u32 {
+        lock(&self.busiest).sample(request.shard, busiest::key_of(&request.operation))
+    }
+
+    pub(crate) fn note_slow(&self, operation: v1::SlowOperation) {
+        let mut slow = lock(&self.slow);
+        if slow.len() == SLOW_MAX {
+            slow.pop_front();
+        }
+        slow.push_back(operation);
+    }
+
+    /// The parts of the message that these know.
+    pub(crate) fn to_wire(&self) -> v1::Vitals {
+        let mut vitals = v1::Vitals { slow: lock(&self.slow).iter().cloned().collect(), ..v1::Vitals::default() };
+        lock(&self.rates).fill(&mut vitals);
+        lock(&self.busiest).fill(&mut vitals);
+        (vitals.growth_bytes_per_day, vitals.growth_seconds) = lock(&self.growth).per_day().unwrap_or_default();
+        vitals
+    }
+}

@@ -1,0 +1,147 @@
+//! Provokes the doctor's findings on real nodes. The tests of `kv` have those on backups and restores.
+
+use std::{
+    fs,
+    io::{BufRead, BufReader},
+    process::{Command, Stdio},
+    time::{Duration, SystemTime},
+};
+
+use futures_util::future::join_all;
+use kv_client::{
+    Client, NodeId,
+    admin::doctor::{Finding, Severity},
+};
+use kv_server::{
+    testing::{TestCluster, until},
+    tls::NODE_NAME,
+};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::{support::start_cluster, tls::support::made};
+
+/// The finding with this id and these words, or else all others.
+async fn look(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
+    let findings = client.admin().checkup().await.unwrap().findings;
+    assert!(findings.is_sorted_by(|one, next| one.severity >= next.severity), "{findings:?}");
+    findings.iter().find(|finding| finding.id == id && finding.what.contains(words)).cloned().ok_or(findings)
+}
+
+async fn finds(client: &Client, id: &str, words: &str) -> Finding {
+    until(async || look(client, id, words).await).await
+}
+
+/// Waits until there is no finding, but for those that may be true of the machine that runs the tests.
+async fn until_healthy(client: &Client) {
+    let limit = getrlimit(Resource::Nofile);
+    let has_files = limit.maximum >= Some(16_384)
+        && setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).is_ok();
+    until(async || {
+        let mut findings = client.admin().checkup().await.unwrap().findings;
+        findings.retain(|finding| has_files || finding.id != "file-limit");
+        if findings.is_empty() { Ok(()) } else { Err(findings) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
+    let mut cluster = start_cluster(3, 2, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    let (admin, faults) = (client.admin(), cluster.faults(2).unwrap().clone());
+    until_healthy(&client).await;
+
+    faults.advance_clock(Duration::from_secs(630));
+    finds(&client, "clocks", "10 minutes on node 2").await;
+    faults.advance_clock(Duration::ZERO);
+    faults.fill_disk(true);
+    finds(&client, "disk-full", "node 2").await;
+    faults.fill_disk(false);
+    until(async || admin.set("repair-paused", "true").await.and(admin.hold_upgrade().await)).await;
+    finds(&client, "repairs-off", "").await;
+    finds(&client, "versions", "held at level 3").await;
+    until(async || admin.unset("repair-paused").await.and(admin.finish_upgrade().await)).await;
+    cluster.partition(&[1], &[2]).unwrap();
+    finds(&client, "links", "can't reach node").await;
+    cluster.heal();
+
+    cluster.server(3).unwrap().announce_shutdown();
+    finds(&client, "node-unready", "node 3").await;
+    cluster.kill(3).unwrap();
+    finds(&client, "node-silent", "node 3").await;
+    finds(&client, "no-failure-tolerated", "").await;
+    cluster.kill(2).unwrap();
+    assert!(finds(&client, "no-leader", "shards 1, 2 and meta").await.advice.contains("recover"));
+    finds(&client, "replicas-missing", "3 shards").await;
+    (2..=3).for_each(|node| cluster.restart(node).unwrap());
+    until_healthy(&client).await;
+    until(async || admin.drain(NodeId(3)).await).await;
+    finds(&client, "change-stuck", "add a node").await;
+}
+
+#[tokio::test]
+async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
+    let cluster = start_cluster(3, 1, |config| config.zone = format!("z{}", config.node.0 % 2)).await;
+    let client = cluster.client().await.unwrap();
+    let after_a_write = async |id, words| {
+        // The fault may fail it.
+        let _any = client.put("key", "value").await;
+        look(&client, id, words).await
+    };
+    finds(&client, "zones", "shards 1 and meta").await;
+    cluster.faults(2).unwrap().slow_log(Duration::from_millis(120));
+    until(async || after_a_write("slow-syncs", " 2").await).await;
+    cluster.faults(2).unwrap().stall_log();
+    until(async || after_a_write("disk-stalled", "node 2").await).await;
+    cluster.faults(2).unwrap().resume_log();
+    cluster.faults(3).unwrap().panic_in_lookup();
+    until(async || client.delete("absent").await).await;
+    finds(&client, "replica-damaged", "shard 1 on node 3").await;
+}
+
+#[tokio::test]
+async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found() {
+    let cluster = start_cluster(1, 4, |config| {
+        (config.settings.silence_ticks, config.settings.checkpoint_ticks) = (2, 4);
+        config.faults.limit_disk(1 << 30);
+    });
+    let cluster = cluster.await;
+    let client = cluster.client().await.unwrap();
+    let growing = until(async || {
+        client.put(fastrand::u64(..).to_string(), vec![0; 100_000]).await.unwrap();
+        look(&client, "backup", "never").await.and(look(&client, "capacity", "runs out on node 1").await)
+    });
+    assert!(growing.await.advice.contains("for the next 90 days"));
+    until(async || {
+        join_all((0..500).map(|_| client.get("hot").into_future())).await;
+        look(&client, "hot-shard", "of all operations").await
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_certificate_is_a_warning_two_weeks_before_its_end_and_then_critical() {
+    let mut files = None;
+    let cluster = TestCluster::start_encrypted_with(1, None, |config| (config.shards, files) = (1, config.tls.clone()));
+    let (cluster, files) = (cluster.await.unwrap(), files.unwrap());
+    let client = cluster.client().await.unwrap();
+    look(&client, "certificates", "").await.unwrap_err();
+    for (days, severity) in [(10, Severity::Warning), (2, Severity::Critical)] {
+        let end = SystemTime::now() + Duration::from_secs(days * 86_400 + 7_200);
+        let both = made(cluster.certificates(), &[NODE_NAME, "127.0.0.1"], |params| params.not_after = end.into());
+        [&files.certificate, &files.key].into_iter().for_each(|file| fs::write(file, &both).unwrap());
+        assert_eq!(finds(&client, "certificates", &format!("in {days} days")).await.severity, severity);
+    }
+}
+
+#[tokio::test]
+async fn a_low_limit_of_files_is_found() {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", "ulimit -n 250 && exec \"$0\" playground --nodes 1", env!("CARGO_BIN_EXE_kv-server")]);
+    // The playground ends with its input.
+    let mut playground = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+    let mut lines = BufReader::new(playground.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let address = lines.find_map(|line| Some(line.split_once("clients ")?.1.split(' ').next()?.to_owned())).unwrap();
+    finds(&Client::connect(&format!("kv://{address}")).await.unwrap(), "file-limit", "node 1: 250").await;
+    playground.wait().unwrap();
+}

@@ -1,0 +1,88 @@
+//! The page as a node sends it. `tests/observe` has what a browser makes of it.
+
+use std::time::Duration;
+
+use kv_client::{Client, admin::Rights};
+use kv_server::testing::{TestCluster, until};
+
+use crate::http::{
+    support::{Caller, Connection, start, start_with, with_data},
+    users::added,
+};
+
+async fn open(caller: &Caller, screen: &str) -> Connection {
+    let mut stream = caller.begin(&format!("GET /ui/events?screen={screen}"), "").await;
+    stream.head().await.expect(200);
+    stream
+}
+
+/// Makes two prefixes busy on one shard.
+async fn keep_reading(client: Client) {
+    loop {
+        client.get_many(["secret/{1}", "own/{1}"]).await;
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// The first screen with these words.
+async fn shows(stream: &mut Connection, words: &str) -> String {
+    until(async || {
+        let html = stream.event().await.data["html"].as_str().unwrap().to_owned();
+        if html.contains(words) { Ok(html) } else { Err(html) }
+    })
+    .await
+}
+
+#[tokio::test]
+async fn it_is_off_by_default_and_opens_neither_keys_nor_other_sites() {
+    let (_cluster, caller) = start(1).await;
+    assert!(caller.ask("GET /").await.expect(404).text().contains("--ui"));
+    caller.ask("GET /ui/events").await.refused(403, "--ui");
+
+    let (cluster, caller) = start_with(1, |config| (config.ui, config.http_data) = (true, false)).await;
+    let frame = caller.ask("GET /").await.expect(200);
+    assert!(frame.header("content-security-policy").unwrap().starts_with("default-src 'none'; script-src 'self';"));
+    caller.ask("GET /v1/keys").await.refused(403, "--http-data");
+    caller.with("host: other.example").ask("GET /ui/events").await.refused(403, "--http-hosts");
+    caller.with("origin: http://other.example").ask("GET /ui/events").await.refused(403, "--http-origins");
+    caller.ask("GET /ui/events?screen=all").await.refused(400, "overview");
+    let (mut hot, client) = (open(&caller, "hot").await, cluster.client().await.unwrap());
+    tokio::spawn(keep_reading(client));
+    assert!(!shows(&mut hot, "<meter").await.contains("secret"));
+    // An open page does not hold the node's stop up.
+    cluster.server(1).unwrap().shutdown();
+    assert!(hot.rest().await.ends_with(b"0\r\n\r\n"));
+}
+
+#[tokio::test]
+async fn it_works_without_any_leader_and_shows_markup_as_text() {
+    let (mut cluster, caller) = start_with(3, |config| {
+        (config.ui, config.zone, config.settings.election_ticks) = (true, format!("<script>{}", config.node), 10);
+    })
+    .await;
+    (2..=3).for_each(|node| cluster.kill(node).unwrap());
+    shows(&mut open(&caller, "overview").await, "kv-server recover").await;
+    shows(&mut open(&caller, "shards&node=2").await, "meta shard: no leader").await;
+    assert!(!shows(&mut open(&caller, "nodes").await, "&#60;script&#62;3").await.contains("<script"));
+}
+
+#[tokio::test]
+async fn a_user_sees_the_cluster_with_the_right_to_monitor_and_only_its_own_prefixes() {
+    let cluster = TestCluster::start_secure_with(2, None, |config| {
+        with_data(config);
+        config.ui = true;
+    });
+    let cluster = cluster.await.unwrap();
+    let (nobody, client) = (Caller::of(&cluster, 1), cluster.client().await.unwrap());
+    nobody.ask("GET /").await.expect(200);
+    nobody.ask("GET /ui/events").await.expect(401);
+    added(&cluster, "reader", Rights::default().read("own/")).await.ask("GET /ui/events").await.expect(403);
+    let monitor = added(&cluster, "monitor", Rights::default().read("own/").monitor()).await;
+    until(async || !shows(&mut open(&monitor, "overview").await, "").await.contains("node-silent")).await;
+
+    let (mut hot, admin) = (open(&monitor, "hot").await, client.admin());
+    tokio::spawn(keep_reading(client));
+    assert!(!shows(&mut hot, "own/").await.contains("secret"));
+    admin.revoke_user("monitor").await.unwrap();
+    assert!(hot.rest().await.ends_with(b"0\r\n\r\n"));
+}

@@ -1,0 +1,74 @@
+//! Settings that change while the cluster runs.
+
+use std::cell::Cell;
+
+use futures_util::StreamExt;
+use kv_client::{ErrorKind, admin::Layout};
+use kv_core::level::Level;
+use kv_server::testing::until;
+
+use super::*;
+use crate::support::{read_all, until_layout, write_all};
+
+/// Whether all nodes go by this value.
+fn all_have(layout: &Layout, name: &str, value: &str) -> bool {
+    let nodes = layout.settings.iter().find(|setting| setting.name == name).and_then(|it| it.in_force.get(value));
+    nodes.is_some_and(|nodes| nodes.len() == layout.nodes.len())
+}
+
+#[tokio::test]
+async fn three_replicas_become_five_and_three_again_under_load() {
+    let cluster = start(5, |_| {}).await;
+    let client = client(&cluster).await;
+    let (admin, written) = (client.admin(), Cell::new(0));
+    let load = async {
+        loop {
+            write_all(&client, written.get()..written.get() + 1).await;
+            written.set(written.get() + 1);
+        }
+    };
+    let changes = async {
+        for replicas in [5, 3] {
+            until(async || admin.set("replication", &replicas.to_string()).await).await;
+            // No reason is what `kv status --settled` waits for.
+            let layout = until_layout(&admin, |layout| layout.shards.iter().all(|shard| shard.reason.is_none())).await;
+            assert!(layout.shards[1..].iter().all(|shard| shard.replicas.len() == replicas), "{layout:?}");
+            until_layout(&admin, |layout| layout.tolerance.node_failures == replicas / 2).await;
+        }
+    };
+    tokio::select! { () = load => {}, () = changes => {} }
+    read_all(&client, 0..written.get()).await;
+}
+
+#[tokio::test]
+async fn a_value_reaches_all_nodes_outlasts_their_restart_and_gives_way_to_their_flags() {
+    // The sixth node has no replica of the meta shard.
+    let mut cluster = start(6, |config| config.settings.split_bytes = 1 << 30).await;
+    let admin = client(&cluster).await.admin();
+    until(async || admin.set("split-bytes", "2GiB").await.and(admin.set("log-level", "warn").await)).await;
+    (1..=6).for_each(|node| cluster.kill(node).unwrap());
+    (1..=6).for_each(|node| cluster.restart(node).unwrap());
+    let planned = |layout: &Layout| layout.outlook.as_ref().and_then(|outlook| outlook.split_bytes);
+    until_layout(&admin, |layout| all_have(layout, "split-bytes", "2GiB") && planned(layout) == Some(2 << 30)).await;
+    until(async || cluster.server(6).unwrap().log_levels().next().await == Some(Some("warn"))).await;
+    until(async || admin.unset("split-bytes").await).await;
+    until_layout(&admin, |layout| all_have(layout, "split-bytes", "1GiB") && planned(layout) == Some(1 << 30)).await;
+}
+
+#[tokio::test]
+async fn a_change_is_audited_and_needs_enough_nodes_and_level_3() {
+    let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 1).await.unwrap();
+    let admin = client(&cluster).await.admin();
+    until(async || admin.set("Repair_Minutes", "30").await).await;
+    let refused = admin.set("replication", "3").await.unwrap_err();
+    assert!(refused.kind() == ErrorKind::Invalid && refused.to_string().contains("add nodes"), "{refused}");
+    assert_eq!(admin.acts().await.unwrap().last().unwrap().what, "set repair-minutes to 30");
+
+    let mut held = start(1, |config| config.settings.level = Level::MEMBERS).await;
+    let admin = client(&held).await.admin();
+    until_layout(&admin, |layout| layout.level == 2).await;
+    held.configure(1, |config| (config.settings.level, config.hold_level) = (Level::NEWEST, true)).unwrap();
+    restart(&mut held, 1).await;
+    let refused = admin.set("log-level", "warn").await.unwrap_err();
+    assert!(refused.to_string().contains("level"), "{refused}");
+}

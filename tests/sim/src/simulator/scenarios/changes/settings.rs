@@ -1,0 +1,64 @@
+//! Settings that change while the cluster serves.
+
+use kv_core::{
+    cluster_settings::Setting,
+    command::ClusterCommand,
+    io::Operation,
+    policy::PolicyChange,
+    shard_map::Standing,
+    types::{META_SHARD, NodeId},
+};
+
+use super::stage::{Reached, SECOND, SHARD, Stage};
+use crate::{invariants::shards::settings_hold, simulator::world::World};
+
+/// Three replicas become five and then three. Each time the leaders of the shard and of the meta shard crash on the way.
+pub(super) fn five_and_back(stage: &mut Stage) -> Reached {
+    let mut rng = stage.world.plan.stream("crashes on the way");
+    for replicas in [5, 3] {
+        set(stage, Setting::Replication, Some(replicas))?;
+        for shard in [SHARD, META_SHARD] {
+            stage.pass(rng.u64(..3 * SECOND / 2));
+            stage.restart(stage.nodes(shard)[0]);
+        }
+        if !stage.within(60 * SECOND, |world| world.check_settings().is_ok())
+            && let Err(what) = stage.world.check_settings()
+        {
+            stage.world.fail(settings_hold::NAME, what);
+        }
+    }
+    Ok(())
+}
+
+/// A silent node is declared dead neither before its minutes, which last a second here, nor during a pause.
+pub(super) fn repair_waits(stage: &mut Stage) -> Reached {
+    set(stage, Setting::RepairMinutes, Some(30))?;
+    let lost = stage.nodes(SHARD)[1];
+    let is_dead = |world: &World| world.membership.map.members.standing(NodeId(lost as u64 + 1)) == Standing::Dead;
+    stage.crash(lost);
+    stage.pass(20 * SECOND);
+    set(stage, Setting::RepairPaused, Some(1))?;
+    if stage.within(25 * SECOND, is_dead) {
+        stage.world.fail("a repair waits as the settings say", format!("node {} is declared dead", lost + 1));
+    }
+    set(stage, Setting::RepairPaused, None)?;
+    stage.until("the repair begins", is_dead)
+}
+
+/// Asks for a value until the leader of the meta shard has it.
+fn set(stage: &mut Stage, setting: Setting, value: Option<u64>) -> Reached {
+    let has_it = |world: &World| {
+        let leader = world.leader_of(META_SHARD).and_then(|leader| world.machines[leader].process.as_ref());
+        leader.and_then(|leader| leader.node.policy()).is_some_and(|policy| policy.settings.get(setting) == value)
+    };
+    for _ in 0..30 {
+        if let Some(leader) = stage.world.leader_of(META_SHARD) {
+            let command = ClusterCommand::Policy(PolicyChange::Set(setting, value));
+            stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
+        }
+        if stage.within(SECOND, has_it) {
+            return Ok(());
+        }
+    }
+    Err("the setting is taken")
+}
