@@ -75,6 +75,12 @@ large *args:
     cargo build --release -p kv-bench --features peers --bin peers
     python3 -B tests/bench/scripts/large "$@"
 
+# The manual's picture of the page; `just pictures --help` has all screens, and the page's cost. Needs chromium.
+pictures *args:
+    .ci/python
+    cargo build --release -p kv-server -p kv-client
+    KV_PROGRAMS=target/release target/python/bin/python -B tests/observe/pictures.py "$@"
+
 # The cost of TLS and users, and the latency beside a burst of handshakes or another user's flood.
 security:
     cargo build --profile dist -p kv-server -p kv-client

@@ -1,0 +1,50 @@
+"""The queries of the Grafana dashboard, against a Prometheus that scrapes real nodes."""
+
+import json
+import math
+import re
+import time
+from string import Template
+from urllib.parse import urlencode
+from urllib.request import urlopen
+
+import pytest
+from cluster import ROOT, Cluster, free_addresses, until
+
+
+def test_each_query_has_data_and_the_first_row_follows_an_outage() -> None:
+    dashboard = json.loads((ROOT / "docs/grafana/kv.json").read_text())
+    targets = {panel["title"]: panel.get("targets", []) for panel in dashboard["panels"]}
+
+    def values(query: str, labels: list[str]) -> list[float]:
+        query = Template(query).substitute({"job": "kv", "instance": ".*", "__rate_interval": "1m"})
+        series = json.load(urlopen(f"http://{address}/api/v1/query?{urlencode({'query': query})}"))["data"]["result"]
+        assert all(label in one["metric"] for one in series for label in labels), query
+        return [float(one["value"][1]) for one in series]
+
+    def first_row() -> list[list[float]]:
+        return [values(panel[0]["expr"], []) for panel in list(targets.values())[:4]]
+
+    with Cluster("abc") as cluster:
+        [address] = free_addresses(1)
+        job = {"job_name": "kv", "scrape_interval": "1s", "static_configs": [{"targets": list(cluster.http.values())}]}
+        (cluster.directory / "p.yml").write_text(json.dumps({"scrape_configs": [job]}))
+        cluster.spawn(
+            "prometheus", "--config.file=p.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"
+        )
+        cluster.load(100, "load/")
+        until(lambda: "ready to receive web requests" in (cluster.directory / "log").read_text())
+        until(lambda: first_row() == [[0], [0], [1], [0]])
+        cluster.kv("put", "taken", "")
+        with pytest.raises(AssertionError):
+            cluster.kv("put", "taken", "", "--if-absent")
+        time.sleep(3)
+        for target in (target for panel in targets.values() for target in panel):
+            found = values(target["expr"], re.findall(r"{{(\w+)}}", target.get("legendFormat", "")))
+            assert found and all(map(math.isfinite, found)), target
+        for variable in dashboard["templating"]["list"][1:]:
+            query, label = variable["query"].removeprefix("label_values(")[:-1].rsplit(", ", 1)
+            assert len(values(query, [label])) == 3
+        cluster.kill(2, 3)
+        # Without any leader the last node is not ready either.
+        until(lambda: first_row() == [[3], [13], [0], [13]])
