@@ -57,7 +57,7 @@ def main() -> None:
         page = cluster.enter_context(tab())
         cluster.kv("put", "config/theme", '{"color": "blue"}', "--ttl", "3h")
         for rate, prefix in ((2400, "orders/"), (600, "session:")):
-            cluster.load(rate // options.nodes**2, prefix)
+            cluster.load(max(1, rate // options.nodes**2), prefix)
         page.goto(cluster.url(1))
         time.sleep(10)
         if options.all:

@@ -46,7 +46,10 @@ fn value(setting: Setting, text: &str) -> Result<u64, String> {
     // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
     let number = || digits.trim().replace('_', "").parse::<u64>().ok();
     let read = match setting {
-        Setting::LogLevel => position(text, &LOG_LEVELS).map_err(nearest)? as u64,
+        Setting::LogLevel => {
+            let known = position(text, &LOG_LEVELS).map_err(|like| if text == "trace" { "debug" } else { like });
+            known.map_err(|like| format!("{}, of {}", nearest(like), LOG_LEVELS.join(", ")))? as u64
+        }
         Setting::RepairPaused => position(text, &SWITCHES).map_err(nearest)? as u64 % 2,
         Setting::MoveBytesPerSecond | Setting::SplitBytes => {
             let power = UNITS.iter().position(|known| unit.is_empty() || unit.starts_with(&known[..1].to_lowercase()));

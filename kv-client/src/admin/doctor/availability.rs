@@ -89,7 +89,7 @@ fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let advice = match wanted.max(3).saturating_sub(takers) {
         lacking @ 1.. => format!("Add {} with `kv-server serve --join`.", count(lacking as u64, "node")),
         _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
-        _ => "Stop no other node until the replicas are back. `kv status` shows what they wait for.".to_owned(),
+        _ => "Stop no node until all replicas are there. `kv status` shows what they wait for.".to_owned(),
     };
     // It is too late for this warning once a shard has stopped.
     if layout.tolerance.node_failures == 0 && layout.shards.iter().all(|shard| layout.is_served(shard)) {

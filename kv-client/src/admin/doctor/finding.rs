@@ -36,7 +36,33 @@ pub struct Finding {
 }
 
 impl Finding {
+    /// All values of [`Self::id`].
+    pub const IDS: &[&str] = &[
+        "no-leader",
+        "restore",
+        "disk-full",
+        "disk-stalled",
+        "node-silent",
+        "node-unready",
+        "links",
+        "replica-damaged",
+        "no-failure-tolerated",
+        "replicas-missing",
+        "zones",
+        "change-stuck",
+        "slow-syncs",
+        "clocks",
+        "file-limit",
+        "certificates",
+        "backup",
+        "versions",
+        "repairs-off",
+        "hot-shard",
+        "capacity",
+    ];
+
     pub(super) fn warning(id: &'static str, what: String, advice: impl Into<String>) -> Self {
+        debug_assert!(Self::IDS.contains(&id), "each finding is listed");
         Self { id, severity: Severity::Warning, what, advice: advice.into() }
     }
 

@@ -9,7 +9,12 @@ mod finding;
 mod machines;
 mod upkeep;
 
-use std::{cmp::Reverse, collections::BTreeMap, ops::Range, time::SystemTime};
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    ops::Range,
+    time::{Duration, SystemTime},
+};
 
 use kv_core::{
     shard_map::ShardMap,
@@ -32,6 +37,9 @@ use super::{
     },
 };
 use crate::model::error::Result;
+
+/// A shard without a leader gets a second look after this time, since each split and hand-over has an election.
+const ELECTION_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The result of [`Admin::checkup`].
 #[derive(Clone, Debug)]
@@ -56,8 +64,15 @@ impl Admin {
     /// Those of [`Client::status`](crate::Client::status).
     pub async fn checkup(&self) -> Result<Checkup> {
         let cluster = self.backend.cluster(self.backend.end_of_call(None)).await?;
-        let (map, told) = answers_of_all(cluster).await?;
-        Ok(Checkup::new(cluster.routing.cluster(), &map, &told))
+        let look = || async {
+            answers_of_all(cluster).await.map(|(map, told)| Checkup::new(cluster.routing.cluster(), &map, &told))
+        };
+        let first = look().await?;
+        if first.findings.iter().all(|finding| finding.id != "no-leader") {
+            return Ok(first);
+        }
+        tokio::time::sleep(ELECTION_WAIT).await;
+        look().await
     }
 }
 

@@ -25,6 +25,7 @@ fn the_doctor_ends_by_its_worst_finding() {
     let doctor = || cluster.kv("doctor --ignore no-failure-tolerated,file-limit,slow-syncs -o json");
     until(|| doctor().code == 0);
     assert!(cluster.kv("doctor").out.contains("Add 2 nodes"));
+    cluster.kv("doctor --ignore backups").fails(2, "similar value exists: 'backup'");
     cluster.ok("upgrade hold");
     assert!(doctor().out.contains("An upgrade is held"));
     cluster.ok("upgrade finish");

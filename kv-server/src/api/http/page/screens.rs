@@ -107,6 +107,11 @@ impl Screen<'_> {
         nodes
     }
 
+    /// The arcs that a node leads. The meta shard has none.
+    fn led_by(&self, node: &Node) -> usize {
+        self.view.layout().shards.iter().filter(|shard| shard.arc.is_some() && shard.leader == Some(node.node)).count()
+    }
+
     /// The traffic of a node, and the p99 of its syncs.
     fn traffic_of(&self, node: &Node) -> Option<(Traffic, Option<f64>)> {
         self.view.vitals.get(&node.node).map(|vitals| (Traffic::of([vitals]), quantile(&vitals.syncs, 0.99)))

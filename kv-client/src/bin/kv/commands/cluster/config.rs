@@ -67,7 +67,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
         ConfigCommand::Unset { name } => {
             admin.unset(&name).await.map_err(Exit::Order)?;
             let next = if is_replication(&name) { "; a shard with more replicas keeps them" } else { "" };
-            format!("each node goes by its own {}{next}", name.trim())
+            format!("{} follows each node's flag or default{next}", name.trim())
         }
     };
     report(&shown(sentence.as_bytes()), true, output)
@@ -98,7 +98,7 @@ fn row(setting: &Setting) -> [String; 3] {
         1 => value.clone(),
         _ => format!("{value} on {}", node_names(nodes)),
     });
-    let own = own.reduce(|all, next| format!("{all}; {next}")).unwrap_or("-".to_owned());
+    let own = own.reduce(|all, next| format!("{all}; {next}")).unwrap_or("as at each start".to_owned());
     let from = if setting.value.is_some() { "kv config" } else { "flag or default" };
     [setting.name.clone(), setting.value.clone().unwrap_or(own), from.to_owned()]
 }

@@ -1,6 +1,6 @@
 //! `doctor`: the findings, the worst first, and the forecast of capacity.
 
-use clap::Args;
+use clap::{Args, builder::PossibleValuesParser};
 use kv_client::admin::{
     doctor::{Capacity, Checkup, Finding, HORIZON_DAYS, Severity},
     format::{count, size, span},
@@ -19,13 +19,13 @@ pub(crate) const EXIT_CODES: &str = "Exit codes: 0 no finding, 10 warnings, 11 a
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
     /// Leave out the findings with these ids, such as backup,zones
-    #[arg(long, value_name = "IDS", value_delimiter = ',')]
+    #[arg(long, value_name = "IDS", value_delimiter = ',', value_parser = PossibleValuesParser::new(Finding::IDS))]
     ignore: Vec<String>,
 }
 
 pub(crate) async fn run(common: &Common, wanted: Doctor, output: &Output) -> Result<(), Exit> {
     let mut checkup = common.connect().await?.admin().checkup().await?;
-    checkup.findings.retain(|finding| !wanted.ignore.iter().any(|id| id.trim().eq_ignore_ascii_case(finding.id)));
+    checkup.findings.retain(|finding| !wanted.ignore.iter().any(|id| id == finding.id));
     output.line(if output.format == Format::Json { as_json(&checkup).to_string() } else { as_text(&checkup) })?;
     match checkup.findings.first().map(|worst| worst.severity) {
         None => Ok(()),
@@ -55,7 +55,7 @@ fn growth(capacity: &Capacity) -> String {
     format!("growth: {} a day over the last {measured}; the next {HORIZON_DAYS} days need {nodes}", size(bytes as u64))
 }
 
-fn as_json(Checkup { findings, capacity, .. }: &Checkup) -> Value {
+fn as_json(Checkup { findings, capacity, detail, .. }: &Checkup) -> Value {
     let findings = findings.iter().map(|Finding { id, severity, what, advice, .. }| {
         json!({ "id": id, "severity": severity.name(), "what": what, "advice": advice })
     });
@@ -69,6 +69,8 @@ fn as_json(Checkup { findings, capacity, .. }: &Checkup) -> Value {
     });
     json!({
         "findings": findings.collect::<Value>(),
+        "node_failures_tolerated": detail.layout.tolerance.node_failures,
+        "zone_failures_tolerated": detail.layout.tolerance.zone_failures,
         "capacity": {
             "bytes_per_day": capacity.bytes_per_day,
             "measured_seconds": capacity.measured_seconds,

@@ -84,7 +84,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_SHARDS", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards: Option<u32>,
-    /// Number of replicas of each shard [default: 3]. Must be the same on all nodes and can't be changed later.
+    /// Number of replicas of each shard at the founding [default: 3]. Must stay the same on all nodes; `kv config set
+    /// replication` changes the cluster.
     #[arg(long, env = "KV_REPLICATION", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     replication: Option<u32>,
