@@ -61,7 +61,7 @@ def check_as_ordinary_user() -> None:
         function = f"$(complete -p {program} | grep -oP -- '-F \\K\\S+')"
         tab = f"COMP_WORDS=({program} {command[:3]}) COMP_CWORD=1; {function} {program} {command[:3]} {program}"
         assert on("host1", f"{load}; {tab}; echo $COMPREPLY", "ada") == command
-    licences = on("host1", "zcat /usr/share/doc/kv/CRATES.gz", "ada")
+    licences = on("host1", "zcat $(dirname $(command -v kv))/../share/doc/kv/CRATES.gz", "ada")
     assert "==== tokio " in licences and "Permission is hereby granted" in licences
     on("host1", "test -e /etc/kv/backup.env -a ! -r /etc/kv/backup.env", "ada")
 
