@@ -1,4 +1,4 @@
-//! What a node tells its operator about itself: its [`status`], its [`metrics`], its [`vitals`] and its [`audit`] log.
+//! A node reports to its operator by its [`status`], its [`metrics`], its [`vitals`] and its [`audit`] log.
 
 pub(crate) mod audit;
 pub(crate) mod metrics;
