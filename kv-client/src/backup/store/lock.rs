@@ -19,7 +19,7 @@ use crate::backup::error::{Error, Result};
 
 pub(super) const FOLDER: &str = "running";
 const RENEW_EVERY: Duration = Duration::from_secs(10);
-const STALE_SECONDS: i64 = 60;
+pub(super) const STALE_SECONDS: i64 = 60;
 /// The work ends so long after the last good renewal began. A write that hangs could otherwise bring back a marker that
 /// another backup has removed, and both would go on.
 const VALID_FOR: Duration = Duration::from_secs(45);

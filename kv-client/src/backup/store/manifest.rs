@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::{Store, is_hex, lock::Lock, path, sha256};
 use crate::backup::error::{Error, Result};
 
-const FOLDER: &str = "backups";
+pub(super) const FOLDER: &str = "backups";
 pub(crate) const FORMAT: u32 = 1;
 /// A longer manifest counts as damaged. That of 4,096 shards with 64 files each is shorter.
 const BYTES_MAX: u64 = 96 * 1024 * 1024;

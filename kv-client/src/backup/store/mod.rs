@@ -11,6 +11,7 @@
 //! Invariant: no file or manifest is ever overwritten, and no object with another kind of name is ever removed.
 
 pub(super) mod download;
+mod halves;
 pub(super) mod lock;
 pub(super) mod manifest;
 mod prune;

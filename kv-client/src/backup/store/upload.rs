@@ -24,7 +24,7 @@ use tokio::{io::AsyncWriteExt, task::spawn_blocking};
 use super::{Store, is_hex, lock::Lock, manifest::File, path, sha256};
 use crate::backup::error::{Error, Result};
 
-const HASHES: &str = "hashes";
+pub(super) const HASHES: &str = "hashes";
 /// Bytes of one part of an upload, unless the file would have more than [`PARTS_MAX`]. Three are in memory at most.
 const PART_BYTES: u64 = 8 * 1024 * 1024;
 /// S3 takes 10,000.
@@ -184,21 +184,6 @@ impl Store {
         }
         Ok(())
     }
-
-    /// Removes the halves of files that a killed backup has left in a directory, which no listing shows. The caller
-    /// holds the lock.
-    pub(crate) async fn remove_halves(&self) -> Result<()> {
-        let Some(files) = self.directory.as_ref().map(|directory| directory.join(BACKUP_DIRECTORY)) else {
-            return Ok(());
-        };
-        let removing = spawn_blocking(move || {
-            let is_half = |name: &str| name.split_once('#').is_some_and(|(name, _)| is_file_name(name));
-            let entries = files.read_dir().into_iter().flatten().flatten();
-            let mut halves = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_half));
-            halves.try_for_each(|half| std::fs::remove_file(half.path()))
-        });
-        self.ask("delete in", async { removing.await? }).await
-    }
 }
 
 pub(super) fn is_file_name(name: &str) -> bool {
@@ -206,7 +191,7 @@ pub(super) fn is_file_name(name: &str) -> bool {
 }
 
 /// The file that a name in `hashes/` tells of, without its size on the node.
-fn file_of_hash(name: &str) -> Option<File> {
+pub(super) fn file_of_hash(name: &str) -> Option<File> {
     let (rest, sha256) = name.rsplit_once('-').filter(|(_, sha256)| is_hex(sha256, 64))?;
     let (name, stored_bytes) = rest.rsplit_once('-').filter(|(name, _)| is_file_name(name))?;
     Some(File { name: name.to_owned(), bytes: 0, stored_bytes: stored_bytes.parse().ok()?, sha256: sha256.to_owned() })

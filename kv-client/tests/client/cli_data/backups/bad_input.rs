@@ -76,6 +76,18 @@ fn a_full_disk_leaves_the_earlier_backup_whole() {
 }
 
 #[test]
+fn the_next_backup_removes_the_halves_of_all_objects() {
+    let (cluster, url) = backed_up();
+    let objects = ["files", "hashes", "backups"].map(|folder| files(&url, folder).pop().unwrap());
+    let [marker, foreign] = ["running/0123456789abcdef", "hashes/notes"].map(|name| Path::new(&url).join(name));
+    let halves: Vec<_> =
+        objects.iter().chain([&marker, &foreign]).map(|path| format!("{}#1", path.display())).collect();
+    halves.iter().for_each(|half| fs::File::create(half).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap());
+    cluster.ok(&format!("backup {url}"));
+    assert_eq!(Vec::from_iter(halves.iter().filter(|half| Path::new(half).exists())), [&halves[4]]);
+}
+
+#[test]
 fn a_store_that_refuses_or_hangs_gets_no_backup() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
