@@ -22,6 +22,7 @@
 //! | counters | [`Client::increment`] |
 //! | several keys at one moment | [`Client::transact`], [`Client::transaction`] |
 //! | changes as they happen | [`Client::watch`] |
+//! | messages and queues | [`topics`] |
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
 //! | bounded reads from the client's memory | [`ClientBuilder::near_cache`] |
 //!
@@ -79,6 +80,8 @@ pub use admin::status::{
         ShardStatus,
     },
 };
+#[doc(hidden)] // For the server.
+pub use api::backend::Relay;
 pub use api::{
     backend::DEADLINE_DEFAULT,
     builder::{ClientBuilder, ENDPOINTS_MAX},
@@ -102,6 +105,7 @@ pub use api::{
         watch::{Event, Watch, Watching},
         write::{Change, Delete, Deleting, Put, Putting, WaitDurable},
     },
+    topics,
 };
 pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
 pub use model::{

@@ -52,9 +52,8 @@ pub use self::{
 pub use self::{
     membership::{founding, identity, placement},
     model::{
-        cluster_settings, codec,
-        command::{self, counter},
-        configuration, error, leap, level, policy, range, ring, shard_map, types,
+        cluster_settings, codec, command, configuration, counter, error, leap, level, policy, range, refusal, ring,
+        shard_map, topic, types,
     },
     routing::{router, scan, watch},
     storage::disk,

@@ -47,9 +47,17 @@ pub const DESCRIPTIONS_MAX: usize = 16_384;
 impl Frame for v1::BatchRequestMessage {
     const LISTS: &'static [List] = &[
         List { path: &[2, 1], items_max: OPERATIONS_MAX },
+        List { path: &[2, 1, 16], items_max: OPERATIONS_MAX },
         List { path: &[2, 1, 16, 1], items_max: STEPS_MAX },
         List { path: &[2, 1, 16, 2], items_max: STEPS_MAX },
         List { path: &[2, 1, 16, 3], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20], items_max: OPERATIONS_MAX },
+        List { path: &[2, 1, 20, 1, 1], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 1, 2], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 1, 3], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 2], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 3, 3, 1], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 3, 5, 1], items_max: STEPS_MAX },
     ];
 }
 
@@ -58,6 +66,17 @@ impl Frame for v1::TransactRequest {
         List { path: &[1], items_max: STEPS_MAX },
         List { path: &[2], items_max: STEPS_MAX },
         List { path: &[3], items_max: STEPS_MAX },
+    ];
+}
+
+impl Frame for v1::ExecuteRequest {
+    const LISTS: &'static [List] = &[
+        List { path: &[1, 1], items_max: STEPS_MAX },
+        List { path: &[1, 2], items_max: STEPS_MAX },
+        List { path: &[1, 3], items_max: STEPS_MAX },
+        List { path: &[2], items_max: STEPS_MAX },
+        List { path: &[3, 3, 1], items_max: STEPS_MAX },
+        List { path: &[3, 5, 1], items_max: STEPS_MAX },
     ];
 }
 
@@ -162,9 +181,15 @@ without_long_lists!(
 /// # Errors
 /// If the bytes are not such a message, or one of its lists is too long.
 pub fn decode<F: Frame>(bytes: Bytes) -> Result<F, Status> {
+    let mut absent = None;
     // An item takes at least two bytes, so most messages are too short to hold too many.
     for list in F::LISTS.iter().filter(|list| bytes.len() / 2 > list.items_max) {
+        // Each count walks over the whole message, so the lists in an item that it lacks are skipped.
+        if absent.is_some_and(|absent| list.path.starts_with(absent)) {
+            continue;
+        }
         let items = count(&bytes, list.path);
+        absent = (items == 0).then_some(list.path);
         if items > list.items_max {
             return Err(Status::resource_exhausted(format!(
                 "a message with a list of {items} items, of which {} are the most",

@@ -64,6 +64,8 @@ methods! {
     Increment { path: "/kv.v1.Kv/Increment", label: "increment", effect: Write, need: Any, peers: Never }
     /// Runs a transaction. A requirement that does not hold is a result, not an error.
     Transact { path: "/kv.v1.Kv/Transact", label: "transact", effect: Write, need: Any, peers: Never }
+    /// Runs a transaction with increments, or with a command on a topic. A refusal is a result too.
+    Execute { path: "/kv.v1.Kv/Execute", label: "execute", effect: Write, need: Any, peers: Never }
     /// Opens a session.
     OpenSession { path: "/kv.v1.Kv/OpenSession", label: "open_session", effect: Write, need: Any, peers: Never }
     /// Reads a range over all shards.
@@ -77,6 +79,8 @@ methods! {
     Page { label: "page", effect: Read, need: Any, peers: Never }
     /// Waits for changes of one shard; only on a batch stream.
     Changes { label: "changes", effect: Read, need: Any, peers: Never }
+    /// Waits for messages of one partition; only on a batch stream.
+    AwaitMessages { label: "await_messages", effect: Read, need: Any, peers: Never }
 
     /// Reads the shard map.
     Topology { path: "/kv.v1.Cluster/Topology", label: "other", effect: Read, need: Any, peers: Never }
@@ -181,8 +185,16 @@ impl Method {
             Some(Operation::WaitDurable(_)) => Self::WaitDurable,
             Some(Operation::Page(_)) => Self::Page,
             Some(Operation::Changes(_)) => Self::Changes,
+            Some(Operation::Execute(_)) => Self::Execute,
+            Some(Operation::AwaitMessages(_)) => Self::AwaitMessages,
             None => Self::Other,
         }
+    }
+
+    /// Whether it is a long poll, which waits for news.
+    #[must_use]
+    pub const fn is_poll(self) -> bool {
+        matches!(self, Self::Changes | Self::AwaitMessages)
     }
 
     /// Its name in metrics, logs and audit events. Methods that are not counted apart share `other`.

@@ -7,8 +7,9 @@ use std::{
     time::Duration,
 };
 
-use kv_core::{shard_map::ShardMap, watch::WatchToken};
-use kv_proto::limits;
+use futures_util::future::BoxFuture;
+use kv_core::{error::Error as CoreError, shard_map::ShardMap, topic::Wait, watch::WatchToken};
+use kv_proto::{limits, v1};
 use tokio::{sync::OnceCell, time::Instant};
 
 use super::near_cache::{self, NearCache};
@@ -21,7 +22,7 @@ use crate::{
     net::{
         claim::Claim,
         cluster::Cluster,
-        dial,
+        convert, dial,
         watch::{connections::Connections, follower::follow},
     },
 };
@@ -62,6 +63,19 @@ pub(crate) trait LocalStore: Debug + Send + Sync {
 
     /// Starts a watch. Returns its first token, and its news from there on.
     fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)>;
+
+    /// Waits until a partition has messages.
+    fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>>;
+}
+
+/// A node that runs single calls for a client in its own process. So the node serves topics with the client's code.
+pub trait Relay: Debug + Send + Sync {
+    /// Runs a call within this time. It has no session.
+    fn call(
+        &self,
+        call: v1::op::Operation,
+        time: Duration,
+    ) -> BoxFuture<'_, std::result::Result<v1::result::Result, CoreError>>;
 }
 
 /// A cluster that the client has found, with the parts of the client that depend on it.
@@ -116,6 +130,7 @@ enum Store {
     /// Empty until the cluster is found.
     Cluster(OnceCell<Connected>),
     Local(Box<dyn LocalStore>),
+    Relayed(Box<dyn Relay>),
 }
 
 impl Backend {
@@ -126,6 +141,10 @@ impl Backend {
 
     pub(crate) fn local(store: impl LocalStore + 'static) -> Self {
         Self::new(Store::Local(Box::new(store)), Settings::default())
+    }
+
+    pub(super) fn relayed(relay: impl Relay + 'static, deadline: Duration) -> Self {
+        Self::new(Store::Relayed(Box::new(relay)), Settings { deadline, ..Settings::default() })
     }
 
     fn new(store: Store, settings: Settings) -> Self {
@@ -170,7 +189,15 @@ impl Backend {
                     None => connected.cluster.run(&operation, &self.claims, deadline).await,
                 }
             }
-            Store::Local(store) => store.run(operation),
+            Store::Local(store) => match operation {
+                Operation::AwaitMessages(wait) => store.await_messages(*wait).await,
+                operation => store.run(operation),
+            },
+            Store::Relayed(relay) => {
+                let result =
+                    relay.call(convert::operation(&operation, None), deadline.unwrap_or(self.deadline())).await?;
+                Ok(convert::answer(&operation, Some(result))?)
+            }
         }
     }
 
@@ -187,6 +214,7 @@ impl Backend {
                 follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline).await
             }
             Store::Local(store) => store.subscribe(watch),
+            Store::Relayed(_) => Err(Error::not_applied(ErrorKind::Invalid, "a relayed client has no watches")),
         }
     }
 
@@ -196,7 +224,7 @@ impl Backend {
             Store::Cluster(cell) => {
                 Some(self.connected(cell, self.end_of_call(deadline)).await?.cluster.routing.router())
             }
-            Store::Local(_) => None,
+            Store::Local(_) | Store::Relayed(_) => None,
         };
         Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
     }
@@ -208,7 +236,9 @@ impl Backend {
     pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
         match &self.shared.store {
             Store::Cluster(cell) => Ok(&self.connected(cell, deadline).await?.cluster),
-            Store::Local(_) => Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster")),
+            Store::Local(_) | Store::Relayed(_) => {
+                Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster"))
+            }
         }
     }
 

@@ -6,3 +6,4 @@ pub(crate) mod builder;
 pub(crate) mod client;
 pub(crate) mod near_cache;
 pub(crate) mod operations;
+pub mod topics;

@@ -43,6 +43,12 @@ pub enum ErrorKind {
     /// Check the token, the user's rights and the certificates. The nodes don't allow this client the call, or it does not
     /// accept them.
     Denied,
+    /// Check the name, or create it. There is no such topic or group.
+    NotFound,
+    /// Wait for the topic's consumers, or raise its limits. It takes no further message.
+    Full,
+    /// Subscribe from the start, or from now. The position is from before a deletion or a restore of the topic.
+    HistoryLost,
 }
 
 /// Whether the operation took effect.

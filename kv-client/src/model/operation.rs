@@ -9,6 +9,7 @@ use kv_core::{
     command::{Action, Condition, Transacted, Transaction},
     range::KeyRange,
     scan::{Found, Page, PageRequest},
+    topic::Wait,
     types::{Key, Token, Ttl},
     watch::{self, News, Start},
 };
@@ -43,6 +44,8 @@ pub(crate) enum Operation {
     Transact(Box<Transaction>),
     /// Waits until an async write is durable or lost.
     WaitDurable(Token),
+    /// Waits for messages of a topic.
+    AwaitMessages(Box<Wait>),
 }
 
 /// The kinds of reads of one key. All are routed, retried and made to fail alike.
@@ -60,7 +63,7 @@ impl Operation {
         match self {
             Self::Write(write) => Some(&write.key),
             Self::Transact(transaction) => transaction.keys().next(),
-            Self::Get { .. } | Self::Page { .. } | Self::WaitDurable(_) => None,
+            Self::Get { .. } | Self::Page { .. } | Self::AwaitMessages(_) | Self::WaitDurable(_) => None,
         }
     }
 }
@@ -97,6 +100,8 @@ pub(crate) enum Answer {
     Transacted(Transacted),
     /// To `WaitDurable`.
     Fate(Fate),
+    /// To `AwaitMessages`: whether the caller should look.
+    Awaited(bool),
 }
 
 /// The news of a watch that has started. It may go on after an error.

@@ -31,7 +31,14 @@ pub(crate) struct Cluster {
 }
 
 /// Each link with the version of the addresses at which its own address was last checked.
-type Links = Mutex<BTreeMap<NodeId, (u64, Arc<Link>)>>;
+type Links = Mutex<BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>>;
+
+/// The use of a link. Waits for messages have their own, since they would take all places of a stream for seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Lane {
+    Calls,
+    Waits,
+}
 
 impl Cluster {
     /// Finds the cluster.
@@ -74,15 +81,15 @@ impl Cluster {
 
     /// The link to a node, made when it is first used. A node that has moved gets a new one. `None` if the node's
     /// address is not known.
-    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    pub(crate) fn link(&self, node: NodeId, lane: Lane) -> Option<Arc<Link>> {
         // The version is read before the address: if the address changes in between, the next call checks it again.
         let version = self.routing.addresses_version();
         let mut links = lock(&self.links);
-        if let Some((_, link)) = links.get(&node).filter(|(checked_at, _)| *checked_at == version) {
+        if let Some((_, link)) = links.get(&(node, lane)).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }
         let address = self.routing.address(node)?;
-        if let Some((checked_at, link)) = links.get_mut(&node).filter(|(_, link)| link.address() == address) {
+        if let Some((checked_at, link)) = links.get_mut(&(node, lane)).filter(|(_, link)| link.address() == address) {
             *checked_at = version;
             return Some(link.clone());
         }
@@ -94,7 +101,7 @@ impl Cluster {
             self.dialer.clone(),
             self.routing.clone(),
         ));
-        links.insert(node, (version, link.clone()));
+        links.insert((node, lane), (version, link.clone()));
         Some(link)
     }
 
@@ -113,7 +120,7 @@ async fn forget_former_nodes(routing: Arc<Routing>, links: Arc<Links>) {
         // From now on a change wakes this task, even while it reads the map.
         let changed = routing.map_changed.notified();
         let members = routing.members();
-        lock(&links).retain(|node, _| members.contains(node));
+        lock(&links).retain(|(node, _), _| members.contains(node));
         routing.forget_addresses(&members);
         changed.await;
     }

@@ -16,10 +16,12 @@ use kv_core::{
 use kv_proto::{
     convert::{
         changes_from_wire, entry_from_wire, error_from_wire, id_from_wire, news_from_wire, page_from_wire,
-        page_request_to_wire, token_from_wire, token_to_wire, transacted_from_wire, transaction_to_wire,
+        page_request_to_wire, token_from_wire, token_to_wire, transacted_from_wire, transaction_to_operation,
+        wait_to_wire,
     },
     v1,
 };
+use prost::Message;
 
 use crate::model::{
     operation::{Answer, KeyRead, Operation, Write},
@@ -41,7 +43,8 @@ pub(crate) fn operation(operation: &Operation, stamp: Option<v1::SessionStamp>) 
             let (consistency, age_ms_max) = consistency_to_wire(*consistency);
             v1::op::Operation::Page(v1::PageRequest { consistency, age_ms_max, ..page_request_to_wire(request) })
         }
-        Operation::Transact(transaction) => v1::op::Operation::Transact(transaction_to_wire(transaction, stamp)),
+        Operation::Transact(transaction) => transaction_to_operation(transaction, stamp),
+        Operation::AwaitMessages(wait) => v1::op::Operation::AwaitMessages(wait_to_wire(wait)),
         Operation::Write(write) => write_operation(write, stamp),
         Operation::WaitDurable(token) => {
             v1::op::Operation::WaitDurable(v1::WaitDurableRequest { token: Some(token_to_wire(*token)) })
@@ -125,6 +128,8 @@ pub(crate) fn bytes_about(operation: &v1::op::Operation) -> usize {
                 .map(|mutation| mutation.key.len() + mutation.key_keeping_ttl.len() + mutation.value.len());
             required.chain(written).chain(transaction.reads.iter().map(|key| key.len())).map(|bytes| 64 + bytes).sum()
         }
+        Operation::Execute(request) => request.encoded_len() + 64 * items_in(request),
+        Operation::AwaitMessages(wait) => wait.encoded_len(),
         Operation::GetTtl(get) => get.key.len(),
         Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.key.len() + put.value.len()),
         Operation::Renew(renew) => renew.key.len(),
@@ -134,6 +139,19 @@ pub(crate) fn bytes_about(operation: &v1::op::Operation) -> usize {
             range(changes.range.as_ref()) + changes.unlisted.as_ref().map_or(0, |key| key.len())
         }
     }
+}
+
+/// The length of its longest list. A node bounds the items in a message, so each must count for some bytes.
+fn items_in(request: &v1::ExecuteRequest) -> usize {
+    use v1::topic_command::Action;
+    let messages = match request.topic.as_ref().and_then(|command| command.action.as_ref()) {
+        Some(Action::Append(append)) => append.messages.len(),
+        Some(Action::Ack(ack)) => ack.settlements.len(),
+        _ => 0,
+    };
+    let keys =
+        request.transaction.iter().flat_map(|all| [all.requirements.len(), all.reads.len(), all.mutations.len()]);
+    keys.fold(messages.max(request.increments.len()), usize::max)
 }
 
 /// Converts a node's answer to the operation `asked`.
@@ -160,6 +178,7 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
         (Wire::Transact(response), Operation::Transact(transaction)) => {
             transacted_from_wire(response, transaction).map(Answer::Transacted)
         }
+        (Wire::Awaited(is_ready), Operation::AwaitMessages(_)) => Some(Answer::Awaited(is_ready)),
         (Wire::Increment(response), Operation::Write(_)) => Some(Answer::Counted(response.value)),
         (Wire::Write(response), Operation::Write(_)) => Some(Answer::Receipt(receipt(response))),
         (Wire::WaitDurable(response), Operation::WaitDurable(_)) => Some(Answer::Fate(match response.fate() {
@@ -173,6 +192,7 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             | Wire::GetTtl(_)
             | Wire::Page(_)
             | Wire::Transact(_)
+            | Wire::Awaited(_)
             | Wire::Increment(_)
             | Wire::Write(_)
             | Wire::WaitDurable(_)
@@ -283,8 +303,6 @@ pub(crate) fn cluster(bytes: &Bytes) -> Option<ClusterId> {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
-
     use super::*;
 
     #[test]

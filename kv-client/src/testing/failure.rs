@@ -77,7 +77,7 @@ impl Target<'_> {
             },
             Self::Operation(Operation::Transact(_)) => Which::Transactions,
             Self::Operation(Operation::Page { .. }) => Which::Scans,
-            Self::Operation(Operation::WaitDurable(_)) => Which::All,
+            Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) => Which::All,
             Self::Watch(_) => Which::Watches,
         }
     }
@@ -89,7 +89,7 @@ impl Target<'_> {
             }
             Self::Operation(Operation::Transact(transaction)) => transaction.keys().any(|key| key.as_bytes() == wanted),
             Self::Operation(Operation::Page { request, .. }) => request.scan.range.contains(wanted),
-            Self::Operation(Operation::WaitDurable(_)) => false,
+            Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) => false,
             Self::Watch(range) => range.contains(wanted),
         }
     }
@@ -139,7 +139,7 @@ impl Failure {
         self.only(Which::Increments)
     }
 
-    /// Only transactions fail, also the commits of interactive ones.
+    /// Only transactions fail, also the commits of interactive ones, and the publishes, claims and acknowledgements of topics.
     pub fn transactions(self) -> Self {
         self.only(Which::Transactions)
     }

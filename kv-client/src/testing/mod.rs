@@ -17,7 +17,8 @@ use std::{
     time::Duration,
 };
 
-use kv_core::watch::WatchToken;
+use futures_util::future::BoxFuture;
+use kv_core::{topic::Wait, watch::WatchToken};
 
 use self::{failure::Target, store::Store};
 use crate::{
@@ -147,6 +148,18 @@ impl LocalStore for MemoryKv {
                 Err(error)
             }
         }
+    }
+
+    /// No planned failure meets a wait, since the application does not see it.
+    fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>> {
+        Box::pin(async move {
+            let changed = self.lock().store.changed.clone();
+            loop {
+                let change = changed.notified();
+                let Some(pause) = self.lock().store.time_to_wait(&wait) else { return Ok(Answer::Awaited(true)) };
+                let _or_a_delivery_is_due = tokio::time::timeout(pause, change).await;
+            }
+        })
     }
 
     fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)> {

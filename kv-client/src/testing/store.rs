@@ -14,8 +14,10 @@ use kv_core::{
     counter,
     error::Error as CoreError,
     range::{KeyRange, successor},
+    refusal::Refusal,
     scan::{Found, Page, PageRequest},
-    types::{self, ClusterId, Key, LogIndex, Term, Ttl, Value},
+    topic::{Moment, Partition, PlannedWrite, TopicCommand, TopicResult, Wait, after_expiry},
+    types::{self, ClusterId, Key, LogIndex, LogTime, Term, Ttl, Value},
     watch::{Event, EventKind},
 };
 use tokio::{sync::Notify, time::Instant};
@@ -83,6 +85,7 @@ impl Store {
             Operation::Page { request, .. } => Ok(Answer::Page(self.page(&request))),
             Operation::Write(write) => self.write(write),
             Operation::Transact(transaction) => self.transact(*transaction).map(Answer::Transacted),
+            Operation::AwaitMessages(wait) => Ok(Answer::Awaited(self.time_to_wait(&wait).is_none())),
             Operation::WaitDurable(token) if token.index.0 <= self.revision.0 => Ok(Answer::Fate(Fate::Durable)),
             Operation::WaitDurable(_) => Ok(Answer::Fate(Fate::Unknown)),
         }
@@ -93,10 +96,28 @@ impl Store {
         loop {
             let (deadline, key) = self.deadlines.first()?.clone();
             match deadline.saturating_sub(self.now()) {
-                Duration::ZERO => self.remove(key, EventKind::Expired),
+                Duration::ZERO => self.expire_key(key),
                 left => return Some(left),
-            };
+            }
         }
+    }
+
+    fn expire_key(&mut self, key: Key) {
+        let (message, bytes) =
+            (Partition::of_message(key.as_bytes()), self.entry(&key).map_or(0, |entry| entry.value.len()));
+        self.remove(key, EventKind::Expired);
+        let head = message
+            .and_then(|(partition, offset)| after_expiry(&partition, &[(offset, bytes)], &mut |key| self.stored(key)));
+        head.into_iter().for_each(|write| self.write_planned(write));
+    }
+
+    /// The time after which a wait must look again even without a change; `None` if it is over.
+    pub(super) fn time_to_wait(&mut self, wait: &Wait) -> Option<Duration> {
+        self.expire();
+        let now = self.log_time();
+        let outlook = wait.awaited.outlook(&wait.partition, wait.topic_id, now, &mut |key| self.stored(key));
+        (outlook.ready == 0)
+            .then(|| Duration::from_micros(outlook.next_due.map_or(1_000 * wait.millis, |due| due.0 - now.0)))
     }
 
     pub(super) fn forget_history(&mut self) {
@@ -171,17 +192,46 @@ impl Store {
                 return Ok(Transacted::Unmet { requirement, current });
             }
         }
-        let reads: Vec<_> = transaction.reads.iter().map(|key| self.held(key).map(|held| held.entry.clone())).collect();
+        let reads: Vec<_> = transaction.reads.iter().map(|key| self.stored(key)).collect();
         let read_bytes: usize = reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum();
         if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {
             return Err(Transaction::too_large().into());
         }
+        let sum =
+            |(key, by): (Key, i64)| Ok((counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by)?, key));
+        let sums: std::result::Result<Vec<_>, Refusal> = transaction.increments.into_iter().map(sum).collect();
+        let computed =
+            sums.and_then(|sums| Ok((sums, transaction.topic.map(|command| self.run_on_topic(&command)).transpose()?)));
+        let (sums, topic) = match computed {
+            Ok(computed) => computed,
+            Err(refusal) => return Ok(Transacted::Refused(refusal)),
+        };
+        let counted: Vec<_> =
+            sums.into_iter().map(|(sum, key)| self.put_keeping_ttl(key, counter::value_of(sum))).collect();
         let revisions = transaction.mutations.into_iter().map(|mutation| match mutation.put {
             Some((value, Lifetime::Kept)) => self.put_keeping_ttl(mutation.key, value),
             Some((value, lifetime)) => self.put(mutation.key, value, self.deadline(lifetime.ttl())),
             None => self.remove(mutation.key, EventKind::Delete),
         });
-        Ok(Transacted::Committed { revisions: revisions.collect(), reads: Some(reads) })
+        Ok(Transacted::Committed { revisions: revisions.chain(counted).collect(), reads: Some(reads), topic })
+    }
+
+    fn run_on_topic(&mut self, command: &TopicCommand) -> std::result::Result<TopicResult, Refusal> {
+        let plan =
+            command.plan(Moment { time: self.log_time(), revision: self.revision.next() }, &mut |key| self.stored(key));
+        plan.writes.into_iter().for_each(|write| self.write_planned(write));
+        plan.result
+    }
+
+    fn write_planned(&mut self, write: PlannedWrite) {
+        match write {
+            PlannedWrite::Put(key, value, ttl) => _ = self.put(key, value, self.deadline(ttl)),
+            PlannedWrite::PutGroup(key, value) => {
+                let revision = self.put(key.clone(), Value::default(), None);
+                self.hold(Held { key, entry: types::Entry { revision, value }, deadline: None });
+            }
+            PlannedWrite::Delete(key) => _ = self.remove(key, EventKind::Delete),
+        }
     }
 
     fn put(&mut self, key: Key, value: Value, deadline: Option<Duration>) -> Revision {
@@ -238,6 +288,14 @@ impl Store {
 
     fn held(&self, key: &Key) -> Option<&Held> {
         self.entries.get(key.as_bytes())
+    }
+
+    fn stored(&self, key: &Key) -> Option<types::Entry> {
+        self.held(key).map(|held| held.entry.clone())
+    }
+
+    fn log_time(&self) -> LogTime {
+        LogTime(u64::try_from(self.now().as_micros()).unwrap_or(u64::MAX))
     }
 
     fn revision_of(&self, key: &Key) -> Revision {

@@ -5,6 +5,7 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 
 use super::{
+    codec::{CodecError, Reader},
     error::Error,
     types::{KEY_BYTES_MAX, Key, Ttl, VALUE_BYTES_MAX, Value},
 };
@@ -54,5 +55,13 @@ impl Ttl {
     pub fn from_millis(millis: u64) -> Result<Self, Error> {
         let within = NonZeroU64::new(millis).filter(|millis| millis.get() <= Self::MILLIS_MAX);
         within.map(Self).ok_or_else(|| Error::invalid("a time to live is between 1 millisecond and 100 years"))
+    }
+
+    /// Reads a varint of milliseconds; 0 stands for none.
+    pub(crate) fn decode(reader: &mut Reader) -> Result<Option<Self>, CodecError> {
+        match reader.varint()? {
+            0 => Ok(None),
+            millis => Self::from_millis(millis).map(Some).map_err(|_| CodecError("a time to live within bounds")),
+        }
     }
 }

@@ -42,6 +42,12 @@ pub fn put_varint(out: &mut impl Extend<u8>, mut value: u64) {
     out.extend([value as u8]);
 }
 
+/// Appends a varint count and the items.
+pub(crate) fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
+    put_varint(out, items.len() as u64);
+    items.iter().for_each(|item| put(out, item));
+}
+
 /// Appends a varint length and the bytes.
 pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
@@ -202,6 +208,33 @@ impl Reader {
             Ok(count) if count <= most => Ok(count),
             _ => Err(CodecError("a count that the rest can hold")),
         }
+    }
+
+    /// Reads what [`put_list`] wrote, with at most so many items.
+    pub(crate) fn list<T>(
+        &mut self,
+        count_max: usize,
+        item: fn(&mut Self) -> Result<T, CodecError>,
+    ) -> Result<Vec<T>, CodecError> {
+        let count = self.varint()?;
+        self.items(count, count_max, item)
+    }
+
+    /// The same behind the count.
+    pub(crate) fn items<T>(
+        &mut self,
+        count: u64,
+        count_max: usize,
+        item: fn(&mut Self) -> Result<T, CodecError>,
+    ) -> Result<Vec<T>, CodecError> {
+        if count > count_max as u64 {
+            return Err(CodecError("a list within bounds"));
+        }
+        let mut items = Vec::with_capacity((count as usize).min(self.remaining() / 2));
+        for _ in 0..count {
+            items.push(item(self)?);
+        }
+        Ok(items)
     }
 
     /// Checks that all bytes have been read.

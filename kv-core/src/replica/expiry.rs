@@ -1,12 +1,20 @@
 //! The leader's part in expiry: at each tick it proposes the keys that are due.
 //!
 //! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest
-//! first.
+//! first. A full expiry of messages is followed by the next at once, or a busy topic would outrun it.
 
-use super::{consensus::Consensus, machine::Machine, requests::Requests};
+use super::{
+    consensus::Consensus,
+    machine::{Applied, Machine},
+    requests::Requests,
+};
 use crate::{
-    model::command::Command,
-    state::{ShardState, Tree},
+    model::{
+        command::{Command, CommandOutcome},
+        topic::Partition,
+        types::Revision,
+    },
+    state::{EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::{StateStore, StoreError},
     turn::{
         Context,
@@ -19,6 +27,8 @@ use crate::{
 pub(super) struct Search {
     pub(super) is_fetching: bool,
     misses: u8,
+    /// Whether the next search does not wait for a tick.
+    pub(super) is_urgent: bool,
 }
 
 /// Queues the expiry of the keys that are due, if this replica is the one to decide that.
@@ -43,7 +53,7 @@ pub(super) fn queue_due<S: StateStore>(
             Ok(found) => (due, search.misses) = (found, 0),
             Err(miss) => {
                 point!(ExpiryWaitedForAFetch);
-                *search = Search { is_fetching: true, misses: search.misses.saturating_add(1) };
+                *search = Search { is_fetching: true, misses: search.misses.saturating_add(1), is_urgent: false };
                 cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Expiry);
                 return Ok(());
             }
@@ -56,6 +66,17 @@ pub(super) fn queue_due<S: StateStore>(
         requests.queue_expiry(Command::Expire(due));
     }
     Ok(())
+}
+
+/// Whether an entry has expired messages, and more are probably due.
+pub(super) fn has_left_messages(applied: &Applied) -> bool {
+    // Only an entry with a time can have an expiry.
+    matches!(applied.commands.first(), Some(Command::Time(_)))
+        && applied.commands.iter().zip(&applied.outcomes).any(|pair| {
+            let (Command::Expire(due), CommandOutcome::Expired(revisions)) = pair else { return false };
+            let mut gone = due.iter().zip(revisions).filter(|(_, revision)| **revision > Revision(0));
+            due.len() == EXPIRY_KEYS_MAX && gone.any(|((_, key), _)| Partition::of_message(key.as_bytes()).is_some())
+        })
 }
 
 /// Whether the replica must write the time to its log before its node stops. An only voter hands nothing over, so it

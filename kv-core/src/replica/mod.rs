@@ -184,6 +184,10 @@ impl Replica {
             // Before anything is applied: a deposed leader must not take the outcomes of another's entry for its own.
             self.observe_role(cx);
             self.apply_and_answer(cx);
+            if std::mem::take(&mut self.search.is_urgent) {
+                self.queue_due(cx);
+                self.propose(cx);
+            }
             if self.cut.is_some() {
                 self.advance_cut(cx);
                 // The steps that a cut has let go.
@@ -287,6 +291,7 @@ impl Replica {
             is_first = false;
 
             let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
+            self.search.is_urgent |= expiry::has_left_messages(&applied);
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             self.machine.end_entry();
             if is_mark {

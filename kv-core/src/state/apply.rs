@@ -1,5 +1,7 @@
 //! Applies entries to a shard's state. Nothing else changes the state.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::{
@@ -13,11 +15,12 @@ use super::{
 use crate::{
     model::{
         backup::{Note, Noted},
-        command::{Command, CommandOutcome, SessionStamp, Transaction, Write},
+        command::{Command, CommandOutcome, SessionStamp, Transaction, Write, two_phase::Change},
         configuration::{ConfigurationChange, NotAdmitted},
         leap::Leap,
         level::Level,
         shard_map::{DroppedChild, Split},
+        topic::Partition,
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
     storage::disk::{StateStore, StoreError},
@@ -62,6 +65,7 @@ impl ShardState {
         outcomes: &mut Vec<CommandOutcome>,
     ) -> Result<(), StoreError> {
         self.advance(index, term);
+        self.computed.clear();
         let before = (self.header.level, self.header.time);
         for (position, command) in commands.iter().enumerate() {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
@@ -143,6 +147,11 @@ impl ShardState {
         std::mem::take(&mut self.read_bytes)
     }
 
+    /// The changes of the last entry that neither its commands nor its outcomes name.
+    pub fn take_computed(&mut self) -> Vec<Change> {
+        std::mem::take(&mut self.computed)
+    }
+
     fn write<S: StateStore>(
         &mut self,
         tree: &Tree<'_, S>,
@@ -163,7 +172,7 @@ impl ShardState {
         is_closed: bool,
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = transaction.keys().all(|key| self.header.owns(key));
-        let is_locked = transaction.keys().any(|key| self.locks.of(key).is_some());
+        let is_locked = self.locks.blocking(transaction).is_some();
         self.once(at, transaction.session, Access { is_own, is_closed, is_locked }, |state| {
             state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
         })
@@ -216,13 +225,19 @@ impl ShardState {
         tree: &Tree<'_, S>,
         due: &[(LogTime, Key)],
     ) -> Result<CommandOutcome, StoreError> {
-        let mut revisions = Vec::with_capacity(due.len());
+        let (mut revisions, mut messages) = (Vec::with_capacity(due.len()), BTreeMap::<_, Vec<_>>::new());
         for (deadline, key) in due {
+            let message = Partition::of_message(key.as_bytes()).filter(|_| self.header.level >= Level::GENERATIONS);
             // A transaction may rely on a key that it has locked. The row stays, so the key is due again afterwards.
-            let is_locked = self.locks.of(key).is_some();
+            let is_locked = self.locks.of(key).or_else(|| self.locks.of(message.as_ref()?.0.head())).is_some();
             let stays = *deadline > self.header.time || !self.header.owns(key) || is_locked;
-            revisions.push(if stays { Revision(0) } else { self.writer(tree).expire(key, *deadline)? });
+            let (revision, bytes) = if stays { (Revision(0), 0) } else { self.writer(tree).expire(key, *deadline)? };
+            if let Some((partition, offset)) = message.filter(|_| revision > Revision(0)) {
+                messages.entry(partition).or_default().push((offset, bytes));
+            }
+            revisions.push(revision);
         }
+        self.writer(tree).note_expired(messages)?;
         Ok(CommandOutcome::Expired(revisions))
     }
 
@@ -322,8 +337,8 @@ impl ShardState {
 
     #[inline]
     fn participant<'a, S>(&'a mut self, tree: &'a Tree<'a, S>) -> Participant<'a, S> {
-        let Self { header, memtables, deadlines, read_bytes, sessions, locks, .. } = self;
-        Participant { writer: Writer { header, memtables, tree, deadlines, read_bytes }, sessions, locks }
+        let Self { header, memtables, deadlines, read_bytes, computed, sessions, locks, .. } = self;
+        Participant { writer: Writer { header, memtables, tree, deadlines, read_bytes, computed }, sessions, locks }
     }
 
     #[inline]

@@ -34,6 +34,7 @@ pub mod transactions;
 
 use bytes::Bytes;
 
+pub(crate) use self::entries::deadlines::EXPIRY_KEYS_MAX;
 use self::{
     entries::deadlines::Deadlines,
     memtable::{FrozenMemtable, tables::Memtables},
@@ -47,6 +48,7 @@ pub use self::{
 };
 use crate::model::{
     codec::CodecError,
+    command::two_phase::Change,
     level::Level,
     types::{LogIndex, SessionId},
 };
@@ -64,6 +66,8 @@ pub struct ShardState {
     changed: bool,
     /// Bytes of values that commands have read, until they are taken. It is in no digest.
     read_bytes: usize,
+    /// The changes that the last entry has computed, until they are taken.
+    computed: Vec<Change>,
 }
 
 impl ShardState {
@@ -91,7 +95,17 @@ impl ShardState {
             }
         }
         let (memtables, deadlines) = (Memtables::default(), Deadlines::unknown(&header));
-        Ok(Self { header, memtables, sessions, locks, meta, deadlines, changed: false, read_bytes: 0 })
+        Ok(Self {
+            header,
+            memtables,
+            sessions,
+            locks,
+            meta,
+            deadlines,
+            changed: false,
+            read_bytes: 0,
+            computed: Vec::new(),
+        })
     }
 
     /// Sets the bounds of its sessions, which apply from the next command on.

@@ -2,9 +2,14 @@
 //!
 //! The state is the same whatever is gathered. A key that is left out here only makes a turn wait for the disk.
 
+use std::collections::BTreeSet;
+
 use super::{
     ShardState, Tree,
-    record::{RecordKey, codec::entry_key},
+    record::{
+        RecordKey,
+        codec::{decode_record, entry_key},
+    },
     transactions::locks::{Intent, Lock},
 };
 use crate::{
@@ -13,16 +18,20 @@ use crate::{
             Action, Command, Condition, Lifetime, Transaction,
             two_phase::{Resolution, Step},
         },
+        topic::{Partition, after_expiry, foresee},
         types::Key,
     },
     storage::disk::{StateStore, StoreError},
 };
 
 impl ShardState {
-    /// Calls `note` with the key of each record that these commands may read from the tree.
+    /// Calls `note` with the key of each record that these commands may read from the tree. Returns whether those records
+    /// may name further ones.
     #[inline]
-    pub(crate) fn lacking_records(&self, commands: &[Command], mut note: impl FnMut(RecordKey)) {
+    pub(crate) fn lacking_records(&self, commands: &[Command], mut note: impl FnMut(RecordKey)) -> bool {
+        let mut may_compute = false;
         for command in commands.iter().filter(|command| !is_plain_put(command)) {
+            may_compute |= command.on_topic().is_some() || matches!(command, Command::Expire(_));
             self.keys_read_by(command, |key| {
                 let record_key = entry_key(key);
                 if !self.memtables.has(&record_key) {
@@ -30,6 +39,32 @@ impl ShardState {
                 }
             });
         }
+        may_compute && self.lacking_of_topics(commands, &mut note)
+    }
+
+    /// The same for the keys that are computed from heads and groups. Returns whether any is lacking.
+    #[inline(never)]
+    fn lacking_of_topics(&self, commands: &[Command], note: &mut dyn FnMut(RecordKey)) -> bool {
+        let (mut is_lacking, mut seen) = (false, BTreeSet::new());
+        let mut lookup = |key: &Key| {
+            let record = self.memtables.known(&entry_key(key)).unwrap_or_else(|| {
+                is_lacking = true;
+                note(entry_key(key));
+                None
+            });
+            Some(decode_record(record?).ok()?.entry)
+        };
+        let on_topics = || commands.iter().filter_map(Command::on_topic);
+        for partition in on_topics().map(|command| &command.partition).filter(|partition| seen.insert(*partition)) {
+            let own = on_topics().filter(|command| command.partition == *partition);
+            foresee(partition, own.map(|command| &command.action), &mut lookup);
+        }
+        let due = commands.iter().flat_map(|command| if let Command::Expire(due) = command { &due[..] } else { &[] });
+        let (messages, mut seen) = (due.filter_map(|(_, key)| Partition::of_message(key.as_bytes())), BTreeSet::new());
+        for (partition, offset) in messages.filter(|(partition, _)| seen.insert(partition.clone())) {
+            after_expiry(&partition, &[(offset, 0)], &mut lookup);
+        }
+        is_lacking
     }
 
     /// Reads a record for the next entry, and keeps it unless the kept ones would exceed `bytes_max`. Returns
@@ -81,5 +116,6 @@ fn is_plain_put(command: &Command) -> bool {
 fn keys_read_in(transaction: &Transaction) -> impl Iterator<Item = &Key> {
     let changed = transaction.mutations.iter().filter(|mutation| !matches!(mutation.put, Some((_, Lifetime::Forever))));
     let required = transaction.requirements.iter().map(|(key, _)| key);
-    required.chain(&transaction.reads).chain(changed.map(|mutation| &mutation.key))
+    let counters = transaction.increments.iter().map(|(key, _)| key);
+    required.chain(&transaction.reads).chain(counters).chain(changed.map(|mutation| &mutation.key))
 }

@@ -22,6 +22,8 @@ use crate::{
         policy::Policy,
         range::KeyRange,
         shard_map::{Arc, NodeDescription, ShardMap},
+        topic::Lookup,
+        transaction::Transaction,
         types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Token},
         users::UserStore,
     },
@@ -87,6 +89,15 @@ impl ShardState {
     #[inline]
     pub fn stored<S: StateStore>(&self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Stored>, StoreError> {
         writer::stored(&self.memtables, tree, key)
+    }
+
+    /// Runs a rule of topics on the entries.
+    pub(crate) fn look<S: StateStore, T>(
+        &self,
+        tree: &Tree<'_, S>,
+        rule: impl FnOnce(Lookup<'_>) -> T,
+    ) -> Result<T, StoreError> {
+        writer::look(&self.memtables, tree, rule)
     }
 
     /// The fate of the write that a token of this shard identifies.
@@ -209,6 +220,12 @@ impl ShardState {
     #[must_use]
     pub fn lock_of(&self, key: &Key) -> Option<&Lock> {
         self.locks.of(key)
+    }
+
+    /// A lock for which a transaction in one shard has to wait.
+    #[must_use]
+    pub fn lock_blocking(&self, transaction: &Transaction) -> Option<&Lock> {
+        self.locks.blocking(transaction)
     }
 
     /// Whether a lock is held at a position of the arc.

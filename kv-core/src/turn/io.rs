@@ -20,6 +20,7 @@ use crate::{
         error::Error,
         level::Level,
         shard_map::{NodeDescription, ShardMap},
+        topic::Wait,
         types::{Entry, Epoch, Key, NodeId, ReplicaId, RequestId, Revision, SessionId, ShardId, Time, Token, UserId},
         users::{Need, Users},
     },
@@ -169,6 +170,8 @@ pub enum Operation {
     Changes(Box<ChangesRequest>),
     /// Runs a transaction that [`Transaction::check`] has accepted. It is sync.
     Transact(Box<Transaction>),
+    /// Waits for messages of a topic. Only the leader answers.
+    AwaitMessages(Box<Wait>),
     /// Runs a step of a transaction over shards. Only nodes send it.
     Step(Box<Step>),
     /// Opens a session with the shard, for this user.
@@ -200,6 +203,7 @@ impl Operation {
             Self::Get { key, .. } | Self::GetTtl { key, .. } => Need::Read(key.as_bytes()),
             Self::Page { request, .. } => Need::ReadRange(&request.scan.range),
             Self::Changes(request) => Need::ReadRange(&request.range),
+            Self::AwaitMessages(wait) => Need::Read(wait.partition.prefix()),
             Self::Transact(transaction) => Need::Transact(transaction),
             Self::Write { write, .. } => Need::Write(write.key.as_bytes()),
             Self::OpenSession(..) | Self::WaitDurable { .. } => Need::Any,
@@ -235,6 +239,7 @@ impl Operation {
             Self::Get { key, .. } | Self::GetTtl { key, .. } => key.as_bytes().len(),
             Self::Page { request, .. } => request.scan.range.bytes(),
             Self::Changes(request) => request.range.bytes(),
+            Self::AwaitMessages(wait) => wait.partition.prefix().len(),
             Self::Transact(transaction) => transaction.bytes(),
             Self::Backup(request) => match &**request {
                 BackupRequest::Put(_, puts) => puts.bytes(),
@@ -330,6 +335,8 @@ pub enum Answer {
     },
     /// To `Transact`.
     Transacted(Box<Transacted>),
+    /// To `AwaitMessages`: whether the caller should look. If not, the time is over.
+    Awaited(bool),
     /// To `Step`.
     Stepped(Box<StepAnswer>),
     /// To `OpenSession`.

@@ -8,6 +8,7 @@ use kv_core::{
     error::Error,
     io::Operation,
     range::KeyRange,
+    topic::TopicAction,
     types::{Key, UserId},
     users::{Need, Proof, User, Users},
 };
@@ -136,7 +137,7 @@ impl<'a> Admission<'a> {
             Need::Read(key) | Need::Write(key) => Some(key),
             Need::Transact(transaction) => {
                 let lacks = |need| user.is_some_and(|user| !user.rights.allow(need));
-                let mut written = transaction.mutations.iter().map(|mutation| &mutation.key.as_bytes()[..]);
+                let mut written = transaction.written_keys().map(|key| &key.as_bytes()[..]);
                 let mut keys = transaction.keys().map(|key| &key.as_bytes()[..]);
                 let first = keys.clone().next();
                 written
@@ -163,9 +164,28 @@ impl<'a> Admission<'a> {
         let read = transaction.requirements.iter().map(|(key, _)| key).chain(&transaction.reads);
         let read = read.filter(|_| audit.has(Audited::Reads)).map(|key| line("transact_get", key));
         let written = transaction.mutations.iter();
-        read.chain(
-            written.map(|one| line(if one.put.is_some() { "transact_put" } else { "transact_delete" }, &one.key)),
-        )
-        .collect()
+        let topic =
+            transaction.topic.iter().map(|command| line(topic_label(&command.action), command.partition.head()));
+        let counted = transaction.increments.iter().map(|(key, _)| line("transact_increment", key));
+        read.chain(topic)
+            .chain(counted)
+            .chain(
+                written.map(|one| line(if one.put.is_some() { "transact_put" } else { "transact_delete" }, &one.key)),
+            )
+            .collect()
+    }
+}
+
+fn topic_label(action: &TopicAction) -> &'static str {
+    match action {
+        TopicAction::Append(_) => "topic_append",
+        TopicAction::Claim { .. } => "topic_claim",
+        TopicAction::Ack(..) => "topic_ack",
+        TopicAction::RetryDead(..) => "topic_retry_dead",
+        TopicAction::DiscardDead(..) => "topic_discard_dead",
+        TopicAction::RemoveGroup(_) => "topic_remove_group",
+        TopicAction::Configure(_) => "topic_configure",
+        TopicAction::Sweep => "topic_sweep",
+        TopicAction::Close => "topic_close",
     }
 }

@@ -8,8 +8,9 @@ mod backup;
 mod error;
 mod map;
 mod scan;
+mod topic;
 mod transaction;
 mod values;
 mod watch;
 
-pub use self::{backup::*, error::*, map::*, scan::*, transaction::*, values::*, watch::*};
+pub use self::{backup::*, error::*, map::*, scan::*, topic::*, transaction::*, values::*, watch::*};

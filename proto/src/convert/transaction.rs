@@ -3,13 +3,31 @@
 use kv_core::{
     command::{Lifetime, Mutation, Transacted, Transaction},
     error::Error,
+    refusal::Refusal,
     types::{Key, Revision, Ttl, Value},
 };
 
-use super::values::{entry_from_wire, entry_to_wire, session_from_wire, ttl_if_set};
+use super::{
+    topic::{command_from_wire, command_to_wire, result_from_wire, result_to_wire},
+    values::{entry_from_wire, entry_to_wire, session_from_wire, ttl_if_set},
+};
 use crate::v1::{self, transact_response::Outcome};
 
-/// Encodes a transaction, with this stamp in place of its own.
+/// Encodes a transaction as the operation that it needs, with this stamp in place of its own.
+pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::op::Operation {
+    let plain = transaction_to_wire(transaction, session);
+    if !transaction.computes() {
+        return v1::op::Operation::Transact(plain);
+    }
+    let addition = |(key, by): &(Key, i64)| v1::Addition { key: key.as_bytes().clone(), by: *by };
+    v1::op::Operation::Execute(Box::new(v1::ExecuteRequest {
+        transaction: Some(plain),
+        increments: transaction.increments.iter().map(addition).collect(),
+        topic: transaction.topic.as_deref().map(command_to_wire),
+    }))
+}
+
+/// Encodes the requirements, reads and mutations of a transaction, with this stamp.
 pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
     let requirement =
         |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
@@ -33,11 +51,20 @@ pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::Sessio
 
 /// Decodes a transaction, and checks all that does not depend on the state.
 pub fn transaction_from_wire(request: v1::TransactRequest) -> Result<Transaction, Error> {
+    execution_from_wire(v1::ExecuteRequest { transaction: Some(request), ..v1::ExecuteRequest::default() })
+}
+
+/// The same for one with increments, or with a command on a topic.
+pub fn execution_from_wire(execution: v1::ExecuteRequest) -> Result<Transaction, Error> {
+    let request = execution.transaction.unwrap_or_default();
+    let increment = |addition: v1::Addition| Ok((Key::new(addition.key)?, addition.by));
     let requirement = |required: v1::Requirement| Ok((Key::new(required.key)?, Revision(required.revision)));
     let transaction = Transaction {
         requirements: request.requirements.into_iter().map(requirement).collect::<Result<_, Error>>()?,
         reads: request.reads.into_iter().map(Key::new).collect::<Result<_, _>>()?,
         mutations: request.mutations.into_iter().map(mutation_from_wire).collect::<Result<_, _>>()?,
+        increments: execution.increments.into_iter().map(increment).collect::<Result<_, Error>>()?,
+        topic: execution.topic.map(command_from_wire).transpose()?.map(Box::new),
         session: session_from_wire(request.session)?,
     };
     transaction.check().map(|()| transaction)
@@ -64,11 +91,13 @@ fn mutation_from_wire(mutation: v1::Mutation) -> Result<Mutation, Error> {
 /// Encodes the outcome of a transaction.
 pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
     let outcome = match transacted {
-        Transacted::Committed { revisions, reads } => Outcome::Committed(v1::Committed {
+        Transacted::Committed { revisions, reads, topic } => Outcome::Committed(v1::Committed {
             revisions: revisions.into_iter().map(|revision| revision.0).collect(),
             reads_forgotten: reads.is_none(),
+            topic: topic.map(|result| Box::new(result_to_wire(result))),
             reads: reads.into_iter().flatten().map(|read| v1::ReadResult { entry: read.map(entry_to_wire) }).collect(),
         }),
+        Transacted::Refused(refusal) => Outcome::Refused(refusal as i32),
         Transacted::Aborted => Outcome::Aborted(v1::Aborted {}),
         Transacted::Unmet { requirement, current } => {
             Outcome::Unmet(v1::Unmet { requirement: requirement as u32, current: current.0 })
@@ -80,19 +109,26 @@ pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
 /// Decodes the outcome of a transaction; `None` if it can't be the answer to this one.
 pub fn transacted_from_wire(response: v1::TransactResponse, asked: &Transaction) -> Option<Transacted> {
     match response.outcome? {
+        Outcome::Refused(number) => Refusal::of(number.try_into().ok()?).ok().map(Transacted::Refused),
         Outcome::Aborted(_) => Some(Transacted::Aborted),
         Outcome::Unmet(unmet) => {
             let requirement = usize::try_from(unmet.requirement).ok().filter(|at| *at < asked.requirements.len())?;
             Some(Transacted::Unmet { requirement, current: Revision(unmet.current) })
         }
-        Outcome::Committed(v1::Committed { revisions, reads, reads_forgotten }) => {
-            if revisions.len() != asked.mutations.len() || !(reads_forgotten || reads.len() == asked.reads.len()) {
+        Outcome::Committed(v1::Committed { revisions, reads, reads_forgotten, topic }) => {
+            if revisions.len() != asked.mutations.len() + asked.increments.len()
+                || !(reads_forgotten || reads.len() == asked.reads.len())
+            {
                 return None;
             }
             let reads = reads.into_iter().map(|read| read.entry.map(entry_from_wire).transpose());
             let reads: Vec<_> = reads.collect::<Result<_, _>>().ok()?;
             let reads = Some(reads).filter(|reads| reads.len() == asked.reads.len());
-            Some(Transacted::Committed { revisions: revisions.into_iter().map(Revision).collect(), reads })
+            let topic = match &asked.topic {
+                Some(command) => Some(result_from_wire(*topic?, &command.action)?),
+                None => None,
+            };
+            Some(Transacted::Committed { revisions: revisions.into_iter().map(Revision).collect(), reads, topic })
         }
     }
 }

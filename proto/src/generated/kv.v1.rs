@@ -2555,7 +2555,10 @@ pub struct Op {
     #[prost(fixed64, tag = "10")]
     pub user: u64,
     /// The operation itself.
-    #[prost(oneof = "op::Operation", tags = "5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 16, 17")]
+    #[prost(
+        oneof = "op::Operation",
+        tags = "5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 16, 17, 20, 21"
+    )]
     pub operation: ::core::option::Option<op::Operation>,
 }
 /// Nested message and enum types in `Op`.
@@ -2599,6 +2602,12 @@ pub mod op {
         /// Waits for the next changes of a range in one shard.
         #[prost(message, tag = "17")]
         Changes(super::ChangesRequest),
+        /// Runs a transaction with increments, or with a command on a topic. Its result is `transact`.
+        #[prost(message, tag = "20")]
+        Execute(::prost::alloc::boxed::Box<super::ExecuteRequest>),
+        /// Waits for messages in one partition of a topic.
+        #[prost(message, tag = "21")]
+        AwaitMessages(super::AwaitMessagesRequest),
     }
 }
 /// The result of one operation.
@@ -2611,7 +2620,7 @@ pub struct Result {
     #[prost(bool, tag = "7")]
     pub denied: bool,
     /// The outcome.
-    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12")]
+    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12, 15")]
     pub result: ::core::option::Option<result::Result>,
 }
 /// Nested message and enum types in `Result`.
@@ -2649,6 +2658,9 @@ pub mod result {
         /// Changes of a range.
         #[prost(message, tag = "12")]
         Changes(super::ChangesResponse),
+        /// The end of a wait for messages: true if the caller should look, false if the time is over.
+        #[prost(bool, tag = "15")]
+        Awaited(bool),
     }
 }
 /// Reads a key.
@@ -3096,7 +3108,7 @@ pub struct Mutation {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactResponse {
     /// One of these.
-    #[prost(oneof = "transact_response::Outcome", tags = "1, 2, 3")]
+    #[prost(oneof = "transact_response::Outcome", tags = "1, 2, 3, 4")]
     pub outcome: ::core::option::Option<transact_response::Outcome>,
 }
 /// Nested message and enum types in `TransactResponse`.
@@ -3113,6 +3125,9 @@ pub mod transact_response {
         /// Nothing was done, and the same request may succeed. Only for one with a session and with several hash tags.
         #[prost(message, tag = "3")]
         Aborted(super::Aborted),
+        /// Nothing was done. Only for Execute.
+        #[prost(enumeration = "super::TransactRefusal", tag = "4")]
+        Refused(i32),
     }
 }
 /// A transaction met another one, or took too long. Wait for a short random time, and send it under the next sequence.
@@ -3122,7 +3137,7 @@ pub struct Aborted {}
 /// A transaction was done.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Committed {
-    /// The revision of each mutation, in their order; 0 for the delete of an absent key.
+    /// The revision of each mutation, in their order; 0 for the delete of an absent key. Those of increments follow.
     #[prost(uint64, repeated, tag = "1")]
     pub revisions: ::prost::alloc::vec::Vec<u64>,
     /// The result of each read, in their order.
@@ -3131,6 +3146,9 @@ pub struct Committed {
     /// The reads are missing. The transaction was sent again, and the shard remembers outcomes only up to 4 KiB.
     #[prost(bool, tag = "3")]
     pub reads_forgotten: bool,
+    /// The result of the command on a topic.
+    #[prost(message, optional, boxed, tag = "4")]
+    pub topic: ::core::option::Option<::prost::alloc::boxed::Box<TopicResult>>,
 }
 /// The result of a read in a transaction.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3148,6 +3166,213 @@ pub struct Unmet {
     /// The key's revision; 0 if it is absent.
     #[prost(uint64, tag = "2")]
     pub current: u64,
+}
+/// A transaction whose writes the shard computes. Its first key is the head of the partition, `topics/T/{T/P}head`, or else its
+/// first counter. The service Topics is easier to use, but has no sessions and no transactions.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExecuteRequest {
+    /// The other keys, if any, and the session.
+    #[prost(message, optional, tag = "1")]
+    pub transaction: ::core::option::Option<TransactRequest>,
+    /// The counters. Each keeps its deadline. To learn a number, read the key too: reads see the state before the writes.
+    #[prost(message, repeated, tag = "2")]
+    pub increments: ::prost::alloc::vec::Vec<Addition>,
+    /// The command. Only `append` and `ack` may come with other keys.
+    #[prost(message, optional, tag = "3")]
+    pub topic: ::core::option::Option<TopicCommand>,
+}
+/// Adds to a counter, as IncrementRequest does.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Addition {
+    /// The key.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub key: ::prost::bytes::Bytes,
+    /// The number to add.
+    #[prost(sint64, tag = "2")]
+    pub by: i64,
+}
+/// One partition of a topic.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicPartition {
+    /// The topic's name.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub topic: ::prost::bytes::Bytes,
+    /// The partition, from 0. A message with a key belongs to the xxh3-64 hash of the key's hash tag, modulo the partitions.
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// The id that the topic must have; 0 = absent: any.
+    #[prost(fixed64, tag = "3")]
+    pub topic_id: u64,
+}
+/// A command on one partition. Each list has at most 128 items.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicCommand {
+    /// The partition.
+    #[prost(message, optional, tag = "1")]
+    pub partition: ::core::option::Option<TopicPartition>,
+    /// The group, for the actions that have one.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub group: ::prost::bytes::Bytes,
+    /// One of these.
+    #[prost(oneof = "topic_command::Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    pub action: ::core::option::Option<topic_command::Action>,
+}
+/// Nested message and enum types in `TopicCommand`.
+pub mod topic_command {
+    /// One of these.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Action {
+        /// Stores all these messages at the next offsets, or none.
+        #[prost(message, tag = "3")]
+        Append(super::TopicMessages),
+        /// Hands out offsets, and adds the group if it is new. It does not wait. Read `topics/T/{T/P}m/OFFSET`, with 20 digits.
+        #[prost(message, tag = "4")]
+        Claim(super::TopicClaim),
+        /// Ends or extends all these deliveries, or none.
+        #[prost(message, tag = "5")]
+        Ack(super::TopicSettlements),
+        /// Gives dead messages new attempts.
+        #[prost(message, tag = "6")]
+        RetryDead(super::TopicOffsets),
+        /// Settles dead messages.
+        #[prost(message, tag = "7")]
+        DiscardDead(super::TopicOffsets),
+        /// Removes the group. It must be true.
+        #[prost(bool, tag = "8")]
+        RemoveGroup(bool),
+        /// Sets the limits.
+        #[prost(message, tag = "9")]
+        Configure(super::TopicLimits),
+        /// Deletes the head, as the first step of deleting the topic. It must be true.
+        #[prost(bool, tag = "10")]
+        Close(bool),
+        /// Goes on deleting settled messages, after a result with `has_more`. It must be true.
+        #[prost(bool, tag = "11")]
+        Sweep(bool),
+    }
+}
+/// A message. Its encoding is the value of its key, and has at most 1 MiB.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicMessage {
+    /// The content.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub value: ::prost::bytes::Bytes,
+    /// The key that chose its partition; empty = absent.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: ::prost::bytes::Bytes,
+    /// When it was published, in milliseconds since 1970, by the publisher's clock; 0 = absent.
+    #[prost(uint64, tag = "3")]
+    pub time_ms: u64,
+}
+/// Messages, in their order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicMessages {
+    /// The messages.
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<TopicMessage>,
+}
+/// Asks for deliveries.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicClaim {
+    /// Most deliveries; 0 only adds the group.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// No other claim gets them for so long.
+    #[prost(uint64, tag = "2")]
+    pub visibility_ms: u64,
+}
+/// A consumer's word on its deliveries.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicSettlements {
+    /// One for each delivery.
+    #[prost(message, repeated, tag = "1")]
+    pub settlements: ::prost::alloc::vec::Vec<TopicSettlement>,
+}
+/// Without either time, the group has settled the message.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicSettlement {
+    /// The message.
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// The token of the claim.
+    #[prost(fixed64, tag = "2")]
+    pub token: u64,
+    /// The delivery has failed, and the next may begin after so long; 0 = absent.
+    #[prost(uint64, tag = "3")]
+    pub retry_after_ms: u64,
+    /// The consumer keeps it for so long from now; 0 = absent.
+    #[prost(uint64, tag = "4")]
+    pub extend_ms: u64,
+}
+/// Offsets of one partition.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicOffsets {
+    /// The offsets.
+    #[prost(uint64, repeated, tag = "1")]
+    pub offsets: ::prost::alloc::vec::Vec<u64>,
+}
+/// The limits of each partition of a topic. 0 stands for no limit.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicLimits {
+    /// Most messages.
+    #[prost(uint64, tag = "1")]
+    pub messages_max: u64,
+    /// Most bytes of them.
+    #[prost(uint64, tag = "2")]
+    pub bytes_max: u64,
+    /// A message is dropped after so long.
+    #[prost(uint64, tag = "3")]
+    pub age_ms_max: u64,
+    /// A message is dead for a group after so many deliveries.
+    #[prost(uint32, tag = "4")]
+    pub attempts_max: u32,
+    /// Whether new messages push the oldest out at a limit. Otherwise they are refused.
+    #[prost(bool, tag = "5")]
+    pub drop_oldest: bool,
+    /// Whether a message is deleted once all groups have settled it.
+    #[prost(bool, tag = "6")]
+    pub queue: bool,
+}
+/// The result of a command on a topic.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicResult {
+    /// Of `append`: the offset of the first message. Of `claim`: those of the deliveries.
+    #[prost(uint64, repeated, tag = "1")]
+    pub offsets: ::prost::alloc::vec::Vec<u64>,
+    /// Of `claim`: how often each was delivered, this time included.
+    #[prost(uint32, repeated, tag = "2")]
+    pub attempts: ::prost::alloc::vec::Vec<u32>,
+    /// Of `claim`: it names the deliveries in an `ack`.
+    #[prost(fixed64, tag = "3")]
+    pub token: u64,
+    /// Of `claim`: the messages were written before this revision. Skip one that was not. Settle one that is absent.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    /// Of the other actions: the number of deliveries, dead messages or groups that it has changed.
+    #[prost(uint32, tag = "5")]
+    pub count: u32,
+    /// Of `claim`: another would get something. Of the others: the queue has more settled messages to delete.
+    #[prost(bool, tag = "6")]
+    pub has_more: bool,
+}
+/// Waits at the leader until a claim would get something, or a message is there. It changes nothing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitMessagesRequest {
+    /// The partition.
+    #[prost(message, optional, tag = "1")]
+    pub partition: ::core::option::Option<TopicPartition>,
+    /// The group of a consumer; empty = absent: the caller waits for `offset`.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub group: ::prost::bytes::Bytes,
+    /// The offset of a subscriber's next message.
+    #[prost(uint64, tag = "3")]
+    pub offset: u64,
+    /// The number of messages that the consumer will claim.
+    #[prost(uint32, tag = "4")]
+    pub count: u32,
+    /// The longest wait; at most 30,000.
+    #[prost(uint64, tag = "5")]
+    pub wait_ms: u64,
 }
 /// Begins or ends a watch. The stream stays open when the client has finished sending.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3369,6 +3594,71 @@ impl Fate {
             "FATE_DURABLE" => Some(Self::Durable),
             "FATE_LOST" => Some(Self::Lost),
             "FATE_UNKNOWN" => Some(Self::Unknown),
+            _ => None,
+        }
+    }
+}
+/// Why a transaction of Execute was not done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum TransactRefusal {
+    /// Never sent.
+    Unspecified = 0,
+    /// The value of a counter is no number.
+    NoNumber = 1,
+    /// A sum does not fit into 64 bits.
+    Overflow = 2,
+    /// There is no such topic or partition, or it has another id.
+    NoTopic = 3,
+    /// Somebody has written other bytes to the key of the head or of a group.
+    Damaged = 4,
+    /// The partition is at a limit.
+    Full = 5,
+    /// The messages alone exceed a limit.
+    NeverFits = 6,
+    /// The shard has deleted 128 old messages and needs more room. Send it again at once, under the next sequence.
+    Again = 7,
+    /// A delivery is settled already, or has gone to another consumer.
+    Late = 8,
+    /// The topic has 32 groups.
+    TooManyGroups = 9,
+    /// There is no such group.
+    NoGroup = 10,
+}
+impl TransactRefusal {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "TRANSACT_REFUSAL_UNSPECIFIED",
+            Self::NoNumber => "TRANSACT_REFUSAL_NO_NUMBER",
+            Self::Overflow => "TRANSACT_REFUSAL_OVERFLOW",
+            Self::NoTopic => "TRANSACT_REFUSAL_NO_TOPIC",
+            Self::Damaged => "TRANSACT_REFUSAL_DAMAGED",
+            Self::Full => "TRANSACT_REFUSAL_FULL",
+            Self::NeverFits => "TRANSACT_REFUSAL_NEVER_FITS",
+            Self::Again => "TRANSACT_REFUSAL_AGAIN",
+            Self::Late => "TRANSACT_REFUSAL_LATE",
+            Self::TooManyGroups => "TRANSACT_REFUSAL_TOO_MANY_GROUPS",
+            Self::NoGroup => "TRANSACT_REFUSAL_NO_GROUP",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "TRANSACT_REFUSAL_UNSPECIFIED" => Some(Self::Unspecified),
+            "TRANSACT_REFUSAL_NO_NUMBER" => Some(Self::NoNumber),
+            "TRANSACT_REFUSAL_OVERFLOW" => Some(Self::Overflow),
+            "TRANSACT_REFUSAL_NO_TOPIC" => Some(Self::NoTopic),
+            "TRANSACT_REFUSAL_DAMAGED" => Some(Self::Damaged),
+            "TRANSACT_REFUSAL_FULL" => Some(Self::Full),
+            "TRANSACT_REFUSAL_NEVER_FITS" => Some(Self::NeverFits),
+            "TRANSACT_REFUSAL_AGAIN" => Some(Self::Again),
+            "TRANSACT_REFUSAL_LATE" => Some(Self::Late),
+            "TRANSACT_REFUSAL_TOO_MANY_GROUPS" => Some(Self::TooManyGroups),
+            "TRANSACT_REFUSAL_NO_GROUP" => Some(Self::NoGroup),
             _ => None,
         }
     }
@@ -3932,6 +4222,28 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Transact"));
             self.inner.unary(req, path, codec).await
         }
+        /// Runs a transaction with increments, or with a command on a topic. It is a call of its own, so that an older node refuses it.
+        pub async fn execute(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExecuteRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Execute");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Execute"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Follows the changes of ranges of keys. One stream carries any number of watches, up to the node's limit.
         pub async fn watch(
             &mut self,
@@ -4047,6 +4359,14 @@ pub mod kv_server {
         async fn transact(
             &self,
             request: tonic::Request<super::TransactRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::TransactResponse>,
+            tonic::Status,
+        >;
+        /// Runs a transaction with increments, or with a command on a topic. It is a call of its own, so that an older node refuses it.
+        async fn execute(
+            &self,
+            request: tonic::Request<super::ExecuteRequest>,
         ) -> std::result::Result<
             tonic::Response<super::TransactResponse>,
             tonic::Status,
@@ -4643,6 +4963,49 @@ pub mod kv_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransactSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Execute" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExecuteSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::ExecuteRequest>
+                    for ExecuteSvc<T> {
+                        type Response = super::TransactResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExecuteRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::execute(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExecuteSvc(inner);
                         let codec = crate::frame::FrameCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -40,6 +40,12 @@ pub struct Client {
 }
 
 impl Client {
+    /// A client whose calls a node runs, with this default deadline.
+    #[doc(hidden)] // For the server.
+    pub fn relayed(relay: impl super::backend::Relay + 'static, deadline: Duration) -> Self {
+        Self { backend: Backend::relayed(relay, deadline) }
+    }
+
     /// Reads a key. Returns `None` if the key is absent.
     ///
     /// ```

@@ -135,7 +135,7 @@ impl NearCache {
                 }
             }
             (Operation::Write(write), ..) => self.wrote(&write.key),
-            (Operation::Transact(transaction), ..) => transaction.mutations.iter().for_each(|one| self.wrote(&one.key)),
+            (Operation::Transact(transaction), ..) => transaction.written_keys().for_each(|key| self.wrote(key)),
             _ => {}
         }
         answer

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     claim::Claim,
-    cluster::Cluster,
+    cluster::{Cluster, Lane},
     convert,
     link::{CONGESTED_RETRY_MS, LinkError, Ordinal},
     sessions::{LastError, Opening, Stamp, Window},
@@ -186,6 +186,7 @@ fn route(operation: &Operation) -> (OperationKind, Destination) {
         Operation::Transact(transaction) => {
             (OperationKind::SessionWrite, Destination::Position(transaction.position()))
         }
+        Operation::AwaitMessages(wait) => (OperationKind::Read, wait.partition.head().into()),
         Operation::WaitDurable(token) => (OperationKind::Read, Destination::Shard(token.shard)),
     }
 }
@@ -324,9 +325,13 @@ impl<'a> Execution<'a> {
         operation: v1::op::Operation,
         told: Instant,
     ) -> Option<Option<v1::result::Result>> {
-        let until = (Instant::now() + sending.answer_max).min(self.deadline);
+        let (lane, wait) = match &operation {
+            v1::op::Operation::AwaitMessages(wait) => (Lane::Waits, Duration::from_millis(wait.wait_ms)),
+            _ => (Lane::Calls, Duration::ZERO),
+        };
+        let until = (Instant::now() + (sending.answer_max + wait)).min(self.deadline);
         let row = (sending.shard, sending.epoch);
-        let (address, failure) = match self.cluster.link(sending.node) {
+        let (address, failure) = match self.cluster.link(sending.node, lane) {
             None => (None, LinkError::NotSent("it has not announced an address for clients yet".into())),
             Some(link) => match link.call(UserId::NOBODY, row, operation, self.streams_max, told, until).await {
                 Ok(result) => return Some(result),

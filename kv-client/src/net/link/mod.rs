@@ -145,7 +145,10 @@ fn is_sync_write(operation: &v1::op::Operation) -> bool {
         v1::op::Operation::Put(put) => put.durability,
         v1::op::Operation::Delete(delete) => delete.durability,
         v1::op::Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.durability),
-        v1::op::Operation::Renew(_) | v1::op::Operation::Increment(_) | v1::op::Operation::Transact(_) => return true,
+        v1::op::Operation::Renew(_)
+        | v1::op::Operation::Increment(_)
+        | v1::op::Operation::Transact(_)
+        | v1::op::Operation::Execute(_) => return true,
         _ => return false,
     };
     durability != i32::from(v1::Durability::Async)

@@ -12,7 +12,7 @@ use crate::model::{
     leap::Leap,
     level::Level,
     shard_map::{DroppedChild, NodeDescription, Split},
-    transaction::fields::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp},
+    transaction::fields::{decode_key, decode_stamp, decode_value, encode_stamp},
     types::{Generation, LogIndex, LogTime, Position, Revision, ShardId, Ttl, UserId},
 };
 
@@ -374,8 +374,8 @@ fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
 }
 
 fn decode_extended(reader: &mut Reader) -> Result<Action, CodecError> {
-    let ttl = |reader: &mut Reader| decode_ttl(reader)?.ok_or(CodecError("a time to live"));
-    let no_ttl = |reader: &mut Reader, action| match decode_ttl(reader)? {
+    let ttl = |reader: &mut Reader| Ttl::decode(reader)?.ok_or(CodecError("a time to live"));
+    let no_ttl = |reader: &mut Reader, action| match Ttl::decode(reader)? {
         None => Ok(action),
         Some(_) => Err(CodecError("no time to live")),
     };
@@ -384,7 +384,7 @@ fn decode_extended(reader: &mut Reader) -> Result<Action, CodecError> {
         ACTION_PERSIST => no_ttl(reader, Action::Persist),
         ACTION_PUT_WITH_TTL => Ok(Action::PutWithTtl(decode_value(reader)?, ttl(reader)?)),
         ACTION_RENEW => Ok(Action::Renew(ttl(reader)?)),
-        ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), decode_ttl(reader)?)),
+        ACTION_INCREMENT => Ok(Action::Increment(reader.u64()?.cast_signed(), Ttl::decode(reader)?)),
         _ => Err(CodecError("a known action")),
     }
 }

@@ -4,7 +4,6 @@
 //! randomness or on the order of a map, so that every replica decodes the same.
 
 pub mod cluster;
-pub mod counter;
 mod encoding;
 pub mod two_phase;
 
@@ -20,6 +19,7 @@ use self::{
     counter::NotCounted,
     two_phase::{Step, StepAnswer, Stepped},
 };
+pub use super::counter;
 pub use super::transaction::{self, Lifetime, Mutation, SessionStamp, Transacted, Transaction};
 use crate::model::{
     backup::{Note, Noted},
@@ -27,6 +27,7 @@ use crate::model::{
     leap::Leap,
     level::Level,
     shard_map::{DroppedChild, NodeDescription, Split},
+    topic::TopicCommand,
     transaction::TRANSACTION_BYTES_MAX,
     types::{
         Entry, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, ShardId, Ttl, UserId,
@@ -124,12 +125,22 @@ impl Command {
         }
     }
 
+    /// Its command on a topic, if it has one.
+    #[must_use]
+    pub fn on_topic(&self) -> Option<&TopicCommand> {
+        match self {
+            Self::Transact(transaction) => transaction.topic.as_deref(),
+            Self::Step(step) => step.transaction()?.topic.as_deref(),
+            _ => None,
+        }
+    }
+
     /// Whether it needs the shard's clock to be set.
     #[must_use]
     pub fn needs_time(&self) -> bool {
         match self {
             Self::Write(write) => write.action.ttl().is_some(),
-            Self::Transact(transaction) | Self::Restore(_, transaction) => transaction.has_ttl(),
+            Self::Transact(transaction) | Self::Restore(_, transaction) => transaction.needs_time(),
             Self::Step(step) => step.needs_time(),
             Self::Expire(_) => true,
             _ => false,

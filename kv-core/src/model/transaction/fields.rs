@@ -2,7 +2,7 @@
 
 use crate::model::{
     codec::{CodecError, Reader, put_u64, put_varint},
-    types::{Key, Sequence, SessionId, Ttl, UserId, Value},
+    types::{Key, Sequence, SessionId, UserId, Value},
 };
 
 /// A write's place in a session.
@@ -46,11 +46,4 @@ pub(crate) fn decode_key(reader: &mut Reader) -> Result<Key, CodecError> {
 #[inline]
 pub(crate) fn decode_value(reader: &mut Reader) -> Result<Value, CodecError> {
     Value::new(reader.bytes()?).map_err(|_| CodecError("a value within bounds"))
-}
-
-pub(crate) fn decode_ttl(reader: &mut Reader) -> Result<Option<Ttl>, CodecError> {
-    match reader.varint()? {
-        0 => Ok(None),
-        millis => Ttl::from_millis(millis).map(Some).map_err(|_| CodecError("a time to live within bounds")),
-    }
 }

@@ -8,12 +8,14 @@ pub(crate) mod fields;
 use std::collections::BTreeSet;
 
 pub use self::fields::SessionStamp;
-use self::fields::{decode_key, decode_stamp, decode_ttl, decode_value, encode_stamp};
+use self::fields::{decode_key, decode_stamp, decode_value, encode_stamp};
 use super::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
     error::Error,
     level::Level,
+    refusal::Refusal,
     ring,
+    topic::{TopicAction, TopicCommand, TopicResult},
     types::{Entry, Key, Position, Revision, Ttl, UserId, Value},
 };
 
@@ -21,6 +23,9 @@ use super::{
 pub const TRANSACTION_KEYS_MAX: usize = 128;
 /// Most bytes of a transaction's keys and values, those that it reads included. More are refused as invalid.
 pub const TRANSACTION_BYTES_MAX: usize = 2 * 1024 * 1024;
+
+/// Stands before a transaction with computed writes, in place of its number of requirements.
+const COMPUTES: u64 = 255;
 
 /// A transaction. If all requirements hold, its keys are read and then written, at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,6 +36,10 @@ pub struct Transaction {
     pub reads: Vec<Key>,
     /// The writes; at most one for each key.
     pub mutations: Vec<Mutation>,
+    /// Counters with the number to add to each. They keep their deadlines.
+    pub increments: Vec<(Key, i64)>,
+    /// A command on a partition. Its shard is the primary one, so no lock needs a key that is not computed yet.
+    pub topic: Option<Box<TopicCommand>>,
     /// Its place in a session, as for a write.
     pub session: Option<SessionStamp>,
 }
@@ -75,10 +84,12 @@ impl From<Option<Ttl>> for Lifetime {
 pub enum Transacted {
     /// All of it was done.
     Committed {
-        /// The revision of each mutation; 0 for the delete of an absent key.
+        /// The revision of each mutation, and then of each increment; 0 for the delete of an absent key.
         revisions: Vec<Revision>,
         /// The result of each read; `None` if the session no longer remembers them.
         reads: Option<Vec<Option<Entry>>>,
+        /// The result of its command on a topic.
+        topic: Option<TopicResult>,
     },
     /// Nothing was done: a requirement did not hold.
     Unmet {
@@ -89,13 +100,40 @@ pub enum Transacted {
     },
     /// Nothing was done: a spread transaction met another one, or took too long. It may succeed under a new sequence.
     Aborted,
+    /// Nothing was done, because of an increment or of the command on a topic.
+    Refused(Refusal),
 }
 
 impl Transaction {
-    /// All its keys; some may come more than once.
+    /// All its keys; some may come more than once. The head stands for all keys of a partition.
     pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let required = self.requirements.iter().map(|(key, _)| key);
-        self.mutations.iter().map(|mutation| &mutation.key).chain(required).chain(&self.reads)
+        self.written_keys().chain(required).chain(&self.reads)
+    }
+
+    /// The keys that it writes. A counter comes before the mutations, since it needs no lock in the primary shard.
+    pub fn written_keys(&self) -> impl Iterator<Item = &Key> + Clone {
+        let (heads, counters) = (usize::from(self.topic.is_some()), self.increments.len());
+        // One loop over an index: each further `chain` would slow down all transactions.
+        (0..heads + counters + self.mutations.len()).map(move |at| {
+            match (at.checked_sub(heads + counters), &self.topic) {
+                (Some(at), _) => &self.mutations[at].key,
+                (None, Some(command)) if at == 0 => command.partition.head(),
+                (None, _) => &self.increments[at - heads].0,
+            }
+        })
+    }
+
+    /// Whether the shard computes writes for it: it has an increment, or a command on a topic.
+    #[must_use]
+    pub fn computes(&self) -> bool {
+        self.topic.is_some() || !self.increments.is_empty()
+    }
+
+    /// Whether it writes nothing.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        self.mutations.is_empty() && !self.computes()
     }
 
     /// Whether its keys have several hash tags.
@@ -105,7 +143,7 @@ impl Transaction {
         tags.next().is_some_and(|first| tags.any(|tag| tag != first))
     }
 
-    /// Its requirements, reads and writes at some positions.
+    /// Its requirements, reads and writes at some positions outside its primary shard.
     #[must_use]
     pub fn part(&self, has: impl Fn(Position) -> bool) -> Self {
         let has = |key: &Key| has(ring::position(key.as_bytes()));
@@ -113,6 +151,8 @@ impl Transaction {
             requirements: self.requirements.iter().filter(|(key, _)| has(key)).cloned().collect(),
             reads: self.reads.iter().filter(|key| has(key)).cloned().collect(),
             mutations: self.mutations.iter().filter(|mutation| has(&mutation.key)).cloned().collect(),
+            increments: self.increments.iter().filter(|(key, _)| has(key)).cloned().collect(),
+            topic: None,
             session: None,
         }
     }
@@ -127,7 +167,12 @@ impl Transaction {
     #[must_use]
     pub fn bytes(&self) -> usize {
         let values = self.mutations.iter().filter_map(|mutation| mutation.put.as_ref());
-        self.keys().map(|key| key.as_bytes().len()).chain(values.map(|(value, _)| value.as_bytes().len())).sum()
+        self.topic.as_ref().map_or(0, |command| command.bytes_about())
+            + self
+                .keys()
+                .map(|key| key.as_bytes().len())
+                .chain(values.map(|(value, _)| value.as_bytes().len()))
+                .sum::<usize>()
     }
 
     /// Checks everything that does not depend on the state.
@@ -138,7 +183,7 @@ impl Transaction {
         if self.keys().next().is_none() {
             return Err(Error::invalid("the transaction is empty; require, read or write a key"));
         }
-        let longest = self.requirements.len().max(self.reads.len()).max(self.mutations.len());
+        let longest = self.requirements.len().max(self.reads.len()).max(self.written_keys().count());
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
         if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
             return Err(Error::invalid(format!(
@@ -148,14 +193,23 @@ impl Transaction {
         if self.bytes() > TRANSACTION_BYTES_MAX {
             return Err(Self::too_large());
         }
+        self.topic.iter().try_for_each(|command| self.check_beside(command))?;
         let shown = |key: &Key| format!("\"{}\"", key.as_bytes()[..key.as_bytes().len().min(64)].escape_ascii());
-        let is_again = |(at, one): &(usize, &Mutation)| self.mutations[..*at].iter().any(|other| other.key == one.key);
-        match self.mutations.iter().enumerate().find(is_again) {
-            Some((_, twice)) => {
-                Err(Error::invalid(format!("the transaction writes the key {} twice", shown(&twice.key))))
-            }
+        let is_again = |(at, key): &(usize, &Key)| self.written_keys().take(*at).any(|other| other == *key);
+        match self.written_keys().enumerate().find(is_again) {
+            Some((_, twice)) => Err(Error::invalid(format!("the transaction writes the key {} twice", shown(twice)))),
             None => Ok(()),
         }
+    }
+
+    fn check_beside(&self, command: &TopicCommand) -> Result<(), Error> {
+        if self.keys().nth(1).is_some() && !matches!(command.action, TopicAction::Append(_) | TopicAction::Ack(..)) {
+            return Err(Error::invalid("a transaction can only publish or acknowledge; send this command alone"));
+        }
+        if self.written_keys().skip(1).any(|key| key.as_bytes().starts_with(command.partition.prefix())) {
+            return Err(Error::invalid("the transaction writes a key of the partition that it uses; leave that out"));
+        }
+        command.check()
     }
 
     /// The error for a transaction above [`TRANSACTION_BYTES_MAX`].
@@ -166,17 +220,18 @@ impl Transaction {
         )
     }
 
-    /// Whether it gives a key a time to live.
+    /// Whether it needs the shard's time: for a time to live, or for a topic.
     #[must_use]
-    pub fn has_ttl(&self) -> bool {
-        self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::For(_)))))
+    pub fn needs_time(&self) -> bool {
+        self.topic.is_some()
+            || self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::For(_)))))
     }
 
     /// The level that it needs.
     #[must_use]
     pub fn level(&self) -> Level {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
-        if keeps { Level::GENERATIONS } else { Level::MEMBERS }
+        if keeps || self.computes() { Level::GENERATIONS } else { Level::MEMBERS }
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
@@ -190,6 +245,14 @@ impl Transaction {
 
     /// Encodes all but its place in a session.
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
+        if self.computes() {
+            put_varint(out, COMPUTES);
+            put_list(out, &self.increments, |out, (key, by)| {
+                put_bytes(out, key.as_bytes());
+                put_u64(out, by.cast_unsigned());
+            });
+            put_list(out, self.topic.as_slice(), |out, command| command.encode(out));
+        }
         put_varint(out, self.requirements.len() as u64);
         for (key, revision) in &self.requirements {
             put_bytes(out, key.as_bytes());
@@ -225,19 +288,29 @@ impl Transaction {
     }
 
     pub(crate) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
-        let requirements = decode_list(reader, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
+        let (mut count, mut increments, mut topic) = (reader.varint()?, Vec::new(), None);
+        if count == COMPUTES {
+            increments = decode_list(reader, |reader| Ok((decode_key(reader)?, reader.u64()?.cast_signed())))?;
+            topic = reader.bool()?.then(|| TopicCommand::decode(reader).map(Box::new)).transpose()?;
+            if increments.is_empty() && topic.is_none() {
+                return Err(CodecError("an increment, or a command on a topic"));
+            }
+            count = reader.varint()?;
+        }
+        let requirements = reader
+            .items(count, TRANSACTION_KEYS_MAX, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
         let reads = decode_list(reader, decode_key)?;
         let mutations = decode_list(reader, |reader| {
             let key = decode_key(reader)?;
             let put = match reader.u8()? {
                 0 => None,
-                1 => Some((decode_value(reader)?, decode_ttl(reader)?.into())),
+                1 => Some((decode_value(reader)?, Ttl::decode(reader)?.into())),
                 2 => Some((decode_value(reader)?, Lifetime::Kept)),
                 _ => return Err(CodecError("a known mutation")),
             };
             Ok(Mutation { key, put })
         })?;
-        Ok(Self { requirements, reads, mutations, session: None })
+        Ok(Self { requirements, reads, mutations, increments, topic, session: None })
     }
 }
 
@@ -246,13 +319,5 @@ pub(crate) fn decode_list<T>(
     reader: &mut Reader,
     item: fn(&mut Reader) -> Result<T, CodecError>,
 ) -> Result<Vec<T>, CodecError> {
-    let count = reader.count(1)?;
-    if count > TRANSACTION_KEYS_MAX {
-        return Err(CodecError("at most 128 keys of a transaction"));
-    }
-    let mut items = Vec::with_capacity(count.min(reader.remaining() / 2));
-    for _ in 0..count {
-        items.push(item(reader)?);
-    }
-    Ok(items)
+    reader.list(TRANSACTION_KEYS_MAX, item)
 }

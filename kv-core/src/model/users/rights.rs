@@ -65,7 +65,8 @@ impl Rights {
             Need::ReadRange(range) => self.read.iter().chain(&self.write).any(|prefix| range.is_within(prefix)),
             Need::Transact(transaction) => {
                 transaction.keys().all(|key| self.allow(Need::Read(key.as_bytes())))
-                    && transaction.mutations.iter().all(|mutation| has(&self.write, mutation.key.as_bytes()))
+                    && transaction.written_keys().all(|key| has(&self.write, key.as_bytes()))
+                    && transaction.topic.iter().all(|command| has(&self.write, command.partition.prefix()))
             }
             Need::Monitor => self.monitor || self.admin,
             Need::Admin => self.admin,

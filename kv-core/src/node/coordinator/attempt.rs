@@ -45,7 +45,7 @@ impl CommitAttempt {
         turns: BTreeSet<Key>,
         primary: Option<&ShardState>,
     ) -> (Self, Step) {
-        debug_assert!(turns.is_empty() || transaction.mutations.is_empty(), "only readers take turns");
+        debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
         let owner = Owner::of(transaction, stamp);
         // A transaction that is decided already locks nothing: a `Resolve` fetches its outcome. Nor does one whose
         // session the primary shard does not know. The shard might open a session with that number later, and the

@@ -236,10 +236,13 @@ impl Transactions {
         sender.finish(attempt.primary(), attempt.locks(), &listed, shards, cx);
         let transacted = |transacted| Ok(Answer::Transacted(Box::new(transacted)));
         let result = match (decision, attempt.take_cause()) {
-            (Decision::Committed { revisions, reads }, _) => transacted(Transacted::Committed { revisions, reads }),
+            (Decision::Committed { revisions, reads, topic }, _) => {
+                transacted(Transacted::Committed { revisions, reads, topic })
+            }
             (Decision::NotDone(NotDone::Unmet { requirement, current }), _) => {
                 transacted(Transacted::Unmet { requirement, current })
             }
+            (Decision::NotDone(NotDone::Refused(refusal)), _) => transacted(Transacted::Refused(refusal)),
             (Decision::NotDone(NotDone::TooLarge), _) => Err(Transaction::too_large()),
             (Decision::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
             (Decision::NotDone(NotDone::Aborted), None) if has_own_session => return self.pause(number, cx),

@@ -47,6 +47,7 @@ mod rounds;
 mod sessions;
 mod step_sender;
 mod stopping;
+mod topics;
 mod users;
 
 use cluster::{Cluster, Memory};

@@ -83,8 +83,7 @@ impl Machine {
         if !cx.budget.may_apply() && !cx.budget.may_answer() && holds_values() {
             return Ok(None);
         }
-        self.gathering.list(&commands, state);
-        if !self.gathering.advance(state, consensus, cx)? {
+        if !self.gathering.gather(&commands, state, consensus, cx)? {
             return Ok(None);
         }
         let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.outbox.applied.is_watched();

@@ -35,6 +35,8 @@ use crate::{
 const FETCHES_MAX: usize = 256;
 /// Most entries behind the next one whose keys are fetched.
 const ENTRIES_AHEAD_MAX: u64 = 128;
+/// A head names groups, these name messages, and their sizes decide how many more are dropped.
+const ROUNDS_MAX: usize = 4;
 
 /// The lookups of one replica's next entry.
 #[derive(Debug, Default)]
@@ -62,11 +64,26 @@ impl Gathering {
         self.keys.extend(self.missed.remove_entry(key));
     }
 
-    /// Notes the records that the next entry lacks. After a wait there may be more: a checkpoint may have taken some
-    /// out of the memtables.
+    /// Gathers the records that the next entry lacks, and returns whether none is left. After a wait there may be more:
+    /// a checkpoint may have taken some out of the memtables.
     #[inline]
-    pub(super) fn list(&mut self, commands: &[Command], state: &ShardState) {
-        state.lacking_records(commands, |key| self.keys.push((key, 0)));
+    pub(super) fn gather<S: StateStore>(
+        &mut self,
+        commands: &[Command],
+        state: &mut ShardState,
+        consensus: &Consensus,
+        cx: &mut Context<'_, S>,
+    ) -> Result<bool, StoreError> {
+        for _ in 0..ROUNDS_MAX {
+            let may_name_more = state.lacking_records(commands, |key| self.keys.push((key, 0)));
+            if !self.advance(state, consensus, cx)? {
+                return Ok(false);
+            }
+            if !may_name_more {
+                break;
+            }
+        }
+        Ok(true)
     }
 
     /// The entry is applied.

@@ -49,6 +49,9 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         let Applied { index, term, commands, outcomes } = applied;
+        if !self.topic_waits.is_idle() {
+            self.topic_waits.note_applied(&commands);
+        }
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
         if proposed.term != term {
             for request in proposed.waiting.iter().filter_map(Waiting::unanswered) {
@@ -139,7 +142,7 @@ impl Requests {
         }
         self.answer_proven(state, consensus, machine, cx)?;
         self.answer_durable_waits(state, cx);
-        Ok(())
+        if self.topic_waits.is_idle() { Ok(()) } else { self.topic_waits.answer(consensus, machine, cx) }
     }
 
     /// The state has applied up to here: a probe for this index, or one before it, has proven the state's age.

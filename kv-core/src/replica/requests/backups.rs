@@ -41,7 +41,7 @@ pub(super) fn check_readable(machine: &Machine) -> Result<(), Error> {
 pub(super) fn check_for_client(operation: &Operation, machine: &Machine) -> Result<(), Error> {
     use Operation::{Changes, Get, GetTtl, Page, Transact, Write};
     match operation {
-        Write { .. } | Transact(_) => check_open(machine),
+        Write { .. } | Transact(_) | Operation::AwaitMessages(_) => check_open(machine),
         Operation::Step(step) if step.transaction().is_some() => check_open(machine),
         Get { .. } | GetTtl { .. } | Page { .. } | Changes(_) => check_readable(machine),
         _ => Ok(()),

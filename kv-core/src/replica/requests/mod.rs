@@ -1,13 +1,14 @@
 //! The requests that wait for one replica: writes until their entry is applied, reads until the state is proven to be
 //! new enough. Each gets exactly one answer.
 //!
-//! [`admission`] refuses a request at once, with one of the [`refusals`], or puts it into one of five queues:
+//! [`admission`] refuses a request at once, with one of the [`refusals`], or puts it into one of six queues:
 //!
 //! - [`proposals`]: commands on their way into the log.
 //! - [`reads`]: reads that wait for the proof that the state is new enough.
 //! - [`ranges`]: scans and watches, which share a budget in each turn.
 //! - [`blocked`]: reads and writes that wait for the lock of a transaction over shards.
 //! - [`cold`]: gets that wait for the disk.
+//! - [`topic_waits`]: consumers and subscribers that wait for messages.
 //!
 //! [`answers`] takes requests out of them when the state has moved on. This file has what concerns all queues: ticks,
 //! deadlines, and the loss of the leadership or of the state.
@@ -21,6 +22,7 @@ mod proposals;
 mod ranges;
 mod reads;
 mod refusals;
+mod topic_waits;
 
 pub use self::admission::OWN_COMMANDS_MAX;
 use self::{
@@ -30,6 +32,7 @@ use self::{
     ranges::Ranges,
     reads::{Read, Reads, Waiter},
     refusals::{not_leading, not_serving},
+    topic_waits::TopicWaits,
 };
 use super::{
     consensus::{Consensus, RoleChange},
@@ -53,6 +56,7 @@ pub(crate) struct Requests {
     ranges: Ranges,
     blocked: Blocked,
     cold: ColdGets,
+    topic_waits: TopicWaits,
     /// Requests that ask whether a write became durable.
     durable_waits: Vec<DurableWait>,
 }
@@ -73,11 +77,12 @@ impl Requests {
             ranges: Ranges::new(shard, replica),
             blocked: Blocked::default(),
             cold: ColdGets::default(),
+            topic_waits: TopicWaits::default(),
             durable_waits: Vec::new(),
         }
     }
 
-    /// How many requests wait, but for scans and watches. Unless they wait for a lock, those have a bound of their own,
+    /// How many requests wait, but for scans, watches and topics. Unless they wait for a lock, those have a bound of their own,
     /// so that they keep no write out.
     pub(crate) fn len(&self) -> usize {
         self.proposals.len() + self.reads.len() + self.blocked.len() + self.cold.len() + self.durable_waits.len()
@@ -91,6 +96,7 @@ impl Requests {
             && self.blocked.len() == 0
             && self.cold.len() == 0
             && self.ranges.is_idle()
+            && self.topic_waits.is_idle()
     }
 
     /// Whether writes that were acknowledged early are still uncommitted.
@@ -108,6 +114,9 @@ impl Requests {
     /// answer are resent.
     pub(crate) fn tick<S: StateStore>(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_, S>) {
         self.expire(cx);
+        if !self.topic_waits.is_idle() {
+            self.topic_waits.tick(machine, cx);
+        }
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
         self.ranges.tick(self.reads.follower.fresh_as_of, consensus, machine, cx);
         self.reads.follower.tick(cx.settings.election_ticks);
@@ -162,6 +171,7 @@ impl Requests {
             }
         }
         self.reads.forget_probes();
+        requests.extend(self.topic_waits.take_all());
         for request in requests {
             cx.reply(request, Err(not_leading(consensus, cx)));
         }
@@ -173,7 +183,7 @@ impl Requests {
     /// were never proposed are answered as not applied, proposed ones as unknown. The totals of proposed commands
     /// stay: they may still be committed, and reads must wait for those that were acknowledged.
     pub(crate) fn refuse_all<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
-        let mut in_vain: Vec<RequestId> = Vec::new();
+        let mut in_vain: Vec<RequestId> = self.topic_waits.take_all().collect();
         self.proposals.retain_queued(|queued| {
             in_vain.extend(queued.waiting.unanswered());
             queued.waiting.answered
@@ -201,6 +211,7 @@ impl Requests {
     pub(crate) fn fetched(&mut self, number: FetchNumber) {
         match self.cold.fetching.remove(&number) {
             Some(get) => self.cold.fetched.push(get),
+            None if self.topic_waits.fetched(number) => {}
             None => self.ranges.fetched(number),
         }
     }

@@ -7,6 +7,7 @@ use crate::{
             Action, Condition, Lifetime, Previous, Transacted, Transaction, Write, counter,
             two_phase::{Change, Granted},
         },
+        topic::Lookup,
         transaction::TRANSACTION_BYTES_MAX,
         types::{Key, LogTime, Revision, Ttl, Value},
     },
@@ -29,6 +30,8 @@ pub(crate) struct Writer<'a, S> {
     pub(crate) deadlines: &'a mut Deadlines,
     /// Bytes of values that commands have read.
     pub(crate) read_bytes: &'a mut usize,
+    /// The [computed](super::computed) changes of the entry so far.
+    pub(crate) computed: &'a mut Vec<Change>,
 }
 
 /// The record of a user's key, whether or not the key is in the arc.
@@ -40,6 +43,20 @@ pub(crate) fn stored<S: StateStore>(
 ) -> Result<Option<Stored>, StoreError> {
     let record = memtables.get(tree, &entry_key(key))?;
     record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
+}
+
+/// Runs a rule of topics on the entries. If a lookup fails, the rule sees absent keys, and its result is dropped.
+pub(crate) fn look<S: StateStore, T>(
+    memtables: &Memtables,
+    tree: &Tree<'_, S>,
+    rule: impl FnOnce(Lookup<'_>) -> T,
+) -> Result<T, StoreError> {
+    let mut failure = None;
+    let result = rule(&mut |key| {
+        let found = failure.is_none().then(|| stored(memtables, tree, key))?;
+        Some(found.map_err(|error| failure = Some(error)).ok()??.entry)
+    });
+    failure.map_or(Ok(result), Err)
 }
 
 impl<S: StateStore> Writer<'_, S> {
@@ -137,7 +154,13 @@ impl<S: StateStore> Writer<'_, S> {
             }
             reads.push(entry);
         }
-        // Nothing has changed so far, and nothing below refuses: the transaction writes all its keys or none.
+        let computed =
+            if transaction.computes() { self.compute(transaction, granted)? } else { Ok(Default::default()) };
+        let (topic, counted) = match computed {
+            Ok(computed) => computed,
+            Err(refusal) => return Ok(Remembered::Transacted(Box::new(Transacted::Refused(refusal)))),
+        };
+        // Nothing below refuses: the transaction writes all its keys or none.
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
             if let Some(lock) = find(granted, &mutation.key) {
@@ -154,7 +177,8 @@ impl<S: StateStore> Writer<'_, S> {
                 None => self.delete(&mutation.key, old.as_ref()),
             });
         }
-        Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads) })))
+        revisions.extend(counted);
+        Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads), topic })))
     }
 
     #[inline]
@@ -165,7 +189,7 @@ impl<S: StateStore> Writer<'_, S> {
     }
 
     /// The deadline of a key that gets this time to live now.
-    fn deadline_after(&self, ttl: Ttl) -> LogTime {
+    pub(super) fn deadline_after(&self, ttl: Ttl) -> LogTime {
         LogTime(self.header.time.0.saturating_add(ttl.millis() * 1_000))
     }
 
@@ -178,14 +202,14 @@ impl<S: StateStore> Writer<'_, S> {
         }
     }
 
-    /// Deletes a key if it still has this deadline. Returns the revision of the delete, or 0.
-    pub(crate) fn expire(&mut self, key: &Key, deadline: LogTime) -> Result<Revision, StoreError> {
+    /// Deletes a key if it still has this deadline. Returns the revision of the delete, or 0, and the bytes of the value.
+    pub(crate) fn expire(&mut self, key: &Key, deadline: LogTime) -> Result<(Revision, usize), StoreError> {
         // A write may have given the key another deadline since the leader saw this one.
         let old = self.read(key)?.filter(|stored| stored.deadline == Some(deadline));
         point!(KeyExpired if old.is_some());
         point!(ExpiryOvertaken if old.is_none());
         self.deadlines.move_row(self.memtables, key, Some(deadline), None);
-        Ok(self.delete(key, old.as_ref()))
+        Ok((self.delete(key, old.as_ref()), old.map_or(0, |old| old.entry.value.as_bytes().len())))
     }
 
     /// Does the write that a lock has held: a put, or with `None` a delete. `revision` is that of the lock.
@@ -213,7 +237,13 @@ impl<S: StateStore> Writer<'_, S> {
 
     /// Sets a key at the next revision. `held` is its old deadline, as far as that is known.
     #[inline]
-    fn put(&mut self, key: &Key, held: Option<LogTime>, value: &Value, deadline: Option<LogTime>) -> Revision {
+    pub(super) fn put(
+        &mut self,
+        key: &Key,
+        held: Option<LogTime>,
+        value: &Value,
+        deadline: Option<LogTime>,
+    ) -> Revision {
         let revision = self.header.next_revision();
         self.hold(key, revision, value, deadline);
         if held != deadline {
@@ -228,7 +258,7 @@ impl<S: StateStore> Writer<'_, S> {
     }
 
     /// Deletes a key at the next revision. Returns 0 if it is absent.
-    fn delete(&mut self, key: &Key, old: Option<&Stored>) -> Revision {
+    pub(super) fn delete(&mut self, key: &Key, old: Option<&Stored>) -> Revision {
         let Some(old) = old else { return Revision(0) };
         self.memtables.active.set(&entry_key(key), None);
         self.deadlines.move_row(self.memtables, key, old.deadline, None);
@@ -240,6 +270,6 @@ fn revision_of(stored: Option<&Stored>) -> Revision {
     stored.map_or(Revision(0), |stored| stored.entry.revision)
 }
 
-fn find<'a>(granted: &'a [Granted], key: &Key) -> Option<&'a Granted> {
+pub(super) fn find<'a>(granted: &'a [Granted], key: &Key) -> Option<&'a Granted> {
     granted.binary_search_by(|granted| granted.key.cmp(key)).ok().map(|at| &granted[at])
 }

@@ -55,6 +55,11 @@ impl Memtables {
         self.changed(key).map_or_else(|| self.gathered.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
     }
 
+    /// The result of a lookup of this key, if that ends before the tree.
+    pub(crate) fn known(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.changed(key).or_else(|| self.gathered.get(key).cloned())
+    }
+
     /// Whether a lookup of this key ends before the tree.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
         self.changed(key).is_some() || self.gathered.contains_key(key)

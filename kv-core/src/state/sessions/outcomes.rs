@@ -8,6 +8,8 @@ use bytes::Bytes;
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_u32, put_u64},
     command::{CommandOutcome, Previous, Transacted, counter::NotCounted, two_phase::NotDone},
+    refusal::Refusal,
+    topic::TopicResult,
     types::{Entry, Revision, Value},
 };
 
@@ -29,6 +31,9 @@ const TAG_UNMET: u8 = 10;
 const TAG_COMMITTED: u8 = 11;
 const TAG_COMMITTED_WITH_READS: u8 = 12;
 const TAG_ABORTED: u8 = 13;
+const TAG_REFUSED: u8 = 14;
+/// Added to the tag of a commit that ends with the result of a command on a topic.
+const FLAG_TOPIC: u8 = 128;
 
 /// The remembered outcome of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,14 +102,16 @@ impl Remembered {
 }
 
 fn transacted_bytes(transacted: &Transacted) -> usize {
-    let (revisions, reads) = match transacted {
-        Transacted::Committed { revisions, reads } => (revisions, reads),
+    let (revisions, reads, topic) = match transacted {
+        Transacted::Committed { revisions, reads, topic } => (revisions, reads, topic),
         Transacted::Unmet { .. } => return 4,
-        Transacted::Aborted => return 0,
+        Transacted::Aborted | Transacted::Refused(_) => return 0,
     };
     let read =
         |entry: &Option<Entry>| OUTCOME_ENTRY_BYTES + entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
-    8 * revisions.len() + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
+    8 * revisions.len()
+        + topic.as_ref().map_or(0, TopicResult::bytes)
+        + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
 }
 
 impl From<NotDone> for Remembered {
@@ -113,6 +120,7 @@ impl From<NotDone> for Remembered {
             NotDone::Unmet { requirement, current } => {
                 Self::Transacted(Box::new(Transacted::Unmet { requirement, current }))
             }
+            NotDone::Refused(refusal) => Self::Transacted(Box::new(Transacted::Refused(refusal))),
             NotDone::TooLarge => Self::TooLarge,
             NotDone::Aborted => Self::Transacted(Box::new(Transacted::Aborted)),
         }
@@ -154,18 +162,21 @@ pub(super) fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
         Remembered::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
         Remembered::TooLarge => head(TAG_TOO_LARGE, 0),
         Remembered::Transacted(transacted) => match &**transacted {
+            Transacted::Refused(refusal) => head(TAG_REFUSED, *refusal as u64),
             Transacted::Aborted => head(TAG_ABORTED, 0),
             Transacted::Unmet { requirement, current } => {
                 head(TAG_UNMET, current.0);
                 put_count(out, *requirement);
             }
-            Transacted::Committed { revisions, reads } => {
-                head(if reads.is_some() { TAG_COMMITTED_WITH_READS } else { TAG_COMMITTED }, revisions.len() as u64);
+            Transacted::Committed { revisions, reads, topic } => {
+                let tag = if reads.is_some() { TAG_COMMITTED_WITH_READS } else { TAG_COMMITTED };
+                head(if topic.is_some() { tag | FLAG_TOPIC } else { tag }, revisions.len() as u64);
                 revisions.iter().for_each(|revision| put_u64(out, revision.0));
                 if let Some(reads) = reads {
                     put_count(out, reads.len());
                     reads.iter().for_each(|entry| encode_entry(entry.as_ref(), out));
                 }
+                topic.iter().for_each(|result| result.encode(out));
             }
         },
     }
@@ -198,10 +209,12 @@ pub(super) fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecErr
         (TAG_TOO_LARGE, 0) => Remembered::TooLarge,
         (TAG_ABORTED, 0) => transacted(Transacted::Aborted),
         (TAG_UNMET, _) => transacted(Transacted::Unmet { requirement: reader.u32()? as usize, current: revision }),
-        (TAG_COMMITTED | TAG_COMMITTED_WITH_READS, count) => {
+        (TAG_REFUSED, number) => transacted(Transacted::Refused(Refusal::of(number)?)),
+        (_, count) if matches!(tag & !FLAG_TOPIC, TAG_COMMITTED | TAG_COMMITTED_WITH_READS) => {
             let revisions = (0..count).map(|_| reader.u64().map(Revision)).collect::<Result<_, _>>()?;
-            let reads = if tag == TAG_COMMITTED { None } else { Some(decode_reads(reader)?) };
-            transacted(Transacted::Committed { revisions, reads })
+            let reads = if tag & !FLAG_TOPIC == TAG_COMMITTED { None } else { Some(decode_reads(reader)?) };
+            let topic = (tag & FLAG_TOPIC != 0).then(|| TopicResult::decode(reader)).transpose()?;
+            transacted(Transacted::Committed { revisions, reads, topic })
         }
         _ => return Err(CodecError("a known outcome")),
     })

@@ -16,7 +16,7 @@ use crate::{
     model::{
         codec::{CodecError, Reader, put_u8, put_varint},
         command::{
-            Lifetime,
+            Lifetime, Transaction,
             two_phase::{LockId, Owner},
         },
         range::KeyRange,
@@ -169,6 +169,19 @@ impl Locks {
     #[inline]
     pub(crate) fn of(&self, key: &Key) -> Option<&Lock> {
         if self.by_key.is_empty() { None } else { self.by_key.get(key.as_bytes()) }
+    }
+
+    /// A lock on a key of a transaction.
+    pub(crate) fn blocking(&self, transaction: &Transaction) -> Option<&Lock> {
+        self.by_key.first_key_value()?;
+        transaction.keys().find_map(|key| self.of(key)).or_else(|| self.in_partition_of(transaction))
+    }
+
+    /// A lock on any key that the transaction's command on a topic might compute.
+    pub(super) fn in_partition_of(&self, transaction: &Transaction) -> Option<&Lock> {
+        let prefix = transaction.topic.as_ref()?.partition.prefix();
+        let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
+        key.starts_with(prefix).then_some(lock)
     }
 
     /// Whether a lock is held.

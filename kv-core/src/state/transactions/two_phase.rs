@@ -15,7 +15,7 @@ use super::locks::{Intent, LISTED_MAX, LOCK_BYTES, Lock, Locks};
 use crate::{
     model::{
         command::{
-            CommandOutcome,
+            CommandOutcome, Lifetime, counter,
             two_phase::{
                 Change, Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step,
                 StepAnswer, Stepped,
@@ -84,7 +84,9 @@ impl<S: StateStore> Participant<'_, S> {
         let keys: BTreeSet<&Key> = part.keys().collect();
         // A `Prepare` never waits for a lock, so two transactions can not deadlock: the later one aborts.
         let is_taken = keys.iter().any(|key| self.locks.of(key).is_some_and(|lock| lock.owner != *owner));
-        if is_taken || !self.locks.has_room(LOCK_BYTES * keys.len() + part.bytes()) {
+        if is_taken
+            || !self.locks.has_room(LOCK_BYTES * keys.len() + part.bytes() + counter::BYTES_MAX * part.increments.len())
+        {
             point!(PrepareMetALock);
             return Ok(StepAnswer::NotGranted(NotDone::Aborted));
         }
@@ -96,11 +98,19 @@ impl<S: StateStore> Participant<'_, S> {
         for key in keys {
             let put = part.mutations.iter().find(|mutation| mutation.key == *key).map(|mutation| &mutation.put);
             let is_read = part.reads.contains(key);
-            let old = if is_read || put == Some(&None) { self.writer.read(key)? } else { None };
+            let by = part.increments.iter().find(|(counter, _)| counter == key).map(|(_, by)| *by);
+            let old = if is_read || by.is_some() || put == Some(&None) { self.writer.read(key)? } else { None };
+            let sum = match by
+                .map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by))
+                .transpose()
+            {
+                Ok(sum) => sum,
+                Err(reason) => return Ok(StepAnswer::NotGranted(NotDone::Refused(reason.into()))),
+            };
             let intent = match put {
                 Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                 Some(None) if old.is_some() => Intent::Delete,
-                _ => Intent::Keep,
+                _ => sum.map_or(Intent::Keep, |sum| Intent::Put(counter::value_of(sum), Lifetime::Kept)),
             };
             let entry = old.map(|old| old.entry).filter(|_| is_read);
             read_bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
@@ -141,7 +151,8 @@ impl<S: StateStore> Participant<'_, S> {
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
         // A split may have taken one of the primary shard's own keys away since the transaction began.
         let is_free = |key: &Key| self.writer.header.owns(key) && self.locks.of(key).is_none();
-        let done = if is_full || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
+        let is_blocked = is_full || self.locks.in_partition_of(transaction).is_some();
+        let done = if is_blocked || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
             point!(DecideMetALock);
             NotDone::Aborted.into()
         } else {

@@ -39,6 +39,8 @@ pub(crate) use self::reader::{charge, revoked};
 pub(crate) struct Gateway {
     shared: Arc<Shared>,
     calls: Arc<Forwarder>,
+    /// For waits for messages, which would fill the streams of calls.
+    waits: Arc<Forwarder>,
     scans: Arc<Scans>,
     watches: Arc<WatchDriver>,
     is_here_only: bool,
@@ -47,7 +49,14 @@ pub(crate) struct Gateway {
 impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         let (calls, scans, watches) = (Arc::new(forwarder(shared)), Scans::new(shared), WatchDriver::new(shared));
-        Self { shared: Arc::clone(shared), calls, scans, watches, is_here_only: false }
+        Self {
+            shared: Arc::clone(shared),
+            calls,
+            waits: Arc::new(forwarder(shared)),
+            scans,
+            watches,
+            is_here_only: false,
+        }
     }
 
     /// The same, but only replicas of this node answer calls and scans.
@@ -66,11 +75,13 @@ impl Gateway {
         let counted = self.shared.metrics.requests.call(method);
         #[cfg(feature = "traces")]
         if traces::Trace::current().is_some() {
-            let routed = Route::new(&self.shared, &self.calls, timeout, self.is_here_only).call(caller, call);
+            let routed = Route::new(&self.shared, self.forwarder(&call), timeout, self.is_here_only).call(caller, call);
             let name = (method.label(), opentelemetry::trace::SpanKind::Server);
             return counted.answered(traces::span(name, self.shared.identity.node(), None, Box::pin(routed)).await);
         }
-        counted.answered(Route::new(&self.shared, &self.calls, timeout, self.is_here_only).call(caller, call).await)
+        counted.answered(
+            Route::new(&self.shared, self.forwarder(&call), timeout, self.is_here_only).call(caller, call).await,
+        )
     }
 
     /// Opens a scan. No page is empty, and an error is the last item.
@@ -111,9 +122,16 @@ impl Gateway {
             let message = format!("node {to} can't be reached, also not through node {}", shared.identity.node());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
-        let is_long = matches!(parcel.call, v1::op::Operation::Page(_));
-        let forwarder = if is_long { &self.scans.pages } else { &*self.calls };
+        let forwarder = self.forwarder(&parcel.call);
         parcel.send_to(to, Epoch(0), (shared, &*shared.view.known_map()?), forwarder).await
+    }
+
+    fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {
+        match call {
+            v1::op::Operation::Page(_) => &self.scans.pages,
+            v1::op::Operation::AwaitMessages(_) => &self.waits,
+            _ => &self.calls,
+        }
     }
 
     /// The state of the node.

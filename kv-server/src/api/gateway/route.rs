@@ -113,7 +113,8 @@ impl<'a> Route<'a> {
             let tried = if node == self.shared.identity.node() {
                 self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
             } else {
-                let patience = Duration::from_micros(answer_micros_max);
+                let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
+                let patience = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
                 let (shard, user, call) = (row.shard, self.user, call.as_ref().clone());
                 let parcel = Parcel { to: node, shard, user, call, patience };
                 parcel.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)

@@ -59,6 +59,13 @@ impl KvService {
         result.map_err(|error| error_to_status(&error))
     }
 
+    async fn transaction(&self, request: Request<Operation>) -> Result<Response<v1::TransactResponse>, Status> {
+        match self.call(request).await? {
+            Answered::Transact(response) => Ok(Response::new(response)),
+            _ => Err(mismatch()),
+        }
+    }
+
     async fn write(&self, request: Request<Operation>) -> Result<Response<v1::WriteResponse>, Status> {
         match self.call(request).await? {
             Answered::Write(response) => Ok(Response::new(response)),
@@ -154,10 +161,11 @@ impl Kv for KvService {
     }
 
     async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
-        match self.call(request.map(Operation::Transact)).await? {
-            Answered::Transact(response) => Ok(Response::new(response)),
-            _ => Err(mismatch()),
-        }
+        self.transaction(request.map(Operation::Transact)).await
+    }
+
+    async fn execute(&self, request: Request<v1::ExecuteRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        self.transaction(request.map(|request| Operation::Execute(Box::new(request)))).await
     }
 
     async fn watch(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<WatchStream>, Status> {

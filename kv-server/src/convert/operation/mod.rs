@@ -18,8 +18,8 @@ use kv_core::{
 use kv_proto::{
     convert::{
         changes_request_from_wire, changes_to_wire, durability_from_wire, entry_to_wire, error_to_wire,
-        page_request_from_wire, page_to_wire, session_from_wire, token_from_wire, token_to_wire, transacted_to_wire,
-        transaction_from_wire, ttl_if_set,
+        execution_from_wire, page_request_from_wire, page_to_wire, partition_from_wire, session_from_wire,
+        token_from_wire, token_to_wire, transacted_to_wire, transaction_from_wire, ttl_if_set, wait_from_wire,
     },
     methods::Method,
     v1::{self, op, previous, result},
@@ -62,9 +62,11 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         ),
         Some(op::Operation::Transact(request)) => Ok(Operation::Transact(Box::new(transaction_from_wire(request)?))),
         Some(op::Operation::Changes(request)) => Ok(Operation::Changes(Box::new(changes_request_from_wire(request)?))),
+        Some(op::Operation::Execute(request)) => Ok(Operation::Transact(Box::new(execution_from_wire(*request)?))),
+        Some(op::Operation::AwaitMessages(wait)) => Ok(Operation::AwaitMessages(Box::new(wait_from_wire(wait)?))),
         None => Err(Error::invalid(
             "an unknown operation; this version knows get, put, delete, open_session, wait_durable, page, put_with_ttl, \
-             renew, get_ttl, increment, transact and changes",
+             renew, get_ttl, increment, transact, changes, execute and await_messages",
         )),
     }
 }
@@ -159,7 +161,9 @@ pub(crate) fn method_of(operation: &Operation) -> Method {
             Action::Increment(..) => Method::Increment,
         },
         Operation::GetTtl { .. } => Method::GetTtl,
+        Operation::Transact(transaction) if transaction.computes() => Method::Execute,
         Operation::Transact(_) => Method::Transact,
+        Operation::AwaitMessages(_) => Method::AwaitMessages,
         Operation::Page { .. } => Method::Page,
         Operation::Changes(_) => Method::Changes,
         Operation::OpenSession(..) => Method::OpenSession,
@@ -182,9 +186,10 @@ pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
                 OperationKind::ReadAnywhere
             }
         }
+        Operation::AwaitMessages(_) => OperationKind::Read,
         Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
         Operation::Transact(transaction) if transaction.session.is_none() => {
-            if transaction.mutations.is_empty() {
+            if transaction.is_read_only() {
                 OperationKind::Read
             } else {
                 OperationKind::Write
@@ -212,18 +217,30 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
         Call::Renew(renew) => Some(&renew.key),
         Call::Increment(increment) => Some(&increment.key),
-        Call::Transact(request) => {
-            let required = request.requirements.first().map(|requirement| &requirement.key);
-            let written =
-                request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
-            written.or(required).or(request.reads.first())
-        }
+        Call::Transact(request) => first_key(request),
         Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
-        Call::WaitDurable(_) | Call::Page(_) | Call::Changes(_) => {
+        Call::Execute(request) => match (&request.topic, request.increments.first()) {
+            (Some(command), _) => return position_of_partition(&command.partition),
+            (None, Some(addition)) => Some(&addition.key),
+            (None, None) => request.transaction.as_ref().and_then(first_key),
+        },
+        Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),
+        Call::Page(page) => return Ok(page_request_from_wire(page.clone())?.arc.first),
+        Call::WaitDurable(_) | Call::Changes(_) => {
             return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
         }
     };
     Ok(key.map(|key| position(key)).unwrap_or_default())
+}
+
+fn first_key(request: &v1::TransactRequest) -> Option<&bytes::Bytes> {
+    let required = request.requirements.first().map(|requirement| &requirement.key);
+    let written = request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
+    written.or(required).or(request.reads.first())
+}
+
+fn position_of_partition(partition: &Option<v1::TopicPartition>) -> Result<Position, Error> {
+    Ok(position(partition_from_wire(partition.clone())?.0.prefix()))
 }
 
 /// The session stamp of a write.
@@ -235,10 +252,12 @@ pub(crate) fn stamp_of(call: &mut op::Operation) -> Option<&mut v1::SessionStamp
         op::Operation::Renew(renew) => renew.session.as_mut(),
         op::Operation::Increment(increment) => increment.session.as_mut(),
         op::Operation::Transact(transaction) => transaction.session.as_mut(),
+        op::Operation::Execute(request) => request.transaction.as_mut()?.session.as_mut(),
         op::Operation::Get(_)
         | op::Operation::GetTtl(_)
         | op::Operation::Page(_)
         | op::Operation::Changes(_)
+        | op::Operation::AwaitMessages(_)
         | op::Operation::OpenSession(_)
         | op::Operation::WaitDurable(_) => None,
     }
@@ -255,11 +274,13 @@ pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
         op::Operation::PutWithTtl(_)
         | op::Operation::Renew(_)
         | op::Operation::Increment(_)
+        | op::Operation::Execute(_)
         | op::Operation::Transact(_) => {}
         op::Operation::Get(_)
         | op::Operation::GetTtl(_)
         | op::Operation::Page(_)
         | op::Operation::Changes(_)
+        | op::Operation::AwaitMessages(_)
         | op::Operation::OpenSession(_)
         | op::Operation::WaitDurable(_) => {}
     }
@@ -276,15 +297,16 @@ pub(crate) fn values_in(answer: &Answer) -> (usize, bool) {
         Answer::Page(page) => (page.entries.iter().map(Found::bytes).sum(), true),
         Answer::Written { previous: Previous::Entry(entry), .. } => (value_bytes(entry), false),
         Answer::Transacted(transacted) => match &**transacted {
-            Transacted::Committed { revisions, reads } => {
-                (reads.iter().flatten().flatten().map(value_bytes).sum(), revisions.is_empty())
+            Transacted::Committed { revisions, reads, topic } => {
+                (reads.iter().flatten().flatten().map(value_bytes).sum(), revisions.is_empty() && topic.is_none())
             }
-            Transacted::Aborted | Transacted::Unmet { .. } => (0, false),
+            Transacted::Aborted | Transacted::Unmet { .. } | Transacted::Refused(_) => (0, false),
         },
         Answer::Written { .. }
         | Answer::Accepted { .. }
         | Answer::Changes(_)
         | Answer::Counted { .. }
+        | Answer::Awaited(_)
         | Answer::Stepped(_)
         | Answer::Backup(_)
         | Answer::SessionOpened(_)
@@ -317,6 +339,7 @@ pub(crate) fn read_bytes(answer: &result::Result) -> usize {
         }) => committed.reads.iter().map(|read| value_bytes(&read.entry)).sum(),
         result::Result::Transact(_)
         | result::Result::Increment(_)
+        | result::Result::Awaited(_)
         | result::Result::OpenSession(_)
         | result::Result::WaitDurable(_)
         | result::Result::Error(_) => 0,
@@ -347,6 +370,7 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
         Answer::Transacted(transacted) => Ok(result::Result::Transact(transacted_to_wire(*transacted))),
         Answer::Page(page) => Ok(result::Result::Page(page_to_wire(*page))),
         Answer::Changes(changes) => Ok(result::Result::Changes(changes_to_wire(changes))),
+        Answer::Awaited(is_ready) => Ok(result::Result::Awaited(is_ready)),
         Answer::Durable => Ok(fate(v1::Fate::Durable)),
         Answer::Lost => Ok(fate(v1::Fate::Lost)),
         Answer::Forgotten => Ok(fate(v1::Fate::Unknown)),

@@ -38,6 +38,9 @@ impl PendingCharge {
             Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Aborted(_)) })) => {
                 Some(Error::not_applied(ErrorKind::Conflict, "the transaction was aborted"))
             }
+            Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Refused(_)) })) => {
+                Some(Error::invalid("the increment, or the command on a topic, was refused"))
+            }
             _ => None,
         };
         self.lines.into_iter().for_each(|line| line.end(result.as_ref().err().or(not_done.as_ref())));

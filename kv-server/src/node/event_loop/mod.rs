@@ -50,7 +50,7 @@ use crate::{
         slow_steps::SlowSteps,
         stop::{Failure, Trouble, stopping},
     },
-    telemetry::{metrics::Method, status::Report},
+    telemetry::status::Report,
 };
 
 /// Parts that the event loop is built from.
@@ -270,7 +270,7 @@ impl EventLoop {
         let pending = Pending::new(reply_to, &request, since);
         if self.node.is_none() {
             self.answers.answer(pending, Err(self.shared.lifecycle.not_founded()), self.now);
-        } else if pending.method == Method::Changes && self.shared.lifecycle.closing.is_cancelled() {
+        } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
             self.answers.answer(pending, Err(stopping()), self.now);
         } else if let Some(request) = self.answers.expect(pending, request, self.now) {
             self.inputs.push(Input::Request(request));

@@ -77,7 +77,7 @@ impl PendingRequests {
             let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
             Pending { reply_to, ..*pending }
         };
-        waiting.filter(|pending| pending.method == Method::Changes).map(take).collect()
+        waiting.filter(|pending| pending.method.is_poll()).map(take).collect()
     }
 
     /// Number of pending requests.

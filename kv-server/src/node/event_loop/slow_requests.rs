@@ -26,7 +26,7 @@ impl SlowRequests {
     pub(crate) fn answered(&self, pending: &Pending, now: Time, succeeded: bool, vitals: &Vitals) {
         let took = now.micros_since(pending.since);
         // Waiting for durability or for changes is expected to take long.
-        if took < SLOW_MICROS || matches!(pending.method, Method::WaitDurable | Method::Changes) {
+        if took < SLOW_MICROS || pending.method == Method::WaitDurable || pending.method.is_poll() {
             return;
         }
         let (what, shard, took_ms) = (pending.method.label(), pending.shard, took / 1_000);

@@ -10,6 +10,7 @@ mod near;
 mod restores;
 mod scenarios;
 mod spread;
+mod topics;
 
 use std::time::Duration;
 

@@ -17,6 +17,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kv_core::{
     command::{Lifetime, transaction::TRANSACTION_KEYS_MAX},
+    counter::{self, NotCounted},
+    error::Error as CoreError,
     types::Key,
 };
 use tokio::time::Instant;
@@ -30,6 +32,7 @@ use crate::{
             lock::guard::LockGuard,
             rounds::{Rounds, pause},
         },
+        topics::{Delivery, Topic},
     },
     model::{
         error::{Error, ErrorKind, Outcome},
@@ -75,7 +78,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             let result = body(Txn { backend: backend.clone(), deadline, notes: notes.clone() }).await;
             let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
-            if !commit.steps.mutations.is_empty() && !rounds.has_time_to_write() {
+            if !commit.is_read_only() && !rounds.has_time_to_write() {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
@@ -99,10 +102,16 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     }
 }
 
-/// Whether another writer came between. A lock that is lost stays lost.
+/// Whether another writer came between. A lock or a delivery that is lost stays lost.
 fn is_race(error: &Error, commit: &Transaction) -> bool {
     let is_its_key = |(lock, _): &(Key, Revision)| error.key() == Some(lock.as_bytes());
-    (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied) && !commit.locks().any(is_its_key)
+    (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied)
+        && !commit.locks().any(is_its_key)
+        && !commit.topic.iter().any(|part| part.has_caused(error))
+}
+
+fn sum(value: Option<&Bytes>, by: i64) -> Result<Bytes> {
+    Ok(counter::add(value.map(|value| &value[..]), by).map_err(CoreError::from)?.to_string().into())
 }
 
 fn left(deadline: Instant) -> Duration {
@@ -149,6 +158,14 @@ impl Txn {
     /// `Invalid` if the run reads more than 128 keys; otherwise as [`Client::get`](crate::Client::get).
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         let key = key_of(key.as_ref())?;
+        let entry = self.read(key.clone()).await?;
+        let by =
+            lock(&self.notes).commit.steps.increments.iter().find(|(counter, _)| *counter == key).map(|(_, by)| *by);
+        let Some(by) = by else { return Ok(entry) };
+        Ok(Some(Entry { value: sum(entry.as_ref().map(|entry| &entry.value), by)?, revision: Revision(0) }))
+    }
+
+    async fn read(&self, key: Key) -> Result<Option<Entry>> {
         if let Some(known) = lock(&self.notes).known(&key) {
             return Ok(known);
         }
@@ -187,6 +204,42 @@ impl Txn {
         self.write(key.as_ref(), None);
     }
 
+    /// Adds to a counter without reading it, so other writers of it never make the closure run again: see
+    /// [`Transaction::increment`].
+    pub fn increment(&self, key: impl AsRef<[u8]>, by: i64) {
+        let key = key.as_ref();
+        self.change(|mut commit| {
+            let steps = &mut commit.steps;
+            if let Some(at) = steps.mutations.iter().position(|earlier| earlier.key.as_bytes() == key) {
+                let (value, lifetime) = steps.mutations.remove(at).put.unzip();
+                let value = sum(value.as_ref().map(|value| value.as_bytes()), by);
+                commit.write(value.and_then(|value| mutation(key, Some((value, Ok(lifetime.unwrap_or_default()))))))
+            } else if let Some(at) = steps.increments.iter().position(|(earlier, _)| earlier.as_bytes() == key) {
+                let by =
+                    steps.increments[at].1.checked_add(by).ok_or_else(|| CoreError::from(NotCounted::Overflow).into());
+                commit.with(by, |steps, by| steps.increments[at].1 = by)
+            } else {
+                commit.increment(key, by)
+            }
+        });
+    }
+
+    /// Publishes a message with the commit: see [`Transaction::publish`].
+    pub fn publish(&self, topic: &Topic, value: impl Into<Bytes>) {
+        self.publish_with_key(topic, "", value);
+    }
+
+    /// The same with the key that chooses the partition.
+    pub fn publish_with_key(&self, topic: &Topic, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+        let (key, value) = (key.as_ref(), value.into());
+        self.change(|commit| commit.publish_with_key(topic, key, value));
+    }
+
+    /// Acknowledges a delivery with the commit: see [`Transaction::ack`].
+    pub fn ack(&self, delivery: &Delivery) {
+        self.change(|commit| commit.ack(delivery));
+    }
+
     /// Commits only if this guard still holds its lock: see [`Transaction::fence`].
     pub fn fence(&self, guard: &LockGuard) {
         self.change(|commit| commit.fence(guard));
@@ -194,6 +247,7 @@ impl Txn {
 
     fn write(&self, key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) {
         self.change(|mut commit| {
+            commit.steps.increments.retain(|(earlier, _)| earlier.as_bytes() != key);
             // One write too many is enough for the commit to be refused.
             commit.steps.mutations.retain(|earlier| earlier.key.as_bytes() != key);
             commit.steps.mutations.truncate(TRANSACTION_KEYS_MAX);
@@ -219,7 +273,11 @@ impl Notes {
     /// read is of one moment by itself.
     fn into_commit(self, has_succeeded: bool) -> Option<Transaction> {
         let commit = if has_succeeded { self.commit } else { Transaction::new() };
-        if self.reads.len() <= 1 && commit.steps.keys().next().is_none() && commit.invalid.is_none() {
+        if self.reads.len() <= 1
+            && commit.steps.keys().next().is_none()
+            && commit.topic.is_none()
+            && commit.invalid.is_none()
+        {
             return None;
         }
         Some(self.reads.into_iter().fold(commit, |commit, (key, entry)| {

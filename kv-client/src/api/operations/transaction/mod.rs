@@ -11,13 +11,17 @@ use std::{future::IntoFuture, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     command::{self, Lifetime, Mutation, Transacted},
+    topic::{TopicCommand, TopicResult},
     types::{Key, Value},
 };
 use tokio::time::Instant;
 
 use super::{Call, lock::guard::LockGuard, rounds::Rounds};
 use crate::{
-    api::backend::Backend,
+    api::{
+        backend::Backend,
+        topics::{Delivery, Published, Topic, TopicPart},
+    },
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         operation::{Answer, Operation, key_of, ttl_of, unexpected_answer},
@@ -40,6 +44,7 @@ pub struct Transaction {
     /// The positions of the requirements that stand for locks.
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
+    topic: Option<Box<TopicPart>>,
     /// The first argument that was out of bounds.
     invalid: Option<Error>,
 }
@@ -95,6 +100,42 @@ impl Transaction {
         self.write(mutation(key.as_ref(), None))
     }
 
+    /// Adds to a counter, as [`Client::increment`](crate::Client::increment) does. A value that is no number, or an
+    /// overflow, fails the whole transaction as `Invalid`. To learn the number before it, [`get`](Self::get) the key too.
+    ///
+    /// The first counter takes no lock unless the transaction uses a topic, so any number of transactions can add to it at once.
+    pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
+        self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
+    }
+
+    /// Publishes a message if the transaction commits. A transaction publishes to one partition, and then acknowledges nothing.
+    pub fn publish(self, topic: &Topic, value: impl Into<Bytes>) -> Self {
+        self.publish_with_key(topic, "", value)
+    }
+
+    /// The same with the [key](crate::topics::Publish::key) that chooses the partition.
+    pub fn publish_with_key(self, topic: &Topic, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+        self.on_topic(Ok(TopicPart::Publish(topic.publish(value).key(key))))
+    }
+
+    /// Acknowledges a delivery. If that has gone to another consumer, the transaction fails with `Conflict`. So its writes
+    /// happen once for each message. All deliveries of a transaction are of one group and one partition.
+    pub fn ack(self, delivery: &Delivery) -> Self {
+        self.on_topic(delivery.ack_part())
+    }
+
+    pub(crate) fn on_topic(mut self, part: Result<TopicPart>) -> Self {
+        match part.and_then(|part| if let Some(earlier) = self.topic.take() { earlier.and(part) } else { Ok(part) }) {
+            Ok(part) => self.topic = Some(Box::new(part)),
+            Err(error) => self.invalid = self.invalid.or(Some(error)),
+        }
+        self
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.steps.is_read_only() && self.topic.is_none()
+    }
+
     fn write(self, mutation: Result<Mutation>) -> Self {
         self.with(mutation, |steps, mutation| steps.mutations.push(mutation))
     }
@@ -109,13 +150,6 @@ impl Transaction {
 
     fn locks(&self) -> impl Iterator<Item = &(Key, Revision)> {
         self.fences.iter().filter_map(|at| self.steps.requirements.get(*at))
-    }
-
-    fn check(&self) -> Result<()> {
-        if let Some(error) = &self.invalid {
-            return Err(error.clone());
-        }
-        Ok(self.steps.check()?)
     }
 
     /// The error for a requirement that did not hold.
@@ -137,11 +171,11 @@ impl Transaction {
     }
 
     async fn run(&self, backend: &Backend, rounds: &mut Rounds) -> Result<Committed> {
-        self.check()?;
-        let (is_read_only, mut aborts) = (self.steps.mutations.is_empty(), 0);
+        self.invalid.clone().map_or(Ok(()), Err)?;
+        let (is_read_only, mut aborts) = (self.is_read_only(), 0);
         loop {
             let began = Instant::now();
-            let sent = self.send(backend, rounds.deadline.saturating_duration_since(began)).await;
+            let sent = self.send(backend, rounds.deadline).await;
             rounds.wrote(began);
             match sent {
                 // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
@@ -166,16 +200,31 @@ impl Transaction {
     }
 
     /// `None` if the cluster has aborted it.
-    async fn send(&self, backend: &Backend, deadline: Duration) -> Result<Option<Committed>> {
+    async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
         let backend = backend.relying_on(&self.claims);
-        match backend.run(Operation::Transact(Box::new(self.steps.clone())), Some(deadline)).await? {
-            Answer::Transacted(Transacted::Committed { revisions, reads }) => {
-                let entry = |read: Option<_>| read.map(Entry::of);
-                Ok(Some(Committed { revisions, reads: reads.map(|reads| reads.into_iter().map(entry).collect()) }))
-            }
-            Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
-            Answer::Transacted(Transacted::Aborted) => Ok(None),
-            other => Err(unexpected_answer(&other)),
+        loop {
+            let on_topic =
+                if let Some(part) = &self.topic { Some((part, part.command(deadline).await?)) } else { None };
+            let command = on_topic.as_ref().map(|(_, command)| command);
+            let steps = Box::new(command::Transaction { topic: command.cloned().map(Box::new), ..self.steps.clone() });
+            steps.check()?;
+            let left = deadline.saturating_duration_since(Instant::now());
+            return match backend.run(Operation::Transact(steps), Some(left)).await? {
+                Answer::Transacted(Transacted::Committed { revisions, reads, topic }) => {
+                    let reads = reads.map(|reads| reads.into_iter().map(|read| read.map(Entry::of)).collect());
+                    let published =
+                        command.zip(topic.as_ref()).and_then(|(command, result)| published(command, result));
+                    Ok(Some(Committed { revisions, reads, published, topic }))
+                }
+                Answer::Transacted(Transacted::Refused(refusal)) => {
+                    let (part, command) = on_topic.ok_or_else(|| Error::of_refusal(refusal, ""))?;
+                    Box::pin(part.refused(&command, refusal, deadline)).await?;
+                    continue;
+                }
+                Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
+                Answer::Transacted(Transacted::Aborted) => Ok(None),
+                other => Err(unexpected_answer(&other)),
+            };
         }
     }
 }
@@ -199,11 +248,19 @@ fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutati
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Committed {
-    /// The revision of each put and delete, in their order; 0 for the delete of an absent key.
+    /// The revision of each put and delete, in their order; 0 for the delete of an absent key. Those of increments follow.
     pub revisions: Vec<Revision>,
     /// The result of each get, in their order. `None` if a transaction with writes was sent again, and its results have
     /// more than the 4 KiB that the shard remembers. The transaction was done all the same.
     pub reads: Option<Vec<Option<Entry>>>,
+    /// The place of the first message that it has published.
+    pub published: Option<Published>,
+    pub(crate) topic: Option<TopicResult>,
+}
+
+fn published(command: &TopicCommand, result: &TopicResult) -> Option<Published> {
+    let TopicResult::Appended(offset) = *result else { return None };
+    Some(Published { partition: command.partition.name().1, offset })
 }
 
 /// The run of a [`Transaction`]; made by [`Client::transact`](crate::Client::transact).

@@ -6,9 +6,11 @@ use super::{
     Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer, StepFailure,
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
+    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
     command::Transaction,
     error::ErrorKind,
+    refusal::Refusal,
+    topic::TopicResult,
     transaction::{
         TRANSACTION_BYTES_MAX, decode_list,
         fields::{decode_key, decode_stamp, decode_value, encode_stamp},
@@ -166,11 +168,6 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
     reader.finish().map(|()| result)
 }
 
-fn put_list<T>(out: &mut Vec<u8>, items: &[T], put: impl Fn(&mut Vec<u8>, &T)) {
-    put_varint(out, items.len() as u64);
-    items.iter().for_each(|item| put(out, item));
-}
-
 /// A number of bytes, or a position in a transaction.
 fn size(reader: &mut Reader) -> Decoded<usize> {
     let size = usize::try_from(reader.varint()?).ok().filter(|size| *size <= TRANSACTION_BYTES_MAX);
@@ -215,6 +212,7 @@ fn put_not_done(out: &mut Vec<u8>, reason: NotDone) {
     match reason {
         NotDone::Aborted => put_u8(out, 1),
         NotDone::TooLarge => put_u8(out, 2),
+        NotDone::Refused(refusal) => out.extend([4, refusal as u8]),
         NotDone::Unmet { requirement, current } => {
             put_u8(out, 3);
             put_varint(out, requirement as u64);
@@ -228,14 +226,16 @@ fn not_done(reader: &mut Reader) -> Decoded<NotDone> {
         1 => Ok(NotDone::Aborted),
         2 => Ok(NotDone::TooLarge),
         3 => Ok(NotDone::Unmet { requirement: size(reader)?, current: Revision(reader.varint()?) }),
+        4 => Refusal::of(reader.u8()?.into()).map(NotDone::Refused),
         _ => Err(CodecError("a known reason")),
     }
 }
 
 fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
     match decision {
-        Decision::Committed { revisions, reads } => {
-            put_u8(out, 1);
+        Decision::Committed { revisions, reads, topic } => {
+            put_u8(out, if topic.is_some() { 4 } else { 1 });
+            topic.iter().for_each(|result| result.encode(out));
             put_list(out, revisions, |out, revision| put_varint(out, revision.0));
             put_u8(out, u8::from(reads.is_some()));
             reads.iter().for_each(|reads| put_list(out, reads, put_entry));
@@ -250,10 +250,11 @@ fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
 
 fn decision(reader: &mut Reader) -> Decoded<Decision> {
     match reader.u8()? {
-        1 => {
+        tag @ (1 | 4) => {
+            let topic = (tag == 4).then(|| TopicResult::decode(reader)).transpose()?;
             let revisions = decode_list(reader, |reader| reader.varint().map(Revision))?;
             let reads = if reader.bool()? { Some(decode_list(reader, entry)?) } else { None };
-            Ok(Decision::Committed { revisions, reads })
+            Ok(Decision::Committed { revisions, reads, topic })
         }
         2 => Ok(Decision::NotDone(not_done(reader)?)),
         3 => Ok(Decision::Forgotten),

@@ -33,7 +33,9 @@ use super::{SessionStamp, Transacted, Transaction};
 use crate::model::{
     error::ErrorKind,
     level::Level,
+    refusal::Refusal,
     ring,
+    topic::TopicResult,
     types::{Entry, Key, NodeId, Position, Revision, Sequence, SessionId, UserId, Value},
 };
 
@@ -156,6 +158,8 @@ pub enum NotDone {
         /// The revision of its key; 0 if it is absent.
         current: Revision,
     },
+    /// An increment, or the command on a topic, was refused.
+    Refused(Refusal),
     /// It would read too much.
     TooLarge,
     /// A key was locked, a bound was reached, or it took too long. It may succeed under a new sequence.
@@ -171,6 +175,8 @@ pub enum Decision {
         revisions: Vec<Revision>,
         /// The result of each read; `None` if the session no longer remembers them.
         reads: Option<Vec<Option<Entry>>>,
+        /// The result of its command on a topic.
+        topic: Option<TopicResult>,
     },
     /// It is not done, and never will be.
     NotDone(NotDone),
@@ -202,7 +208,7 @@ pub struct Stepped {
     pub changes: Vec<Change>,
 }
 
-/// A change that a step has made.
+/// A change that a step has made, or that a shard has computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// The key.
@@ -267,8 +273,9 @@ impl Granted {
 impl From<Transacted> for Decision {
     fn from(transacted: Transacted) -> Self {
         match transacted {
-            Transacted::Committed { revisions, reads } => Self::Committed { revisions, reads },
+            Transacted::Committed { revisions, reads, topic } => Self::Committed { revisions, reads, topic },
             Transacted::Unmet { requirement, current } => Self::NotDone(NotDone::Unmet { requirement, current }),
+            Transacted::Refused(refusal) => Self::NotDone(NotDone::Refused(refusal)),
             Transacted::Aborted => Self::NotDone(NotDone::Aborted),
         }
     }
@@ -280,9 +287,12 @@ impl StepAnswer {
     pub fn bytes_about(&self) -> usize {
         match self {
             Self::Granted(granted) => granted.iter().map(|granted| 32 + granted.bytes()).sum(),
-            Self::Decided(Decision::Committed { revisions, reads }, listed) => {
+            Self::Decided(Decision::Committed { revisions, reads, topic }, listed) => {
                 let read = |read: &Option<Entry>| 16 + read.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
-                10 * revisions.len() + reads.iter().flatten().map(read).sum::<usize>() + 18 * listed.len()
+                topic.as_ref().map_or(0, TopicResult::bytes)
+                    + 10 * revisions.len()
+                    + reads.iter().flatten().map(read).sum::<usize>()
+                    + 18 * listed.len()
             }
             Self::Decided(_, listed) => 18 * listed.len(),
             Self::GivesWay(key, _) => 16 + key.as_bytes().len(),
@@ -357,7 +367,7 @@ impl Step {
     #[must_use]
     pub fn needs_time(&self) -> bool {
         match self {
-            Self::Decide(decide) => decide.transaction.has_ttl(),
+            Self::Decide(decide) => decide.transaction.needs_time(),
             Self::Finish(locks) => locks.iter().any(|(_, resolution)| *resolution == Resolution::Commit),
             Self::Prepare(_) | Self::Resolve(_) | Self::Forget(_) => false,
         }

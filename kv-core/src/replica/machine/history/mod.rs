@@ -52,7 +52,7 @@ struct Kept {
     data: Bytes,
     /// The changes; none if each command is one.
     events: Box<[Event]>,
-    /// Bytes of keys and values that come from locks, and not from the data.
+    /// Bytes of keys and values that come from locks or were computed, and are not in the data.
     beside: usize,
 }
 
@@ -73,13 +73,13 @@ impl History {
     pub(super) fn record(
         &mut self,
         before: Revision,
-        state: &ShardState,
+        state: &mut ShardState,
         data: &Bytes,
         applied: (&[Command], &[CommandOutcome]),
     ) {
         let ((commands, outcomes), last) = (applied, state.revision());
         let is_plain = |command: &Command| matches!(command, Command::Write(write) if !write.action.is_extended());
-        let mut events = Vec::new();
+        let (mut events, mut computed_bytes) = (Vec::new(), 0);
         let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
         if !is_one_each {
             // Changes that the lost replicas have told may be gone.
@@ -93,10 +93,17 @@ impl History {
                 .iter()
                 .zip(outcomes)
                 .for_each(|(command, outcome)| add_events(command, outcome, before, &mut events));
+            let told = events.len();
+            events.extend(state.take_computed().into_iter().map(event_of));
+            if events.len() > told {
+                computed_bytes = events[told..].iter().map(Event::bytes).sum();
+                events.sort_by_key(|event| event.place);
+            }
         }
         // A lock draws a revision, and changes nothing yet.
         if last > before && (is_one_each || !events.is_empty()) {
-            let beside = events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum();
+            let beside = computed_bytes
+                + events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum::<usize>();
             let last = events.last().map_or(last, |event| event.place);
             let kept = Kept { last, data: data.clone(), events: events.into(), beside };
             debug_assert!(self.entries.back().is_none_or(|earlier| earlier.last < last), "the history ascends");
@@ -171,14 +178,15 @@ fn events_of(kept: &Kept) -> Vec<Event> {
     commands.into_iter().zip(revisions).filter_map(event).collect()
 }
 
+fn event_of(Change { key, value, revision, place }: Change) -> Event {
+    let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
+    Event { kind, key, revision, place, value: value.unwrap_or_default() }
+}
+
 /// Adds the changes of a command. An outcome that a session has remembered has an earlier revision, and is none.
 fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, events: &mut Vec<Event>) {
     if let CommandOutcome::Stepped(stepped) = outcome {
-        return events.extend(stepped.changes.iter().cloned().map(|Change { key, value, revision, place }| {
-            let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
-
-            Event { kind, key, revision, place, value: value.unwrap_or_default() }
-        }));
+        return events.extend(stepped.changes.iter().cloned().map(event_of));
     }
     let mut add = |key: &Key, revision: Revision, value: Option<&Value>, gone: EventKind| {
         if revision > events.last().map_or(before, |last| last.place) {

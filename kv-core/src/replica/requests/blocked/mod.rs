@@ -144,9 +144,7 @@ impl Blocked {
         self.bytes += bytes;
         let lock = match command {
             Command::Write(write) => state.lock_of(&write.key),
-            Command::Transact(transaction) | Command::Restore(_, transaction) => {
-                transaction.keys().find_map(|key| state.lock_of(key))
-            }
+            Command::Transact(transaction) | Command::Restore(_, transaction) => state.lock_blocking(transaction),
             _ => None,
         };
         // A later command of the same entry may have freed the lock. No lock has the default name.
@@ -291,10 +289,10 @@ impl Blocked {
 fn writes(command: &Command) -> bool {
     match command {
         Command::Write(_) => true,
-        Command::Transact(transaction) => !transaction.mutations.is_empty(),
+        Command::Transact(transaction) => !transaction.is_read_only(),
         Command::Step(step) => match &**step {
             Step::Prepare(prepare) => !prepare.is_read_only,
-            Step::Decide(decide) => !decide.transaction.mutations.is_empty(),
+            Step::Decide(decide) => !decide.transaction.is_read_only(),
             _ => false,
         },
         _ => false,

@@ -48,7 +48,9 @@ fn added_bytes(command: &Command) -> usize {
 
 fn added_for_keys(transaction: &Transaction) -> usize {
     let blind = transaction.mutations.iter().filter(|mutation| matches!(mutation.put, Some((_, Lifetime::Forever))));
-    LOOKUP_BYTES * (transaction.keys().count() - blind.count())
+    // A command on a topic may delete a message for each that it names.
+    let messages = transaction.topic.as_ref().map_or(0, |command| command.action.count());
+    LOOKUP_BYTES * (transaction.keys().count() - blind.count() + messages)
 }
 
 #[cfg(test)]

@@ -2,6 +2,9 @@
 
 use crate::model::{error::Error, types::Value};
 
+/// Bytes of the longest number.
+pub const BYTES_MAX: usize = 20;
+
 /// The reason for which an increment changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotCounted {
@@ -17,7 +20,7 @@ pub enum NotCounted {
 /// If the value is no number, or the sum overflows.
 pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, NotCounted> {
     let parse = |bytes: &[u8]| {
-        let text = std::str::from_utf8(bytes.get(..21).unwrap_or(bytes)).ok()?;
+        let text = std::str::from_utf8(bytes.get(..=BYTES_MAX).unwrap_or(bytes)).ok()?;
         text.parse::<i64>().ok().filter(|number| number.to_string().as_bytes() == bytes)
     };
     value.map_or(Some(0), parse).ok_or(NotCounted::NoNumber)?.checked_add(by).ok_or(NotCounted::Overflow)

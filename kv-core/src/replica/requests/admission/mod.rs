@@ -13,6 +13,7 @@ use crate::{
         command::{Action, Command, Condition, Transaction, Write, two_phase::Step},
         error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         level::Level,
+        topic::TopicAction,
         transaction::TRANSACTION_BYTES_MAX,
         types::{Epoch, Key, LogTime, META_SHARD, NodeId},
     },
@@ -90,6 +91,7 @@ impl Requests {
                 let command = Command::Transact(transaction);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
+            Operation::AwaitMessages(wait) => self.topic_waits.queue(id, deadline, *wait, cx),
             Operation::Step(step) => self.queue_step(waiting, step, machine, cx),
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
@@ -155,6 +157,7 @@ impl Requests {
             Operation::Transact(transaction) => {
                 self.check_transaction(transaction, request.epoch, consensus, machine, cx)
             }
+            Operation::AwaitMessages(wait) => self.topic_waits.check(wait, consensus, machine, cx),
             Operation::Step(step) => self.check_step(step, consensus, machine, cx),
             Operation::WaitDurable { token } if token.shard != self.shard => {
                 Err(Error::invalid(format!("the token is of shard {}, not of shard {}", token.shard, self.shard)))
@@ -324,7 +327,7 @@ impl Requests {
         check_leading(consensus, machine, cx)?;
         self.check_room(kind_of(transaction), consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
-        check_extended(machine, transaction.level(), transaction.has_ttl(), consensus)?;
+        check_extended(machine, transaction.level(), transaction.needs_time(), consensus)?;
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
@@ -421,8 +424,13 @@ fn returns_values(operation: &Operation) -> bool {
     }
 }
 
+/// Consumers go on when the disk is nearly full, since they free it.
 fn kind_of(transaction: &Transaction) -> WriteKind {
-    if transaction.mutations.iter().any(|mutation| mutation.put.is_some()) {
+    let appends = transaction.topic.iter().any(|command| matches!(command.action, TopicAction::Append(_)));
+    if appends
+        || !transaction.increments.is_empty()
+        || transaction.mutations.iter().any(|mutation| mutation.put.is_some())
+    {
         WriteKind::Grows
     } else {
         WriteKind::Essential
@@ -457,40 +465,4 @@ fn durability_of(write: &Write, asked: Option<Durability>, default: Durability) 
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::types::{Revision, Sequence, SessionId, UserId};
-
-    #[test]
-    fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
-        use Durability::{Async, Sync};
-        let plain = Write {
-            key: Key::new("a").expect("it is short"),
-            action: Action::Delete,
-            condition: Condition::Always,
-            return_previous: false,
-            session: None,
-        };
-        let stamp = crate::model::command::SessionStamp {
-            session: SessionId(1),
-            sequence: Sequence(1),
-            floor: Sequence(1),
-            user: UserId::NOBODY,
-        };
-        let in_session = Write { session: Some(stamp), ..plain.clone() };
-        let others = [
-            Write { condition: Condition::Absent, ..plain.clone() },
-            Write { condition: Condition::RevisionIs(Revision(1)), ..in_session.clone() },
-            Write { return_previous: true, ..plain.clone() },
-        ];
-        for write in [plain, in_session] {
-            assert_eq!(durability_of(&write, None, Async), Async);
-            assert_eq!(durability_of(&write, Some(Sync), Async), Sync);
-        }
-        for write in others {
-            assert_eq!(durability_of(&write, None, Async), Sync);
-            // It is refused, as it can't be what was requested.
-            assert_eq!(durability_of(&write, Some(Async), Sync), Async);
-        }
-    }
-}
+mod tests;

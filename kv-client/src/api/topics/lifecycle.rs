@@ -1,0 +1,195 @@
+//! Creates, changes, lists and deletes topics.
+//!
+//! One transaction writes the settings and all heads. A deletion removes the heads first, which stops all commands, and
+//! the settings last. So an interrupted one can be repeated, and no new topic meets the keys of an old one.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use futures_util::{TryStreamExt, future::try_join_all};
+use kv_core::{
+    command::transaction::TRANSACTION_KEYS_MAX,
+    topic::{GROUPS_MAX, Head, Name, PARTITIONS_MAX, Partition, TOPICS, TopicAction},
+};
+
+use super::{Topic, TopicOptions, invalid, name_of, unfinished};
+use crate::{
+    api::{
+        client::Client,
+        operations::{scan::Scan, transaction::Transaction},
+    },
+    model::{
+        error::{Error, ErrorKind, Result, shown},
+        keys::Keys,
+        operation::key_of,
+        poison::lock,
+        types::{Consistency, KeyEntry, Revision},
+    },
+};
+
+const SETTINGS: &str = "settings";
+/// The beginning of the settings, with the version of their format.
+const FORMAT: &str = "topic/1 id=";
+/// A listing reads so many keys before it leaps to the next topic.
+const LISTED_KEYS: u64 = 256;
+const DELETIONS_AT_ONCE: usize = 8;
+
+/// The part of a topic that never changes.
+#[derive(Debug)]
+pub(super) struct Layout {
+    pub(super) id: u64,
+    pub(super) partitions: Vec<Partition>,
+    /// That of the settings.
+    revision: Revision,
+}
+
+impl Client {
+    /// The names of all topics, ascending. It needs the right to read `topics/`.
+    ///
+    /// # Errors
+    /// Those of a scan.
+    pub async fn topics(&self) -> Result<Vec<String>> {
+        let (mut names, mut after) = (BTreeSet::new(), Vec::new());
+        loop {
+            let found = self.keys_below(TOPICS).after(&after).limit(LISTED_KEYS).await?;
+            for KeyEntry { key, .. } in &found {
+                after = key.to_vec();
+                let Some((name, rest)) = str::from_utf8(&key[TOPICS.len()..]).ok().and_then(|key| key.split_once('/'))
+                else {
+                    continue;
+                };
+                if rest >= SETTINGS && name_of(name).is_ok() {
+                    names.extend((rest == SETTINGS).then(|| name.to_owned()));
+                    after = [TOPICS.as_bytes(), name.as_bytes(), b"/\xff"].concat();
+                }
+            }
+            if (found.len() as u64) < LISTED_KEYS {
+                return Ok(names.into_iter().collect());
+            }
+        }
+    }
+
+    fn keys_below(&self, prefix: impl AsRef<[u8]>) -> Scan {
+        self.scan(Keys::prefix(prefix)).keys_only().consistency(Consistency::Linearizable)
+    }
+}
+
+impl Topic {
+    /// Creates the topic.
+    ///
+    /// # Errors
+    /// `Conflict` if it exists; `Invalid` if an option is out of bounds, or other keys have its prefix.
+    pub async fn create(&self, options: TopicOptions) -> Result<()> {
+        let partitions = partitions_of(&name_of(self.name())?, options.partitions)?;
+        let groups: BTreeSet<_> = options.groups.iter().map(|group| name_of(group)).collect::<Result<_>>()?;
+        if groups.len() > GROUPS_MAX {
+            return Err(invalid(format!("a topic has at most {GROUPS_MAX} groups")));
+        }
+        let (topic_id, settings) = (fastrand::u64(1..), self.prefix() + SETTINGS);
+        let head =
+            Head { topic_id, limits: options.limits()?, groups: groups.into_iter().collect(), ..Head::default() };
+        let exists = || Error::not_applied(ErrorKind::Conflict, format!("the topic {} exists already", self.name()));
+        if let Some(other) = self.client().keys_below(self.prefix()).limit(1).await?.pop() {
+            return Err(match self.read_layout(None).await {
+                Ok(_) => exists(),
+                Err(error) if error.kind() != ErrorKind::NotFound => error,
+                Err(_) => invalid(format!(
+                    "keys such as {} are in the way; delete them, or choose another name",
+                    shown(&other.key)
+                )),
+            });
+        }
+        let text = format!("{FORMAT}{topic_id:016x} partitions={}", partitions.len());
+        let mut transaction = Transaction::new().require_absent(&settings).put(&settings, text);
+        for key in partitions.iter().map(|partition| partition.head().as_bytes()) {
+            transaction = transaction.require_absent(key).put(key, head.encode());
+        }
+        let created = self.client().transact(transaction).await;
+        *lock(&self.0.layout) = None;
+        created.map(drop).map_err(|error| if error.kind() == ErrorKind::Conflict { exists() } else { error })
+    }
+
+    /// Creates the topic unless it exists, and returns whether it did. One that exists keeps its options.
+    ///
+    /// # Errors
+    /// The others of [`Self::create`].
+    pub async fn create_if_absent(&self, options: TopicOptions) -> Result<bool> {
+        unless(ErrorKind::Conflict, self.create(options).await).map(|created| created.is_some())
+    }
+
+    /// Sets all options but `partitions` and `groups`. Begin with those of [`Self::describe`]. Stored messages keep
+    /// their time to live, and lower limits drop nothing before the next publish.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic. After an error with an unknown outcome, some partitions may have the old options.
+    pub async fn configure(&self, options: &TopicOptions) -> Result<()> {
+        self.run_everywhere(TopicAction::Configure(options.limits()?)).await.map(drop)
+    }
+
+    /// Deletes the topic with its messages and groups. Its consumers and subscribers end with `NotFound`.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic. After an error with an unknown outcome, call it again.
+    pub async fn delete(&self) -> Result<()> {
+        let layout = self.read_layout(None).await?;
+        let deletion = async {
+            for partition in &layout.partitions {
+                unless(ErrorKind::NotFound, self.run(partition, layout.id, TopicAction::Close).await)?;
+            }
+            for partition in &layout.partitions {
+                self.delete_keys(partition).await?;
+            }
+            self.client().delete(self.prefix() + SETTINGS).if_revision(layout.revision).await
+        };
+        // A conflict shows that another caller has finished it.
+        unless(ErrorKind::Conflict, deletion.await).map(drop).map_err(unfinished)
+    }
+
+    /// Each step requires that the head is absent, so that a slow caller deletes nothing of a new topic.
+    async fn delete_keys(&self, partition: &Partition) -> Result<()> {
+        let keys = self.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);
+        let delete = |keys: Vec<KeyEntry>| async move {
+            let guarded = Transaction::new().require_absent(partition.head().as_bytes());
+            self.client().transact(keys.into_iter().fold(guarded, |all, one| all.delete(one.key))).await.map(drop)
+        };
+        keys.map_err(|failed| failed.1).try_for_each_concurrent(DELETIONS_AT_ONCE, delete).await
+    }
+
+    /// Runs an action in all partitions, and returns the number of its changes.
+    pub(super) async fn run_everywhere(&self, action: TopicAction) -> Result<u64> {
+        let layout = self.read_layout(None).await?;
+        let runs = layout.partitions.iter().map(|partition| self.run_and_sweep(partition, layout.id, action.clone()));
+        Ok(try_join_all(runs).await.map_err(unfinished)?.into_iter().sum())
+    }
+
+    pub(super) async fn read_layout(&self, deadline: Option<Duration>) -> Result<Arc<Layout>> {
+        let name = name_of(self.name())?;
+        let Some(entry) = self.read(&key_of((self.prefix() + SETTINGS).as_bytes())?, deadline).await? else {
+            return Err(Error::not_applied(ErrorKind::NotFound, format!("there is no topic {name}; create it first")));
+        };
+        let parse = || {
+            let (id, count) =
+                str::from_utf8(entry.value.as_bytes()).ok()?.strip_prefix(FORMAT)?.split_once(" partitions=")?;
+            let partitions = partitions_of(&name, count.parse().ok()?).ok()?;
+            Some(Layout { id: u64::from_str_radix(id, 16).ok()?, partitions, revision: entry.revision })
+        };
+        let foreign = || {
+            invalid(format!(
+                "the key {0}{SETTINGS} is not that of a topic; restore it, or delete the prefix {0}",
+                self.prefix()
+            ))
+        };
+        Ok(lock(&self.0.layout).insert(Arc::new(parse().ok_or_else(foreign)?)).clone())
+    }
+}
+
+fn partitions_of(topic: &Name, count: u32) -> Result<Vec<Partition>> {
+    if !(1..=PARTITIONS_MAX).contains(&count) {
+        return Err(invalid(format!("a topic has 1 to {PARTITIONS_MAX} partitions")));
+    }
+    (0..count).map(|number| Ok(Partition::new(topic, number)?)).collect()
+}
+
+/// `None` for an error of this kind.
+pub(super) fn unless<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>> {
+    result.map(Some).or_else(|error| if error.kind() == kind { Ok(None) } else { Err(error) })
+}

@@ -1,0 +1,163 @@
+//! Publishing, and the part of a transaction that is on a topic. A plain publish is a transaction with only that part.
+
+use std::{
+    sync::atomic::Ordering,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use kv_core::{
+    refusal::Refusal,
+    ring,
+    topic::{TopicAction, TopicCommand},
+};
+use kv_proto::{convert::message_to_value, v1::TopicMessage};
+use tokio::time::{Instant, timeout_at};
+
+use super::{BATCH_MAX, Topic, invalid, unexpected_result};
+use crate::{
+    api::operations::{Call, transaction::Transaction},
+    model::error::{Error, Result},
+};
+
+/// A publish; made by [`Topic::publish`] and [`Topic::publish_batch`].
+#[derive(Clone, Debug)]
+#[must_use = "nothing is published until it is awaited, or given to a transaction"]
+pub struct Publish {
+    topic: Topic,
+    messages: Vec<TopicMessage>,
+    deadline: Option<Duration>,
+}
+
+/// The place of a published message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Published {
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset. The further messages of a batch follow it.
+    pub offset: u64,
+}
+
+impl Topic {
+    /// Publishes a message of up to 1 MiB, less its key and 16 bytes. It is stored once, however often it is sent.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic, `Full` at its limits; otherwise as a put.
+    pub fn publish(&self, value: impl Into<Bytes>) -> Publish {
+        self.publish_batch([value])
+    }
+
+    /// Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none.
+    pub fn publish_batch(&self, values: impl IntoIterator<Item = impl Into<Bytes>>) -> Publish {
+        let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let messages = values.into_iter().map(|value| TopicMessage { value: value.into(), key: Bytes::new(), time_ms });
+        // One too many is enough for a refusal.
+        Publish { topic: self.clone(), messages: messages.take(BATCH_MAX + 1).collect(), deadline: None }
+    }
+}
+
+impl Publish {
+    /// Sets the key. Messages with one key go to one partition; those without take turns. An empty key is none.
+    pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        self.messages.iter_mut().for_each(|message| message.key = key.clone());
+        self
+    }
+
+    /// Sets the deadline of the call.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    async fn command(&self, deadline: Duration) -> Result<TopicCommand> {
+        if self.messages.is_empty() {
+            return Err(invalid("the batch has no message"));
+        }
+        let action =
+            TopicAction::Append(self.messages.iter().map(message_to_value).collect::<std::result::Result<_, _>>()?);
+        let layout = self.topic.layout(Some(deadline)).await?;
+        let count = layout.partitions.len() as u64;
+        let keys = self.messages.iter().map(|message| &message.key).filter(|key| !key.is_empty());
+        let mut chosen = keys.map(|key| ring::position(key).0 % count);
+        let number =
+            chosen.next().unwrap_or_else(|| u64::from(self.topic.0.turn.fetch_add(1, Ordering::Relaxed)) % count);
+        if chosen.any(|other| other != number) {
+            return Err(one_partition());
+        }
+        Ok(TopicCommand { partition: layout.partitions[number as usize].clone(), topic_id: layout.id, action })
+    }
+}
+
+impl IntoFuture for Publish {
+    type Output = Result<Published>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let client = self.topic.client().clone();
+        let deadline = self.deadline.unwrap_or(client.backend.deadline());
+        let transact = client.transact(Transaction::new().on_topic(Ok(TopicPart::Publish(self)))).deadline(deadline);
+        Box::pin(async { transact.await?.published.ok_or_else(unexpected_result) })
+    }
+}
+
+/// The part of a transaction that is on a topic.
+#[derive(Clone, Debug)]
+pub(crate) enum TopicPart {
+    /// Its partition is chosen when the transaction runs.
+    Publish(Publish),
+    Command(Topic, TopicCommand),
+}
+
+impl TopicPart {
+    /// Both parts as one command.
+    pub(crate) fn and(mut self, other: Self) -> Result<Self> {
+        match (&mut self, other) {
+            (Self::Publish(all), Self::Publish(more)) if all.topic.name() == more.topic.name() => {
+                all.messages.extend(more.messages);
+                all.messages.truncate(BATCH_MAX + 1);
+            }
+            (Self::Command(_, all), Self::Command(_, more)) if all.partition == more.partition => {
+                match (&mut all.action, more.action) {
+                    (TopicAction::Ack(group, all), TopicAction::Ack(same, more)) if *group == same => all.extend(more),
+                    _ => return Err(one_partition()),
+                }
+            }
+            _ => return Err(one_partition()),
+        }
+        Ok(self)
+    }
+
+    pub(crate) async fn command(&self, deadline: Instant) -> Result<TopicCommand> {
+        match self {
+            Self::Publish(publish) => publish.command(deadline.saturating_duration_since(Instant::now())).await,
+            Self::Command(_, command) => Ok(command.clone()),
+        }
+    }
+
+    /// Whether this error is the refusal of its command.
+    pub(crate) fn has_caused(&self, error: &Error) -> bool {
+        matches!(self, Self::Command(_, command) if error.key() == Some(command.partition.head().as_bytes()))
+    }
+
+    /// Takes the refusal of its command. `Ok` if the transaction is to be sent again.
+    pub(crate) async fn refused(&self, command: &TopicCommand, refusal: Refusal, deadline: Instant) -> Result<()> {
+        let (Self::Publish(Publish { topic, .. }) | Self::Command(topic, _)) = self;
+        let error = topic.refused(refusal);
+        match refusal {
+            Refusal::Again if Instant::now() < deadline => Ok(()),
+            // A publisher goes on with a topic that was created anew.
+            Refusal::NoTopic if self.command(deadline).await?.topic_id != command.topic_id => Ok(()),
+            Refusal::Full => Err(timeout_at(deadline, topic.why_full(command)).await.ok().flatten().unwrap_or(error)),
+            Refusal::Late => Err(error.with_key(command.partition.head().as_bytes())),
+            _ => Err(error),
+        }
+    }
+}
+
+fn one_partition() -> Error {
+    invalid(
+        "a transaction either publishes to one partition, or acknowledges in one partition for one group; divide it",
+    )
+}

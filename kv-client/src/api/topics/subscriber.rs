@@ -1,0 +1,229 @@
+//! Subscribers: each reads the head of a partition, then its next messages, and waits when there are none. The cluster
+//! keeps nothing for them.
+//!
+//! Invariant: a batch is given out only after a later read has shown the same topic, and the same last message. So a
+//! subscriber notices that offsets were given again, after a deletion or a restore.
+
+use std::{
+    collections::VecDeque,
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use futures_util::{
+    Stream, StreamExt, TryStreamExt,
+    future::{try_join, try_join_all},
+    stream::{self, BoxStream},
+};
+use kv_core::topic::{Awaited, Cursor, Head};
+
+use super::{
+    BATCH_MAX, Message, Position, Start, Topic, invalid,
+    lifecycle::Layout,
+    turns::{Reader, Turns},
+};
+use crate::{
+    api::operations::Call,
+    model::error::{Error, ErrorKind, Result},
+};
+
+/// A batch has about so many bytes by the average of the partition, and ends at twice as many.
+const BATCH_BYTES: u64 = 1024 * 1024;
+const READS_AT_ONCE: usize = 32;
+
+/// The start of a subscriber; made by [`Topic::subscribe`].
+#[derive(Clone, Debug)]
+#[must_use = "nothing is read until it is awaited"]
+pub struct Subscribe {
+    topic: Topic,
+    start: Start,
+}
+
+/// An item of a [`Subscriber`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Received {
+    /// The next message of its partition.
+    Message(Message),
+    /// The next messages of a partition are gone: age or a limit has dropped them, or all groups of a queue have settled them.
+    Dropped {
+        /// The partition.
+        partition: u32,
+        /// Their number.
+        count: u64,
+    },
+}
+
+impl Topic {
+    /// Follows all messages from now on, each once, and those of a partition in their order.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic; `HistoryLost` for a position from before a deletion or a restore.
+    pub fn subscribe(&self) -> Subscribe {
+        Subscribe { topic: self.clone(), start: Start::Now }
+    }
+}
+
+impl Subscribe {
+    /// Begins elsewhere: at [`Start::Oldest`], or at a [`Position`].
+    pub fn from(self, start: impl Into<Start>) -> Self {
+        Self { start: start.into(), ..self }
+    }
+
+    async fn begin(self) -> Result<Subscriber> {
+        let (layout, topic) = (self.topic.read_layout(None).await?, self.topic);
+        let (count, topic_id) = (layout.partitions.len(), layout.id);
+        let cursors = match &self.start {
+            Start::At(position) if position.topic_id != topic_id => return Err(history_lost(&topic)),
+            Start::At(position) if position.cursors.len() != count => {
+                return Err(invalid("the position is cut short; give its whole text"));
+            }
+            Start::At(position) => position.cursors.clone(),
+            Start::Oldest | Start::Now => vec![Cursor::default(); count],
+        };
+        let mut reads = Reads { topic, layout, cursors, turns: Turns::default() };
+        let heads = try_join_all((0..count).map(|number| reads.checked_head(number))).await?;
+        for (number, head) in heads.iter().enumerate() {
+            if self.start == Start::Now {
+                reads.cursors[number].next = head.next;
+            }
+            reads.turns.again(number);
+        }
+        let position = Position { topic_id, cursors: reads.cursors.clone() };
+        Ok(Subscriber { batches: reads.into_stream(), read: VecDeque::new(), position })
+    }
+}
+
+impl IntoFuture for Subscribe {
+    type Output = Result<Subscriber>;
+    type IntoFuture = Call<Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.begin())
+    }
+}
+
+struct Reads {
+    topic: Topic,
+    layout: Arc<Layout>,
+    cursors: Vec<Cursor>,
+    turns: Turns,
+}
+
+/// An item, with the cursor behind it.
+type Item = (Received, Cursor);
+
+impl Reader for Reads {
+    type Item = Item;
+
+    async fn read(&mut self) -> Result<Vec<Item>> {
+        let number = self.turns.next().await?;
+        let batch = self.batch(number).await;
+        if let Some((_, cursor)) = batch.as_ref().ok().and_then(|(items, _)| items.last()) {
+            self.cursors[number] = *cursor;
+        }
+        let next = self.cursors[number].next;
+        if batch.as_ref().is_ok_and(|(_, end)| next < *end) {
+            self.turns.again(number);
+        } else {
+            self.turns.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1);
+        }
+        Ok(batch?.0)
+    }
+}
+
+impl Reads {
+    /// The next items of a partition, and the offset at which it ends.
+    async fn batch(&self, number: usize) -> Result<(Vec<Item>, u64)> {
+        let (topic, partition, mut next) = (&self.topic, &self.layout.partitions[number], self.cursors[number].next);
+        let head = topic.head(partition, self.layout.id).await?;
+        let count = (BATCH_BYTES / (head.bytes / head.stored.count().max(1)).max(1)).clamp(1, BATCH_MAX as u64);
+        let offsets: Vec<_> = head.stored.from(next).take(count as usize).collect();
+        let read =
+            |offset| async move { Ok::<_, Error>((offset, topic.read(&partition.message(offset), None).await?)) };
+        let (mut entries, mut items) = (stream::iter(offsets).map(read).buffered(READS_AT_ONCE), Vec::new());
+        let dropped = |from: u64, next: u64| {
+            (from < next).then(|| {
+                (Received::Dropped { partition: number as u32, count: next - from }, Cursor { next, last_hash: 0 })
+            })
+        };
+        let (mut bytes, mut unread) = (0, next);
+        while bytes < 2 * BATCH_BYTES
+            && let Some((offset, entry)) = entries.try_next().await?
+        {
+            unread = offset + 1;
+            let Some(entry) = entry else { continue };
+            items.extend(dropped(next, offset));
+            items.push((Received::Message(Message::of(number, offset, &entry)), Cursor::behind(offset, &entry)));
+            (next, bytes) = (unread, bytes + entry.value.as_bytes().len() as u64);
+        }
+        items.extend(dropped(next, head.stored.from(unread).next().unwrap_or(head.next)));
+        Ok((items, self.checked_head(number).await?.next))
+    }
+
+    /// The head of a partition, if that still has the history which its cursor is from.
+    async fn checked_head(&self, number: usize) -> Result<Head> {
+        let (partition, cursor) = (&self.layout.partitions[number], self.cursors[number]);
+        let last = async {
+            let Some(offset) = cursor.last() else { return Ok(None) };
+            self.topic.read(&partition.message(offset), None).await
+        };
+        let (head, last) = try_join(self.topic.head(partition, self.layout.id), last).await?;
+        if cursor.fits(&head, last.as_ref()) { Ok(head) } else { Err(history_lost(&self.topic)) }
+    }
+}
+
+fn history_lost(topic: &Topic) -> Error {
+    let name = topic.name();
+    let message = format!(
+        "the position is of another topic, or {name} was restored or created anew since; subscribe from the start, or from now"
+    );
+    Error::not_applied(ErrorKind::HistoryLost, message)
+}
+
+/// The messages of a topic, as a [`Stream`]; made by [`Topic::subscribe`].
+///
+/// It goes on after an error that may pass, such as a long outage. It ends after any other, as when the topic is deleted.
+#[must_use = "nothing is read until the stream is"]
+pub struct Subscriber {
+    batches: BoxStream<'static, Result<Vec<Item>>>,
+    read: VecDeque<Item>,
+    position: Position,
+}
+
+impl Subscriber {
+    /// Waits for the next item. None is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<Received>> {
+        StreamExt::next(self).await
+    }
+
+    /// The position behind the last item that it has given out.
+    #[must_use]
+    pub fn position(&self) -> &Position {
+        &self.position
+    }
+}
+
+impl Stream for Subscriber {
+    type Item = Result<Received>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        while self.read.is_empty()
+            && let Some(batch) = ready!(self.batches.poll_next_unpin(context))
+        {
+            self.read = batch?.into();
+        }
+        Poll::Ready(self.read.pop_front().map(|(item, cursor)| {
+            let (Received::Message(Message { partition, .. }) | Received::Dropped { partition, .. }) = &item;
+            self.position.cursors[*partition as usize] = cursor;
+            Ok(item)
+        }))
+    }
+}
+
+impl fmt::Debug for Subscriber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscriber").field("position", &self.position).finish_non_exhaustive()
+    }
+}

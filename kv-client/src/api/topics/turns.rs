@@ -1,0 +1,90 @@
+//! Chooses the partition that a consumer or a subscriber reads next. Those with messages take turns, and a task waits
+//! at the leader of each other one.
+
+use std::{collections::VecDeque, time::Duration};
+
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use kv_core::topic::{Awaited, Wait};
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{Topic, lifecycle::Layout};
+use crate::model::{
+    error::{Error, ErrorKind, Result},
+    operation::{Answer, Operation},
+};
+
+/// A wait is renewed after this time. A leader that falls silent delays messages by up to a second more than this.
+const WAIT: Duration = Duration::from_secs(3);
+/// The pause after a failure, so that one which comes at once is not repeated in a busy loop.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Each partition is either ready, waited for, or being read.
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    ready: VecDeque<usize>,
+    waits: JoinSet<usize>,
+}
+
+impl Turns {
+    /// The next partition that may have messages. The caller gives it back.
+    pub(super) async fn next(&mut self) -> Result<usize> {
+        self.ready.extend(std::iter::from_fn(|| self.waits.try_join_next()).flatten());
+        match self.ready.pop_front() {
+            Some(number) => Ok(number),
+            None => self.waits.join_next().await.and_then(std::result::Result::ok).ok_or_else(ended),
+        }
+    }
+
+    /// Takes a partition back that may have more.
+    pub(super) fn again(&mut self, number: usize) {
+        self.ready.push_back(number);
+    }
+
+    /// Takes a partition back that has nothing now. If the wait fails, the next read will tell why.
+    pub(super) fn wait(&mut self, topic: &Topic, layout: &Layout, number: usize, awaited: Awaited, count: u32) {
+        let (backend, partition) = (topic.client().backend.clone(), layout.partitions[number].clone());
+        let wait = Wait { partition, topic_id: layout.id, awaited, count, millis: WAIT.as_millis() as u64 };
+        self.waits.spawn(async move {
+            loop {
+                match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * WAIT)).await {
+                    Ok(Answer::Awaited(false)) => continue,
+                    Ok(_) => {}
+                    Err(_) => sleep(PAUSE).await,
+                }
+                return number;
+            }
+        });
+    }
+}
+
+pub(super) fn ended() -> Error {
+    Error::not_applied(ErrorKind::Internal, "the runtime of the client has ended")
+}
+
+/// Reads a topic batch by batch.
+pub(super) trait Reader: Send + Sized + 'static {
+    type Item: Send;
+
+    /// The next batch, which may be empty.
+    fn read(&mut self) -> impl Future<Output = Result<Vec<Self::Item>>> + Send;
+
+    /// All batches. The stream goes on after an error that may pass, and ends after any other.
+    fn into_stream(self) -> BoxStream<'static, Result<Vec<Self::Item>>> {
+        let next = |state: Option<(Self, bool)>| async move {
+            let (mut reader, has_failed) = state?;
+            if has_failed {
+                sleep(PAUSE).await;
+            }
+            let batch = reader.read().await;
+            let may_pass = |error: &Error| {
+                error.is_transient() || matches!(error.kind(), ErrorKind::SessionExpired | ErrorKind::Corrupt)
+            };
+            let state = batch.as_ref().err().is_none_or(may_pass).then_some((reader, batch.is_err()));
+            Some((batch, state))
+        };
+        stream::unfold(Some((self, false)), next).fuse().boxed()
+    }
+}

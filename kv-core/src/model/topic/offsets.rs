@@ -1,0 +1,117 @@
+//! A set of offsets, as ranges.
+//!
+//! A queue deletes each message when it is settled, so one dead message may be followed by millions of absent ones.
+//! With ranges, nobody has to look those up.
+
+use std::ops::Range;
+
+use smallvec::SmallVec;
+
+use crate::model::codec::{CodecError, Reader, put_varint};
+
+/// No offset, and no other count in a record, is above this. So no sum of two overflows.
+pub(super) const NUMBER_MAX: u64 = 1 << 62;
+
+/// Ascending ranges of offsets. None is empty, and none touches the next.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Offsets(SmallVec<[Range<u64>; 2]>);
+
+impl Offsets {
+    /// The offsets from this one on, ascending.
+    pub fn from(&self, offset: u64) -> impl Iterator<Item = u64> + use<'_> {
+        self.ranges_from(offset).flatten()
+    }
+
+    /// Their number.
+    #[must_use]
+    pub fn count_from(&self, offset: u64) -> u64 {
+        self.ranges_from(offset).map(|range| range.end - range.start).sum()
+    }
+
+    /// The number of all offsets.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.count_from(0)
+    }
+
+    /// The lowest offset.
+    #[must_use]
+    pub fn first(&self) -> Option<u64> {
+        self.0.first().map(|range| range.start)
+    }
+
+    /// Whether it has this offset.
+    #[must_use]
+    pub fn contains(&self, offset: u64) -> bool {
+        self.0.get(self.place(offset)).is_some_and(|range| range.start <= offset)
+    }
+
+    /// Adds an offset that it does not have.
+    pub(super) fn insert(&mut self, offset: u64) {
+        debug_assert!(!self.contains(offset), "an offset is added once");
+        let at = self.place(offset);
+        let follows = at > 0 && self.0[at - 1].end == offset;
+        match (follows, self.0.get(at).is_some_and(|next| next.start == offset + 1)) {
+            (true, true) => self.0[at - 1].end = self.0.remove(at).end,
+            (true, false) => self.0[at - 1].end += 1,
+            (false, true) => self.0[at].start = offset,
+            (false, false) => self.0.insert(at, offset..offset + 1),
+        }
+    }
+
+    /// Removes an offset, and returns whether it was there.
+    pub(super) fn remove(&mut self, offset: u64) -> bool {
+        let at = self.place(offset);
+        let Some(range) = self.0.get_mut(at).filter(|range| range.start <= offset) else { return false };
+        match (range.start == offset, range.end == offset + 1) {
+            (true, true) => _ = self.0.remove(at),
+            (true, false) => range.start += 1,
+            (false, true) => range.end -= 1,
+            (false, false) => {
+                let end = std::mem::replace(&mut range.end, offset);
+                self.0.insert(at + 1, offset + 1..end);
+            }
+        }
+        true
+    }
+
+    /// The first range that ends behind this offset.
+    fn place(&self, offset: u64) -> usize {
+        self.0.partition_point(|range| range.end <= offset)
+    }
+
+    fn ranges_from(&self, offset: u64) -> impl Iterator<Item = Range<u64>> + use<'_> {
+        self.0[self.place(offset)..].iter().map(move |range| range.start.max(offset)..range.end)
+    }
+
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.0.len() as u64);
+        let mut lowest = 0;
+        for range in &self.0 {
+            put_varint(out, range.start - lowest);
+            put_varint(out, range.end - range.start - 1);
+            lowest = range.end + 1;
+        }
+    }
+
+    /// Reads a set of offsets below `next`.
+    pub(super) fn decode(reader: &mut Reader, next: u64) -> Result<Self, CodecError> {
+        let (count, mut lowest) = (reader.count(2)?, 0);
+        let mut ranges = SmallVec::with_capacity(count);
+        for _ in 0..count {
+            let start = lowest + number(reader)?;
+            let end = start + number(reader)? + 1;
+            if end > next {
+                return Err(CodecError("offsets below the next one"));
+            }
+            ranges.push(start..end);
+            lowest = end + 1;
+        }
+        Ok(Self(ranges))
+    }
+}
+
+/// Reads a number up to [`NUMBER_MAX`].
+pub(super) fn number(reader: &mut Reader) -> Result<u64, CodecError> {
+    Some(reader.varint()?).filter(|number| *number <= NUMBER_MAX).ok_or(CodecError("a number within bounds"))
+}

@@ -1,0 +1,148 @@
+//! The leader's part in topics: waits for messages, lookups that miss, and expiry.
+
+use super::*;
+use crate::model::{
+    command::{Transacted, Transaction},
+    topic::{Awaited, Head, Limits, Name, Partition, TopicAction, TopicCommand, Wait},
+    types::Ttl,
+};
+
+struct Stage {
+    cluster: Cluster,
+    partition: Partition,
+    shard: ShardId,
+    node: NodeId,
+}
+
+fn group() -> Name {
+    Name::new("g").unwrap()
+}
+
+fn append(count: usize) -> TopicAction {
+    TopicAction::Append(vec![Value::new("m").unwrap(); count])
+}
+
+fn claim() -> TopicAction {
+    TopicAction::Claim { group: group(), count: 1, visibility: Ttl::from_millis(1_000).unwrap() }
+}
+
+impl Stage {
+    fn new(nodes: u64, limits: Limits, settings: Settings) -> Self {
+        let (mut cluster, partition) = (Cluster::start(nodes, 1, &settings), Partition::new(&group(), 0).unwrap());
+        cluster.raise_level();
+        let ((shard, node), head) =
+            (cluster.place(partition.head()), Head { limits, groups: vec![group()], ..Head::default() });
+        let create = Write {
+            key: partition.head().clone(),
+            action: Action::Put(Value::new(head.encode()).unwrap()),
+            ..write("-", "")
+        };
+        cluster.answer(node, shard, put(create, Durability::Sync)).unwrap();
+        Self { cluster, partition, shard, node }
+    }
+
+    fn ask(&mut self, operation: Operation) -> RequestId {
+        let request = self.cluster.ask(self.node, self.shard, operation);
+        self.cluster.settle();
+        request
+    }
+
+    fn send(&mut self, action: TopicAction) -> RequestId {
+        let topic = Some(Box::new(TopicCommand { partition: self.partition.clone(), topic_id: 0, action }));
+        self.ask(Operation::Transact(Box::new(Transaction { topic, ..Transaction::default() })))
+    }
+
+    fn run(&mut self, action: TopicAction) {
+        let request = self.send(action);
+        let answer = &self.cluster.hooks.replies[&request];
+        assert!(
+            matches!(answer, Ok(Answer::Transacted(done)) if matches!(**done, Transacted::Committed { .. })),
+            "{answer:?}"
+        );
+    }
+
+    fn wait(&mut self, awaited: Awaited) -> RequestId {
+        let wait = Wait { partition: self.partition.clone(), topic_id: 0, awaited, count: 1, millis: 2_000 };
+        self.ask(Operation::AwaitMessages(Box::new(wait)))
+    }
+
+    fn woken<const N: usize>(&self, waits: [RequestId; N]) -> [bool; N] {
+        waits.map(|wait| self.cluster.hooks.replies.get(&wait) == Some(&Ok(Answer::Awaited(true))))
+    }
+
+    fn head(&mut self) -> Head {
+        let get = Operation::Get { key: self.partition.head().clone(), consistency: Consistency::Linearizable };
+        let Ok(Answer::Got { entry, .. }) = self.cluster.answer(self.node, self.shard, get) else { panic!("no read") };
+        Head::decode(entry.unwrap()).unwrap()
+    }
+}
+
+#[test]
+fn a_message_wakes_all_subscribers_and_one_consumer_and_the_next_when_it_is_due_again() {
+    let mut stage = Stage::new(3, Limits::default(), Settings::default());
+    let consumers = [(); 4].map(|()| stage.wait(Awaited::Claimable(group())));
+    let subscribers = [(); 2].map(|()| stage.wait(Awaited::Offset(0)));
+    assert_eq!((stage.woken(consumers), stage.woken(subscribers)), ([false; 4], [false; 2]));
+    stage.run(append(1));
+    assert_eq!((stage.woken(consumers), stage.woken(subscribers)), ([true, false, false, false], [true; 2]));
+    stage.run(claim());
+    stage.cluster.run_ticks(18);
+    assert_eq!(stage.woken(consumers), [true, false, false, false]);
+    while stage.woken([consumers[1]]) == [false] {
+        assert!(!stage.cluster.hooks.replies.contains_key(&consumers[1]));
+        stage.cluster.run_ticks(1);
+    }
+    assert_eq!(stage.woken(consumers), [true, true, false, false]);
+    stage.cluster.run_ticks(2);
+    assert_eq!(stage.woken(consumers), [true; 4], "the second has not claimed it");
+}
+
+#[test]
+fn a_wait_ends_with_its_time_with_the_leadership_and_with_the_topic() {
+    let mut stage = Stage::new(3, Limits::default(), Settings::default());
+    let wait = stage.wait(Awaited::Claimable(group()));
+    stage.cluster.run_ticks(41);
+    assert_eq!(stage.cluster.hooks.replies[&wait], Ok(Answer::Awaited(false)));
+    let (wait, to) = (stage.wait(Awaited::Offset(0)), NodeId(stage.node.0 % 3 + 1));
+    stage.ask(Operation::TransferLeader { to });
+    assert!(stage.cluster.hooks.replies[&wait].is_err());
+    stage.node = to;
+    let waits = [stage.wait(Awaited::Offset(0)), stage.wait(Awaited::Claimable(group()))];
+    stage.run(TopicAction::Close);
+    assert_eq!(stage.woken(waits), [true; 2]);
+}
+
+#[test]
+fn all_messages_that_are_due_expire_in_one_tick() {
+    let mut stage =
+        Stage::new(3, Limits { age_max: Ttl::from_millis(1_000).ok(), ..Limits::default() }, Settings::default());
+    (0..20).for_each(|_| stage.run(append(128)));
+    stage.cluster.run_ticks(18);
+    assert_eq!(stage.head().stored.count(), 2_560);
+    stage.cluster.run_ticks(4);
+    let head = stage.head();
+    assert_eq!((head.stored.count(), head.bytes, head.dropped), (0, 0, 2_560));
+}
+
+#[test]
+fn commands_and_waits_fetch_the_keys_that_they_compute() {
+    let limits = Limits { messages_max: 3, drops_oldest: true, ..Limits::default() };
+    let mut stage = Stage::new(1, limits, Settings { active_bytes_max: 4_000, ..Settings::default() });
+    stage.run(append(3));
+    stage.ask(put(write("filler", &"v".repeat(5_000)), Durability::Sync));
+    stage.cluster.stores[&stage.node].is_cold.set(true);
+    let (wait, sent) = (stage.wait(Awaited::Claimable(group())), stage.send(append(2)));
+    let mut fetched = Vec::new();
+    while let Some(fetch) = stage.cluster.hooks.fetches.pop() {
+        fetched.push(format!("{:?}", fetch.lookup));
+        stage.cluster.give(stage.node, Input::Fetched(Box::new(fetch)));
+        stage.cluster.settle();
+    }
+    assert!(stage.woken([wait]) == [true] && stage.cluster.hooks.replies[&sent].is_ok());
+    let was_fetched = |end: &str| fetched.iter().any(|key| key.contains(end));
+    assert_eq!(
+        ["}head", "}g/g", "000\"", "001\"", "002\""].map(was_fetched),
+        [true, true, true, true, false],
+        "{fetched:?}"
+    );
+}

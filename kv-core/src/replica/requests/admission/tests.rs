@@ -1,0 +1,37 @@
+//! Tests of admission that need no replica.
+
+use super::*;
+use crate::model::types::{Revision, Sequence, SessionId, UserId};
+
+#[test]
+fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
+    use Durability::{Async, Sync};
+    let plain = Write {
+        key: Key::new("a").expect("it is short"),
+        action: Action::Delete,
+        condition: Condition::Always,
+        return_previous: false,
+        session: None,
+    };
+    let stamp = crate::model::command::SessionStamp {
+        session: SessionId(1),
+        sequence: Sequence(1),
+        floor: Sequence(1),
+        user: UserId::NOBODY,
+    };
+    let in_session = Write { session: Some(stamp), ..plain.clone() };
+    let others = [
+        Write { condition: Condition::Absent, ..plain.clone() },
+        Write { condition: Condition::RevisionIs(Revision(1)), ..in_session.clone() },
+        Write { return_previous: true, ..plain.clone() },
+    ];
+    for write in [plain, in_session] {
+        assert_eq!(durability_of(&write, None, Async), Async);
+        assert_eq!(durability_of(&write, Some(Sync), Async), Sync);
+    }
+    for write in others {
+        assert_eq!(durability_of(&write, None, Async), Sync);
+        // It is refused, as it can't be what was requested.
+        assert_eq!(durability_of(&write, Some(Async), Sync), Async);
+    }
+}

@@ -1,0 +1,201 @@
+//! Consumers and subscribers that wait at the leader for messages.
+//!
+//! The leader looks at a partition again when it has applied a command on it, and when a delivery becomes due. It wakes
+//! consumers in the order of their arrival, and only as many as there are messages. A woken consumer may have ended. So
+//! if no claim follows for a whole tick, the leader wakes them all.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use super::refusals::{check_leading, check_row};
+use crate::{
+    model::{
+        command::Command,
+        error::{Error, RETRY_MUCH_LATER_MS},
+        topic::{Awaited, Partition, TopicAction, WAIT_MILLIS_MAX, Wait},
+        types::{LogTime, RequestId, Time},
+    },
+    replica::{consensus::Consensus, machine::Machine},
+    state::Tree,
+    storage::disk::{StateStore, StoreError},
+    turn::{
+        Context,
+        fetch::{FetchNumber, KEY_MISSES_MAX, Purpose},
+        io::Answer,
+    },
+};
+
+/// The waits at one replica.
+#[derive(Debug, Default)]
+pub(super) struct TopicWaits {
+    /// By the id of the topic and the awaited messages.
+    lines: BTreeMap<Partition, BTreeMap<(u64, Awaited), Line>>,
+    /// The partitions to look at.
+    changed: BTreeSet<Partition>,
+    fetching: BTreeMap<FetchNumber, Partition>,
+    count: usize,
+}
+
+/// The waits for the same messages.
+#[derive(Debug, Default)]
+struct Line {
+    waiters: VecDeque<Waiter>,
+    /// The number of messages that woken consumers are about to claim.
+    promised: u64,
+    /// Ticks for which some were promised, and no claim has come.
+    silent_ticks: u8,
+    next_due: Option<LogTime>,
+    fetch: Option<FetchNumber>,
+    misses: u8,
+}
+
+#[derive(Debug)]
+struct Waiter {
+    request: RequestId,
+    count: u32,
+    /// By the steady clock.
+    until: Time,
+}
+
+impl TopicWaits {
+    /// Checks that this replica takes a wait. Waits have a bound of their own, so that they keep no write out.
+    pub(super) fn check<S: StateStore>(
+        &self,
+        wait: &Wait,
+        consensus: &Consensus,
+        machine: &Machine,
+        cx: &Context<'_, S>,
+    ) -> Result<(), Error> {
+        check_leading(consensus, machine, cx)?;
+        if self.count >= cx.settings.waiting_requests_max {
+            return Err(Error::overloaded(
+                "too many consumers and subscribers wait at this shard",
+                RETRY_MUCH_LATER_MS,
+            ));
+        }
+        machine.state().map_or(Ok(()), |state| check_row(state, None, wait.partition.head(), consensus, cx))
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.lines.is_empty()
+    }
+
+    pub(super) fn queue<S>(&mut self, request: RequestId, deadline: Time, wait: Wait, cx: &Context<'_, S>) {
+        let until =
+            cx.steady.plus_micros((1_000 * wait.millis.min(WAIT_MILLIS_MAX)).min(deadline.micros_since(cx.now)));
+        self.changed.insert(wait.partition.clone());
+        let line = self.lines.entry(wait.partition).or_default().entry((wait.topic_id, wait.awaited)).or_default();
+        line.waiters.push_back(Waiter { request, count: wait.count.max(1), until });
+        self.count += 1;
+    }
+
+    /// Notes the partitions of the commands that were just applied.
+    #[inline(never)]
+    pub(super) fn note_applied(&mut self, commands: &[Command]) {
+        if commands.iter().any(|command| matches!(command, Command::Split(_))) {
+            self.changed.extend(self.lines.keys().cloned());
+        }
+        for command in commands.iter().filter_map(Command::on_topic) {
+            let Some(lines) = self.lines.get_mut(&command.partition) else { continue };
+            self.changed.insert(command.partition.clone());
+            if let TopicAction::Claim { group, count, .. } = &command.action
+                && let Some(line) = lines.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
+            {
+                (line.promised, line.silent_ticks) = (line.promised.saturating_sub((*count).into()), 0);
+            }
+        }
+    }
+
+    /// Takes the end of a fetch, and returns whether it was one of its own.
+    pub(super) fn fetched(&mut self, number: FetchNumber) -> bool {
+        self.fetching.remove(&number).map(|partition| self.changed.insert(partition)).is_some()
+    }
+
+    /// Ends the waits whose time is over.
+    pub(super) fn tick<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
+        let now = machine.time(cx);
+        for (partition, lines) in &mut self.lines {
+            for line in lines.values_mut() {
+                self.count -= line.waiters.len();
+                line.waiters.retain(|waiter| {
+                    let is_over = waiter.until <= cx.steady;
+                    is_over.then(|| cx.reply(waiter.request, Ok(Answer::Awaited(false))));
+                    !is_over
+                });
+                self.count += line.waiters.len();
+                line.silent_ticks = if line.promised > 0 { line.silent_ticks.saturating_add(1) } else { 0 };
+                if line.silent_ticks > 1 || line.misses > 0 || line.next_due.is_some_and(|due| due <= now) {
+                    self.changed.insert(partition.clone());
+                }
+            }
+            lines.retain(|_, line| !line.waiters.is_empty());
+        }
+        self.lines.retain(|_, lines| !lines.is_empty());
+    }
+
+    /// Takes out all waits.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = RequestId> + use<> {
+        let lines = std::mem::take(self).lines.into_values().flat_map(BTreeMap::into_values);
+        lines.flat_map(|line| line.waiters).map(|waiter| waiter.request)
+    }
+
+    /// Ends the waits for which there are messages.
+    ///
+    /// # Errors
+    /// If the key index fails. The waits go on with the state that is loaded then.
+    #[inline(never)]
+    pub(super) fn answer<S: StateStore>(
+        &mut self,
+        consensus: &Consensus,
+        machine: &Machine,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), StoreError> {
+        let (Some(state), now) = (machine.state(), machine.time(cx)) else { return Ok(()) };
+        while let Some(partition) = self.changed.first() {
+            let lines = self.lines.get_mut(partition).into_iter().flatten();
+            for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
+                if line.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
+                    continue;
+                }
+                // Head and group may each miss.
+                let may_wait = line.misses >= 2 * KEY_MISSES_MAX && cx.budget.take_wait_of_read();
+                let look =
+                    |tree: &Tree<'_, S>| state.look(tree, |lookup| awaited.outlook(partition, *topic_id, now, lookup));
+                match Tree::attempt(cx.store, consensus.id(), may_wait, look)? {
+                    Ok(outlook) => {
+                        (line.next_due, line.misses) = (outlook.next_due, 0);
+                        // After a split the callers go on at the child.
+                        self.count -=
+                            line.wake(if state.owns(partition.head()) { outlook.ready } else { u64::MAX }, cx);
+                    }
+                    Err(miss) => {
+                        (line.fetch, line.misses) = (cx.outbox.fetches.begin(), line.misses.saturating_add(1));
+                        if let Some(number) = line.fetch {
+                            cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Read(number));
+                            self.fetching.insert(number, partition.clone());
+                        }
+                    }
+                }
+            }
+            self.changed.pop_first();
+        }
+        Ok(())
+    }
+}
+
+impl Line {
+    /// Wakes waiters for so many messages, and returns their number.
+    fn wake<S: StateStore>(&mut self, ready: u64, cx: &mut Context<'_, S>) -> usize {
+        let (before, wakes_all) = (self.waiters.len(), ready == u64::MAX || (ready > 0 && self.silent_ticks > 1));
+        if self.silent_ticks > 1 {
+            (self.promised, self.silent_ticks) = (0, 0);
+        }
+        while (wakes_all || self.promised < ready)
+            && let Some(waiter) = self.waiters.pop_front()
+        {
+            self.promised += u64::from(waiter.count);
+            cx.reply(waiter.request, Ok(Answer::Awaited(true)));
+        }
+        self.promised = self.promised.min(ready);
+        before - self.waiters.len()
+    }
+}

@@ -1,0 +1,89 @@
+//! The writes that a shard computes: those of increments in transactions, and of commands on topics. No entry has their
+//! keys or values, so the state keeps them for the history until the entry is applied.
+
+use std::collections::BTreeMap;
+
+use super::writer::{Writer, find, look};
+use crate::{
+    model::{
+        command::{
+            Transaction,
+            two_phase::{Change, Granted},
+        },
+        counter,
+        refusal::Refusal,
+        topic::{Lookup, Moment, Partition, PlannedWrite, TopicResult, after_expiry},
+        types::{Revision, Value},
+    },
+    storage::disk::{StateStore, StoreError},
+};
+
+/// The result of the command on a topic, and the revision of each increment.
+type Computed = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
+
+impl<S: StateStore> Writer<'_, S> {
+    /// Does a transaction's command on a topic and its increments of own keys, or refuses all of them.
+    #[inline(never)]
+    pub(super) fn compute(&mut self, transaction: &Transaction, granted: &[Granted]) -> Result<Computed, StoreError> {
+        let (mut sums, mut revisions) = (Vec::new(), vec![Revision(0); transaction.increments.len()]);
+        for ((key, by), revision) in transaction.increments.iter().zip(&mut revisions) {
+            if let Some(lock) = find(granted, key) {
+                *revision = lock.revision;
+                continue;
+            }
+            let old = self.read(key)?;
+            match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
+                Ok(sum) => sums.push((key, counter::value_of(sum), old.and_then(|old| old.deadline), revision)),
+                Err(reason) => return Ok(Err(reason.into())),
+            }
+        }
+        let mut result = None;
+        if let Some(command) = &transaction.topic {
+            let moment = Moment { time: self.header.time, revision: self.header.revision.next() };
+            let plan = self.look(|lookup| command.plan(moment, lookup))?;
+            plan.writes.into_iter().try_for_each(|write| self.write_planned(write))?;
+            match plan.result {
+                Ok(done) => result = Some(done),
+                Err(refusal) => return Ok(Err(refusal)),
+            }
+        }
+        for (key, value, deadline, revision) in sums {
+            *revision = self.put(key, deadline, &value, deadline);
+            self.computed.push(Change { key: key.clone(), value: Some(value), revision: *revision, place: *revision });
+        }
+        Ok(Ok((result, revisions)))
+    }
+
+    /// Takes expired messages out of their heads. Each has its offset and its bytes.
+    pub(crate) fn note_expired(&mut self, expired: BTreeMap<Partition, Vec<(u64, usize)>>) -> Result<(), StoreError> {
+        for (partition, messages) in expired {
+            let write = self.look(|lookup| after_expiry(&partition, &messages, lookup))?;
+            write.into_iter().try_for_each(|write| self.write_planned(write))?;
+        }
+        Ok(())
+    }
+
+    fn look<T>(&self, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
+        look(self.memtables, self.tree, rule)
+    }
+
+    fn write_planned(&mut self, write: PlannedWrite) -> Result<(), StoreError> {
+        let (revision, key, value) = match write {
+            PlannedWrite::Put(key, value, ttl) => {
+                (self.put(&key, None, &value, ttl.map(|ttl| self.deadline_after(ttl))), key, Some(value))
+            }
+            PlannedWrite::PutGroup(key, record) => {
+                *self.read_bytes += record.as_bytes().len();
+                (self.put(&key, None, &record, None), key, Some(Value::default()))
+            }
+            PlannedWrite::Delete(key) => {
+                let old = self.read(&key)?;
+                (self.delete(&key, old.as_ref()), key, None)
+            }
+        };
+        if revision > Revision(0) {
+            self.computed.push(Change { key, value, revision, place: revision });
+        }
+        Ok(())
+    }
+}
