@@ -234,6 +234,10 @@ impl Kv for Echo {
         not_here()
     }
 
+    async fn execute(&self, _: Request<v1::ExecuteRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        not_here()
+    }
+
     async fn transact(&self, _: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
         not_here()
     }

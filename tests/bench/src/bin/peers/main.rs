@@ -10,7 +10,7 @@
 //! With `--bounds` it measures scans, watches, transactions, expiry and failover instead: see [`bounds`]. With `--loops`
 //! it measures one node by the number of its event loops: see [`loops`]. With `--manual` it runs a fixed set of all
 //! three, and writes docs/benchmarks.md: see [`steps`]. With `--etcd` it is only the client of an etcd that runs: see
-//! [`large`].
+//! [`large`]. With `--topics` it measures a queue: see [`topics`].
 //!
 //! *Caveats*: the load and the servers share the machine. Redis can lose acknowledged writes, as its manual says, and
 //! is linearizable in none of its settings. State that a system keeps between repetitions (page cache, compaction)
@@ -28,6 +28,7 @@ mod options;
 mod report;
 mod steps;
 mod systems;
+mod topics;
 
 use std::process::ExitCode;
 
@@ -48,6 +49,7 @@ fn main() -> ExitCode {
     let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| match args.echo {
         Some(node) => runtime.block_on(echo::serve(node, &args.echo_addresses)),
         None if !args.etcd.is_empty() => runtime.block_on(large::run(&args)),
+        None if args.topics => runtime.block_on(topics::run(&args)).map_err(|error| error.to_string()),
         None if args.render => manual::render(),
         None if args.manual => runtime.block_on(steps::run(&args, measure)),
         None => runtime.block_on(measure(&args)).map(drop),

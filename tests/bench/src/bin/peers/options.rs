@@ -52,6 +52,9 @@ pub(crate) struct Args {
     #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
     #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds"])]
     pub(crate) loops: Vec<u8>,
+    /// Measures a queue beside a stream of Redis, with backlogs of --keys messages and of ten times as many
+    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "loops", "manual"])]
+    pub(crate) topics: bool,
     /// Runs the fixed set of measurements of docs/benchmarks.md, and rewrites its results, tables and plots
     #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "loops"])]
     pub(crate) manual: bool,

@@ -49,6 +49,9 @@ pub(crate) struct Options {
     /// 0.1.0 as --older, which lacks these operations.
     #[arg(long)]
     pub(crate) data: bool,
+    /// Also publish, subscribe and consume, with a judge of its own. Not with --older.
+    #[arg(long, conflicts_with = "older")]
+    pub(crate) topics: bool,
     /// Number of concurrent tasks of the clients.
     #[arg(long, default_value_t = 12)]
     pub(crate) tasks: usize,

@@ -17,7 +17,7 @@ use kv_judge::{
 };
 use kv_tests::workloads::{
     Load, Shape, Workload,
-    data::{DataLoad, Finding},
+    data::{Chosen, DataLoad, Finding},
 };
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -177,10 +177,8 @@ async fn run_in(
         key_secs: KEY_SECS,
         seed: options.seed,
     };
-    if options.data {
-        let data = DataLoad::start(&clients, options.seed).await?;
-        *world.data.borrow_mut() = Some(data);
-    }
+    let data = DataLoad::start(&clients, Chosen { data: options.data, topics: options.topics }, options.seed).await?;
+    *world.data.borrow_mut() = data;
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
     let injected = tokio::select! {
         _ = watch::watch(&world) => Ok(()),
@@ -319,7 +317,12 @@ fn finish(
             nodes: setup.nodes,
             namespaces: setup.namespaces,
             nemeses: nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect(),
-            workload: format!("{}{}", options.workload, if options.data { ",data" } else { "" }),
+            workload: [
+                &options.workload,
+                if options.data { ",data" } else { "" },
+                if options.topics { ",topics" } else { "" },
+            ]
+            .concat(),
             secs: world.recorder.micros() / 1_000_000,
             faults,
             operations: operations as u64,

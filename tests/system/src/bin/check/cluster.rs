@@ -13,7 +13,7 @@ use kv_judge::history::{
 };
 use kv_tests::workloads::{
     Load, Shape, Workload,
-    data::{DataLoad, Finding},
+    data::{Chosen, DataLoad, Finding},
 };
 use tokio::time::sleep;
 
@@ -82,7 +82,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
     for _ in 0..CLIENTS {
         clients.push(connected(connect(DEADLINE)).await?);
     }
-    let data = if arguments.data { Some(DataLoad::start(&clients, shape.seed).await?) } else { None };
+    let data = DataLoad::start(&clients, Chosen { data: arguments.data, topics: arguments.topics }, shape.seed).await?;
     crate::say(&format!("check: {TASKS} tasks for {secs} s"));
     let mut load = Load::start(&clients, &recorder, shape);
     tokio::select! {

@@ -64,6 +64,9 @@ struct Arguments {
     /// No node may run release 0.1.0.
     #[arg(long, requires = "cluster", conflicts_with = "generate")]
     data: bool,
+    /// With --cluster: also publish, subscribe and consume on two topics named kv-check.*, which it deletes in the end.
+    #[arg(long, requires = "cluster", conflicts_with = "generate")]
+    topics: bool,
     /// Make up a run of this many operations on a store without faults, write it to FILE, and judge it.
     #[arg(long, value_name = "OPERATIONS")]
     generate: Option<u64>,

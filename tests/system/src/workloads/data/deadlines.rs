@@ -20,7 +20,7 @@ const TTL_MILLIS: std::ops::Range<u64> = 200..5_000;
 /// A task leaves a key that is still there this long after its time.
 const FOLLOWED: Duration = Duration::from_secs(2);
 /// The nodes' clocks may run faster than the clients' by one part in so many.
-const DRIFT_ONE_IN: u32 = 1_000;
+pub(super) const DRIFT_ONE_IN: u32 = 1_000;
 /// All keys must be gone this long after the last write. After a restart of all replicas a key may be a minute late.
 const GONE_WAIT: Duration = Duration::from_secs(90);
 

@@ -1,4 +1,4 @@
-//! Workloads for transactions, counters, watches, scans, locks and expiry on a real cluster, each with its own judge.
+//! Workloads for transactions, counters, watches, scans, locks, expiry and topics on a real cluster, each with its own judge.
 //!
 //! | Workload | Its judge demands |
 //! |---|---|
@@ -6,6 +6,7 @@
 //! | [`watches`] | each watcher sees each acknowledged put once and in order, or hears of a loss before; a scan agrees |
 //! | [`locks`] | tokens rise, and no fenced write commits once a later holder has the lock |
 //! | [`deadlines`] | no key goes early, and all are gone in the end |
+//! | [`topics`] | no message is lost or doubled, and each group counts each once |
 //!
 //! Each workload keeps a record in memory, and its judge is a function of that record. No call enters the saved history.
 //! The keys begin with `kv-check/` and a random name of the run, so they meet neither those of the other workloads nor
@@ -17,6 +18,7 @@
 mod deadlines;
 mod finding;
 mod locks;
+mod topics;
 mod transfers;
 mod watches;
 
@@ -44,11 +46,21 @@ const PATIENCE: Duration = Duration::from_secs(30);
 /// Pause before such a call is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// The four workloads, while they run.
+/// The workloads, while they run.
 #[derive(Debug)]
 pub struct DataLoad {
     common: Arc<Common>,
     workloads: Vec<JoinHandle<Finding>>,
+    chosen: Chosen,
+}
+
+/// The workloads to run.
+#[derive(Clone, Copy, Debug)]
+pub struct Chosen {
+    /// All but that of topics.
+    pub data: bool,
+    /// That of topics, which needs newer nodes, and rights on other keys.
+    pub topics: bool,
 }
 
 /// The state that all tasks share.
@@ -62,11 +74,14 @@ struct Common {
 }
 
 impl DataLoad {
-    /// Opens the accounts, and starts the workloads on these clients.
+    /// Opens the accounts, and starts the workloads on these clients; `None` if none is chosen.
     ///
     /// # Errors
     /// If the cluster commits no transaction, for example because a node runs release 0.1.0.
-    pub async fn start(clients: &[Client], seed: u64) -> Result<Self, String> {
+    pub async fn start(clients: &[Client], chosen: Chosen, seed: u64) -> Result<Option<Self>, String> {
+        if !(chosen.data || chosen.topics) {
+            return Ok(None);
+        }
         if clients.is_empty() {
             return Err("the workloads of --data need a client".to_owned());
         }
@@ -78,15 +93,24 @@ impl DataLoad {
         });
         let mut random = fastrand::Rng::with_seed(seed);
         let mut task = |name| Task { common: common.clone(), name, random: random.fork(), failures: Arc::default() };
-        let opened = transfers::open(&mut task("transfers")).await;
-        opened.map_err(|error| format!("--data needs transactions, and the cluster commits none: {error}"))?;
-        let workloads = vec![
-            tokio::spawn(transfers::run(task("transfers"))),
-            tokio::spawn(watches::run(task("watches"))),
-            tokio::spawn(locks::run(task("locks"))),
-            tokio::spawn(deadlines::run(task("deadlines"))),
-        ];
-        Ok(Self { common, workloads })
+        let mut workloads = Vec::new();
+        if chosen.topics {
+            topics::create(&mut task("topics"))
+                .await
+                .map_err(|error| format!("--topics can't create its topics: {error}"))?;
+            workloads.push(tokio::spawn(topics::run(task("topics"))));
+        }
+        if chosen.data {
+            let opened = transfers::open(&mut task("transfers")).await;
+            opened.map_err(|error| format!("--data needs transactions, and the cluster commits none: {error}"))?;
+            workloads.extend([
+                tokio::spawn(transfers::run(task("transfers"))),
+                tokio::spawn(watches::run(task("watches"))),
+                tokio::spawn(locks::run(task("locks"))),
+                tokio::spawn(deadlines::run(task("deadlines"))),
+            ]);
+        }
+        Ok(Some(Self { common, workloads, chosen }))
     }
 
     /// Stops the workloads, lets them read their final state, and judges them. Wait until the cluster is whole before.
@@ -109,6 +133,9 @@ impl DataLoad {
     pub async fn clear(&self, client: &Client) -> Result<(), String> {
         let prefix = &self.common.prefix;
         let failed = |error: Error| format!("the keys under {prefix} can't be deleted: {error}");
+        for topic in topics::topics(&self.common, client).into_iter().filter(|_| self.chosen.topics) {
+            topic.delete().await.map_err(|error| format!("the topic {} can't be deleted: {error}", topic.name()))?;
+        }
         for entry in client.scan_prefix(prefix).keys_only().await.map_err(failed)? {
             client.delete(entry.key).await.map_err(failed)?;
         }

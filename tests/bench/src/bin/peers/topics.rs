@@ -1,0 +1,214 @@
+//! `--topics`: a queue with one partition beside a stream of Redis, which syncs each write and waits for one replica.
+//!
+//! Both take turns at each backlog. A round publishes messages and then settles as many, so the backlog stays. Redis
+//! deletes each settled message, as the queue does. It waits for its replica after `XADD` and `XACK`, but not after a read.
+
+use std::{
+    cell::Cell,
+    error::Error,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use kv_bench::kind::Kind;
+use kv_client::{
+    Client,
+    topics::{Delivery, Topic, TopicOptions, Verdict},
+};
+use kv_tests::harness::usage::cpu;
+use redis::{Pipeline, aio::MultiplexedConnection};
+
+use crate::{
+    options::Args,
+    systems::{self, System},
+};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+/// The answer to `XREADGROUP`: streams, with the ids and fields of their entries.
+type Streams = Vec<(String, Vec<(String, Vec<Vec<u8>>)>)>;
+
+const VALUE: Bytes = Bytes::from_static(&[b'v'; 128]);
+const PUBLISHERS: usize = 64;
+const CONSUMERS: usize = 48;
+/// The messages of one measurement.
+const ROUND: u64 = 19_200;
+const BATCH: u64 = 16;
+const LATENCY_SAMPLES: usize = 500;
+
+/// A queue of either system.
+enum Queue {
+    Kv(Topic),
+    /// A connection for each caller, since `WAIT` blocks it.
+    Redis(Vec<MultiplexedConnection>),
+}
+
+impl Queue {
+    /// Publishes so many messages, in calls of `batch`.
+    async fn publish(&self, count: u64, batch: u64) -> Result<()> {
+        let left = &Cell::new(count);
+        let callers = (0..PUBLISHERS).map(|caller| async move {
+            while let count @ 1.. = take(left, batch) {
+                match self {
+                    Self::Kv(topic) => _ = topic.publish_batch((0..count).map(|_| VALUE)).await?,
+                    Self::Redis(connections) => {
+                        let mut adds = redis::pipe();
+                        (0..count)
+                            .for_each(|_| _ = adds.cmd("XADD").arg(&["bench", "*", "v"]).arg(&VALUE[..]).ignore());
+                        replicated(&mut adds, &connections[caller]).await?;
+                    }
+                }
+            }
+            Ok(())
+        });
+        try_join_all(callers).await.map(drop)
+    }
+
+    /// Settles so many messages. Each consumer takes `batch` at once.
+    async fn settle(&self, count: u64, batch: u64) -> Result<()> {
+        let left = &Cell::new(count);
+        let callers = (0..CONSUMERS).map(|caller| async move {
+            match self {
+                Self::Kv(topic) => {
+                    let (group, mut consumer) = (topic.group("g"), topic.consume("g").batch(batch as usize).await?);
+                    while take(left, batch) > 0 {
+                        let deliveries = consumer.next_batch().await.ok_or("the consumer has ended")??;
+                        let late = group.settle(deliveries.iter().map(Delivery::id), Verdict::Done).await?;
+                        check_settled(deliveries.len() - late.len(), batch)?;
+                    }
+                }
+                Self::Redis(connections) => {
+                    let mut read = redis::cmd("XREADGROUP");
+                    read.arg(&["GROUP", "g"]).arg(caller).arg("COUNT").arg(batch).arg(&["STREAMS", "bench", ">"]);
+                    while take(left, batch) > 0 {
+                        let streams: Streams = read.query_async(&mut connections[caller].clone()).await?;
+                        let ids: Vec<_> =
+                            streams.into_iter().flat_map(|(_, entries)| entries).map(|(id, _)| id).collect();
+                        let mut acks = redis::pipe();
+                        acks.cmd("XACK")
+                            .arg(&["bench", "g"])
+                            .arg(&ids)
+                            .ignore()
+                            .cmd("XDEL")
+                            .arg("bench")
+                            .arg(&ids)
+                            .ignore();
+                        replicated(&mut acks, &connections[caller]).await?;
+                        check_settled(ids.len(), batch)?;
+                    }
+                }
+            }
+            Ok(())
+        });
+        try_join_all(callers).await.map(drop)
+    }
+}
+
+fn take(left: &Cell<u64>, count: u64) -> u64 {
+    left.replace(left.get().saturating_sub(count)).min(count)
+}
+
+fn check_settled(settled: usize, batch: u64) -> Result<()> {
+    if settled as u64 == batch { Ok(()) } else { Err(format!("{settled} of {batch} messages were settled").into()) }
+}
+
+async fn replicated(commands: &mut Pipeline, connection: &MultiplexedConnection) -> Result<()> {
+    let (replicas,): (u32,) = commands.cmd("WAIT").arg(1).arg(30_000).query_async(&mut connection.clone()).await?;
+    if replicas > 0 { Ok(()) } else { Err("no replica of Redis has answered".into()) }
+}
+
+/// Microseconds of the servers' CPU for each message of a round.
+async fn cost(system: &System, round: impl Future<Output = Result<()>>) -> Result<f64> {
+    let used = || system.processes().into_iter().map(cpu).sum::<std::result::Result<Duration, _>>();
+    let before = used()?;
+    round.await?;
+    Ok((used()? - before).as_secs_f64() * 1e6 / ROUND as f64)
+}
+
+/// Puts new keys with this prefix.
+async fn put(client: &Client, prefix: &str) -> Result<()> {
+    let left = &Cell::new(ROUND);
+    let callers = (0..PUBLISHERS).map(|_| async move {
+        while take(left, 1) > 0 {
+            client.put(format!("{prefix}{:016x}", fastrand::u64(..)), VALUE).await?;
+        }
+        Ok(())
+    });
+    try_join_all(callers).await.map(drop)
+}
+
+/// Milliseconds from the acknowledgement of a publish until a consumer, which has waited, has the message.
+async fn latency(topic: &Topic) -> Result<f64> {
+    let (mut consumer, mut samples) = (topic.consume("g").await?, Vec::new());
+    for _ in 0..LATENCY_SAMPLES {
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        let publish = async { (topic.publish(VALUE).await, Instant::now()) };
+        let ((published, acknowledged), (delivery, got)) =
+            tokio::join!(publish, async { (consumer.next().await, Instant::now()) });
+        published.and(delivery.ok_or("the consumer has ended")?)?.ack().await?;
+        samples.push((got - acknowledged).as_secs_f64() * 1e3);
+    }
+    Ok(median(samples))
+}
+
+fn median(mut samples: Vec<f64>) -> f64 {
+    samples.sort_by(f64::total_cmp);
+    samples[samples.len() / 2]
+}
+
+async fn redis_queue(system: &System) -> Result<Queue> {
+    let (client, config) = (
+        redis::Client::open(system.addresses[0].as_str())?,
+        redis::AsyncConnectionConfig::new().set_response_timeout(None),
+    );
+    let mut connections =
+        try_join_all((0..PUBLISHERS).map(|_| client.get_multiplexed_async_connection_with_config(&config))).await?;
+    redis::cmd("XGROUP").arg(&["CREATE", "bench", "g", "0", "MKSTREAM"]).exec_async(&mut connections[0]).await?;
+    Ok(Queue::Redis(connections))
+}
+
+/// Measures with a backlog of `--keys` messages, of ten times as many, and of `--keys` again after those are settled.
+pub(crate) async fn run(args: &Args) -> Result<()> {
+    let data = systems::data(args.data.clone())?;
+    let start = |kind| System::start(kind, args.server.clone(), &[], data.path());
+    let (kv, redis) = (start(Kind::Kv).await?, start(Kind::RedisWait).await?);
+    let client = Client::builder().endpoints(kv.addresses.clone()).deadline(Duration::from_secs(60)).connect().await?;
+    let topic = client.topic("bench");
+    topic.create(TopicOptions::queue()).await?;
+    println!(
+        "{}\n{}\nto a waiting consumer: {:.2} ms (p50)\n",
+        kv.describe(),
+        redis.describe(),
+        latency(&topic).await?
+    );
+    println!(
+        "| µs of server CPU | put | put, one shard | publish | settle | settle by {BATCH} | peer: publish | settle | settle by {BATCH} |"
+    );
+    println!("|{}", "---|".repeat(9));
+    let queues = [(&kv, Queue::Kv(topic)), (&redis, redis_queue(&redis).await?)];
+    let small = args.keys.next_multiple_of(BATCH);
+    for (added, settled, state) in [
+        (small, 0, format!("backlog of {small}")),
+        (9 * small, 0, format!("of {}", 10 * small)),
+        (0, 9 * small, format!("of {small} again")),
+    ] {
+        for (_, queue) in &queues {
+            queue.publish(added, BATCH).await?;
+            queue.settle(settled, BATCH).await?;
+        }
+        let mut runs = Vec::new();
+        for _ in 0..args.repeat {
+            let mut costs = vec![cost(&kv, put(&client, "key")).await?, cost(&kv, put(&client, "{one}")).await?];
+            for (system, queue) in &queues {
+                costs.push(cost(system, queue.publish(2 * ROUND, 1)).await? / 2.0);
+                costs.push(cost(system, queue.settle(ROUND, 1)).await?);
+                costs.push(cost(system, queue.settle(ROUND, BATCH)).await?);
+            }
+            runs.push(costs);
+        }
+        let medians =
+            (0..runs[0].len()).map(|at| format!("{:.1}", median(runs.iter().map(|costs| costs[at]).collect())));
+        println!("| {state} | {} |", medians.collect::<Vec<_>>().join(" | "));
+    }
+    Ok(())
+}
