@@ -185,7 +185,9 @@ impl Error {
         self
     }
 
-    pub(crate) fn message(&self) -> &str {
+    /// Its text, without the remark on the outcome.
+    #[doc(hidden)] // For the server.
+    pub fn message(&self) -> &str {
         &self.message
     }
 }

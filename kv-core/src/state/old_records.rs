@@ -18,7 +18,7 @@ use crate::{
             Action, Command, Condition, Lifetime, Transaction,
             two_phase::{Resolution, Step},
         },
-        topic::{Partition, after_expiry, foresee},
+        topic::{Partition, foresee},
         types::Key,
     },
     storage::disk::{StateStore, StoreError},
@@ -55,14 +55,13 @@ impl ShardState {
             Some(decode_record(record?).ok()?.entry)
         };
         let on_topics = || commands.iter().filter_map(Command::on_topic);
-        for partition in on_topics().map(|command| &command.partition).filter(|partition| seen.insert(*partition)) {
-            let own = on_topics().filter(|command| command.partition == *partition);
-            foresee(partition, own.map(|command| &command.action), &mut lookup);
-        }
         let due = commands.iter().flat_map(|command| if let Command::Expire(due) = command { &due[..] } else { &[] });
-        let (messages, mut seen) = (due.filter_map(|(_, key)| Partition::of_message(key.as_bytes())), BTreeSet::new());
-        for (partition, offset) in messages.filter(|(partition, _)| seen.insert(partition.clone())) {
-            after_expiry(&partition, &[(offset, 0)], &mut lookup);
+        let expired: Vec<_> = due.filter_map(|(_, key)| Some(Partition::of_message(key.as_bytes())?.0)).collect();
+        for partition in
+            on_topics().map(|command| &command.partition).chain(&expired).filter(|partition| seen.insert(*partition))
+        {
+            let actions = on_topics().filter(|command| command.partition == *partition).map(|command| &command.action);
+            foresee(partition, actions, expired.iter().filter(|other| *other == partition).count(), &mut lookup);
         }
         is_lacking
     }

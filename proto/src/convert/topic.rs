@@ -106,19 +106,20 @@ fn time(field: &str, millis: u64) -> Result<Ttl, Error> {
 
 fn settlement_to_wire(&Settlement { offset, token, verdict }: &Settlement) -> v1::TopicSettlement {
     let (retry_after_ms, extend_ms) = match verdict {
-        Verdict::Done => (0, 0),
+        Verdict::Done | Verdict::Release => (0, 0),
         Verdict::RetryAfter(time) => (time.millis(), 0),
         Verdict::Extend(time) => (0, time.millis()),
     };
-    v1::TopicSettlement { offset, token, retry_after_ms, extend_ms }
+    v1::TopicSettlement { offset, token, retry_after_ms, extend_ms, release: verdict == Verdict::Release }
 }
 
 fn settlement_from_wire(settlement: v1::TopicSettlement) -> Result<Settlement, Error> {
-    let verdict = match (settlement.retry_after_ms, settlement.extend_ms) {
-        (0, 0) => Verdict::Done,
-        (millis, 0) => Verdict::RetryAfter(time("retry_after_ms", millis)?),
-        (0, millis) => Verdict::Extend(time("extend_ms", millis)?),
-        _ => return Err(Error::invalid("a settlement has both retry_after_ms and extend_ms; leave one out")),
+    let verdict = match (settlement.retry_after_ms, settlement.extend_ms, settlement.release) {
+        (0, 0, false) => Verdict::Done,
+        (0, 0, true) => Verdict::Release,
+        (millis, 0, false) => Verdict::RetryAfter(time("retry_after_ms", millis)?),
+        (0, millis, false) => Verdict::Extend(time("extend_ms", millis)?),
+        _ => return Err(Error::invalid("a settlement has at most one of retry_after_ms, extend_ms and release")),
     };
     Ok(Settlement { offset: settlement.offset, token: settlement.token, verdict })
 }

@@ -20,6 +20,7 @@ use std::{
 use kv_core::{
     range::KeyRange,
     shard_map::ShardMap,
+    topic::Partition,
     types::{Key, Position},
     watch::ChangesRequest,
 };
@@ -114,7 +115,8 @@ impl NearCache {
             Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
                 if *bound >= BOUND_MIN =>
             {
-                Some((key, *bound)).filter(|_| self.range.contains(key.as_bytes()))
+                Some((key, *bound))
+                    .filter(|_| self.range.contains(key.as_bytes()) && !Partition::is_group(key.as_bytes()))
             }
             _ => None,
         };

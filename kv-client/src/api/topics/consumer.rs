@@ -12,24 +12,32 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{Stream, StreamExt, future::try_join_all, stream::BoxStream};
+use futures_util::{
+    Stream, StreamExt,
+    future::try_join_all,
+    stream::{self, BoxStream},
+};
 use kv_core::{
     topic::{Awaited, Name, TopicAction, TopicResult},
     types::Ttl,
 };
-use tokio::time::timeout_at;
+use tokio::time::{Instant, timeout_at};
 
 use super::{
-    BATCH_MAX, DeliveryId, Group, Message, Topic, TopicPart, Verdict, invalid,
+    BATCH_MAX, DeliveryId, Group, Message, READS_AT_ONCE, Topic, TopicPart, Verdict, invalid,
     lifecycle::Layout,
     name_of, time_of,
     turns::{Reader, Turns, ended},
     unexpected_result,
 };
-use crate::{api::operations::Call, model::error::Result};
+use crate::{
+    api::operations::Call,
+    model::error::{Outcome, Result},
+};
 
 /// The time for which a delivery hides its message from other consumers, unless [`Consume::visibility`] sets another.
 pub const VISIBILITY_DEFAULT: Duration = Duration::from_secs(30);
+const BYTES_DEFAULT: usize = 16 * 1024 * 1024;
 
 /// The start of a consumer; made by [`Topic::consume`].
 #[derive(Clone, Debug)]
@@ -38,6 +46,7 @@ pub struct Consume {
     group: Group,
     visibility: Duration,
     batch: usize,
+    bytes_max: usize,
 }
 
 impl Topic {
@@ -46,7 +55,7 @@ impl Topic {
     /// # Errors
     /// `NotFound` without the topic; `Invalid` if it has 32 other groups.
     pub fn consume(&self, group: impl AsRef<str>) -> Consume {
-        Consume { group: self.group(group), visibility: VISIBILITY_DEFAULT, batch: 1 }
+        Consume { group: self.group(group), visibility: VISIBILITY_DEFAULT, batch: 1, bytes_max: BYTES_DEFAULT }
     }
 }
 
@@ -61,6 +70,11 @@ impl Consume {
         Self { batch, ..self }
     }
 
+    /// Ends a batch before it has more bytes than this, 16 MiB by default. It has at least one message.
+    pub fn max_bytes(self, bytes_max: usize) -> Self {
+        Self { bytes_max, ..self }
+    }
+
     /// Claims one batch without a [`Consumer`]. It is empty if no message comes within `wait`.
     ///
     /// # Errors
@@ -68,14 +82,18 @@ impl Consume {
     pub async fn claim(self, wait: Duration) -> Result<Vec<Delivery>> {
         let end = self.group.topic.client().backend.end_of_call(Some(wait));
         let mut claims = self.join().await?;
-        // Only the wait is cut short: a claim that is under way must reach the caller.
-        while let Ok(number) = timeout_at(end, claims.turns.next()).await {
-            let deliveries = claims.claim(number?).await?;
+        loop {
+            let mut number = claims.turns.next_ready();
+            if number.is_none() && Instant::now() < end {
+                // Only the wait is cut short: a claim that is under way must reach the caller.
+                number = timeout_at(end, claims.turns.next()).await.ok().transpose()?;
+            }
+            let Some(number) = number else { return Ok(Vec::new()) };
+            let deliveries = claims.claim(number).await?;
             if !deliveries.is_empty() {
                 return Ok(deliveries);
             }
         }
-        Ok(Vec::new())
     }
 
     /// Adds the group to all partitions at once, so that a queue keeps their messages for it.
@@ -85,7 +103,14 @@ impl Consume {
         }
         let (name, visibility) = (name_of(self.group.name())?, time_of("a visibility time", self.visibility)?);
         let layout = self.group.topic.read_layout(None).await?;
-        let claimer = Arc::new(Claimer { group: self.group, name, layout, visibility, count: self.batch as u32 });
+        let claimer = Arc::new(Claimer {
+            group: self.group,
+            name,
+            layout,
+            visibility,
+            count: self.batch as u32,
+            bytes_max: self.bytes_max,
+        });
         let mut numbers: Vec<_> = (0..claimer.layout.partitions.len()).collect();
         fastrand::shuffle(&mut numbers);
         let found = try_join_all(numbers.iter().map(|number| claimer.join(*number))).await?;
@@ -143,6 +168,7 @@ struct Claimer {
     layout: Arc<Layout>,
     visibility: Ttl,
     count: u32,
+    bytes_max: usize,
 }
 
 impl Claimer {
@@ -167,27 +193,36 @@ impl Claimer {
         let TopicResult::Claimed(claimed) = topic.run(partition, self.layout.id, self.action(self.count)).await? else {
             return Err(unexpected_result());
         };
-        let keys: Vec<_> = claimed.deliveries.iter().map(|(offset, _)| partition.message(*offset)).collect();
-        let entries = try_join_all(keys.iter().map(|key| topic.read(key, None))).await?;
-        let (mut deliveries, mut gone) = (Vec::with_capacity(entries.len()), Vec::new());
-        for ((offset, attempts), entry) in claimed.deliveries.into_iter().zip(entries) {
-            let id = DeliveryId { topic_id: self.layout.id, partition: number as u32, offset, token: claimed.token };
+        let id =
+            |offset| DeliveryId { topic_id: self.layout.id, partition: number as u32, offset, token: claimed.token };
+        let read = |(offset, _)| async move { topic.read(&partition.message(offset), None).await };
+        let mut entries = stream::iter(claimed.deliveries.clone()).map(read).buffered(READS_AT_ONCE);
+        let (mut deliveries, mut gone, mut unread, mut bytes) = (Vec::new(), Vec::new(), &claimed.deliveries[..], 0);
+        let read = loop {
+            let (entry, &(offset, attempts)) = match entries.next().await.zip(unread.first()) {
+                Some((Ok(entry), delivery)) => (entry, delivery),
+                Some((Err(error), _)) if deliveries.is_empty() => break Err(error),
+                _ => break Ok(()),
+            };
+            bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             match entry {
+                _ if bytes > self.bytes_max && !deliveries.is_empty() => break Ok(()),
                 Some(entry) if entry.revision < claimed.revision => {
-                    deliveries.push(Delivery {
-                        message: Message::of(number, offset, &entry),
-                        attempts,
-                        id,
-                        group: self.group.clone(),
-                    });
+                    let (message, group) = (Message::of(number, offset, &entry), self.group.clone());
+                    deliveries.push(Delivery { message, attempts, id: id(offset), group });
                 }
                 // The topic was created anew, or restored, since the claim.
                 Some(_) => {}
-                None => gone.push(id),
+                None => gone.push(id(offset)),
             }
-        }
+            unread = &unread[1..];
+        };
+        drop(entries);
         let _or_at_their_next_claim = self.group.settle(gone, Verdict::Done).await;
-        Ok((deliveries, claimed.has_more))
+        let released: Vec<_> = unread.iter().map(|(offset, _)| id(*offset)).collect();
+        let outcome =
+            self.group.settle(released, Verdict::Release).await.map_or(Outcome::Unknown, |_| Outcome::NotApplied);
+        read.map(|()| (deliveries, claimed.has_more || !unread.is_empty())).map_err(|error| error.with_outcome(outcome))
     }
 }
 
@@ -278,6 +313,14 @@ impl Delivery {
     /// As [`Self::ack`].
     pub async fn retry_after(&self, pause: Duration) -> Result<()> {
         self.group.settle_together(&[self.id], Verdict::RetryAfter(pause)).await
+    }
+
+    /// Gives the message back untried, as before a stop. It is due at once, and this delivery counts as no attempt.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub async fn release(&self) -> Result<()> {
+        self.group.settle_together(&[self.id], Verdict::Release).await
     }
 
     /// Keeps the message for this time from now.

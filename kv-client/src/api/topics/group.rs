@@ -9,7 +9,7 @@ use kv_core::{
 };
 
 use super::{
-    BATCH_MAX, Message, Topic, TopicPart, invalid,
+    BATCH_MAX, Message, READS_AT_ONCE, Topic, TopicPart, invalid,
     lifecycle::{Layout, unless},
     name_of, time_of, unfinished,
 };
@@ -17,9 +17,6 @@ use crate::{
     api::operations::transaction::Transaction,
     model::error::{Error, ErrorKind, Result},
 };
-
-/// Dead messages that are read at once.
-const READS_AT_ONCE: usize = 16;
 
 /// A group of a topic; made by [`Topic::group`].
 #[derive(Clone, Debug)]
@@ -47,6 +44,8 @@ pub enum Verdict {
     RetryAfter(Duration),
     /// As [`Delivery::extend`](super::Delivery::extend).
     Extend(Duration),
+    /// As [`Delivery::release`](super::Delivery::release).
+    Release,
 }
 
 impl Topic {
@@ -143,6 +142,7 @@ impl Group {
     pub(super) fn settling(&self, ids: &[DeliveryId], verdict: Verdict) -> Result<TopicPart> {
         let verdict = match verdict {
             Verdict::Done => topic::Verdict::Done,
+            Verdict::Release => topic::Verdict::Release,
             Verdict::RetryAfter(pause) => {
                 topic::Verdict::RetryAfter(time_of("a pause", pause.max(Duration::from_millis(1)))?)
             }

@@ -48,9 +48,17 @@ impl Client {
     /// # Errors
     /// Those of a scan.
     pub async fn topics(&self) -> Result<Vec<String>> {
+        self.topics_with_prefix("").await
+    }
+
+    /// The same for the names that begin so. It needs the right to read `topics/PREFIX`.
+    ///
+    /// # Errors
+    /// Those of a scan.
+    pub async fn topics_with_prefix(&self, prefix: &str) -> Result<Vec<String>> {
         let (mut names, mut after) = (BTreeSet::new(), Vec::new());
         loop {
-            let found = self.keys_below(TOPICS).after(&after).limit(LISTED_KEYS).await?;
+            let found = self.keys_below([TOPICS, prefix].concat()).after(&after).limit(LISTED_KEYS).await?;
             for KeyEntry { key, .. } in &found {
                 after = key.to_vec();
                 let Some((name, rest)) = str::from_utf8(&key[TOPICS.len()..]).ok().and_then(|key| key.split_once('/'))

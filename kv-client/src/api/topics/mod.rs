@@ -64,6 +64,8 @@ use crate::model::{
 
 /// Most messages of one publish, one claim or one transaction.
 pub const BATCH_MAX: usize = kv_core::topic::OFFSETS_MAX;
+/// Messages that one reader has under way. Each may have 1 MiB.
+const READS_AT_ONCE: usize = 32;
 
 /// A topic; made by [`Client::topic`]. Keep it or clone it: it remembers the number of partitions.
 #[derive(Clone, Debug)]

@@ -20,7 +20,7 @@ use futures_util::{
 use kv_core::topic::{Awaited, Cursor, Head};
 
 use super::{
-    BATCH_MAX, Message, Position, Start, Topic, invalid,
+    BATCH_MAX, Message, Position, READS_AT_ONCE, Start, Topic, invalid,
     lifecycle::Layout,
     turns::{Reader, Turns},
 };
@@ -31,7 +31,6 @@ use crate::{
 
 /// A batch has about so many bytes by the average of the partition, and ends at twice as many.
 const BATCH_BYTES: u64 = 1024 * 1024;
-const READS_AT_ONCE: usize = 32;
 
 /// The start of a subscriber; made by [`Topic::subscribe`].
 #[derive(Clone, Debug)]
@@ -86,7 +85,14 @@ impl Subscribe {
         let heads = try_join_all((0..count).map(|number| reads.checked_head(number))).await?;
         for (number, head) in heads.iter().enumerate() {
             if self.start == Start::Now {
-                reads.cursors[number].next = head.next;
+                let last = head.next.saturating_sub(1);
+                let message = reads
+                    .topic
+                    .read(&reads.layout.partitions[number].message(last), None)
+                    .await?
+                    .filter(|_| head.next > 0);
+                reads.cursors[number] =
+                    message.map_or(Cursor { next: head.next, last_hash: 0 }, |message| Cursor::behind(last, &message));
             }
             reads.turns.again(number);
         }
@@ -158,6 +164,7 @@ impl Reads {
             items.push((Received::Message(Message::of(number, offset, &entry)), Cursor::behind(offset, &entry)));
             (next, bytes) = (unread, bytes + entry.value.as_bytes().len() as u64);
         }
+        drop(entries);
         items.extend(dropped(next, head.stored.from(unread).next().unwrap_or(head.next)));
         Ok((items, self.checked_head(number).await?.next))
     }

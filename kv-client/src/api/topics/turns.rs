@@ -4,16 +4,19 @@
 use std::{collections::VecDeque, time::Duration};
 
 use futures_util::{
-    StreamExt,
+    FutureExt, StreamExt,
     stream::{self, BoxStream},
 };
 use kv_core::topic::{Awaited, Wait};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{Topic, lifecycle::Layout};
-use crate::model::{
-    error::{Error, ErrorKind, Result},
-    operation::{Answer, Operation},
+use crate::{
+    api::backend::Backend,
+    model::{
+        error::{Error, ErrorKind, Result},
+        operation::{Answer, Operation},
+    },
 };
 
 /// A wait is renewed after this time. A leader that falls silent delays messages by up to a second more than this.
@@ -22,15 +25,20 @@ const WAIT: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Each partition is either ready, waited for, or being read.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Turns {
     ready: VecDeque<usize>,
+    /// Waits that begin with the next choice. One that nobody needs would take the place of another consumer.
+    planned: Vec<(usize, Backend, Wait)>,
     waits: JoinSet<usize>,
 }
 
 impl Turns {
     /// The next partition that may have messages. The caller gives it back.
     pub(super) async fn next(&mut self) -> Result<usize> {
+        for (number, backend, wait) in self.planned.drain(..) {
+            self.waits.spawn(await_messages(backend, wait).map(move |()| number));
+        }
         self.ready.extend(std::iter::from_fn(|| self.waits.try_join_next()).flatten());
         match self.ready.pop_front() {
             Some(number) => Ok(number),
@@ -38,25 +46,32 @@ impl Turns {
         }
     }
 
+    /// The same without any wait.
+    pub(super) fn next_ready(&mut self) -> Option<usize> {
+        self.ready.pop_front()
+    }
+
     /// Takes a partition back that may have more.
     pub(super) fn again(&mut self, number: usize) {
         self.ready.push_back(number);
     }
 
-    /// Takes a partition back that has nothing now. If the wait fails, the next read will tell why.
+    /// Takes a partition back that has nothing now.
     pub(super) fn wait(&mut self, topic: &Topic, layout: &Layout, number: usize, awaited: Awaited, count: u32) {
         let (backend, partition) = (topic.client().backend.clone(), layout.partitions[number].clone());
         let wait = Wait { partition, topic_id: layout.id, awaited, count, millis: WAIT.as_millis() as u64 };
-        self.waits.spawn(async move {
-            loop {
-                match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * WAIT)).await {
-                    Ok(Answer::Awaited(false)) => continue,
-                    Ok(_) => {}
-                    Err(_) => sleep(PAUSE).await,
-                }
-                return number;
-            }
-        });
+        self.planned.push((number, backend, wait));
+    }
+}
+
+/// It also ends after a failure. The next read will tell the cause.
+async fn await_messages(backend: Backend, wait: Wait) {
+    loop {
+        match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * WAIT)).await {
+            Ok(Answer::Awaited(false)) => {}
+            Ok(_) => return,
+            Err(_) => return sleep(PAUSE).await,
+        }
     }
 }
 

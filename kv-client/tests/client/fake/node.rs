@@ -119,6 +119,10 @@ impl Kv for Service {
         Err(Status::unimplemented("the client uses the stream"))
     }
 
+    async fn execute(&self, _: Request<v1::ExecuteRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
     async fn transact(&self, _: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
         Err(Status::unimplemented("the client uses the stream"))
     }

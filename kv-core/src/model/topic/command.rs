@@ -74,6 +74,8 @@ pub enum Verdict {
     RetryAfter(Ttl),
     /// The consumer keeps it for this time from now.
     Extend(Ttl),
+    /// The consumer has not tried. The message is due at once, and the delivery counts as no attempt.
+    Release,
 }
 
 /// The result of a command that was done.
@@ -218,6 +220,7 @@ fn put_settlement(out: &mut Vec<u8>, settlement: &Settlement) {
     put_u64(out, settlement.token);
     let (tag, time) = match settlement.verdict {
         Verdict::Done => (1, None),
+        Verdict::Release => (4, None),
         Verdict::RetryAfter(time) => (2, Some(time)),
         Verdict::Extend(time) => (3, Some(time)),
     };
@@ -231,6 +234,7 @@ fn settlement(reader: &mut Reader) -> Result<Settlement, CodecError> {
         1 => Verdict::Done,
         2 => Verdict::RetryAfter(time(reader)?),
         3 => Verdict::Extend(time(reader)?),
+        4 => Verdict::Release,
         _ => return Err(CodecError("a known verdict")),
     };
     Ok(Settlement { offset, token, verdict })

@@ -53,8 +53,10 @@ impl fmt::Display for Name {
     }
 }
 
+/// No URL can have `.` or `..` as a part of its path.
 fn is_name(name: &[u8]) -> bool {
-    (1..=NAME_BYTES_MAX).contains(&name.len())
+    !matches!(name, b"." | b"..")
+        && (1..=NAME_BYTES_MAX).contains(&name.len())
         && name.iter().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
@@ -89,6 +91,12 @@ impl Partition {
         let digits = rest.strip_prefix(b"m/").filter(|digits| digits.len() == OFFSET_DIGITS && digits[0] != b'+')?;
         let offset = std::str::from_utf8(digits).ok()?.parse().ok()?;
         Some((Self(Key([&key[..key.len() - rest.len()], HEAD].concat().into())), offset))
+    }
+
+    /// Whether this is the key of a group, whose changes have no value.
+    #[must_use]
+    pub fn is_group(key: &[u8]) -> bool {
+        parse(key).is_some_and(|(_, _, rest)| rest.starts_with(b"g/"))
     }
 
     /// Its topic and its number.

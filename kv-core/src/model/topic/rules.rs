@@ -79,40 +79,64 @@ pub fn after_expiry(partition: &Partition, expired: &[(u64, usize)], lookup: Loo
     draft.head_write().ok()?
 }
 
-/// Looks up the keys that these commands on one partition will probably read, as far as the records that it gets tell
-/// them. It is far cheaper than planning each command.
-pub fn foresee<'a>(partition: &Partition, actions: impl Iterator<Item = &'a TopicAction>, lookup: Lookup<'_>) {
+/// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell
+/// them. The entry also expires so many of its messages. This is far cheaper than planning each command, and does not
+/// depend on which of them run.
+pub fn foresee<'a>(
+    partition: &Partition,
+    actions: impl Iterator<Item = &'a TopicAction> + Clone,
+    expired: usize,
+    lookup: Lookup<'_>,
+) {
     let Ok(mut draft) = Draft::open(partition, 0, lookup) else { return };
-    let (mut messages, mut bytes, mut deletions, mut last_group) = (0, 0, 0, None);
-    let (mut settles, mut sweeps) = (false, draft.head.needs_sweep);
+    let changes =
+        actions.clone().filter(|action| matches!(action, TopicAction::RemoveGroup(_) | TopicAction::Configure(_)));
+    let may_be_queue = draft.head.limits.is_queue || changes.clone().next().is_some();
+    let (mut messages, mut bytes, mut deletions, mut settled, mut last_group) = (0, 0, 0, 0, None);
     for action in actions {
         deletions += OFFSETS_MAX;
         if let Some(group) = action.group().filter(|group| last_group.replace(*group) != Some(*group)) {
             (draft.lookup)(&partition.group(group));
         }
         let mut settle = |offset| {
-            settles = true;
-            draft.head.limits.is_queue.then(|| (draft.lookup)(&partition.message(offset)));
+            settled += 1;
+            (draft.lookup)(&partition.message(offset));
         };
         match action {
-            TopicAction::Append(new) => (messages, bytes) = (messages + new.len(), bytes + action.message_bytes()),
-            TopicAction::Ack(_, settlements) => settlements.iter().for_each(|one| settle(one.offset)),
-            TopicAction::DiscardDead(_, offsets) => offsets.iter().copied().for_each(settle),
-            TopicAction::RemoveGroup(group) => {
-                draft.head.groups.retain(|other| other != group);
-                sweeps = true;
+            TopicAction::Append(new) => {
+                (messages, bytes) = (messages + new.len() as u64, bytes + action.message_bytes() as u64)
             }
-            TopicAction::Configure(limits) => (draft.head.limits, sweeps) = (*limits, true),
-            TopicAction::Claim { .. } | TopicAction::RetryDead(..) | TopicAction::Sweep | TopicAction::Close => {}
+            TopicAction::Ack(_, settlements) if may_be_queue => settlements.iter().for_each(|one| settle(one.offset)),
+            TopicAction::DiscardDead(_, offsets) if may_be_queue => offsets.iter().copied().for_each(settle),
+            _ => {}
         }
     }
-    if settles && draft.head.limits.is_queue {
+    if settled > 0 {
         draft.head.groups.iter().for_each(|group| drop((draft.lookup)(&partition.group(group))));
     }
-    (draft.head.needs_sweep, draft.deletions_left) = (sweeps, deletions);
-    let _or_refused_later = draft.sweep();
-    if messages > 0 {
-        let _or_refused_later = draft.make_room(messages as u64, bytes as u64);
+    for change in [&TopicAction::Sweep].into_iter().chain(changes) {
+        let _never_refused = draft.change_settings(change);
+        let head = &draft.head;
+        let may_be_full = messages > 0 && !head.limits.allow(head.stored.count() + messages, head.bytes + bytes);
+        if !(may_be_full || head.needs_sweep || expired > 0) {
+            continue;
+        }
+        // A new group ends a sweep, so room may be needed with and without one.
+        for sweeps in [false, true].into_iter().filter(|sweeps| !sweeps || head.needs_sweep) {
+            let mut trial = Draft {
+                partition,
+                lookup: draft.lookup,
+                head: head.clone(),
+                is_head_changed: false,
+                writes: Vec::new(),
+                deletions_left: deletions + settled + expired,
+            };
+            let _or_refused_later =
+                (sweeps.then(|| trial.sweep()), may_be_full.then(|| trial.make_room(messages, bytes)));
+            // Any of these may be the oldest when a command checks that its key is still there.
+            let oldest = trial.head.stored.from(0).take(1 + settled + expired);
+            oldest.for_each(|offset| drop((trial.lookup)(&partition.message(offset))));
+        }
     }
 }
 
@@ -281,6 +305,10 @@ impl<'a> Draft<'a> {
                     group.dead.insert(group.pending.remove(at).offset);
                 }
                 Verdict::RetryAfter(pause) => (pending.token, pending.due) = (0, after(moment.time, pause)),
+                Verdict::Release => {
+                    *pending =
+                        Pending { offset, token: 0, due: LogTime(0), attempts: pending.attempts.saturating_sub(1) }
+                }
                 Verdict::Extend(time) => pending.due = after(moment.time, time),
             }
         }

@@ -63,7 +63,7 @@ impl Shard {
         assert!(bytes.len() <= command.bytes_about() + partition().head().as_bytes().len());
         assert_eq!(TopicCommand::decode(&mut Reader::new(bytes.into())).unwrap(), command);
         let mut foreseen = BTreeSet::new();
-        foresee(&partition(), [&command.action].into_iter(), &mut |key| {
+        foresee(&partition(), [&command.action].into_iter(), 0, &mut |key| {
             foreseen.insert(key.clone());
             self.entries.get(key).cloned()
         });
@@ -162,6 +162,9 @@ fn a_delivery_is_good_until_another_claim_takes_it() {
     for verdict in [Verdict::Done, Verdict::Extend(second()), Verdict::RetryAfter(second())] {
         assert_eq!(shard.ack("g", &slow, verdict), Err(Refusal::Late));
     }
+    shard.ack("g", &next, Verdict::Release).unwrap();
+    let next = shard.claim("g", 2);
+    assert_eq!(next.deliveries, [(0, 2), (1, 1)]);
     shard.ack("g", &next, Verdict::RetryAfter(second())).unwrap();
     assert_eq!(shard.ack("g", &Claimed { token: 0, ..next }, Verdict::Done), Err(Refusal::Late));
 }

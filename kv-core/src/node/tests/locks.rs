@@ -101,7 +101,9 @@ impl Scene {
     #[track_caller]
     fn committed(&self, id: RequestId) -> (Revision, Option<Entry>) {
         let Ok(Answer::Transacted(transacted)) = self.reply(id) else { panic!("{:?}", self.reply(id)) };
-        let Transacted::Committed { revisions, reads: Some(reads) } = &**transacted else { panic!("{transacted:?}") };
+        let Transacted::Committed { revisions, reads: Some(reads), .. } = &**transacted else {
+            panic!("{transacted:?}")
+        };
         (*revisions.last().unwrap(), reads[0].clone())
     }
 

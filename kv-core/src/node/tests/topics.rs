@@ -126,9 +126,9 @@ fn all_messages_that_are_due_expire_in_one_tick() {
 
 #[test]
 fn commands_and_waits_fetch_the_keys_that_they_compute() {
-    let limits = Limits { messages_max: 3, drops_oldest: true, ..Limits::default() };
+    let limits = Limits { messages_max: 9, drops_oldest: true, ..Limits::default() };
     let mut stage = Stage::new(1, limits, Settings { active_bytes_max: 4_000, ..Settings::default() });
-    stage.run(append(3));
+    stage.run(append(9));
     stage.ask(put(write("filler", &"v".repeat(5_000)), Durability::Sync));
     stage.cluster.stores[&stage.node].is_cold.set(true);
     let (wait, sent) = (stage.wait(Awaited::Claimable(group())), stage.send(append(2)));
@@ -141,7 +141,7 @@ fn commands_and_waits_fetch_the_keys_that_they_compute() {
     assert!(stage.woken([wait]) == [true] && stage.cluster.hooks.replies[&sent].is_ok());
     let was_fetched = |end: &str| fetched.iter().any(|key| key.contains(end));
     assert_eq!(
-        ["}head", "}g/g", "000\"", "001\"", "002\""].map(was_fetched),
+        ["}head", "}g/g", "000\"", "001\"", "003\""].map(was_fetched),
         [true, true, true, true, false],
         "{fetched:?}"
     );

@@ -35,8 +35,6 @@ use crate::{
 const FETCHES_MAX: usize = 256;
 /// Most entries behind the next one whose keys are fetched.
 const ENTRIES_AHEAD_MAX: u64 = 128;
-/// A head names groups, these name messages, and their sizes decide how many more are dropped.
-const ROUNDS_MAX: usize = 4;
 
 /// The lookups of one replica's next entry.
 #[derive(Debug, Default)]
@@ -74,16 +72,15 @@ impl Gathering {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<bool, StoreError> {
-        for _ in 0..ROUNDS_MAX {
-            let may_name_more = state.lacking_records(commands, |key| self.keys.push((key, 0)));
-            if !self.advance(state, consensus, cx)? {
-                return Ok(false);
-            }
-            if !may_name_more {
-                break;
+        // A head names groups, these name messages, and their sizes decide how many more are dropped.
+        loop {
+            let may_name_more = state.lacking_records(commands, |key| self.keys.push((key, 0)))
+                && self.keys.iter().any(|(key, _)| !self.not_kept.contains(key));
+            let has_all = self.advance(state, consensus, cx)?;
+            if !(has_all && may_name_more) {
+                return Ok(has_all);
             }
         }
-        Ok(true)
     }
 
     /// The entry is applied.

@@ -111,7 +111,7 @@ fn a_transaction_that_would_read_too_much_does_nothing() {
     };
     assert_eq!(replica.apply(Term(1), &[reading(vec![name(0); 2])]), [CommandOutcome::TooLarge]);
     let held = replica.get(&name(0));
-    let committed = Transacted::Committed { revisions: vec![Revision(2)], reads: Some(vec![held]) };
+    let committed = Transacted::Committed { revisions: vec![Revision(2)], reads: Some(vec![held]), topic: None };
     assert!(replica.apply(Term(1), &[reading(vec![name(0)])]) == [CommandOutcome::Transacted(committed.into())]);
 }
 

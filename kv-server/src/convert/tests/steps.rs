@@ -25,7 +25,8 @@ pub(super) fn step(random: &mut Rng) -> Step {
         requirements: some(random, |random| (key(random), Revision(random.u64(..)))),
         reads: some(random, key),
         mutations: some(random, mutation),
-        session: None,
+        increments: some(random, |random| (key(random), random.i64(..))),
+        ..Transaction::default()
     };
     let bytes = random.usize(..1 << 21);
     match random.u32(..5) {
@@ -57,6 +58,7 @@ pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
         _ => Decision::Committed {
             revisions: some(random, |random| Revision(random.u64(..))),
             reads: random.bool().then(|| some(random, entry)),
+            topic: random.bool().then(|| kv_core::topic::TopicResult::Appended(random.u64(..))),
         },
     };
     Ok(StepAnswer::Decided(decision, some(random, lock)))

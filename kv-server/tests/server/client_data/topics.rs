@@ -171,7 +171,9 @@ async fn increments_commit_with_their_transaction(client: &Client) {
     };
     try_join_all((1..=20).map(|order| add(order).into_future())).await.unwrap();
     assert_eq!((value(client, "total/0").await.as_str(), runs.load(Ordering::Relaxed)), ("210", 20));
-    while put(&mut watching).await.value != "210" {}
+    // In one entry, the renewal has the revision of the increment. It is no change.
+    tokio::try_join!(client.transact(Transaction::new().increment("total/0", 0)), client.renew("total/0", HOUR))
+        .unwrap();
     let all = (0..8).rev().fold(Transaction::new(), |all, key| all.increment(format!("total/{key}"), 1));
     for key in 0..8 {
         refused(
@@ -181,6 +183,7 @@ async fn increments_commit_with_their_transaction(client: &Client) {
         );
     }
     let revisions = client.transact(all).await.unwrap().revisions;
+    while put(&mut watching).await.value != "211" {}
     let totals = client.scan_prefix("total/").reverse().await.unwrap();
     assert_eq!(Vec::from_iter(totals.iter().map(|total| total.revision)), revisions);
     assert!(totals[..7].iter().all(|total| total.value == "1") && totals[7].value == "211" && totals[7].ttl.is_some());
@@ -245,6 +248,11 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     topic.publish_batch([vec![], vec![1; (1 << 20) - 16]]).await.unwrap();
     client.delete("topics/odd/{odd/0}m/00000000000000000000").await.unwrap();
     assert_eq!((delivery(&mut consumer(&topic, "g").await).await.offset, depth(&topic).await), (1, 1));
+    topic.publish_batch(["first", "second"]).await.unwrap();
+    for value in ["first", "second"] {
+        let claimed = topic.consume("g").visibility(HOUR).batch(2).max_bytes(1).claim(PATIENCE).await.unwrap();
+        assert!(matches!(&claimed[..], [one] if one.value == value && one.attempts() == 1), "{claimed:?}");
+    }
     client.put("topics/odd/{odd/0}head", "mine").await.unwrap();
     refused(topic.publish("m").await, ErrorKind::Invalid, "is damaged");
     topic.delete().await.unwrap();

@@ -201,6 +201,8 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
         }
     };
     match (command, outcome) {
+        // Their outcome has the revision of the key, which a computed change of this entry may have given.
+        (Command::Write(write), _) if matches!(write.action, Action::Renew(_) | Action::Persist) => {}
         (Command::Write(write), CommandOutcome::Written { revision, .. }) => {
             add(&write.key, *revision, write.action.value(), EventKind::Delete);
         }
