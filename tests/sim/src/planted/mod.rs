@@ -43,8 +43,8 @@ const BUGS: &str = "tests/sim/bugs";
 const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The values of `search`. All but the first are options of `sim`.
-pub const SEARCHES: [&str; 9] =
-    ["seeds", "overload", "changes", "data", "transactions", "limits", "leases", "recoveries", "backups"];
+pub const SEARCHES: [&str; 10] =
+    ["seeds", "overload", "changes", "data", "transactions", "limits", "leases", "recoveries", "backups", "topics"];
 
 /// A bug, as its file describes it.
 #[derive(Clone, Debug, Default)]

@@ -83,6 +83,7 @@ const SMALLER: &[(&str, &[u64])] = &[
     ("members.splits", &[0, 1]),
     ("members.own_splits", &[0, 1]),
     ("data.operations_per_second", &[0, 1]),
+    ("data.partitions", &[0, 1]),
     ("data.watches", &[0, 1]),
     ("data.spread_percent", &[0]),
 ];

@@ -38,3 +38,16 @@ fn backups_under_faults_are_complete_and_tear_no_transaction() {
     });
     assert!(judged.sum::<u64>() > 12, "most of them before the faults have ended");
 }
+
+#[test]
+fn topics_under_faults_keep_their_promises() {
+    let mut unseen = vec!["appended", "redelivered", "acknowledged", "late", "full", "dead"];
+    for seed in 1..=8 {
+        let mut plan = Plan::draw(seed, Options::default());
+        plan.aim_at_topics();
+        let (report, _) = simulator::run(plan, Trace::new(None));
+        assert_eq!(report.failure, None, "sim --topics --seed {seed}");
+        unseen.retain(|kind| !report.counts.operations.contains_key(&("topic", *kind)));
+    }
+    assert!(unseen.is_empty(), "no command came to {unseen:?}");
+}

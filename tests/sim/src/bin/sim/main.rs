@@ -83,6 +83,9 @@ struct Arguments {
     /// Runs with one backup after the other, most of them with many transactions over shards, moves and splits.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases"])]
     backups: bool,
+    /// Short runs with publishers, consumers and subscribers of a topic, a third of them with backups.
+    #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups"])]
+    topics: bool,
     /// Writes all events as text to this file (`-` is the standard output).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -217,6 +220,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     }
     if arguments.backups {
         plan.aim_at_backups();
+    }
+    if arguments.topics {
+        plan.aim_at_topics();
     }
     if arguments.leases {
         plan.aim_at_leases();

@@ -94,9 +94,10 @@ impl Atomic {
                 *ran == Some(CommandOutcome::Counted { revision: *revision, number: *number })
             }
             (Ok(Answer::Transacted(told)), Some(CommandOutcome::Transacted(ran))) => match (&**told, &**ran) {
-                (Transacted::Committed { revisions, reads: None }, Transacted::Committed { revisions: ran, .. }) => {
-                    revisions == ran
-                }
+                (
+                    Transacted::Committed { revisions, reads: None, topic },
+                    Transacted::Committed { revisions: ran, topic: result, .. },
+                ) => revisions == ran && topic == result,
                 _ => told == ran,
             },
             (Ok(_), _) => false,
@@ -130,7 +131,9 @@ mod tests {
     #[test]
     fn a_second_run_and_an_answer_of_another_run_are_refused() {
         let command = Command::Transact(Box::default());
-        let committed = |revision| Box::new(Transacted::Committed { revisions: vec![Revision(revision)], reads: None });
+        let committed = |revision| {
+            Box::new(Transacted::Committed { revisions: vec![Revision(revision)], reads: None, topic: None })
+        };
         let (ran, refused) = (CommandOutcome::Transacted(committed(7)), Err(Error::overloaded("full", 1)));
         let called =
             || Some(Atomic::default()).and_then(|mut atomic| atomic.called(&command, at(1)).then_some(atomic)).unwrap();

@@ -31,8 +31,14 @@ impl BackupJudge {
     pub fn ran(&mut self, transaction: &Transaction, outcome: &Transacted) {
         if let Transacted::Committed { revisions, .. } = outcome {
             let keys = transaction.mutations.iter().map(|mutation| mutation.key.clone());
+            let keys = keys.chain(transaction.increments.iter().map(|(key, _)| key.clone()));
             self.transactions.push(keys.zip(revisions.iter().copied()).filter(|(_, at)| *at > Revision(0)).collect());
         }
+    }
+
+    /// The last transaction has also made these changes in a topic.
+    pub fn also_wrote(&mut self, writes: &[(Key, Revision)]) {
+        self.transactions.last_mut().into_iter().for_each(|last| last.extend_from_slice(writes));
     }
 
     /// Judges the entries of a backup that began at a moment, by the true versions.

@@ -31,14 +31,20 @@ impl Expiry {
         self.jumps.push(micros);
     }
 
+    /// The most microseconds that a shard's clock can count between two simulated times.
+    #[must_use]
+    pub fn passed_at_most(&self, since: u64, micros: u64, rate_ppm: u64) -> u64 {
+        let jumps = self.jumps.iter().filter(|jump| **jump >= since).count() as u64;
+        ((micros - since) * rate_ppm).div_ceil(1_000_000) + jumps * STEADY_STEP_MICROS_MAX
+    }
+
     /// A key has expired. No clock runs faster than `rate_ppm` millionths of true time.
     ///
     /// # Errors
     /// If that is too early.
     pub fn expired(&self, key: &Key, micros: u64, rate_ppm: u64) -> Result<(), String> {
         let (called, ttl) = self.timed.get(key).ok_or_else(|| format!("{key:?} has expired without a time to live"))?;
-        let jumps = self.jumps.iter().filter(|jump| *jump >= called).count() as u64;
-        let passed = ((micros - called) * rate_ppm).div_ceil(1_000_000) + jumps * STEADY_STEP_MICROS_MAX;
+        let passed = self.passed_at_most(*called, micros, rate_ppm);
         if passed < ttl.millis() * 1_000 {
             return Err(format!("{key:?} has expired after at most {passed} us of its {ttl:?}"));
         }

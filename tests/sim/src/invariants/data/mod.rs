@@ -1,8 +1,9 @@
-//! Judges the promises of scans, watches, expiry, transactions and backups.
+//! Judges the promises of scans, watches, expiry, transactions, topics and backups.
 
 pub mod atomic;
 pub mod backup;
 pub mod expiry;
 pub mod scan;
 pub mod spread;
+pub mod topics;
 pub mod watch;

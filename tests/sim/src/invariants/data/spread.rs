@@ -13,7 +13,8 @@ use kv_core::{
     },
     error::{Error, Outcome},
     io::Answer,
-    types::{Entry, Key, Revision},
+    refusal::Refusal,
+    types::{Entry, Key, Revision, Value},
     watch::{Event, EventKind},
 };
 use kv_judge::history::Moment;
@@ -46,6 +47,13 @@ fn name_of(transaction: &Transaction) -> Vec<u8> {
 
 fn revision_of(version: Option<&Version>) -> Revision {
     version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
+}
+
+/// The value of a counter after an increment.
+fn sum_of(version: Option<&Version>, by: i64) -> Result<Value, Refusal> {
+    let text = version.filter(|version| version.exists()).map_or(&b"0"[..], |version| version.change.value.as_bytes());
+    let number: i64 = String::from_utf8_lossy(text).parse().map_err(|_| Refusal::NoNumber)?;
+    Ok(Value::new(number.checked_add(by).ok_or(Refusal::Overflow)?.to_string()).expect("a number is short"))
 }
 
 impl Spread {
@@ -85,7 +93,9 @@ impl Spread {
         outcome: &Transacted,
     ) -> Result<(Moment, &Transaction), String> {
         let call = self.calls.get_mut(&name_of(&decide.transaction)).ok_or("a commit without a call")?;
-        let Transacted::Committed { revisions, reads } = outcome else { return Err(format!("{outcome:?} commits")) };
+        let Transacted::Committed { revisions, reads, .. } = outcome else {
+            return Err(format!("{outcome:?} commits"));
+        };
         if call.committed.is_some() || call.is_refused {
             return Err(format!("{decide:?} commits after {call:?}"));
         }
@@ -105,9 +115,14 @@ impl Spread {
         }
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             let mutation = transaction.mutations.iter().find(|mutation| mutation.key == lock.key);
-            let put = mutation.ok_or("a lock writes what its transaction does not")?.put.clone();
+            let put = match transaction.increments.iter().find(|(key, _)| *key == lock.key) {
+                Some((key, by)) => {
+                    Some(sum_of(versions.of(key).last(), *by).map_err(|why| format!("{key:?}: {why:?}"))?)
+                }
+                None => mutation.ok_or("a lock writes what its transaction does not")?.put.clone().map(|put| put.0),
+            };
             let kind = if put.is_some() { EventKind::Put } else { EventKind::Delete };
-            let (key, revision, value) = (lock.key.clone(), lock.revision, put.unwrap_or_default().0);
+            let (key, revision, value) = (lock.key.clone(), lock.revision, put.unwrap_or_default());
             let change = Event { kind, key, revision, place: revision, value };
             versions.add(at, change.clone());
             self.owed.insert(lock.id(), change);
@@ -145,9 +160,19 @@ impl Spread {
             Ok(other) => return Err(format!("a transaction is answered with {other:?}")),
         };
         let is_right = match (told, &call.committed) {
-            (Transacted::Committed { revisions, reads: None }, Some(Transacted::Committed { revisions: ran, .. })) => {
-                revisions == ran
+            (
+                Transacted::Committed { revisions, reads: None, topic },
+                Some(Transacted::Committed { revisions: ran, topic: result, .. }),
+            ) => revisions == ran && topic == result,
+            (Transacted::Refused(refusal @ (Refusal::NoNumber | Refusal::Overflow)), None) => {
+                transaction.increments.iter().any(|(key, by)| {
+                    let all = self.versions.of(key);
+                    (count_before(all, call.at)..=all.len())
+                        .any(|count| sum_of(all[..count].last(), *by) == Err(*refusal))
+                })
             }
+            // The judge of topics has seen the reason.
+            (Transacted::Refused(_), None) => transaction.topic.is_some(),
             (Transacted::Aborted, None) => true,
             (Transacted::Unmet { requirement, current }, None) => {
                 transaction.requirements.get(*requirement).is_some_and(|(key, required)| {
@@ -184,7 +209,7 @@ mod tests {
         let (session, sequence, floor, user) = Default::default();
         let granted = vec![Granted { key: put.key, revision: Revision(2), is_written: true, entry: None }];
         let decide = Decide { stamp: SessionStamp { session, sequence, floor, user }, transaction, bytes: 0, granted };
-        (judge, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()) })
+        (judge, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()), topic: None })
     }
 
     fn told(transacted: Transacted) -> Result<Answer, Error> {
@@ -207,6 +232,28 @@ mod tests {
         committed().committed(at(4), &decide, &outcome).expect_err("twice");
         committed().answered(&decide.transaction, &told(Transacted::Aborted)).expect_err("it has committed");
         called().0.freed(lock, Some(&put)).expect_err("it has not committed");
+    }
+
+    #[test]
+    fn a_lost_increment_and_an_invented_overflow_are_refused() {
+        let counter = |text: &'static str, revision| Event {
+            value: Value::new(text).unwrap(),
+            ..event(EventKind::Put, "b", revision)
+        };
+        let (_, mut decide, outcome) = called();
+        decide.transaction = Transaction { increments: vec![(Key::new("b").unwrap(), 3)], ..Transaction::default() };
+        let called = || {
+            let mut judge = Spread::default();
+            judge.changed(at(1), &counter("4", 1)).unwrap();
+            assert!(judge.called(&decide.transaction, at(2)));
+            judge
+        };
+        for (sum, is_right) in [("7", true), ("4", false), ("3", false)] {
+            let mut judge = called();
+            judge.committed(at(3), &decide, &outcome).unwrap();
+            assert_eq!(judge.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_right, "{sum}");
+        }
+        called().answered(&decide.transaction, &told(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
     }
 
     #[test]

@@ -1,15 +1,18 @@
 //! Watches (ours): every change of a key comes once and in order, or `HistoryLost` comes before anything later. A listing
 //! gives each key that exists, in a version from which its changes go on without a gap. In the end nothing is left to tell.
+//!
+//! The changes of a topic's groups come without their values.
 
 use std::collections::BTreeMap;
 
 use kv_core::{
     range::KeyRange,
-    types::Key,
+    types::{Key, Value},
     watch::{Event, EventKind},
 };
 use kv_judge::history::Moment;
 
+use super::topics::group_of;
 use crate::invariants::facts::versions::{Version, Versions, count_before};
 
 /// The name of the property.
@@ -72,6 +75,7 @@ impl Watched {
         let (all, is_listed) = (versions.of(&event.key), event.kind == EventKind::Exists);
         let place = all.iter().rposition(|Version { change, .. }| match is_listed {
             true => *change == Event { kind: EventKind::Put, place: change.place, ..event.clone() },
+            false if group_of(&event.key).is_some() => *event == Event { value: Value::default(), ..change.clone() },
             false => change == event,
         });
         let place = place

@@ -9,7 +9,10 @@ pub mod groups;
 pub mod logs;
 #[cfg(test)]
 pub(crate) mod testing;
+mod topic_run;
 pub mod versions;
+
+pub use self::topic_run::TopicRun;
 
 use kv_core::{
     command::{Command, CommandOutcome},

@@ -10,7 +10,7 @@
 //! The model shares a few parts with the core that have tests of their own: the encoded records of entries and locks, the hash, the
 //! first state of a founded shard, and what a change makes of a configuration. Sessions, conditions, revisions, evictions
 //! and the encoding of sessions are written anew in [`shard`]. The meta shard is the core's own state ([`meta`] says what
-//! that shows).
+//! that shows). So are the rules of topics, which [`super::data::topics`] judges.
 //!
 //! *Left out*: which client may read which state when (other properties cover that).
 
@@ -38,7 +38,7 @@ use kv_core::{
 use kv_judge::{consistency::Violation, history::Moment};
 
 use self::{meta::Meta, shard::Shard};
-use super::facts::{AppliedCommand, Fact, Place};
+use super::facts::{AppliedCommand, Fact, Place, TopicRun};
 
 /// The index of the first state of a founded shard.
 const FOUNDED: LogIndex = LogIndex(1);
@@ -56,6 +56,8 @@ pub enum Effect {
     Blocked(Command, (LogIndex, Term)),
     /// A transaction over shards commits, with this outcome. The changes in its primary shard are told next.
     Committed(Box<Decide>, Transacted),
+    /// A command on a topic was run. Its changes were told before.
+    OnTopic(Box<TopicRun>),
     /// A lock is freed, with the change that it makes.
     Freed(LockId, Option<Event>),
 }

@@ -14,6 +14,7 @@ use kv_core::{
         record::{codec::session_key, digest::RecordSum},
         sessions::SessionBounds,
     },
+    topic::TopicResult,
     types::{Entry, LogIndex, Sequence, SessionId, UserId},
 };
 
@@ -251,17 +252,38 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
         CommandOutcome::Transacted(transacted) => match &**transacted {
             Transacted::Aborted => (13, 0, Vec::new()),
             Transacted::Unmet { requirement, current } => (10, current.0, count(*requirement)),
-            Transacted::Committed { revisions, reads } => {
+            Transacted::Refused(refusal) => (14, *refusal as u64, Vec::new()),
+            Transacted::Committed { revisions, reads, topic } => {
                 let mut rest: Vec<u8> = revisions.iter().flat_map(|revision| revision.0.to_le_bytes()).collect();
                 rest.extend(reads.iter().flat_map(|reads| count(reads.len())));
                 rest.extend(reads.iter().flatten().flat_map(|read| entry(read.as_ref())));
-                (if reads.is_some() { 12 } else { 11 }, revisions.len() as u64, rest)
+                rest.extend(topic.iter().flat_map(topic_record));
+                (11 + u8::from(reads.is_some()) + 128 * u8::from(topic.is_some()), revisions.len() as u64, rest)
             }
         },
         // No other outcome is remembered.
         _ => (0, 0, Vec::new()),
     };
     [&[tag][..], &number.to_le_bytes(), &rest].concat()
+}
+
+/// The result of a command on a topic, at the end of its outcome.
+fn topic_record(result: &TopicResult) -> Vec<u8> {
+    match result {
+        TopicResult::Appended(first) => [&[1][..], &first.to_le_bytes()].concat(),
+        TopicResult::Claimed(claimed) => {
+            let mut out = [&[2][..], &claimed.token.to_le_bytes(), &claimed.revision.0.to_le_bytes()].concat();
+            out.extend([u8::from(claimed.has_more), claimed.deliveries.len() as u8]);
+            for (offset, attempts) in &claimed.deliveries {
+                put_u64(&mut out, *offset);
+                put_u32(&mut out, *attempts);
+            }
+            out
+        }
+        TopicResult::Done { count, needs_sweep } => {
+            [&[3][..], &count.to_le_bytes(), &[u8::from(*needs_sweep)]].concat()
+        }
+    }
 }
 
 /// The record of a session, as a checkpoint holds it.

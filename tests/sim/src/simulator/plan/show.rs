@@ -185,8 +185,12 @@ impl Plan {
         if let data @ super::Data { operations_per_second: 1.., .. } = self.data {
             writeln!(
                 f,
-                "  data: {} scans, transactions and the like a second, times to live up to {} ms, {} watches, {} bytes of history",
-                data.operations_per_second, data.ttl_millis_max, data.watches, self.settings.watch_history_bytes
+                "  data: {} scans, transactions and the like a second, times to live up to {} ms, {} watches, {} bytes of history, {} partitions of a topic",
+                data.operations_per_second,
+                data.ttl_millis_max,
+                data.watches,
+                self.settings.watch_history_bytes,
+                data.partitions
             )?;
         }
         let operated = &self.operated;

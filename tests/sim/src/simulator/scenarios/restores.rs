@@ -5,19 +5,22 @@
 //! with all that it has learnt. The checkers of each run see only one future, so all of them stay on.
 //!
 //! The restored cluster must give no session that the client has. No replica may let the client's watch go on. After a
-//! recovery, each revision must also be above those of the lost future.
+//! recovery, each revision must also be above those of the lost future. A topic gives its offsets again, so it must refuse
+//! the client's acknowledgement, and the client's cursor must not fit.
 //!
 //! *Left out*: the maps of clients, which the tests of the router have; faults after the restore.
 
 use fastrand::Rng;
 use kv_core::{
-    command::{Action, Condition, Write},
+    command::{Action, Condition, Lifetime, Mutation, Transacted, Transaction, Write},
     io::{Answer, Durability, Operation},
     level::Level,
     range::KeyRange,
+    refusal::Refusal,
     ring,
     shard_map::Arc,
-    types::{Key, Revision, SessionId, ShardId, UserId, Value},
+    topic::{Cursor, Head, Name, Partition, Settlement, TopicAction, TopicCommand, TopicResult, Verdict},
+    types::{Entry, Key, Revision, SessionId, ShardId, Ttl, UserId, Value},
     watch::{Changes, ChangesRequest},
 };
 
@@ -30,8 +33,8 @@ use crate::simulator::{
 
 /// The property.
 const NAME: &str = "a restore does no harm to clients that live on";
-/// The key that the client writes.
-const KEY: &str = "survivor";
+/// The key that the client writes. It has the hash tag of the client's partition.
+const KEY: &str = "{survivor/0}key";
 /// How long the client waits for an answer, and how often it asks.
 const PATIENCE: (u64, u32) = (1_100_000, 20);
 
@@ -55,6 +58,27 @@ struct Survivor {
     place: Changes,
 }
 
+/// The knowledge of a client that has claimed and read the first message of a topic.
+#[derive(Debug)]
+struct Consumer {
+    token: u64,
+    message: Entry,
+}
+
+/// The name of its topic, and of its group.
+fn name() -> Name {
+    Name::new("survivor").expect("it is a name")
+}
+
+fn partition() -> Partition {
+    Partition::new(&name(), 0).expect("each topic has it")
+}
+
+fn on_topic(action: TopicAction) -> Transaction {
+    let command = TopicCommand { partition: partition(), topic_id: 0, action };
+    Transaction { topic: Some(Box::new(command)), ..Transaction::default() }
+}
+
 /// Restores the cluster of a seed. Returns how; `None` if the run gives nothing to restore.
 ///
 /// # Errors
@@ -71,6 +95,9 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
         })),
     };
     let (Some(mut lost), Some(mut restored)) = (future(0)?, future(1)?) else { return Ok(None) };
+    if let Some((survivor, newcomer)) = lost.serve_a_consumer(0).zip(restored.serve_a_consumer(1)) {
+        restored.judge_consumer(&survivor, &newcomer);
+    }
     let survivor = lost.serve_a_client(2);
     let newcomer = restored.serve_a_client(4);
     if let Some((survivor, newcomer)) = survivor.zip(newcomer) {
@@ -130,6 +157,45 @@ impl World {
         }
         let Answer::Changes(Some(place)) = self.ask_leader(|_| changes_after(None))? else { return None };
         Some(Survivor { session, first_write: first_write?, place: *place })
+    }
+
+    /// A client creates a topic, publishes and claims. Both futures may do so at the same revisions, but not at one time.
+    fn serve_a_consumer(&mut self, future: u64) -> Option<Consumer> {
+        self.observer.map().filter(|map| map.members.level >= Level::GENERATIONS)?;
+        let put = Some((Value::new(Head::default().encode()).ok()?, Lifetime::Forever));
+        let mutations = vec![Mutation { key: partition().head().clone(), put }];
+        self.transact_at_leader(|_| Transaction { mutations: mutations.clone(), ..Transaction::default() })?;
+        let message = |now| Value::new(format!("{future}-{now}")).expect("the value is short");
+        self.transact_at_leader(|now| on_topic(TopicAction::Append(vec![message(now)])))?;
+        self.run_until(self.now + future * 1_234);
+        let claim = TopicAction::Claim { group: name(), count: 1, visibility: Ttl::from_millis(600_000).ok()? };
+        let claimed = self.transact_at_leader(|_| on_topic(claim.clone()))?;
+        let read =
+            self.transact_at_leader(|_| Transaction { reads: vec![partition().message(0)], ..Transaction::default() })?;
+        if let Transacted::Committed { topic: Some(TopicResult::Claimed(claimed)), .. } = &claimed
+            && let Transacted::Committed { reads: Some(reads), .. } = &read
+            && let [Some(message)] = &reads[..]
+        {
+            return Some(Consumer { token: claimed.token, message: message.clone() });
+        }
+        self.fail(NAME, format!("a claim gets {claimed:?}, and the read of its message {read:?}"));
+        None
+    }
+
+    fn judge_consumer(&mut self, survivor: &Consumer, newcomer: &Consumer) {
+        if Cursor::behind(0, &survivor.message).fits(&Head { next: 1, ..Head::default() }, Some(&newcomer.message)) {
+            self.fail(NAME, format!("a subscriber behind {survivor:?} goes on behind {newcomer:?}"));
+        }
+        let settlement = Settlement { offset: 0, token: survivor.token, verdict: Verdict::Done };
+        let told = self.transact_at_leader(|_| on_topic(TopicAction::Ack(name(), vec![settlement])));
+        if told != Some(Transacted::Refused(Refusal::Late)) {
+            self.fail(NAME, format!("{survivor:?} acknowledges the message of {newcomer:?}, and is told {told:?}"));
+        }
+    }
+
+    fn transact_at_leader(&mut self, transaction: impl Fn(u64) -> Transaction) -> Option<Transacted> {
+        let answer = self.ask_leader(|now| Operation::Transact(Box::new(transaction(now))))?;
+        if let Answer::Transacted(told) = answer { Some(*told) } else { None }
     }
 
     fn judge_survivor(&mut self, how: Restore, survivor: &Survivor, newcomer: &Survivor) {

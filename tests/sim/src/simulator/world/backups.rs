@@ -27,7 +27,7 @@ use kv_core::{
 use kv_judge::history::Moment;
 
 use super::{Event, World};
-use crate::simulator::plan::Plan;
+use crate::{invariants::data::topics, simulator::plan::Plan};
 
 /// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
 const LOOK_MICROS: u64 = 200_000;
@@ -258,6 +258,7 @@ impl World {
         for shard in &shards {
             reader.entries(store, shard, |found| entries.push((found.key, found.entry))).map_err(unreadable)?;
         }
+        topics::judge_backup(&entries)?;
         self.data.backups.judge(self.data.spread.versions(), backup.began, entries)
     }
 

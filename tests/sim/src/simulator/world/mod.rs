@@ -12,7 +12,7 @@
 //! |---|---|
 //! | [`cluster`] | machines, processes, turns, disk threads, clocks, the network |
 //! | [`clients`] | clients with their sessions, maps and workload |
-//! | [`data`] | the clients' scans, watches, transactions, counters and keys with deadlines |
+//! | [`data`] | the clients' scans, watches, transactions, counters, topics and keys with deadlines |
 //! | [`backups`] | operators who take backups |
 //! | [`faults`] | all that goes wrong in a founded cluster, one file for each kind |
 //! | [`founding`] | nodes that found their cluster in the run, and the faults of that time |

@@ -19,6 +19,8 @@ mod codecs;
 mod dense;
 mod log;
 mod reader;
+mod samples;
+mod topics;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 

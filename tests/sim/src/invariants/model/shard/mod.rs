@@ -1,5 +1,6 @@
 //! A shard of users' keys in the model: entries, sessions and counters.
 
+mod computed;
 mod steps;
 mod writes;
 
@@ -210,9 +211,7 @@ impl Shard {
                 self.header.time = self.header.time.max(*time);
                 CommandOutcome::Timed
             }
-            Command::Expire(due) => {
-                CommandOutcome::Expired(due.iter().map(|(deadline, key)| self.expire(*deadline, key)).collect())
-            }
+            Command::Expire(due) => CommandOutcome::Expired(self.expire_all(due)),
             Command::OpenSession(user) => {
                 let last = &mut self.header.last_session;
                 loop {

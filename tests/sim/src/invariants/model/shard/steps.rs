@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kv_core::{
     command::{
-        CommandOutcome, Transacted,
+        CommandOutcome, Lifetime, Transacted, Transaction,
         two_phase::{
             Change, Decide, Decision, Granted, LockId, NotDone, Prepare, Resolution, Resolve, Step, StepAnswer, Stepped,
         },
@@ -47,7 +47,11 @@ impl Shard {
         };
         // The judge takes the times to live from the call.
         self.effects.extract_if(first_effect.., |effect| matches!(effect, Effect::Timed(..))).for_each(drop);
+        // An outcome leaves out the changes that the shard has computed.
+        let is_named =
+            |key: &Key| step.transaction().is_some_and(|own| own.mutations.iter().any(|one| one.key == *key));
         let changes = self.effects[first_effect..].iter().filter_map(|effect| match effect {
+            Effect::Changed(event) if !is_named(&event.key) => None,
             Effect::Changed(event) | Effect::Freed(_, Some(event)) => {
                 let Event { kind, key, revision, place, value } = event.clone();
                 Some(Change { key, value: (kind == EventKind::Put).then_some(value), revision, place })
@@ -74,12 +78,21 @@ impl Shard {
                 return StepAnswer::NotGranted(NotDone::Unmet { requirement, current: self.revision_of(key) });
             }
         }
+        let mut increments = part.increments.clone();
+        increments.sort();
+        let sums = match self.sums(&increments) {
+            Ok(sums) => sums,
+            Err(refusal) => return StepAnswer::NotGranted(NotDone::Refused(refusal)),
+        };
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
             if !self.locks.contains_key(key) {
                 let intent = match part.mutations.iter().find(|mutation| mutation.key == *key).map(|one| &one.put) {
                     Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                     Some(None) if self.entries.contains_key(key) => Intent::Delete,
-                    _ => Intent::Keep,
+                    _ => match sums.iter().find(|(counter, _)| counter == key) {
+                        Some((_, sum)) => Intent::Put(sum.clone(), Lifetime::Kept),
+                        None => Intent::Keep,
+                    },
                 };
                 self.header.revision = self.header.revision.next();
                 self.hold_lock(
@@ -108,13 +121,17 @@ impl Shard {
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
         let (whole, lock_of) = (&decide.transaction, |key: &Key| decide.granted.iter().find(|lock| lock.key == *key));
         let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
-        if own.keys().any(|key| !self.owns(key) || self.locks.contains_key(key)) {
+        let own = Transaction { topic: whole.topic.clone(), ..own };
+        if own.keys().any(|key| !self.owns(key)) || self.meets_a_lock(&own) {
             return outcome_of(NotDone::Aborted);
         }
         let first_effect = self.effects.len();
         let CommandOutcome::Transacted(transacted) = self.transact(&own) else { unreachable!("runs read little") };
-        let (mut revisions, mut reads) = match *transacted {
-            Transacted::Committed { revisions, reads } => (revisions.into_iter(), reads.into_iter().flatten()),
+        let (mut revisions, mut reads, topic) = match *transacted {
+            Transacted::Committed { revisions, reads, topic } => {
+                (revisions.into_iter(), reads.into_iter().flatten(), topic)
+            }
+            Transacted::Refused(refusal) => return outcome_of(NotDone::Refused(refusal)),
             Transacted::Unmet { requirement, current } => {
                 let requirement = whole.requirements.iter().position(|one| *one == own.requirements[requirement]);
                 return outcome_of(NotDone::Unmet { requirement: requirement.expect("it is a part"), current });
@@ -126,8 +143,11 @@ impl Shard {
             None => revisions.next(),
         };
         let read = |key: &Key| lock_of(key).map(|lock| lock.entry.clone()).or_else(|| reads.next());
-        let revisions = whole.mutations.iter().map(|mutation| &mutation.key).filter_map(revision).collect();
-        let committed = Transacted::Committed { revisions, reads: Some(whole.reads.iter().filter_map(read).collect()) };
+        let counters = whole.increments.iter().map(|(key, _)| key);
+        let revisions =
+            whole.mutations.iter().map(|mutation| &mutation.key).chain(counters).filter_map(revision).collect();
+        let committed =
+            Transacted::Committed { revisions, reads: Some(whole.reads.iter().filter_map(read).collect()), topic };
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             self.hold_listed(whole.position(), lock.id(), true);
         }
@@ -200,6 +220,7 @@ impl Shard {
 fn outcome_of(reason: NotDone) -> CommandOutcome {
     CommandOutcome::Transacted(Box::new(match reason {
         NotDone::Unmet { requirement, current } => Transacted::Unmet { requirement, current },
+        NotDone::Refused(refusal) => Transacted::Refused(refusal),
         NotDone::Aborted => Transacted::Aborted,
         NotDone::TooLarge => return CommandOutcome::TooLarge,
     }))

@@ -28,7 +28,7 @@ impl Shard {
                 self.effects.push(Effect::Blocked(command.clone(), (at.0, self.header.term)));
                 return CommandOutcome::Locked;
             }
-            Command::Transact(one) if one.keys().all(|key| self.owns(key)) && one.keys().any(is_locked) => {
+            Command::Transact(one) if one.keys().all(|key| self.owns(key)) && self.meets_a_lock(one) => {
                 return CommandOutcome::Locked;
             }
             Command::Write(write) if self.owns(&write.key) => self.write(write),
@@ -102,6 +102,10 @@ impl Shard {
         if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {
             return CommandOutcome::TooLarge;
         }
+        let (topic, counted) = match self.compute(transaction) {
+            Ok(computed) => computed,
+            Err(refusal) => return CommandOutcome::Transacted(Box::new(Transacted::Refused(refusal))),
+        };
         let revisions = transaction.mutations.iter().map(|mutation| match &mutation.put {
             None => self.remove(&mutation.key, EventKind::Delete),
             Some((value, lifetime)) => {
@@ -110,8 +114,9 @@ impl Shard {
             }
         });
         CommandOutcome::Transacted(Box::new(Transacted::Committed {
-            revisions: revisions.collect(),
+            revisions: revisions.chain(counted).collect(),
             reads: Some(reads),
+            topic,
         }))
     }
 
@@ -148,13 +153,13 @@ impl Shard {
         }
     }
 
-    fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {
+    pub(super) fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {
         let revision = self.change(EventKind::Put, key, value.clone());
         self.hold(key, Some(Stored { entry: Entry { revision, value: value.clone() }, deadline }));
         revision
     }
 
-    fn remove(&mut self, key: &Key, kind: EventKind) -> Revision {
+    pub(super) fn remove(&mut self, key: &Key, kind: EventKind) -> Revision {
         if !self.entries.contains_key(key) {
             return Revision(0);
         }

@@ -1,4 +1,4 @@
-//! Scans, watches, expiry, counters and transactions in a run, drawn from a random stream of their own for a third of the
+//! Scans, watches, expiry, counters, transactions and topics in a run, drawn from a random stream of their own for a third of the
 //! seeds; see [`crate::simulator::world::data`].
 
 use kv_core::settings::Settings;
@@ -20,6 +20,10 @@ pub struct Data {
     pub pause_micros_max: u64,
     /// Percentage of the calls that are transactions over several hash tags.
     pub spread_percent: u32,
+    /// The number of partitions of a topic. With any, transactions also have increments.
+    pub partitions: u32,
+    /// The average pause of each of its publishers, in milliseconds. The times of its consumers follow from this.
+    pub publish_millis: u64,
 }
 
 impl Default for Data {
@@ -32,6 +36,8 @@ impl Default for Data {
             interrupted_percent: 0,
             pause_micros_max: 8_000_000,
             spread_percent: 0,
+            partitions: 0,
+            publish_millis: 1_000,
         }
     }
 }
@@ -50,6 +56,7 @@ impl Plan {
             spread_percent: [0, 20, 60, 60][self.stream("spread").usize(..4)],
             ..Data::default()
         };
+        self.data.partitions = [0, 0, 1, 2][self.stream("topics").usize(..4)];
         self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
     }
@@ -77,6 +84,7 @@ impl Plan {
             interrupted_percent: [10, 30][rng.usize(..2)],
             pause_micros_max: [100_000, 2_000_000][rng.usize(..2)],
             spread_percent: [0, 20][self.stream("spread").usize(..2)],
+            ..Data::default()
         };
         self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();

@@ -14,3 +14,4 @@ pub(super) mod lost_leaders;
 pub(super) mod members;
 pub(super) mod operated;
 pub(super) mod small_bounds;
+pub(super) mod topics;

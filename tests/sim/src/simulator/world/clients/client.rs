@@ -28,7 +28,7 @@ use kv_judge::history;
 
 use super::{
     maps,
-    operations::{routing, set_stamp, stamp_of, written_key},
+    operations::{routing, set_stamp, stamp_of, wait_micros, written_key},
     record,
     sessions::{Session, shard_of},
     workload::Workload,
@@ -160,7 +160,8 @@ impl World {
         self.schedule_work(client);
         let work = self.plan.workload;
         let here = &mut self.clients[client];
-        if here.open.len() >= work.open_max {
+        // The users of a topic wait most of the time, and would leave no room.
+        if here.open.len() >= work.open_max + self.data.topics.open_at(client) {
             return;
         }
         let token = if here.rng.bool() { here.tokens.pop() } else { None };
@@ -275,7 +276,7 @@ impl World {
                 // A write outside of a session is never sent again, so impatience would gain nothing.
                 let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
                 let patience = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
-                let waits = answer_micros_max.min(patience);
+                let waits = answer_micros_max.min(patience) + wait_micros(&request.operation);
                 self.queue.push(self.now + waits, Event::NoAnswer { client, request: id });
                 self.send_request(client, node, request, remaining_micros);
             }

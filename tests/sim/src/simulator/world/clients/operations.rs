@@ -23,12 +23,18 @@ pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
         Operation::Transact(transaction) => {
             (OperationKind::SessionWrite, Destination::Position(transaction.position()))
         }
+        Operation::AwaitMessages(wait) => (OperationKind::Read, wait.partition.head().into()),
         Operation::OpenSession(..) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
         Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
         Operation::Step(_) | Operation::Backup(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
             (OperationKind::Write, Destination::Shard(ShardId(0)))
         }
     }
+}
+
+/// The time for which a healthy node may keep its answer back, in microseconds.
+pub(super) fn wait_micros(operation: &Operation) -> u64 {
+    if let Operation::AwaitMessages(wait) = operation { 1_000 * wait.millis } else { 0 }
 }
 
 /// The key of a write, or one of a transaction.

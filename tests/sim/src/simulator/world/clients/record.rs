@@ -86,6 +86,7 @@ pub fn asked(operation: &Operation) -> &'static str {
         Operation::GetTtl { .. } => "get-ttl",
         Operation::Page { .. } => "page",
         Operation::Changes(_) => "changes",
+        Operation::AwaitMessages(_) => "await-messages",
         Operation::Transact(transaction) if transaction.is_spread() => "transact-spread",
         Operation::Transact(_) => "transact",
         Operation::Step(_) => "step",

@@ -89,6 +89,9 @@ fn command_of(operation: &Operation) -> Command {
 
 impl World {
     pub(super) fn begin_call(&mut self, client: usize) {
+        if self.plan.data.partitions > 0 && self.data.rng.u32(..3) == 0 {
+            return self.begin_increments(client);
+        }
         if self.plan.data.spread_percent > 0 && self.data.rng.u32(..100) < self.plan.data.spread_percent {
             return self.begin_spread(client);
         }
@@ -96,14 +99,41 @@ impl World {
         self.call(client, operation);
     }
 
-    /// Sends a write or a transaction, unless the same was sent before.
-    pub(crate) fn call(&mut self, client: usize, operation: Operation) {
+    /// Adds to one or two counters in a transaction, which may overflow. A renewal of the first may share its entry.
+    fn begin_increments(&mut self, client: usize) {
+        let (last, rng) = (self.data.last, &mut self.data.rng);
+        let (tag, by) = (rng.usize(..KEYS.0), if rng.u32(..10) == 0 { i64::MAX - last as i64 } else { last as i64 });
+        let mut increments = vec![(key(tag, 0), by)];
+        if rng.u32(..100) < self.plan.data.spread_percent {
+            increments.push((key((tag + rng.usize(1..KEYS.0)) % KEYS.0, 0), -by));
+        }
+        let ttl = Ttl::from_millis(rng.u64(1..=self.plan.data.ttl_millis_max)).expect("the plan's times are short");
+        self.transact(client, Transaction { increments, ..Transaction::default() });
+        let (action, condition) = (Action::Renew(ttl), Condition::Always);
+        let write = Write { key: key(tag, 0), action, condition, return_previous: false, session: None };
+        self.data.last += 1;
+        self.call(client, Operation::Write { write, durability: Some(Durability::Sync) });
+    }
+
+    /// Sends a transaction with any hash tags, and returns whether it did.
+    pub(super) fn transact(&mut self, client: usize, transaction: Transaction) -> bool {
+        if transaction.is_spread() {
+            self.call_spread(client, transaction, self.now + self.plan.workload.deadline_micros)
+        } else {
+            self.call(client, Operation::Transact(Box::new(transaction)))
+        }
+    }
+
+    /// Sends a write or a transaction, unless the same was sent before. Returns whether it did.
+    pub(crate) fn call(&mut self, client: usize, operation: Operation) -> bool {
         let (at, number) = (self.observer.own_moment(), self.data.last);
-        if self.data.atomic.called(&command_of(&operation), at) {
+        let is_new = self.data.atomic.called(&command_of(&operation), at);
+        if is_new {
             self.trace.tell(self.now, || format!("c{client} asks data {number}: {operation:?}"));
             self.data.calls_open += 1;
             self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
         }
+        is_new
     }
 
     pub(super) fn call_answered(&mut self, operation: &Operation, result: &Result<Answer, Error>) {

@@ -1,14 +1,15 @@
-//! The clients' scans, watches, transactions, counters and keys with deadlines.
+//! The clients' scans, watches, transactions, counters, [`topics`] and keys with deadlines.
 //!
 //! They go through the ordinary clients' routers and sessions, but are not in the history. The judges compare them with the
 //! changes that the model has made: [`atomic`], [`Spread`], [`scan`](crate::invariants::data::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
 //! tags. Scans and watches also cover the keys of the history.
 //!
-//! *Never produced*: a transaction near its bounds, an overflow, more changes than one answer holds, a watch that runs through a recovery.
+//! *Never produced*: a transaction near its bounds, more changes than one answer holds, a watch that runs through a recovery.
 
 mod calls;
 mod scans;
 mod spread;
+mod topics;
 mod watches;
 
 use std::{
@@ -27,7 +28,7 @@ use kv_core::{
     watch::{Ask, EventKind},
 };
 
-use self::{scans::Scanning, watches::Watching};
+use self::{scans::Scanning, topics::TopicUsers, watches::Watching};
 use super::{Event, World, chance, clients::record};
 use crate::{
     invariants::{
@@ -36,6 +37,7 @@ use crate::{
             backup::BackupJudge,
             expiry::{self, Expiry},
             spread::Spread,
+            topics::TopicJudge,
             watch,
         },
         facts::versions::Versions,
@@ -61,6 +63,8 @@ pub(crate) enum DataEvent {
     Watch(usize),
     /// A watch sends a request.
     Ask(RequestId, Box<Ask>),
+    /// A user of the topic makes its next call.
+    Topic(usize),
 }
 
 /// The operations under way, and the judges.
@@ -76,6 +80,8 @@ pub(crate) struct DataClients {
     asked: BTreeMap<RequestId, (usize, u64)>,
     /// The changes as the shards have applied them, which watches tell.
     pub(crate) versions: Versions,
+    pub(crate) topics: TopicUsers,
+    topic_judge: TopicJudge,
     atomic: Atomic,
     pub(crate) spread: Spread,
     pub(crate) backups: BackupJudge,
@@ -100,6 +106,8 @@ impl DataClients {
             watches: Vec::new(),
             asked: BTreeMap::new(),
             versions: Versions::default(),
+            topics: TopicUsers::new(plan),
+            topic_judge: TopicJudge::default(),
             atomic: Atomic::default(),
             spread: Spread::default(),
             backups: BackupJudge::default(),
@@ -155,6 +163,7 @@ impl World {
         if self.plan.data.operations_per_second > 0 {
             self.schedule_data_work();
             (0..self.plan.data.watches).for_each(|_| self.draw_watch());
+            self.wake_topic_users();
         }
     }
 
@@ -170,13 +179,14 @@ impl World {
             DataEvent::Work => {
                 self.schedule_data_work();
                 self.take_effects();
-                if self.data.calls_open + self.data.scans.len() < OPEN_MAX {
+                if self.data.calls_open + self.data.scans.len() < OPEN_MAX + self.data.topics.open() / 2 {
                     let client = self.data.rng.usize(..self.clients.len());
                     self.data.last += 1;
                     if self.data.rng.u32(..4) == 0 { self.begin_scan(client) } else { self.begin_call(client) }
                 }
             }
             DataEvent::Watch(number) => self.go_on_watching(number),
+            DataEvent::Topic(user) => self.use_topic(user),
             DataEvent::Ask(id, ask) => self.send_ask(id, *ask),
         }
     }
@@ -192,7 +202,9 @@ impl World {
             .as_ref()
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
         *self.counts.operations.entry((record::asked(operation), told)).or_default() += 1;
+        let is_on_topic = self.topic_answered(number, operation, &result);
         match operation {
+            Operation::AwaitMessages(_) | Operation::GetTtl { .. } if is_on_topic => {}
             Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, result),
             Operation::Transact(transaction) if transaction.is_spread() => self.spread_answered(transaction, &result),
             _ => self.call_answered(operation, &result),
@@ -203,16 +215,22 @@ impl World {
     pub(crate) fn take_effects(&mut self) {
         let rate_ppm =
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
-        let mut timed = Vec::new();
+        let (mut timed, mut is_spread) = (Vec::new(), false);
         for (at, effect) in self.observer.take_effects() {
             match &effect {
                 Effect::Ran(Command::Transact(ran), CommandOutcome::Transacted(outcome)) => {
                     self.data.backups.ran(ran, outcome)
                 }
-                Effect::Committed(decide, outcome) => self.data.backups.ran(&decide.transaction, outcome),
+                Effect::Committed(decide, outcome) => {
+                    self.data.backups.ran(&decide.transaction, outcome);
+                    is_spread = decide.transaction.topic.is_some();
+                }
+                Effect::OnTopic(run) if std::mem::take(&mut is_spread) => self.data.backups.also_wrote(&run.writes),
+                Effect::Changed(change) | Effect::Freed(_, Some(change)) => self.judge_topic_change(change),
                 _ => {}
             }
             match effect {
+                Effect::OnTopic(run) => self.judge_topic_run(&run, at.micros, rate_ppm),
                 Effect::Timed(key, ttl) => timed.push((key, ttl)),
                 Effect::Ran(command, outcome) => match self.data.atomic.ran(&command, outcome) {
                     Ok(called) => timed
@@ -260,6 +278,7 @@ impl World {
         if self.plan.data.operations_per_second == 0 {
             return;
         }
+        self.end_topics();
         let limit = self.now + self.plan.quiet_micros_max;
         self.end_transactions(limit);
         let limit = self.now + self.plan.quiet_micros_max;

@@ -46,14 +46,16 @@ impl World {
         self.call_spread(client, transaction, self.now + self.plan.workload.deadline_micros);
     }
 
-    /// Sends a transaction, unless a like one was sent before.
-    pub(super) fn call_spread(&mut self, client: usize, transaction: Transaction, deadline: u64) {
+    /// Sends a transaction, unless a like one was sent before. Returns whether it did.
+    pub(super) fn call_spread(&mut self, client: usize, transaction: Transaction, deadline: u64) -> bool {
         let (at, number) = (self.observer.own_moment(), self.data.last);
-        if self.data.spread.called(&transaction, at) {
+        let is_new = self.data.spread.called(&transaction, at);
+        if is_new {
             self.trace.tell(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
             self.data.calls_open += 1;
             self.open(client, Operation::Transact(Box::new(transaction)), deadline, (None, Some(number)), None);
         }
+        is_new
     }
 
     pub(crate) fn spread_answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) {

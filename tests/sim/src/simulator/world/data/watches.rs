@@ -8,6 +8,7 @@ use kv_core::{
     range::KeyRange,
     ring,
     shard_map::CheckedMap,
+    topic::TOPICS,
     types::{ClusterId, Key, NodeId, RequestId, Revision, Time},
     watch::{Ask, Changes, News, Start, WatchToken, Watcher},
 };
@@ -55,6 +56,8 @@ impl Watching {
 impl World {
     pub(super) fn draw_watch(&mut self) {
         let (range, is_initial) = (self.data.range(), self.data.rng.bool());
+        let is_on_topic = self.plan.data.partitions > 0 && self.data.watches.is_empty();
+        let range = if is_on_topic { KeyRange { from: TOPICS.into(), to: None } } else { range };
         self.add_watch(range, is_initial, self.plan.faults_micros / 4);
     }
 

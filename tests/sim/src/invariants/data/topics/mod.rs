@@ -1,0 +1,127 @@
+//! The promises of topics (ours).
+//!
+//! The model plans commands by the core's own rules, so it would repeat their faults. This judge calls none of them. It
+//! keeps a [`ledger`] of each partition's messages, and each group's [`deliveries`], from commands, results and changed
+//! keys. It shares only the names of keys and the decoders of records with the core.
+//!
+//! [`super::atomic`] and [`super::spread`] add that a command runs once, within its call, and that its caller hears that
+//! result. So the order of offsets is that of the calls.
+//!
+//! *Left out*: the bounds of pending and dead messages, which no run reaches.
+
+mod backup;
+mod deliveries;
+mod ledger;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    refusal::Refusal,
+    topic::{Head, Name, Partition, TopicCommand},
+    types::{Entry, Key, LogTime},
+    watch::Event,
+};
+
+pub use self::{backup::judge_backup, ledger::Ledger};
+use super::expiry::Expiry;
+use crate::invariants::facts::TopicRun;
+
+/// An append writes its own messages and no others, and none that was stored before.
+pub const STORED_ONCE: &str = "a publish is stored once";
+/// An append begins where the last one has ended.
+pub const NO_GAP: &str = "offsets have no gap";
+/// A claim gets the messages that are due again, and then the oldest new ones. A subscriber skips none that is stored.
+pub const IN_ORDER: &str = "messages come in order";
+/// Only age and limits drop a message earlier.
+pub const KEPT: &str = "a message stays until all groups have settled it";
+/// It refuses only what does not fit, and its head counts all that it stores and drops.
+pub const COUNTED: &str = "a partition keeps its limits and counts";
+/// By the shard's clock, and by simulated time as far as the clocks of the run allow.
+pub const ONE_CONSUMER: &str = "one consumer has a message within its visibility time";
+/// Any other acknowledgement is refused, and its transaction with it.
+pub const NO_LATE_ACK: &str = "only the holder of a delivery settles it";
+/// Each group settles each stored message or has it as dead, and each subscriber reads it.
+pub const DELIVERED: &str = "in quiet, every message reaches each group and subscriber";
+/// Head, groups and messages of a partition fit together.
+pub const BACKED_UP: &str = "a backup has whole partitions";
+
+/// The error has the property that does not hold, and the evidence.
+pub type Judged = Result<(), (&'static str, String)>;
+
+fn demand(holds: bool, property: &'static str, evidence: impl FnOnce() -> String) -> Judged {
+    if holds { Ok(()) } else { Err((property, evidence())) }
+}
+
+/// The ledgers of all partitions.
+#[derive(Debug, Default)]
+pub struct TopicJudge {
+    ledgers: BTreeMap<Partition, Ledger>,
+    /// The simulated time of each command's first call.
+    calls: BTreeMap<String, u64>,
+}
+
+/// The times of a command.
+struct Times<'a> {
+    shard: LogTime,
+    called_micros: u64,
+    ran_micros: u64,
+    /// The rate of the fastest clock.
+    rate_ppm: u64,
+    expiry: &'a mut Expiry,
+}
+
+impl TopicJudge {
+    /// The ledger of a partition that exists.
+    #[must_use]
+    pub fn ledger(&self, partition: &Partition) -> Option<&Ledger> {
+        self.ledgers.get(partition)
+    }
+
+    /// A caller is about to send a command.
+    pub fn called(&mut self, command: &TopicCommand, micros: u64) {
+        self.calls.entry(format!("{command:?}")).or_insert(micros);
+    }
+
+    /// Any key has changed. The first head of a partition creates it.
+    ///
+    /// # Errors
+    /// If a head is no record, or a message has no head.
+    pub fn changed(&mut self, change: &Event) -> Judged {
+        if let Some(partition) = Partition::of_head(change.key.as_bytes().clone()) {
+            let head = Head::decode(Entry { revision: change.revision, value: change.value.clone() })
+                .map_err(|error| (COUNTED, format!("{change:?}: {error}")))?;
+            let ledger = self.ledgers.entry(partition).or_insert_with(|| Ledger::new(&head));
+            ledger.head = head;
+        } else if let Some((partition, offset)) = Partition::of_message(change.key.as_bytes()) {
+            let ledger =
+                self.ledgers.get_mut(&partition).ok_or_else(|| (COUNTED, format!("{change:?} has no head")))?;
+            ledger.changed(offset, change);
+        }
+        Ok(())
+    }
+
+    /// A command has run, and made the changes since the last one. No clock runs faster than `rate_ppm` millionths of true
+    /// time. `expiry` learns the age at which new messages may go.
+    ///
+    /// # Errors
+    /// If its result or its changes break a promise.
+    pub fn ran(&mut self, run: &TopicRun, ran_micros: u64, rate_ppm: u64, expiry: &mut Expiry) -> Judged {
+        let called_micros = self.calls.get(&format!("{:?}", run.command)).copied().unwrap_or(0);
+        let judged = match self.ledgers.get_mut(&run.command.partition) {
+            Some(ledger) => {
+                ledger.ran(run, &mut Times { shard: run.time, called_micros, ran_micros, rate_ppm, expiry })
+            }
+            None => demand(run.result == Err(Refusal::NoTopic), COUNTED, || "there is no such topic".to_owned()),
+        };
+        judged.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
+    }
+}
+
+/// The partition and the name of the group with this key.
+#[must_use]
+pub fn group_of(key: &Key) -> Option<(Partition, Name)> {
+    let (tag, name) = str::from_utf8(key.as_bytes()).ok()?.split_once("}g/")?;
+    Partition::of_head(format!("{tag}}}head").into()).zip(Name::new(name.to_owned()).ok())
+}

@@ -1,0 +1,197 @@
+//! Wrong histories of a queue with the groups `a` and `b`. The core's rules make each right step, and a test forges the last.
+
+use kv_core::{
+    topic::{Claimed, Limits, Moment, Plan, PlannedWrite, Settlement, TopicAction, TopicResult, Verdict},
+    types::{Revision, Ttl, Value},
+    watch::EventKind,
+};
+
+use super::*;
+
+const SECOND: u64 = 1_000_000;
+const DONE: TopicResult = TopicResult::Done { count: 1, needs_sweep: false };
+
+#[derive(Default)]
+struct Story {
+    judge: TopicJudge,
+    entries: BTreeMap<Key, Entry>,
+    revision: Revision,
+    time: LogTime,
+    micros: u64,
+}
+
+fn name(text: &'static str) -> Name {
+    Name::new(text).unwrap()
+}
+
+fn value(text: &'static str) -> Value {
+    Value::new(text).unwrap()
+}
+
+fn partition() -> Partition {
+    Partition::new(&name("t"), 0).unwrap()
+}
+
+fn append(text: &'static str) -> TopicAction {
+    TopicAction::Append(vec![value(text)])
+}
+
+fn claim(group: &'static str) -> TopicAction {
+    TopicAction::Claim { group: name(group), count: 1, visibility: Ttl::from_millis(1_000).unwrap() }
+}
+
+fn ack(group: &'static str, offset: u64, token: u64) -> TopicAction {
+    TopicAction::Ack(name(group), vec![Settlement { offset, token, verdict: Verdict::Done }])
+}
+
+fn delivers(offset: u64, attempts: u32) -> impl FnOnce(&mut Plan) {
+    let claimed = Claimed { token: 9, revision: Revision(9), deliveries: vec![(offset, attempts)], has_more: true };
+    |plan| plan.result = Ok(TopicResult::Claimed(Box::new(claimed)))
+}
+
+fn deletes(offset: u64) -> impl FnOnce(&mut Plan) {
+    move |plan| plan.writes.insert(0, PlannedWrite::Delete(partition().message(offset)))
+}
+
+impl Story {
+    /// It has the messages `x` and `y`, and drops the oldest beyond three.
+    fn new() -> Self {
+        let limits = Limits { messages_max: 3, drops_oldest: true, is_queue: true, ..Limits::default() };
+        let head = Head { limits, groups: vec![name("a"), name("b")], ..Head::default() };
+        let mut story = Self::default();
+        story.change(EventKind::Put, partition().head().clone(), Value::new(head.encode()).unwrap());
+        story.run(append("x")).unwrap();
+        story.run(append("y")).unwrap();
+        story
+    }
+
+    fn change(&mut self, kind: EventKind, key: Key, value: Value) {
+        self.revision = self.revision.next();
+        let revision = self.revision;
+        self.entries.remove(&key);
+        self.entries.extend((kind == EventKind::Put).then(|| (key.clone(), Entry { revision, value: value.clone() })));
+        self.judge.changed(&Event { kind, key, revision, place: revision, value }).unwrap();
+    }
+
+    fn forge(&mut self, action: TopicAction, forge: impl FnOnce(&mut Plan)) -> Result<(), &'static str> {
+        let (command, time) = (TopicCommand { partition: partition(), topic_id: 0, action }, self.time);
+        let mut plan =
+            command.plan(Moment { time, revision: self.revision.next() }, &mut |key| self.entries.get(key).cloned());
+        forge(&mut plan);
+        for write in plan.writes {
+            match write {
+                PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => {
+                    self.change(EventKind::Put, key, value)
+                }
+                PlannedWrite::Delete(key) => self.change(EventKind::Delete, key, Value::default()),
+            }
+        }
+        let run = TopicRun { command, result: plan.result, time, writes: Vec::new() };
+        self.judge.ran(&run, self.micros, 1_000_000, &mut Expiry::default()).map_err(|(property, _)| property)
+    }
+
+    fn run(&mut self, action: TopicAction) -> Result<(), &'static str> {
+        self.forge(action, |_| {})
+    }
+
+    /// Claims a message, and returns the token.
+    fn claim(&mut self, group: &'static str) -> u64 {
+        let mut result = None;
+        self.forge(claim(group), |plan| result = plan.result.clone().ok()).unwrap();
+        let Some(TopicResult::Claimed(claimed)) = result else { panic!("{result:?}") };
+        claimed.token
+    }
+
+    fn ledger(&self) -> &Ledger {
+        self.judge.ledger(&partition()).unwrap()
+    }
+}
+
+#[test]
+fn a_message_that_is_stored_twice_or_not_at_all_is_refused() {
+    assert_eq!(Story::new().run(append("x")), Err(STORED_ONCE));
+    assert_eq!(Story::new().forge(append("z"), |plan| plan.writes.clear()), Err(STORED_ONCE));
+}
+
+#[test]
+fn a_gap_in_offsets_is_refused() {
+    assert_eq!(Story::new().forge(append("z"), |plan| plan.result = Ok(TopicResult::Appended(3))), Err(NO_GAP));
+}
+
+#[test]
+fn a_claim_or_a_subscriber_that_passes_a_message_is_refused() {
+    assert_eq!(Story::new().forge(claim("a"), delivers(0, 1)), Ok(()));
+    assert_eq!(Story::new().forge(claim("a"), delivers(1, 1)), Err(IN_ORDER));
+    let story = Story::new();
+    assert_eq!(story.ledger().received(0, 1, Some(&value("x"))), Ok(()));
+    for (from, to, last) in [(0, 2, Some("y")), (0, 1, Some("y")), (1, 1, Some("x")), (0, 1, None), (2, 3, None)] {
+        assert!(story.ledger().received(from, to, last.map(value).as_ref()).is_err(), "{from} to {to}");
+    }
+}
+
+#[test]
+fn only_a_limit_lets_a_command_delete_a_message_that_a_group_needs() {
+    let mut story = Story::new();
+    let token = story.claim("a");
+    assert_eq!(story.forge(ack("a", 0, token), deletes(0)), Err(KEPT));
+    assert_eq!(Story::new().forge(append("z"), deletes(0)), Err(KEPT));
+    let mut story = Story::new();
+    assert_eq!((story.run(append("z")), story.run(append("pushes x out"))), (Ok(()), Ok(())));
+    assert_eq!(story.forge(append("pushes y out"), deletes(2)), Err(KEPT));
+}
+
+#[test]
+fn an_uncounted_expiry_and_a_needless_refusal_are_refused() {
+    let mut story = Story::new();
+    story.change(EventKind::Expired, partition().message(0), Value::default());
+    assert_eq!(story.run(TopicAction::Sweep), Err(COUNTED));
+    let full = |plan: &mut Plan| *plan = Plan { writes: Vec::new(), result: Err(Refusal::Full) };
+    assert_eq!(Story::new().forge(append("z"), full), Err(COUNTED));
+}
+
+#[test]
+fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
+    for (time, micros, judged) in
+        [(SECOND, SECOND, Ok(())), (SECOND - 1, SECOND, Err(ONE_CONSUMER)), (SECOND, SECOND - 1, Err(ONE_CONSUMER))]
+    {
+        let mut story = Story::new();
+        story.claim("a");
+        (story.time, story.micros) = (LogTime(time), micros);
+        assert_eq!(story.forge(claim("a"), delivers(0, 2)), judged);
+    }
+}
+
+#[test]
+fn a_late_ack_that_commits_is_refused() {
+    let mut story = Story::new();
+    let late = story.claim("a");
+    (story.time, story.micros) = (LogTime(SECOND), SECOND);
+    story.claim("a");
+    assert_eq!(story.run(ack("a", 0, late)), Ok(()), "the rules refuse it");
+    assert_eq!(story.forge(ack("a", 0, late), |plan| plan.result = Ok(DONE)), Err(NO_LATE_ACK));
+}
+
+#[test]
+fn a_message_is_owed_to_each_group_until_that_has_settled_it() {
+    let mut story = Story::new();
+    for offset in 0..2 {
+        let token = story.claim("a");
+        assert_eq!(story.ledger().owed_to(&name("a")), Some(offset));
+        story.run(ack("a", offset, token)).unwrap();
+    }
+    assert_eq!(["a", "b"].map(|group| story.ledger().owed_to(&name(group))), [None, Some(0)]);
+}
+
+#[test]
+fn a_backup_with_keys_of_two_moments_is_refused() {
+    let mut story = Story::new();
+    let before = story.entries.clone();
+    story.run(append("z")).unwrap();
+    (0..3).for_each(|_| _ = story.claim("a"));
+    assert_eq!(judge_backup(&Vec::from_iter(story.entries.clone())), Ok(()));
+    for key in [partition().head().clone(), partition().message(2), partition().group(&name("a"))] {
+        let mut mixed = before.clone();
+        mixed.insert(key.clone(), story.entries[&key].clone());
+        assert_eq!(judge_backup(&Vec::from_iter(mixed)).unwrap_err().0, BACKED_UP, "{key:?}");
+    }
+}

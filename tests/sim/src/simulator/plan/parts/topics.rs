@@ -1,0 +1,23 @@
+//! Runs that aim at topics. Half of the ordinary seeds with [data clients](super::data) have a topic too, at a slower pace.
+
+use crate::simulator::plan::{Data, Plan};
+
+impl Plan {
+    /// Turns the plan into a short run with a busy topic, and the faults of runs that aim at transactions or at backups.
+    pub fn aim_at_topics(&mut self) {
+        let mut rng = self.stream("aimed at topics");
+        if rng.u32(..3) == 0 {
+            self.aim_at_backups()
+        } else {
+            self.aim_at_transactions()
+        }
+        self.data = Data {
+            operations_per_second: 5,
+            watches: 2,
+            ttl_millis_max: [300, 3_000][rng.usize(..2)],
+            partitions: rng.u32(1..=2),
+            publish_millis: [100, 400][rng.usize(..2)],
+            ..self.data
+        };
+    }
+}

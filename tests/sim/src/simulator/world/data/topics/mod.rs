@@ -1,0 +1,228 @@
+//! The users of a topic. Each partition has limits of its own, two publishers, up to three groups of two consumers, a
+//! subscriber and an operator. Each user makes one call at a time, as its [role](roles) draws it.
+//!
+//! They rest while the quiet phase judges the cluster. Then they *drain* the topic: each publisher sends a last message,
+//! and consumers acknowledge at once. Their waits are so long then that one which misses a message is noticed.
+//!
+//! *Never produced*: the deletion of a topic, plain writes to its keys, and a group at its bounds.
+
+mod roles;
+
+use std::collections::BTreeMap;
+
+use fastrand::Rng;
+use kv_core::{
+    checkpoint::SLICE_RECORDS_MAX,
+    error::Error,
+    io::{Answer, Operation},
+    level::Level,
+    refusal::Refusal,
+    topic::{Name, Partition, TopicAction, TopicResult},
+    types::META_SHARD,
+    watch,
+};
+
+use self::roles::{Draw, Role, group};
+use super::DataEvent;
+use crate::{
+    invariants::{
+        data::topics::{DELIVERED, Judged},
+        facts::TopicRun,
+    },
+    simulator::{
+        plan::Plan,
+        world::{Event, World},
+    },
+};
+
+/// So long after the last command on a partition, in microseconds, every delivery is due and its leader has noticed that.
+const OVERSLEPT_MICROS: u64 = 15_000_000;
+
+/// All users of the topic.
+#[derive(Debug)]
+pub(crate) struct TopicUsers {
+    rng: Rng,
+    users: Vec<User>,
+    /// The user and the client of each call under way, by its number.
+    open: BTreeMap<u64, (usize, usize)>,
+    is_draining: bool,
+}
+
+#[derive(Debug)]
+struct User {
+    partition: Partition,
+    /// The number of groups that have consumers there.
+    groups: usize,
+    role: Role,
+    /// Whether it has no call under way, and none scheduled.
+    rests: bool,
+}
+
+impl TopicUsers {
+    pub(super) fn new(plan: &Plan) -> Self {
+        let (mut rng, mut users) = (plan.stream("topic users"), Vec::new());
+        // The name decides the positions on the ring, and so whether a split takes a partition along.
+        let topic = Name::new(format!("t{}", rng.u8(..))).expect("it is a name");
+        for number in 0..plan.data.partitions {
+            let (partition, groups) = (Partition::new(&topic, number).expect("a plan has few"), rng.usize(1..=3));
+            let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
+            let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
+            users.extend(roles.map(|role| User { partition: partition.clone(), groups, role, rests: true }));
+        }
+        Self { rng, users, open: BTreeMap::new(), is_draining: false }
+    }
+
+    /// The number of calls under way.
+    pub(super) fn open(&self) -> usize {
+        self.open.len()
+    }
+
+    /// The number of those of one client.
+    pub(crate) fn open_at(&self, client: usize) -> usize {
+        self.open.values().filter(|(_, at)| *at == client).count()
+    }
+}
+
+impl World {
+    pub(super) fn wake_topic_users(&mut self) {
+        for user in 0..self.data.topics.users.len() {
+            if std::mem::take(&mut self.data.topics.users[user].rests) {
+                let after = self.data.topics.rng.u64(..1_000_000);
+                self.schedule_topic_user(user, after);
+            }
+        }
+    }
+
+    fn schedule_topic_user(&mut self, user: usize, after: u64) {
+        self.queue.push(self.now + 1 + after, Event::Data(DataEvent::Topic(user)));
+    }
+
+    fn role_of(&mut self, user: usize) -> (&mut Role, Draw<'_>) {
+        let TopicUsers { rng, users, is_draining, .. } = &mut self.data.topics;
+        let User { partition, groups, role, .. } = &mut users[user];
+        let draw = Draw {
+            rng,
+            ledger: self.data.topic_judge.ledger(partition),
+            partition,
+            groups: *groups,
+            number: self.data.last,
+            plan: self.plan.data,
+            may_grow: self.plan.slice_records_max >= SLICE_RECORDS_MAX,
+            is_draining: *is_draining,
+        };
+        (role, draw)
+    }
+
+    fn has_topics(&self) -> bool {
+        self.observer.level(META_SHARD) >= Some(Level::GENERATIONS)
+    }
+
+    pub(super) fn use_topic(&mut self, user: usize) {
+        let is_draining = self.data.topics.is_draining;
+        if self.closing && !is_draining {
+            self.data.topics.users[user].rests = true;
+            return;
+        }
+        // A few calls are enough to show that a cluster with older builds refuses them.
+        if !self.has_topics() && self.data.topics.rng.u32(..10) > 0 {
+            return self.schedule_topic_user(user, 500_000);
+        }
+        self.take_effects();
+        self.data.last += 1;
+        let (role, mut draw) = self.role_of(user);
+        let Some(operation) = role.next(&mut draw) else {
+            self.data.topics.users[user].rests = true;
+            return;
+        };
+        // Where a shard remembers few sessions, several clients could evict each other for ever.
+        let (number, client) = (self.data.last, if is_draining { 0 } else { user % self.clients.len() });
+        self.data.topics.open.insert(number, (user, client));
+        let wait_millis = if let Operation::AwaitMessages(wait) = &operation { wait.millis } else { 0 };
+        let Operation::Transact(transaction) = operation else {
+            let deadline = self.now + self.plan.workload.deadline_micros + 1_000 * wait_millis;
+            return self.open(client, operation, deadline, (None, Some(number)), None);
+        };
+        transaction.topic.iter().for_each(|command| self.data.topic_judge.called(command, self.now));
+        if !self.transact(client, *transaction) {
+            self.data.topics.open.remove(&number);
+            self.schedule_topic_user(user, 10_000);
+        }
+    }
+
+    /// Gives a result to its user, and returns whether it has one.
+    pub(super) fn topic_answered(
+        &mut self,
+        number: u64,
+        operation: &Operation,
+        result: &Result<Answer, Error>,
+    ) -> bool {
+        let Some((user, _)) = self.data.topics.open.remove(&number) else { return false };
+        let now = self.now;
+        let (role, mut draw) = self.role_of(user);
+        let idle = draw.ledger.filter(|ledger| draw.is_draining && ledger.last_micros + OVERSLEPT_MICROS < now);
+        let judged = match (result, idle.and_then(|ledger| role.lacking(ledger))) {
+            (Ok(Answer::Awaited(false)), Some(offset)) => {
+                Err(("in quiet, a wait ends when its message is there", format!("{operation:?} misses {offset}")))
+            }
+            _ => role.answered(operation, result.as_ref().ok(), &draw),
+        };
+        let pause = role.pause_micros(&mut draw) + if result.is_ok() { 0 } else { 200_000 };
+        self.demand(judged);
+        self.schedule_topic_user(user, pause);
+        true
+    }
+
+    pub(super) fn judge_topic_change(&mut self, change: &watch::Event) {
+        let judged = self.data.topic_judge.changed(change);
+        self.demand(judged);
+    }
+
+    pub(super) fn judge_topic_run(&mut self, run: &TopicRun, micros: u64, rate_ppm: u64) {
+        *self.counts.operations.entry(("topic", kind_of(run))).or_default() += 1;
+        let judged = self.data.topic_judge.ran(run, micros, rate_ppm, &mut self.data.expiry);
+        self.demand(judged);
+    }
+
+    fn demand(&mut self, judged: Judged) {
+        if let Err((property, what)) = judged {
+            self.fail(property, what);
+        }
+    }
+
+    /// In the quiet phase: the users drain the topic.
+    pub(super) fn end_topics(&mut self) {
+        if self.data.topics.users.is_empty() || self.data.is_after_loss || !self.has_topics() {
+            return;
+        }
+        self.data.topics.is_draining = true;
+        self.wake_topic_users();
+        self.wait_for(self.now + self.plan.quiet_micros_max, DELIVERED, |world| {
+            world.data.topics.users.iter().find_map(|user| match user.role {
+                Role::Publisher | Role::Ended if !user.rests => Some(format!("{user:?} has not ended")),
+                _ => Some(format!(
+                    "{user:?} lacks {}",
+                    user.role.lacking(world.data.topic_judge.ledger(&user.partition)?)?
+                )),
+            })
+        });
+        self.data.topics.is_draining = false;
+    }
+}
+
+/// The word under which the report counts a command.
+fn kind_of(run: &TopicRun) -> &'static str {
+    match (&run.command.action, &run.result) {
+        (_, Ok(TopicResult::Appended(_))) => "appended",
+        (_, Ok(TopicResult::Claimed(claimed))) if claimed.deliveries.iter().any(|(_, attempts)| *attempts > 1) => {
+            "redelivered"
+        }
+        (_, Ok(TopicResult::Claimed(_))) => "claimed",
+        (TopicAction::Ack(..), Ok(_)) => "acknowledged",
+        (TopicAction::RetryDead(..) | TopicAction::DiscardDead(..), Ok(TopicResult::Done { count: 1.., .. })) => "dead",
+        (_, Ok(_)) => "operated",
+        (_, Err(Refusal::Late)) => "late",
+        (_, Err(Refusal::Full)) => "full",
+        (_, Err(Refusal::Again)) => "again",
+        (_, Err(_)) => "refused",
+    }
+}

@@ -1,0 +1,191 @@
+//! Valid commands, maps and records, from whose encodings the targets of [`super::codecs`] start.
+
+use bytes::Bytes;
+use kv_core::{
+    command::{Action, ClusterCommand, Command, Condition, Mutation, Newcomer, SessionStamp, Transaction, Write},
+    founding::{FoundingRecord, Member},
+    level::Level,
+    shard_map::{Arc, DroppedChild, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
+    types::{
+        Durability, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, Revision,
+        Sequence, SessionId, ShardId, Ttl, UserId, Value,
+    },
+    users::{AuditEvent, Proof, Rights, TokenHash, User, UserChange, UserStoreCommand, Users},
+};
+
+pub(super) fn record(members: u64, shards: u32) -> FoundingRecord {
+    let member = |id| Member {
+        node: NodeId(id),
+        incarnation: Incarnation(u128::from(id) * 7),
+        peer_address: format!("node-{id}:7201"),
+        zone: "z".to_owned(),
+        weight: 1,
+    };
+    FoundingRecord {
+        placement: Default::default(),
+        members: (1..=members).map(member).collect(),
+        shards,
+        replication: 3,
+        durability: Durability::Sync,
+    }
+}
+
+pub(super) fn description(node: u64) -> NodeDescription {
+    let mut description = record(node, 1).layout().nodes.pop().unwrap();
+    description.client_address = "client:7101".to_owned();
+    description
+}
+
+pub(super) fn commands() -> Vec<Command> {
+    let stamp =
+        SessionStamp { session: SessionId(1), sequence: Sequence(300), floor: Sequence(2), user: UserId::NOBODY };
+    let write = |action, condition, session| {
+        Command::Write(Write { key: Key::new("key").unwrap(), action, condition, return_previous: true, session })
+    };
+    vec![
+        Command::OpenSession(UserId::NOBODY),
+        write(Action::Put(Value::new("value").unwrap()), Condition::Always, Some(stamp)),
+        write(Action::Delete, Condition::RevisionIs(Revision(1_000)), None),
+        write(Action::Put(Value::new("").unwrap()), Condition::Absent, None),
+        Command::DescribeNode(description(3)),
+    ]
+}
+
+/// Commands of the meta shard that need the second level.
+pub(super) fn cluster_commands() -> Vec<Command> {
+    let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
+    let newcomer = Newcomer {
+        incarnation: Incarnation(9),
+        peer_address: "new:7201".to_owned(),
+        client_address: "new:7101".to_owned(),
+        zone: "z".to_owned(),
+        weight: 2,
+    };
+    let (node, shard) = (NodeId(4), ShardId(1));
+    let cluster = [
+        ClusterCommand::Raise { level: Level::MEMBERS, map: record(2, 1).layout() },
+        ClusterCommand::Join(newcomer),
+        ClusterCommand::Stand { node, standing: Standing::Draining },
+        ClusterCommand::Filled { node },
+        ClusterCommand::Back { node },
+        ClusterCommand::Minute { silent: vec![node] },
+        ClusterCommand::Plan { shard, epoch: Epoch(2), nodes: vec![node, NodeId(1)] },
+        ClusterCommand::Follow {
+            shard,
+            index: LogIndex(9),
+            plan: MapVersion(7),
+            voters: vec![place(1, 1)],
+            others: vec![place(9, 4)],
+        },
+        ClusterCommand::Gone { node, replicas: vec![ReplicaId(9)] },
+        ClusterCommand::Recover(record(2, 1).layout()),
+        ClusterCommand::Split { shard, epoch: Epoch(2) },
+        ClusterCommand::Ready { shard, node },
+        ClusterCommand::Divide { shard, child: ShardId(9) },
+        ClusterCommand::Settle { shard, child: ShardId(9) },
+    ];
+    let cluster = cluster.into_iter().map(|command| Command::Cluster(Box::new(command)));
+    let splits = [
+        Command::Split(Box::new(split())),
+        Command::Settle(ShardId(9)),
+        Command::Drop(Box::new(DROPPED)),
+        Command::Discard(vec![Bytes::from_static(b"kkey"), Bytes::from_static(b"kother")]),
+        Command::Swept(LogIndex(7)),
+    ];
+    let levels = [
+        Command::Raise(Level::MEMBERS),
+        Command::Recover { level: Level::MEMBERS, last: Position(9), leap: None },
+        Command::BeginGeneration(kv_core::types::Generation(7)),
+        Command::TrimSessions(9),
+        Command::Note(Box::default()),
+        Command::Restore(1, Box::default()),
+        Command::Recover { level: Level::GENERATIONS, last: Position(9), leap: Some(kv_core::leap::Leap::new(0, 7)) },
+    ];
+    levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
+}
+
+/// Commands with times to live, counters and transactions.
+fn data_commands() -> Vec<Command> {
+    let (key, ttl) = (|| Key::new("key").unwrap(), Ttl::from_millis(1_500).unwrap());
+    let stamp = SessionStamp { session: SessionId(3), sequence: Sequence(9), floor: Sequence(8), user: UserId(5) };
+    let transaction = Transaction {
+        requirements: vec![(key(), Revision(7))],
+        reads: vec![key()],
+        mutations: vec![
+            Mutation { key: key(), put: None },
+            Mutation { key: key(), put: Some((Value::default(), Some(ttl).into())) },
+            Mutation { key: key(), put: Some((Value::default(), kv_core::command::Lifetime::Kept)) },
+        ],
+        session: Some(stamp),
+        ..Transaction::default()
+    };
+    let actions = [
+        Action::PutWithTtl(Value::default(), ttl),
+        Action::Renew(ttl),
+        Action::Increment(-2, None),
+        Action::PutKeepingTtl(Value::default()),
+        Action::Persist,
+    ];
+    let writes = actions.map(|action| Write {
+        key: key(),
+        action,
+        condition: Condition::Always,
+        return_previous: false,
+        session: None,
+    });
+    let others =
+        [Command::Time(LogTime(9)), Command::Expire(vec![(LogTime(8), key())]), Command::Transact(transaction.into())];
+    writes.into_iter().map(Command::Write).chain(others).collect()
+}
+
+pub(super) fn user_commands() -> Vec<Command> {
+    let (name, token) = (|| "app".to_owned(), TokenHash([7; 32]));
+    let user = User::new(UserId(5), "app", Rights::all(), token);
+    let changes = [
+        UserChange::Add(user.clone()),
+        UserChange::Enable(user, vec![name()]),
+        UserChange::Rights(name(), Rights::all()),
+        UserChange::Limit(name(), [Some(1), None, Some(3)]),
+        UserChange::Rotate(name(), token, 9),
+    ];
+    let users = changes.iter().fold(Users::default(), |users, change| users.after(change, 1).unwrap());
+    let records =
+        changes.map(|change| UserStoreCommand::Record(Proof::Certificate(name()), AuditEvent::default(), Some(change)));
+    let all = records
+        .into_iter()
+        .chain([UserStoreCommand::Restore(users.into()), UserStoreCommand::Read(Proof::Token(token), 1)]);
+    all.map(|command| Command::Cluster(ClusterCommand::UserStore(command.into()).into()))
+        .chain([Command::OpenSession(UserId(5))])
+        .collect()
+}
+
+pub(super) const DROPPED: DroppedChild = DroppedChild {
+    shard: ShardId(9),
+    arc: Arc { first: Position(7), last: Position(9) },
+    sum: 5,
+    records: 6,
+    bytes: 301,
+    data_bytes: 300,
+};
+
+pub(super) fn split() -> Split {
+    let replicas = vec![ReplicaPlace { replica: ReplicaId(91), node: NodeId(3) }];
+    Split { child: ShardId(9), cut: Position(1 << 63), epoch: Epoch(3), replicas, ready: vec![NodeId(3)] }
+}
+
+/// A map with changes of the members.
+pub(super) fn changed_map() -> ShardMap {
+    let mut map = record(5, 2).layout();
+    map.version = MapVersion(12);
+    let place = ReplicaPlace { replica: ReplicaId(90), node: NodeId(5) };
+    let plan = Plan { number: MapVersion(11), replicas: vec![place], others: map.shards[1].replicas.clone() };
+    map.members = Members {
+        level: Level::MEMBERS,
+        standings: [(NodeId(2), Standing::Leaving), (NodeId(5), Standing::Filling)].into(),
+        plans: [(ShardId(1), plan)].into(),
+        removed: [(ReplicaId(80), NodeId(2))].into(),
+        splits: [(ShardId(2), split())].into(),
+        awaits_acceptance: true,
+    };
+    map
+}
