@@ -100,7 +100,7 @@ groups:
           summary: "One of 100 syncs on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
           action: "Find what else writes to that disk, or take a faster one: each write waits for such a sync."
       - alert: KvWritesSlow
-        expr: histogram_quantile(0.99, sum by (job, le) (rate(kv_request_seconds_bucket{method=~"put|delete|put_with_ttl|renew|increment|transact",outcome="ok"}[5m]))) > 0.5
+        expr: histogram_quantile(0.99, sum by (job, le) (rate(kv_request_seconds_bucket{method=~"put|delete|put_with_ttl|renew|increment|transact|execute",outcome="ok"}[5m]))) > 0.5
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -146,6 +146,28 @@ groups:
         annotations:
           summary: "The cluster has never been backed up"
           action: "Run `kv backup` from a timer. Remove this rule if the data need no backup."
+      # The series of a topic move with its leaders, and may be absent for two minutes then.
+      - alert: KvTopicFillsUp
+        expr: max by (job, topic) (last_over_time(kv_topic_fill_ratio[5m])) > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The topic {{ $labels.topic }} is at {{ $value | humanizePercentage }} of the limit at which it refuses messages"
+          action: "Run `kv topic show`. Add consumers, remove groups that nobody uses, or raise the limits with `kv topic change`."
+      - alert: KvTopicBacklogOld
+        expr: max by (job, topic) (last_over_time(kv_topic_backlog_age_seconds[5m])) > 3600
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "A message of the topic {{ $labels.topic }} has waited for {{ $value | humanizeDuration }}"
+          action: "`kv topic show` names the group that is behind. Start its consumers, or remove it."
+      - alert: KvTopicDeadMessages
+        expr: max by (job, topic) (last_over_time(kv_topic_dead_messages[5m])) > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Messages of the topic {{ $labels.topic }} have used up their attempts"
+          action: "Read them with `kv topic dead`. Mend the consumer and run `kv topic retry`, or run `kv topic discard`."
       - alert: KvCertificateExpires
         expr: kv_certificate_days_left < 14
         labels: { severity: warning }

@@ -95,6 +95,24 @@ tests:
           - { labels: '{alertname="KvReplicasMissing"}', value: 1 }
           - { labels: '{alertname="KvAuthorityExpires"}', value: 1 }
           - { labels: '{alertname="KvBackupOld"}', value: 1 }
+  # A stuck queue whose leader changes, and a healthy topic with old messages.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_topic_fill_ratio{job="kv",instance="a:7301",topic="jobs"}', values: '0.9x15 stale' }
+      - { series: 'kv_topic_fill_ratio{job="kv",instance="b:7301",topic="jobs"}', values: '_x18 0.9x2' }
+      - { series: 'kv_topic_backlog_age_seconds{job="kv",instance="a:7301",topic="jobs"}', values: '3500+60x15 stale' }
+      - { series: 'kv_topic_dead_messages{job="kv",instance="a:7301",topic="jobs"}', values: '1x15 stale' }
+      - { series: 'kv_topic_fill_ratio{job="kv",instance="a:7301",topic="log"}', values: '0.7x20' }
+      - { series: 'kv_topic_oldest_age_seconds{job="kv",instance="a:7301",topic="log"}', values: '90000x20' }
+      - { series: 'kv_topic_backlog_age_seconds{job="kv",instance="a:7301",topic="log"}', values: '5x20' }
+      - { series: 'kv_topic_dead_messages{job="kv",instance="a:7301",topic="log"}', values: '1x15 0x4' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname, topic)
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="KvTopicFillsUp",topic="jobs"}', value: 1 }
+          - { labels: '{alertname="KvTopicBacklogOld",topic="jobs"}', value: 1 }
+          - { labels: '{alertname="KvTopicDeadMessages",topic="jobs"}', value: 1 }
   # A cluster without any backup.
   - interval: 1m
     input_series:

@@ -115,6 +115,18 @@ impl Frame for v1::PutRestoredRequest {
     const LISTS: &'static [List] = &[List { path: &[3], items_max: STEPS_MAX }];
 }
 
+impl Frame for v1::CreateTopicRequest {
+    const LISTS: &'static [List] = &[List { path: &[2, 8], items_max: STEPS_MAX }];
+}
+
+impl Frame for v1::PublishRequest {
+    const LISTS: &'static [List] = &[List { path: &[2], items_max: STEPS_MAX }];
+}
+
+impl Frame for v1::AckRequest {
+    const LISTS: &'static [List] = &[List { path: &[3], items_max: STEPS_MAX }];
+}
+
 macro_rules! without_long_lists {
     ($($message:ident),* $(,)?) => { $(impl Frame for v1::$message {})* };
 }
@@ -174,6 +186,19 @@ without_long_lists!(
     TransferLeaderResponse,
     WatchTopologyRequest,
     WriteResponse,
+    CreateTopicResponse,
+    DescribeTopicRequest,
+    DescribeTopicResponse,
+    ListTopicsRequest,
+    ListTopicsResponse,
+    DeleteTopicRequest,
+    DeleteTopicResponse,
+    PublishResponse,
+    SubscribeRequest,
+    SubscribeResponse,
+    ClaimRequest,
+    ClaimResponse,
+    AckResponse,
 );
 
 /// Decodes a message.

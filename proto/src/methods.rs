@@ -82,6 +82,23 @@ methods! {
     /// Waits for messages of one partition; only on a batch stream.
     AwaitMessages { label: "await_messages", effect: Read, need: Any, peers: Never }
 
+    /// Creates a topic. Each operation of a call on topics is counted and checked as its own method.
+    CreateTopic { path: "/kv.v1.Topics/CreateTopic", label: "other", effect: Write, need: Any, peers: Never }
+    /// Reads the state of a topic.
+    DescribeTopic { path: "/kv.v1.Topics/DescribeTopic", label: "other", effect: Read, need: Any, peers: Never }
+    /// Lists topics.
+    ListTopics { path: "/kv.v1.Topics/ListTopics", label: "other", effect: Read, need: Any, peers: Never }
+    /// Deletes a topic.
+    DeleteTopic { path: "/kv.v1.Topics/DeleteTopic", label: "other", effect: Write, need: Any, peers: Never }
+    /// Stores messages.
+    Publish { path: "/kv.v1.Topics/Publish", label: "other", effect: Write, need: Any, peers: Never }
+    /// Follows a topic.
+    Subscribe { path: "/kv.v1.Topics/Subscribe", label: "other", effect: Read, need: Any, peers: Never }
+    /// Takes messages for a group.
+    Claim { path: "/kv.v1.Topics/Claim", label: "other", effect: Write, need: Any, peers: Never }
+    /// Ends or extends deliveries.
+    Ack { path: "/kv.v1.Topics/Ack", label: "other", effect: Write, need: Any, peers: Never }
+
     /// Reads the shard map.
     Topology { path: "/kv.v1.Cluster/Topology", label: "other", effect: Read, need: Any, peers: Never }
     /// Follows the shard map.
@@ -165,8 +182,12 @@ pub enum Peers {
 /// The beginning of all paths of the service `Kv`, also of those that this version does not know.
 pub const KV_SERVICE: &str = "/kv.v1.Kv/";
 
+/// The same for the service `Topics`.
+pub const TOPICS_SERVICE: &str = "/kv.v1.Topics/";
+
 /// The same for all services that clients call.
-pub const CLIENT_SERVICES: [&str; 4] = [KV_SERVICE, "/kv.v1.Access/", "/kv.v1.Backup/", "/kv.v1.Cluster/"];
+pub const CLIENT_SERVICES: [&str; 5] =
+    [KV_SERVICE, TOPICS_SERVICE, "/kv.v1.Access/", "/kv.v1.Backup/", "/kv.v1.Cluster/"];
 
 impl Method {
     /// The method of an operation as received, which may be missing.

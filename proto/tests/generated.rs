@@ -7,8 +7,14 @@ use std::{fs, path::Path};
 
 use prost::Message;
 
-const PROTOS: [&str; 5] =
-    ["kv/v1/access.proto", "kv/v1/backup.proto", "kv/v1/cluster.proto", "kv/v1/kv.proto", "kv/v1/peer.proto"];
+const PROTOS: [&str; 6] = [
+    "kv/v1/access.proto",
+    "kv/v1/backup.proto",
+    "kv/v1/cluster.proto",
+    "kv/v1/kv.proto",
+    "kv/v1/peer.proto",
+    "kv/v1/topics.proto",
+];
 
 /// The generated files with their content, by name.
 fn generate() -> Vec<(&'static str, Vec<u8>)> {

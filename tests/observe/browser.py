@@ -12,6 +12,7 @@ SCREENS = {
     "nodes": "Sync p99",
     "shards": "the worst first",
     "keys": "Expires in",
+    "topics": "Topics and their groups",
     "hot": "Busiest shards",
 }
 

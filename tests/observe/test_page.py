@@ -26,11 +26,13 @@ def test_each_screen_shows_markup_as_text_fits_a_phone_and_logs_nothing(page: Pa
     page.set_viewport_size({"width": 400, "height": 800})
     with Cluster([MARKUP, "b", "c"], "--ui --http-data") as cluster:
         cluster.kv("put", MARKUP, MARKUP)
+        cluster.kv("topic", "create", "jobs", "--group", "workers")
+        texts = {"nodes": MARKUP, "keys": MARKUP, "topics": "workers", "hot": "<u><img src=x>/"}
         cluster.load(50, "<u><img src=x>/")
         page.goto(cluster.url(1))
         for screen in SCREENS:
             visit(page, screen)
-            text = {"nodes": MARKUP, "keys": MARKUP, "hot": "<u><img src=x>/"}.get(screen, "of 12 shards served")
+            text = texts.get(screen, "of 12 shards served")
             expect(page.get_by_text(text).first).to_be_visible()
             assert page.locator("main :is(script, img, u)").count() == 0
             assert page.evaluate("document.documentElement.scrollWidth") <= 400

@@ -5,6 +5,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::http::HeaderMap;
+use bytes::Bytes;
 use kv_core::{
     error::{Error, ErrorKind},
     users::{Need, Proof, Rights, User, Users},
@@ -68,6 +69,12 @@ impl Caller {
     pub(crate) fn may(&self, security: &Security, need: Need<'_>) -> bool {
         let has_right = |users: Arc<Users>| self.user_in(&users).is_some_and(|user| user.rights.allow(need));
         self.is_forwarded() || security.users.table().is_none_or(has_right)
+    }
+
+    /// The prefixes of all keys that the caller may read now.
+    pub(crate) fn readable(&self, security: &Security) -> Vec<Bytes> {
+        let Some(users) = security.users.table() else { return vec![Bytes::new()] };
+        self.user_in(&users).map(|user| [&user.rights.read[..], &user.rights.write].concat()).unwrap_or_default()
     }
 
     /// The audit log's line for an operation of this caller.

@@ -35,7 +35,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     users::Need,
 };
-use kv_proto::methods::{KV_SERVICE, Method, Peers};
+use kv_proto::methods::{KV_SERVICE, Method, Peers, TOPICS_SERVICE};
 use tonic::{Code, Status};
 
 pub(crate) use self::{
@@ -154,7 +154,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
         shared.security.note_denial(port, line(), &reason);
         return Err(denied(&reason));
     }
-    let is_on_keys = path.starts_with(KV_SERVICE) || path.starts_with(HTTP_DATA);
+    let is_on_keys = [KV_SERVICE, TOPICS_SERVICE, HTTP_DATA].iter().any(|service| path.starts_with(service));
     // No limit keeps an administrator from lifting it.
     if let (Some(meter), Some(connection)) =
         (shared.security.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)

@@ -87,6 +87,13 @@ impl<'a> Admission<'a> {
         self.allowed(user, &self.caller.proof, operation.need(), || self.line(user, operation))
     }
 
+    /// Checks only the right to write a key, for a call whose operations follow.
+    pub(crate) fn check_write(&self, what: &str, key: &[u8]) -> Result<(), Error> {
+        let user = self.user.as_ref();
+        let line = || Line { key: Some(key.to_vec()), ..self.caller.line_as(user, what) };
+        self.allowed(user, &self.caller.proof, Need::Write(key), line)
+    }
+
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
     pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<OpenLine>, Error> {
         let (audit, line) = (&self.security.audit, || self.range_line(self.user.as_ref(), what, range));

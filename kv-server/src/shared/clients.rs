@@ -6,7 +6,7 @@ use std::{
 };
 
 use kv_core::{shard_map::CheckedMap, types::MapVersion};
-use tokio::runtime::Handle;
+use tokio::{runtime::Handle, sync::Semaphore};
 
 use crate::{
     config::memory_budget::MemoryBudget,
@@ -18,6 +18,9 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
+/// Most subscriptions and claims that a node runs for callers of gRPC and HTTP. More are refused as overloaded.
+pub(crate) const TOPIC_READERS_MAX: usize = 1_024;
+
 /// The memory, streams, watches and loops of all clients.
 pub(crate) struct Clients {
     /// Memory that their connections hold.
@@ -26,6 +29,8 @@ pub(crate) struct Clients {
     pub(crate) streams: OpenStreams,
     /// Their watches.
     pub(crate) watches: Arc<Watches>,
+    /// A permit for each of their subscriptions and claims.
+    pub(crate) topic_readers: Arc<Semaphore>,
     loops: OnceLock<Vec<Handle>>,
 }
 
@@ -35,6 +40,7 @@ impl Clients {
             memory: PortMemory::new(budget.unread_bytes_max, metrics.unread_closed()),
             streams: OpenStreams::default(),
             watches: Watches::new(budget.thousandths, metrics),
+            topic_readers: Arc::new(Semaphore::new(TOPIC_READERS_MAX)),
             loops: OnceLock::new(),
         }
     }

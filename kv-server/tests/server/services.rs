@@ -127,6 +127,7 @@ macro_rules! reflection {
                     "kv.v1.Backup",
                     "kv.v1.Cluster",
                     "kv.v1.Kv",
+                    "kv.v1.Topics",
                 ]
             );
             let Some(MessageResponse::FileDescriptorResponse(files)) =

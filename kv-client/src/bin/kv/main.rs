@@ -21,6 +21,7 @@ use commands::{
     cluster::{config, doctor, maintenance, nodes, shards, status, users},
     context,
     data::{export, import, keys, lock, scan, txn, watch},
+    topics::{consume, manage, publish, subscribe},
 };
 use output::{Output, exit::Exit};
 
@@ -75,6 +76,10 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         }
         Command::Watch(wanted) => watch::run(args.common.connect().await?, wanted, &output).await,
         Command::Lock(wanted) => lock::run(args.common.connect().await?, wanted).await,
+        Command::Topic(wanted) => manage::run(args.common.connect().await?, wanted, &output).await,
+        Command::Publish(wanted) => publish::run(args.common.connect().await?, wanted, &output).await,
+        Command::Subscribe(wanted) => subscribe::run(args.common.connect().await?, wanted, &output).await,
+        Command::Consume(wanted) => consume::run(args.common.connect().await?, wanted, &output).await,
         Command::Export(range) => export::run(args.common.connect().await?, range, &output).await,
         Command::Import(wanted) => {
             let source = import::open(&wanted)?;

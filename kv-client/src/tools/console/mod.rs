@@ -3,6 +3,7 @@
 
 pub mod options;
 pub mod statement;
+pub mod topics;
 pub mod words;
 
 use std::time::Duration;

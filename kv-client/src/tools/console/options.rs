@@ -151,7 +151,8 @@ impl Incr {
     }
 }
 
-fn summand(text: &str) -> std::result::Result<i64, String> {
+/// Reads the number that is added to a counter.
+pub fn summand(text: &str) -> std::result::Result<i64, String> {
     let advice = |_| "write a whole number that fits into 64 bits, without separators, as in 1000 or -5".to_owned();
     text.trim().parse().map_err(advice)
 }

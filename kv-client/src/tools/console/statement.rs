@@ -6,6 +6,7 @@
 //! get KEY
 //! put KEY VALUE [--ttl DURATION | --keep-ttl]
 //! del KEY
+//! incr KEY BY
 //! ```
 
 use std::time::Duration;
@@ -22,8 +23,14 @@ use crate::{
 };
 
 /// The forms of all statements.
-pub const FORMS: [&str; 5] =
-    ["require KEY REVISION", "require-absent KEY", "get KEY", "put KEY VALUE [--ttl DURATION | --keep-ttl]", "del KEY"];
+pub const FORMS: [&str; 6] = [
+    "require KEY REVISION",
+    "require-absent KEY",
+    "get KEY",
+    "put KEY VALUE [--ttl DURATION | --keep-ttl]",
+    "del KEY",
+    "incr KEY BY",
+];
 
 /// One part of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,6 +52,8 @@ pub enum Verb {
     PutKeepingTtl(Vec<u8>),
     /// Deletes the key.
     Delete,
+    /// Adds to a counter.
+    Increment(i64),
 }
 
 impl Statement {
@@ -100,6 +109,7 @@ impl Statement {
             Some("get") => Verb::Get,
             Some("put") if keeps => Verb::PutKeepingTtl(last),
             Some("put") => Verb::Put(last, ttl),
+            Some("incr") => Verb::Increment(super::options::summand(&shown(&last))?),
             _ => Verb::Delete,
         };
         Self::new(key, verb).map(Some)
@@ -130,7 +140,7 @@ pub fn form(name: &str) -> Result<&'static str, String> {
         "begin" | "commit" | "txn" => {
             format!("`{name}` is no statement; all lines are one transaction, so leave it out")
         }
-        _ => format!("`{name}` is no statement; write require, require-absent, get, put or del"),
+        _ => format!("`{name}` is no statement; write require, require-absent, get, put, del or incr"),
     })
 }
 
@@ -171,11 +181,12 @@ pub fn transaction(statements: &[Statement]) -> Transaction {
             Verb::Put(value, Some(ttl)) => transaction.put_with_ttl(key, value.clone(), *ttl),
             Verb::PutKeepingTtl(value) => transaction.put_keeping_ttl(key, value.clone()),
             Verb::Delete => transaction.delete(key),
+            Verb::Increment(by) => transaction.increment(key, *by),
         }
     })
 }
 
-/// The result of one `get`, `put` or `del`.
+/// The result of one `get`, `put`, `del` or `incr`.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Done<'a> {
     /// The name of the statement.
@@ -206,11 +217,15 @@ impl Done<'_> {
 #[must_use]
 pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec<Done<'a>> {
     let (mut revisions, mut reads) = (committed.revisions.iter().copied(), committed.reads.iter().flatten());
+    let is_increment = |statement: &&Statement| matches!(statement.verb, Verb::Increment(_));
+    // The revisions of increments come last.
+    let mut counted = revisions.clone().rev().take(statements.iter().filter(is_increment).count()).rev();
     let done = |statement: &'a Statement| {
         let (name, revision, value) = match statement.verb {
             Verb::Require(_) => return None,
             Verb::Put(..) | Verb::PutKeepingTtl(_) => ("put", revisions.next(), None),
             Verb::Delete => ("del", revisions.next(), None),
+            Verb::Increment(_) => ("incr", counted.next(), None),
             Verb::Get => match reads.next() {
                 Some(Some(Entry { revision, value })) => ("get", Some(*revision), Some(&value[..])),
                 Some(None) => ("get", Some(Revision(0)), None),

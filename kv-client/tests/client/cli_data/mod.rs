@@ -7,6 +7,7 @@ mod files;
 mod keys;
 mod operating;
 mod running;
+mod topics;
 
 use std::{
     ffi::OsStr,

@@ -2,7 +2,7 @@
 //!
 //! * `route` finds the replica for a call or a page. `detour` reaches it through a third node. `session_token` has the numbers of sessions.
 //! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
-//! * `scan` merges the pages of shards. `watch` follows their changes.
+//! * `scan` merges the pages of shards. `watch` follows their changes. `topics` runs the client's code for topics.
 //!
 //! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
 //! were under way count as unread responses of the caller's connection.
@@ -12,6 +12,7 @@ mod reader;
 mod route;
 mod scan;
 mod session_token;
+pub(super) mod topics;
 #[cfg(feature = "traces")]
 pub(super) mod traced;
 mod watch;

@@ -1,6 +1,6 @@
 //! The service `Kv`: batch streams, single calls, scans and watches.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use kv_core::error::{Error, ErrorKind};
@@ -21,7 +21,7 @@ use crate::{
     telemetry::metrics::Method,
 };
 
-/// The service.
+/// The service. It serves [`Topics`](super::topics) too.
 pub(super) struct KvService {
     gateway: Gateway,
 }
@@ -32,7 +32,7 @@ impl KvService {
     }
 
     /// The gateway, as the metadata of a call asks for it.
-    fn gateway(&self, metadata: &MetadataMap, method: Method) -> Result<Gateway, Status> {
+    pub(super) fn gateway(&self, metadata: &MetadataMap, method: Method) -> Result<Gateway, Status> {
         let shared = self.gateway.shared();
         if let Some(theirs) = metadata.get(CLUSTER)
             && theirs.as_bytes() != shared.identity.cluster_id().to_string().as_bytes()
@@ -53,9 +53,8 @@ impl KvService {
     async fn call(&self, request: Request<Operation>) -> Result<Answered, Status> {
         let (metadata, extensions, call) = request.into_parts();
         let gateway = self.gateway(&metadata, Method::of_wire(Some(&call)))?;
-        // The header contains a shorter timeout than the caller's: see `call_errors.rs`.
-        let timeout = metadata.get("grpc-timeout").and_then(|text| parse_timeout(text.to_str().ok()?));
-        let result = gateway.call(&Caller::of(&extensions), timeout.unwrap_or(DEADLINE_DEFAULT), call).await;
+        let result =
+            gateway.call(&Caller::of(&extensions), timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT), call).await;
         result.map_err(|error| error_to_status(&error))
     }
 
@@ -72,6 +71,11 @@ impl KvService {
             _ => Err(mismatch()),
         }
     }
+}
+
+/// The time that the node has for a call. It is shorter than the caller's: see `call_errors.rs`.
+pub(super) fn timeout_of(metadata: &MetadataMap) -> Option<Duration> {
+    parse_timeout(metadata.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// The leader returned another kind of result than requested. Whatever it did may have taken effect.

@@ -7,6 +7,7 @@ mod health;
 mod kv;
 mod kv_stream;
 mod kv_watch;
+mod topics;
 mod watch_route;
 
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX},
     v1::{
         access_server::AccessServer, backup_server::BackupServer, cluster_server::ClusterServer, kv_server::KvServer,
-        peer_access_server::PeerAccessServer, peer_server::PeerServer,
+        peer_access_server::PeerAccessServer, peer_server::PeerServer, topics_server::TopicsServer,
     },
 };
 use prost::Message;
@@ -82,7 +83,7 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
         .await;
 }
 
-/// The services `Kv` and `Cluster`.
+/// The services `Kv`, `Topics` and `Cluster`.
 fn store_routes(shared: &Arc<Shared>) -> Routes {
     // Responses are not compressed: it would cost more CPU than the saved bandwidth is worth.
     let service = Arc::new(KvService::new(shared));
@@ -90,11 +91,14 @@ fn store_routes(shared: &Arc<Shared>) -> Routes {
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let topics = TopicsServer::from_arc(Arc::clone(&service))
+        .accept_compressed(CompressionEncoding::Gzip)
+        .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let cluster = ClusterServer::new(ClusterService { shared: Arc::clone(shared) })
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES_MAX);
     let watch = axum::routing::any(move |call| async move { watch_route::serve(&service, call).await });
-    Routes::new(kv).add_service(cluster).into_axum_router().route("/kv.v1.Kv/Watch", watch).into()
+    Routes::new(kv).add_service(topics).add_service(cluster).into_axum_router().route("/kv.v1.Kv/Watch", watch).into()
 }
 
 fn guarded(routes: Routes, port: Port, shared: &Arc<Shared>) -> Routes {

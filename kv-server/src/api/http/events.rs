@@ -70,10 +70,12 @@ impl Feed {
     }
 }
 
-/// Turns the refusal of a watch that may succeed later into a stream with one `failed` event, if the caller accepts only
+/// Turns the refusal of a watch or a subscription that may succeed later into a stream with one `failed` event, if the caller accepts only
 /// streams. A browser's `EventSource` comes back after the end of a stream, and never after another status than 200.
 pub(super) async fn keep_browsers_trying(request: Request, next: Next) -> Response {
-    let is_event_source = (request.method(), request.uri().path()) == (&Method::GET, "/v1/watch")
+    let path = request.uri().path();
+    let is_event_source = request.method() == Method::GET
+        && (path == "/v1/watch" || matches!(super::topics::route(path), Some((_, "events"))))
         && request.headers().get(header::ACCEPT).is_some_and(|accepted| accepted == HEADERS[0].1);
     let response = next.run(request).await;
     if !is_event_source || !matches!(response.status().as_u16(), 429 | 500 | 503 | 504) {
@@ -254,7 +256,7 @@ impl Writer {
 }
 
 /// One event. `data` is a line with its end.
-fn block(name: &str, id: &str, data: &str) -> String {
+pub(super) fn block(name: &str, id: &str, data: &str) -> String {
     format!("event: {name}\ndata: {data}id: {id}\n\n")
 }
 

@@ -5,7 +5,7 @@
 //! * [`browsers`] refuses foreign names and origins, answers preflights, and adds the headers that protect pages.
 //! * `access` decides on its caller, as on every port.
 //! * [`limits`] gives its connection a slot, reads its body, and counts its memory.
-//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`] or [`events`] run it through the gateway.
+//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`], [`events`] or [`topics`] run it through the gateway.
 //! * [`json`] and [`problem`] write its answer.
 //!
 //! Invariant: only a connection with a slot stays open after a response. Every other one serves one request, and is
@@ -13,6 +13,7 @@
 
 mod browsers;
 mod call;
+mod census;
 mod conditions;
 mod events;
 mod json;
@@ -23,6 +24,7 @@ mod page;
 mod probes;
 mod problem;
 mod query;
+mod topics;
 
 use std::sync::Arc;
 
@@ -140,12 +142,16 @@ impl Api {
         if let Some(page) = self.page.as_ref().filter(|_| path == PAGE_EVENTS) {
             return page.events(call);
         }
+        if let Some(route) = topics::route(path) {
+            // In a box, or each request for a key would be as large as these.
+            return Box::pin(topics::answer(call, route, body)).await;
+        }
         let key = match path.strip_prefix("/v1/keys/") {
             Some(rest) => Some(call.query.key_of_path(rest)?),
             None if path == "/v1/keys" => call.query.key()?,
             None if path == "/v1/watch" => None,
             None => {
-                let paths = "there is no such path; the paths are /v1/keys/KEY, /v1/keys and /v1/watch";
+                let paths = "there is no such path; the paths are /v1/keys/KEY, /v1/keys, /v1/watch and /v1/topics";
                 return Err(Problem::refused(StatusCode::NOT_FOUND, paths));
             }
         };

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use kv_core::error::{Error, ErrorKind};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
+use super::census::Census;
 use crate::{shared::Shared, telemetry::status::Report};
 
 /// How often metrics are rendered in a second. Beyond it requests get the last result.
@@ -33,13 +34,14 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router {
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last }))
+        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last, census: Census::new() }))
 }
 
 /// State of the request handlers.
 struct Pages {
     shared: Arc<Shared>,
     metrics: Arc<Mutex<RenderedMetrics>>,
+    census: Arc<Mutex<Census>>,
 }
 
 /// The metrics as last rendered.
@@ -76,6 +78,7 @@ async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
 
 async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
     let (report, metrics) = (pages.shared.inbox.report(&pages.shared.stop), Arc::clone(&pages.shared.metrics));
+    let report = async { report.await.inspect(|report| Census::begin(&pages.census, &pages.shared, report)) };
     match scrape(&pages.metrics, Instant::now(), report, move |report| metrics.render(report)).await {
         Ok(text) => {
             let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];

@@ -12,6 +12,7 @@ mod requests;
 mod security;
 #[cfg(test)]
 mod tests;
+mod topics;
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -31,7 +32,12 @@ use self::{
 use crate::telemetry::status::Report;
 pub(crate) use kv_proto::methods::Method;
 
-pub(crate) use self::{registry::Buckets, requests::Requests, security::SocketCounters};
+pub(crate) use self::{
+    registry::Buckets,
+    requests::Requests,
+    security::SocketCounters,
+    topics::{TopicFigures, TopicGauges, TopicTable},
+};
 
 /// In seconds, from the sync of a fast disk to a delay that stops a node.
 const SYNC_BUCKETS: [f64; 14] =
@@ -89,6 +95,8 @@ pub(crate) struct Totals {
 pub(crate) struct Metrics {
     /// Requests of clients.
     pub(crate) requests: Requests,
+    /// The topics whose partitions it leads.
+    pub(crate) topics: TopicGauges,
     registry: Registry,
     gauges: Gauges,
     process: Process,
@@ -181,6 +189,7 @@ impl Metrics {
         build.with_label_values(&[env!("CARGO_PKG_VERSION"), option_env!("KV_COMMIT").unwrap_or("unknown")]).set(1.0);
         Self {
             requests: Requests::new(&registry),
+            topics: TopicGauges::new(&registry),
             gauges: Gauges::new(&registry),
             process: Process::new(&registry),
             work: Work::new(&registry),
@@ -285,6 +294,7 @@ impl Metrics {
     pub(crate) fn render(&self, report: &Report) -> String {
         self.gauges.set(report);
         self.process.set();
+        self.topics.set();
         take_over(&self.log_lines_lost, LOG_LINES_LOST.load(Ordering::Relaxed));
         for shard in report.shards() {
             self.refusals.marks_skipped.with_label_values(&[label(shard.shard)]);

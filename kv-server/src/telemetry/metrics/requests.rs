@@ -124,6 +124,11 @@ impl Requests {
         sum_of(&BUCKETS, histograms)
     }
 
+    /// The number of a method's requests that have succeeded.
+    pub(crate) fn succeeded(&self, method: Method) -> u64 {
+        self.seconds[method as usize][End::Ok as usize].get_sample_count()
+    }
+
     /// The number of failures. A condition that does not hold is none, nor is a redirection.
     pub(super) fn failures(&self) -> u64 {
         let is_usual = |kind| matches!(kind, ErrorKind::Conflict | ErrorKind::NotLeader | ErrorKind::StaleEpoch);

@@ -5,4 +5,5 @@ mod files;
 mod loops;
 mod scans;
 mod support;
+mod topics;
 mod watches;

@@ -5,5 +5,6 @@ mod keys;
 mod page;
 mod port;
 mod support;
+mod topics;
 mod users;
 mod watches;

@@ -10,7 +10,7 @@ use crate::http::{
     users::added,
 };
 
-async fn open(caller: &Caller, screen: &str) -> Connection {
+pub(super) async fn open(caller: &Caller, screen: &str) -> Connection {
     let mut stream = caller.begin(&format!("GET /ui/events?screen={screen}"), "").await;
     stream.head().await.expect(200);
     stream
@@ -25,7 +25,7 @@ async fn keep_reading(client: Client) {
 }
 
 /// The first screen with these words.
-async fn shows(stream: &mut Connection, words: &str) -> String {
+pub(super) async fn shows(stream: &mut Connection, words: &str) -> String {
     until(async || {
         let html = stream.event().await.data["html"].as_str().unwrap().to_owned();
         if html.contains(words) { Ok(html) } else { Err(html) }

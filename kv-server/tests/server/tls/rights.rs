@@ -37,7 +37,16 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Kv/GetTtl", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/Increment", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/Transact", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Execute", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/Watch", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/CreateTopic", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/DescribeTopic", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/ListTopics", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/DeleteTopic", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/Publish", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/Subscribe", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/Claim", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/Ack", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/Topology", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/WatchTopology", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Cluster/Status", "uuu+dd", "uuudd+", "uuudd++"),
@@ -73,8 +82,8 @@ fn callers(cluster: &TestCluster) -> [Caller; 6] {
     ]
 }
 
-/// Nobody; a token with one character changed; a certificate of no user; a reader and a writer of `a/`; a monitor; an
-/// administrator who writes `b/`.
+/// Nobody; a token with one character changed; a certificate of no user; a reader and a writer of `a/` and the
+/// topic `t`; a monitor; an administrator who writes `b/`.
 async fn users(cluster: &TestCluster) -> [Caller; 7] {
     let (directory, none) = (cluster.certificates().unwrap(), Rights::default);
     let boss = admin(cluster).add_user("boss", none().admin().write("b/")).await.unwrap().token;
@@ -83,8 +92,8 @@ async fn users(cluster: &TestCluster) -> [Caller; 7] {
         Caller::new(directory, None),
         Caller::with_token(cluster, &format!("{most}{}", u8::from(last == "0"))),
         Caller::named(directory, &["admin"]),
-        Caller::added(cluster, "reader", none().read("a/")).await,
-        Caller::added(cluster, "writer", none().write("a/")).await,
+        Caller::added(cluster, "reader", none().read("a/").read("topics/t/")).await,
+        Caller::added(cluster, "writer", none().write("a/").write("topics/t/")).await,
         Caller::added(cluster, "monitor", none().monitor()).await,
         Caller::with_token(cluster, boss.reveal()),
     ]
@@ -242,7 +251,21 @@ async fn the_right_to_backups_allows_their_calls_and_no_others() {
     assert_eq!(denials(&user[0], port, 0).await, as_a_monitor);
 }
 
-const OPERATIONS: usize = 20;
+const OPERATIONS: usize = 27;
+
+fn partition(topic: &'static str) -> Option<v1::TopicPartition> {
+    Some(v1::TopicPartition { topic: topic.into(), ..Default::default() })
+}
+
+fn execute(topic: Option<(&'static str, v1::topic_command::Action)>, counter: Option<&'static str>) -> Operation {
+    let topic = topic.map(|(name, action)| v1::TopicCommand {
+        partition: partition(name),
+        group: "g".into(),
+        action: Some(action),
+    });
+    let increments = counter.map(|key| v1::Addition { key: key.into(), by: 1 }).into_iter().collect();
+    Operation::Execute(Box::new(v1::ExecuteRequest { transaction: None, increments, topic }))
+}
 
 /// Each operation on the key `a/1` or on keys around it, with the answers to the last four of [`users`].
 fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
@@ -261,6 +284,16 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
             reads: vec![read.into()],
             mutations: written.iter().map(|key| v1::Mutation { key: (*key).into(), ..Default::default() }).collect(),
             session: None,
+        })
+    };
+    let append = || v1::topic_command::Action::Append(v1::TopicMessages { messages: vec![Default::default()] });
+    let claim = v1::topic_command::Action::Claim(v1::TopicClaim { count: 1, visibility_ms: 1 });
+    let wait = |topic| {
+        Operation::AwaitMessages(v1::AwaitMessagesRequest {
+            partition: partition(topic),
+            count: 1,
+            wait_ms: 1,
+            ..Default::default()
         })
     };
     [
@@ -288,6 +321,13 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
         ("changes", changes(range("a/5", "a/6")), "++dd"),
         ("changes", changes(range("a", "a0")), "dddd"),
         ("changes", changes(range("a/", "")), "dddd"),
+        ("execute", execute(None, Some("a/2")), "d+dd"),
+        ("execute", execute(Some(("t", append())), None), "d+dd"),
+        ("execute", execute(Some(("t", claim)), None), "d+dd"),
+        ("execute", execute(Some(("t", append())), Some("b/2")), "dddd"),
+        ("execute", execute(Some(("t2", append())), Some("a/2")), "dddd"),
+        ("await_messages", wait("t"), "++dd"),
+        ("await_messages", wait("t2"), "dddd"),
     ]
 }
 
@@ -344,7 +384,8 @@ async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node()
                     Operation::Put(put) => kv.put(user.request(put)).await.err(),
                     Operation::Delete(delete) => kv.delete(user.request(delete)).await.err(),
                     Operation::OpenSession(open) => kv.open_session(user.request(open)).await.err(),
-                    Operation::WaitDurable(_) => continue,
+                    Operation::WaitDurable(_) | Operation::AwaitMessages(_) => continue,
+                    Operation::Execute(request) => kv.execute(user.request(*request)).await.err(),
                     Operation::PutWithTtl(put) => kv.put_with_ttl(user.request(put)).await.err(),
                     Operation::Renew(renew) => kv.renew(user.request(renew)).await.err(),
                     Operation::GetTtl(get) => kv.get_ttl(user.request(get)).await.err(),

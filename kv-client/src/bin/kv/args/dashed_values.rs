@@ -6,7 +6,8 @@
 //! options. Before the key nothing changes: `kv put -h` prints help, and a key that begins with a dash must follow
 //! `--`.
 //!
-//! The same holds for the number of `incr`. Other commands on keys only take such a word as the argument of an option,
+//! The same holds for the number of `incr`, and the message of `publish`.
+//! Other commands on keys only take such a word as the argument of an option,
 //! as in `kv del --prefix -x`, unless it is an option itself.
 
 use std::ffi::{OsStr, OsString};
@@ -23,7 +24,7 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
     kv.build();
     let arguments: Vec<_> = arguments.into_iter().collect();
     let Some(at) = subcommand(&kv, &arguments) else { return arguments };
-    let has_value = ["put", "incr"].iter().any(|name| arguments[at] == *name);
+    let has_value = ["put", "incr", "publish"].iter().any(|name| arguments[at] == *name);
     let is_on_keys = has_value || ["del", "scan", "watch", "export"].iter().any(|name| arguments[at] == *name);
     let Some(command) = kv.find_subcommand(&arguments[at]).filter(|_| is_on_keys) else {
         return typed::joined(arguments, at);

@@ -28,6 +28,7 @@ use crate::{
             scan::Scan,
             txn,
         },
+        topics::{consume::Consume, manage::TopicCommand, publish::Publish, subscribe::Subscribe},
     },
     options::Common,
 };
@@ -43,7 +44,7 @@ pub(crate) struct Args {
 }
 
 const EXIT_CODES: &str = "\
-Exit codes: 0 done, 1 failure, 2 usage, 3 key not found, 4 condition did not hold, 5 unavailable, 6 deadline passed,
+Exit codes: 0 done, 1 failure, 2 usage, 3 not found, 4 condition did not hold, 5 unavailable, 6 deadline passed,
 7 denied, 8 outcome unknown (a write may have happened), 9 a backup is whole but --keep has failed,
 10 and 11 the doctor has a warning, or a critical finding";
 
@@ -72,6 +73,15 @@ pub(crate) enum Command {
     Watch(options::Watch),
     /// Run a command while a lock is held
     Lock(Lock),
+    /// Create, show, change and delete topics, and tend their dead messages
+    #[command(subcommand)]
+    Topic(TopicCommand),
+    /// Publish a message to a topic, or one for each line of standard input
+    Publish(Publish),
+    /// Show the messages of a topic as they come
+    Subscribe(Subscribe),
+    /// Take messages for a group, and run a command for each
+    Consume(Consume),
     /// Write keys to standard output as JSON lines
     Export(options::Range),
     /// Write the keys of an export to the cluster

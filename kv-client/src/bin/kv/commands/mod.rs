@@ -5,3 +5,4 @@ pub(crate) mod bench;
 pub(crate) mod cluster;
 pub(crate) mod context;
 pub(crate) mod data;
+pub(crate) mod topics;

@@ -24,7 +24,7 @@ pub(crate) enum Exit {
         /// Whether the command waited for the cluster to become ready.
         waited: bool,
     },
-    /// A failed operation: 2, 4, 5, 6, 7 or 8, by its kind and outcome.
+    /// A failed operation: 2 to 8, by its kind and outcome.
     Error(Error),
     /// A command that an error has stopped, with the same codes, and with a sentence on how far it got.
     Stopped(Error, String),
@@ -86,8 +86,9 @@ impl Exit {
                 match error.kind() {
                     _ if error.outcome() == Outcome::Unknown => 8,
                     ErrorKind::Invalid => 2,
-                    ErrorKind::Conflict => 4,
-                    ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull => 5,
+                    ErrorKind::NotFound => 3,
+                    ErrorKind::Conflict | ErrorKind::HistoryLost => 4,
+                    ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Full => 5,
                     ErrorKind::Timeout => 6,
                     ErrorKind::Denied => 7,
                     _ => 1,
@@ -147,6 +148,9 @@ fn advice(error: &Error) -> &'static str {
             "A replica is out of service, and no other served in time. `kv status` shows which, and why; ask again once a \
              majority of the shard's replicas serves."
         }
+        ErrorKind::NotFound => "`kv topic list` shows the topics, and `kv topic show` the groups of one.",
+        ErrorKind::Full => "`kv topic show` has its limits and groups, and `kv topic change` sets the limits.",
+        ErrorKind::HistoryLost => "Subscribe with --from start or --from now.",
         _ => "This is a bug: please report it, with the versions of kv and of the nodes.",
     }
 }

@@ -4,7 +4,7 @@
 //! event has the HTML of its screen. Keys come from `/v1/`, as for any other caller.
 //!
 //! * [`survey`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
-//! * [`screens`] renders it for one user, with the [`pictures`] and the node's [`journal`].
+//! * [`screens`] renders it for one user, with the [`pictures`], the node's [`journal`] and the user's [`topics`].
 //!
 //! Invariant: text reaches a browser only through a template, which escapes it, or as `textContent`.
 
@@ -12,6 +12,7 @@ mod journal;
 mod pictures;
 mod screens;
 mod survey;
+mod topics;
 mod view;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
@@ -34,6 +35,7 @@ use self::{
     journal::Journal,
     screens::{Reader, Wanted},
     survey::Survey,
+    topics::Topics,
     view::View,
 };
 use super::{call::Call, events::HEADERS, json::line, problem::Problem};
@@ -111,23 +113,29 @@ impl Page {
                 _ = caller.until_revoked(&shared.security, &shared.view) => {}
             }
         };
-        let state = (Arc::clone(self), call.caller, self.survey.subscribe());
-        let events = stream::unfold(state, move |(page, caller, mut views)| async move {
+        let has_topics = wanted.screen == "topics" && self.sites.has_keys;
+        let topics = has_topics.then(|| topics::follow(call.gateway.clone(), call.caller.clone()));
+        let state = (Arc::clone(self), call.caller, self.survey.subscribe(), topics);
+        let events = stream::unfold(state, move |(page, caller, mut views, topics)| async move {
             let view = timeout(BEAT, views.changed()).await.ok().and_then(|_| views.borrow_and_update().clone());
-            let event = view.map_or_else(|| ":\n\n".to_owned(), |view| page.event(&view, wanted, &caller));
+            let event = match view {
+                Some(view) => page.event(&view, wanted, &caller, topics.as_ref().map(|it| it.borrow()).as_deref()),
+                None => ":\n\n".to_owned(),
+            };
             caller
                 .may(&page.shared.security, Need::Monitor)
-                .then_some((Ok::<_, Infallible>(event), (page, caller, views)))
+                .then_some((Ok::<_, Infallible>(event), (page, caller, views, topics)))
         });
         Ok((HEADERS, Body::from_stream(events.take_until(ended))).into_response())
     }
 
-    fn event(&self, view: &View, wanted: Wanted, caller: &Caller) -> String {
+    fn event(&self, view: &View, wanted: Wanted, caller: &Caller, topics: Option<&Topics>) -> String {
         let security = &self.shared.security;
         let reader = Reader {
             name: caller.line(security, "").user,
             has_keys: self.sites.has_keys,
             may_read: &|prefix| caller.may(security, Need::Read(prefix)),
+            topics,
         };
         let html = screens::render(view, wanted, &reader, &self.journal);
         format!("event: screen\ndata: {}\n", line(&json!({ "html": html, "title": view.headline() })))

@@ -21,6 +21,7 @@ use kv_proto::v1;
 use super::{
     journal::Journal,
     pictures::{State, curve},
+    topics::{Topics, oldest_age, stored_size},
     view::{Traffic, View, is_sound},
 };
 use crate::api::http::query::Query;
@@ -34,7 +35,7 @@ const COLOURS: u64 = 8;
 /// The screen that a page asks for.
 #[derive(Clone, Copy)]
 pub(super) struct Wanted {
-    screen: &'static str,
+    pub(super) screen: &'static str,
     /// Only the shards of this node.
     node: Option<u64>,
     /// The shards from this one on, and not the worst.
@@ -44,7 +45,7 @@ pub(super) struct Wanted {
 impl Wanted {
     pub(super) fn parse(query: &Query) -> Result<Self, Error> {
         query.allow("the page", &["screen", "node", "from"])?;
-        let screens = ["overview", "nodes", "shards", "keys", "hot"];
+        let screens = ["overview", "nodes", "shards", "keys", "topics", "hot"];
         let screen =
             |text: &str| screens.into_iter().find(|it| *it == text).ok_or(format!("it can be {}", screens.join(", ")));
         let number = |name| query.read(name, |text| text.parse().map_err(|_| "it is no number".to_owned()));
@@ -63,6 +64,8 @@ pub(super) struct Reader<'a> {
     /// Whether the port serves keys at all.
     pub(super) has_keys: bool,
     pub(super) may_read: &'a dyn Fn(&[u8]) -> bool,
+    /// For the screen of topics, if the port serves keys.
+    pub(super) topics: Option<&'a Topics>,
 }
 
 #[derive(Template)]

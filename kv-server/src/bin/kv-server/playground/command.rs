@@ -35,10 +35,14 @@ del KEY                delete a key; `del --prefix P --yes` deletes all that beg
 scan [PREFIX]          list keys; with --from A, --to B, --reverse, --limit N, --keys-only
 ttl KEY                the time that a key has left; --set 1m gives it a new one, --remove none
 incr KEY [BY]          add to a counter; --ttl 1m is for a new one
-txn                    begin a transaction: lines of require KEY REVISION, require-absent KEY, get, put
-                       and del; then `commit` or `abort`
+txn                    begin a transaction: lines of require KEY REVISION, require-absent KEY, get, put,
+                       del and incr; then `commit` or `abort`
 watch [PREFIX]         show changes until `unwatch`; with --key K, --initial, --keys-only
 lock NAME              hold a lock until `unlock NAME`; with --ttl 15s, --wait 1m
+topic create T         create a topic; with --queue, --partitions N. Also topic list, show T, delete T --yes
+publish T VALUE        publish a message; with --key K
+subscribe T            show messages until `unwatch`; with --from start
+consume T --group G    take the group's next message, and acknowledge it
 status                 nodes, shards, leaders
 \\kill 2                kill a node
 \\restart 2             start it again
@@ -89,6 +93,7 @@ impl Command {
                 data()
             }
             "scan" | "ttl" | "incr" | "txn" | "watch" | "unwatch" | "lock" | "unlock" | "\\sleep" => data(),
+            "topic" | "publish" | "subscribe" | "consume" => data(),
             "commit" | "abort" => Err("no transaction is open; `txn` begins one".to_owned()),
             "del" | "delete" => Ok(Self::Delete(key()?)),
             "status" => Ok(Self::Status),

@@ -22,7 +22,7 @@ use kv_client::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::status;
+use super::{status, topics::Topics};
 use crate::output::{flushed, print_error, print_line};
 
 /// Entries of a scan whose columns are lined up together.
@@ -59,7 +59,7 @@ pub(super) enum Data {
     Txn,
     /// Show changes from now on
     Watch(options::Watch),
-    /// End all watches
+    /// End all watches and subscriptions
     Unwatch,
     /// Take a lock, and hold it until `unlock`
     #[command(mut_arg("wait", |wait| wait.default_value("0")))]
@@ -70,6 +70,8 @@ pub(super) enum Data {
         #[arg(allow_hyphen_values = true)]
         name: OsString,
     },
+    #[command(flatten)]
+    Topics(Topics),
     /// Let time pass
     #[command(name = "\\sleep")]
     Sleep {
@@ -99,7 +101,7 @@ impl Data {
 #[derive(Default)]
 pub(super) struct Open {
     transaction: Option<Draft>,
-    /// The lines of all watches.
+    /// The lines of all watches and subscriptions.
     watches: SelectAll<BoxStream<'static, String>>,
     locks: BTreeMap<OsString, LockGuard>,
 }
@@ -156,6 +158,7 @@ impl Open {
                 guard.release().await?;
                 print_line("OK released");
             }
+            Data::Topics(command) => return command.run(client, &mut self.watches).await,
             Data::Sleep { time } => self.show_news(time, time).await,
         }
         Ok(0)

@@ -7,6 +7,7 @@ mod command;
 mod data;
 mod run;
 mod status;
+mod topics;
 
 use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 

@@ -219,9 +219,10 @@ fn exit_status(error: &Error) -> u8 {
     match error.kind() {
         _ if error.outcome() == Outcome::Unknown => status::UNKNOWN,
         ErrorKind::Invalid => status::USAGE,
-        ErrorKind::Conflict => status::CONFLICT,
+        ErrorKind::NotFound => status::NOT_FOUND,
+        ErrorKind::Conflict | ErrorKind::HistoryLost => status::CONFLICT,
         ErrorKind::Timeout => status::TIMEOUT,
-        ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull => status::UNAVAILABLE,
+        ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Full => status::UNAVAILABLE,
         _ => status::FAILURE,
     }
 }

@@ -21,6 +21,8 @@ pub(crate) struct Record {
     pub(crate) op: Option<String>,
     /// Only in a transaction, which takes it out.
     pub(crate) keep_ttl: Option<bool>,
+    /// Only in an increment of a transaction, which takes it out.
+    pub(crate) by: Option<Value>,
     key: Option<Value>,
     key64: Option<Value>,
     key_hex: Option<Value>,
@@ -50,6 +52,9 @@ impl Record {
     pub(crate) fn ttl(&self) -> Result<Option<Duration>, String> {
         if self.keep_ttl == Some(true) {
             return Err("\"keep_ttl\" belongs to a put of `kv txn`".to_owned());
+        }
+        if self.by.is_some() {
+            return Err("\"by\" belongs to an incr of `kv txn`".to_owned());
         }
         let Some(millis) = number("ttl_ms", self.ttl_ms.as_ref())? else { return Ok(None) };
         Ttl::from_millis(millis)

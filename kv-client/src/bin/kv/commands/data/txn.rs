@@ -10,7 +10,10 @@ use std::{
 
 use kv_client::{
     Client, Error, ErrorKind, Revision,
-    console::statement::{self, Done, FORMS, Statement, Verb},
+    console::{
+        options::summand,
+        statement::{self, Done, FORMS, Statement, Verb},
+    },
     text,
 };
 use serde_json::{Deserializer, json};
@@ -28,10 +31,11 @@ pub(crate) const STATEMENTS: &str = r#"One statement a line. Each get sees the s
   get KEY
   put KEY VALUE [--ttl DURATION | --keep-ttl]
   del KEY
+  incr KEY BY
 The keys may lie in any shards. # and a space begin a comment.
 'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
 The same in JSON, one object after the other or in an array:
-  {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000}"#;
+  {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000} {"op":"incr","key":"n","by":-1}"#;
 
 /// Most bytes of the input: room for the 2 MiB of a transaction, with every byte escaped. More are refused.
 const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;
@@ -105,9 +109,10 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
 }
 
 fn of_record(mut record: Record) -> Result<Statement, String> {
-    let op = record.op.take().ok_or("\"op\" is missing; write require, require-absent, get, put or del")?;
+    let op = record.op.take().ok_or("\"op\" is missing; write require, require-absent, get, put, del or incr")?;
     let name = statement::form(&shown(op.as_bytes()))?.split(' ').next().unwrap_or_default();
     let keeps = record.keep_ttl.take() == Some(true);
+    let by = record.by.take_if(|_| name == "incr").map(|by| summand(by.to_string().trim_matches('"')));
     let verb = match (name, record.value()?, record.ttl()?, record.revision()?) {
         ("put", Some(value), None, None) if keeps => Verb::PutKeepingTtl(value),
         ("put", None, ..) => return Err(NO_VALUE.to_owned()),
@@ -120,6 +125,7 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
         ("require-absent", None, None, None) => Verb::Require(Revision(0)),
         ("get", None, None, None) => Verb::Get,
         ("del", None, None, None) => Verb::Delete,
+        ("incr", None, None, None) => Verb::Increment(by.ok_or("\"by\" is missing; write the number to add")??),
         _ => {
             return Err(format!(
                 "{name} has a field too many; only put has a value and ttl_ms, only require a revision"
@@ -129,7 +135,7 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
     Statement::new(record.key()?, verb)
 }
 
-/// Runs the transaction, and writes the result of each `get`, `put` and `del`.
+/// Runs the transaction, and writes the result of each `get`, `put`, `del` and `incr`.
 pub(crate) async fn run(client: Client, script: Script, output: &Output) -> Result<(), Exit> {
     let transaction = statement::transaction(&script.statements);
     let committed = client.transact(transaction).await.map_err(|error| script.failed(error))?;

@@ -8,9 +8,15 @@
 //!
 //! *Caveat*: a SIGKILL to `kv` alone leaves the command running. Only the fencing number protects against it.
 
-mod processes;
+pub(crate) mod processes;
 
-use std::{ffi::OsString, io, pin::pin, process::Command, time::Duration};
+use std::{
+    ffi::{OsStr, OsString},
+    io,
+    pin::pin,
+    process::Command,
+    time::Duration,
+};
 
 use futures_util::{Stream, StreamExt, stream};
 use kv_client::{Client, ErrorKind, LockGuard, console::options};
@@ -26,7 +32,7 @@ use crate::output::{exit::Exit, shown};
 
 /// The variable in which the command finds the fencing number.
 const TOKEN_VARIABLE: &str = "KV_LOCK_TOKEN";
-/// The time between SIGTERM and SIGKILL when the lock is lost.
+/// The time between SIGTERM and SIGKILL for a command that must end.
 const GRACE: Duration = Duration::from_secs(2);
 /// Time between two looks at processes that are to end.
 const LOOK: Duration = Duration::from_millis(50);
@@ -79,7 +85,7 @@ pub(crate) async fn run(client: Client, lock: Lock) -> Result<(), Exit> {
 
 /// The signals that are passed on. One that `kv` ignores, as under nohup, stays ignored by the command only if it gets no
 /// handler.
-fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
+pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     let mut signals = stream::SelectAll::new();
     for kind in PASSED.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
         let mut received = signal(SignalKind::from_raw(kind as i32))?;
@@ -159,17 +165,18 @@ async fn supervise(
 
 fn start(command: &[OsString], guard: &LockGuard) -> Result<Family, Exit> {
     let (program, arguments) = command.split_first().ok_or_else(|| Exit::Usage("the command is missing".to_owned()))?;
-    Family::start(Command::new(program).args(arguments).env(TOKEN_VARIABLE, guard.token().to_string())).map_err(
-        |error| {
-            // The codes of a shell.
-            let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
-            Exit::Status(code, Some(format!("{} can't be run: {error}", shown(program.as_encoded_bytes()))))
-        },
-    )
+    Family::start(Command::new(program).args(arguments).env(TOKEN_VARIABLE, guard.token().to_string()))
+        .map_err(|error| not_started(program, &error))
+}
+
+/// The end for a command that can't start, with the codes of a shell.
+pub(crate) fn not_started(program: &OsStr, error: &io::Error) -> Exit {
+    let code = if error.kind() == io::ErrorKind::NotFound { 127 } else { 126 };
+    Exit::Status(code, Some(format!("{} can't be run: {error}", shown(program.as_encoded_bytes()))))
 }
 
 /// Ends the command and the processes that it has started.
-async fn end(family: &mut Family) {
+pub(crate) async fn end(family: &mut Family) {
     family.send_to_all(Signal::SIGTERM);
     let until = Instant::now() + GRACE;
     while family.lives() && Instant::now() < until {

@@ -13,7 +13,7 @@ use rustix::process::{WaitOptions, wait};
 
 /// A command with all its descendants.
 #[derive(Debug)]
-pub(super) struct Family {
+pub(crate) struct Family {
     /// Its id is not given to another process while it has no fate.
     command: u32,
     fate: Option<Fate>,
@@ -25,7 +25,7 @@ pub(super) struct Family {
 
 /// The end of a process.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fate {
+pub(crate) enum Fate {
     Exited(i32),
     /// By the signal with this number. Real-time signals have no name.
     Killed(i32),
@@ -33,7 +33,7 @@ pub(super) enum Fate {
 
 impl Fate {
     /// The status that a shell shows.
-    pub(super) fn code(self) -> u8 {
+    pub(crate) fn code(self) -> u8 {
         match self {
             Self::Exited(code) => u8::try_from(code).unwrap_or(1),
             Self::Killed(signal) => u8::try_from(128 + signal).unwrap_or(1),
@@ -53,7 +53,7 @@ struct Process {
 }
 
 impl Family {
-    pub(super) fn start(command: &mut Command) -> io::Result<Self> {
+    pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
         let strangers = adopt_orphans().then(|| {
             let has_none = wait(WaitOptions::NOHANG).is_err();
             if has_none { BTreeMap::new() } else { all() }
@@ -62,7 +62,7 @@ impl Family {
     }
 
     /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
-    pub(super) fn fate(&mut self) -> Option<Fate> {
+    pub(crate) fn fate(&mut self) -> Option<Fate> {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some((id, status))) if id.as_raw_nonzero().get().cast_unsigned() == self.command => {

@@ -1,0 +1,62 @@
+//! Commands on topics.
+
+pub(crate) mod consume;
+mod handover;
+pub(crate) mod manage;
+pub(crate) mod publish;
+pub(crate) mod subscribe;
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::{StreamExt, stream::BoxStream};
+use kv_client::{
+    Error, ErrorKind,
+    console::{millis, topics::message_line},
+    topics::Message,
+};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::data::lock;
+use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
+
+/// After a signal a write that is under way may take so long. Its reader may have all of it already.
+const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
+
+/// The signals that ask `kv` to end. One that comes while nobody waits is kept.
+type Signals = BoxStream<'static, Signal>;
+
+fn signals() -> Result<Signals, Exit> {
+    lock::listen().map(StreamExt::boxed).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))
+}
+
+/// Reports an error that may pass, such as an outage, and returns any other.
+fn outlast(error: Error) -> Result<(), Error> {
+    use ErrorKind::{Corrupt, DiskFull, Overloaded, SessionExpired, Timeout, Unavailable};
+    if !matches!(error.kind(), Unavailable | Overloaded | DiskFull | Timeout | SessionExpired | Corrupt) {
+        return Err(error);
+    }
+    eprintln!("kv: {error}");
+    Ok(())
+}
+
+/// Adds the line of a message. In JSON it also has the fields of `object`; a raw line is only its value.
+fn add_message(text: &mut Vec<u8>, message: &Message, object: impl FnOnce() -> Value, output: &Output) {
+    match output.format {
+        Format::Table => text.extend((message_line(message) + "\n").bytes()),
+        Format::Raw => output.raw_line(text, &[], Some(&message.value)),
+        Format::Json => {
+            let mut object = object();
+            object["partition"] = json!(message.partition);
+            object["offset"] = json!(message.offset);
+            object["time_ms"] = json!(time_ms(message.time));
+            message.key.iter().for_each(|key| json_bytes(&mut object, "key", key));
+            json_bytes(&mut object, "value", &message.value);
+            json_line(text, &object);
+        }
+    }
+}
+
+fn time_ms(time: Option<SystemTime>) -> Option<u64> {
+    time?.duration_since(UNIX_EPOCH).ok().map(millis)
+}

@@ -1,0 +1,120 @@
+//! `subscribe`: writes the messages of a topic as they come.
+//!
+//! Invariant: the position that is told at the end covers only messages that were written whole.
+
+use std::pin::pin;
+
+use futures_util::{FutureExt, StreamExt};
+use kv_client::{
+    Client,
+    console::topics::{self, received_line},
+    topics::{Position, Received, Subscriber},
+};
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::{LAST_WRITE_MAX, add_message, outlast, signals};
+use crate::output::{Format, Output, exit::Exit, json_line};
+
+/// Messages that have come already are written together, up to about this many bytes.
+const PART_BYTES: usize = 64 * 1024;
+
+/// Follows a topic.
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub(crate) struct Subscribe {
+    #[command(flatten)]
+    options: topics::Subscribe,
+    /// End after this many messages
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+}
+
+/// Follows the topic until a signal, a refusal, the limit or the end of the reader. It outlasts any outage.
+pub(crate) async fn run(client: Client, wanted: Subscribe, output: &Output) -> Result<(), Exit> {
+    let subscriber = client.topic(wanted.options.topic).subscribe().from(wanted.options.from).await?;
+    let (written, left) = (subscriber.position().clone(), wanted.limit.unwrap_or(u64::MAX));
+    let mut follower = Follower { subscriber, written, left, text: Vec::new(), output };
+    let ended = follower.follow().await;
+    let resume = format!("To go on from here, subscribe with --from {}", follower.written);
+    match ended {
+        Err(Exit::Error(error)) if error.kind() == kv_client::ErrorKind::Denied => Err(Exit::stopped(error, resume)),
+        Err(Exit::Failure(why)) => Err(Exit::Failure(format!("{why}\n    {resume}"))),
+        ended => ended.inspect(|()| eprintln!("{resume}")),
+    }
+}
+
+struct Follower<'a> {
+    subscriber: Subscriber,
+    written: Position,
+    /// The number of messages up to the limit.
+    left: u64,
+    /// The lines behind `written`.
+    text: Vec<u8>,
+    output: &'a Output,
+}
+
+impl Follower<'_> {
+    async fn follow(&mut self) -> Result<(), Exit> {
+        let (output, mut signals) = (self.output, signals()?);
+        match output.format {
+            Format::Json => output.line(json!({ "event": "started", "position": self.written.to_string() }))?,
+            Format::Table => eprintln!("subscribed; Ctrl-C ends it"),
+            Format::Raw => {}
+        }
+        while self.left > 0 {
+            let first = tokio::select! {
+                biased;
+                _ = signals.next() => None,
+                next = self.subscriber.next() => next,
+            };
+            let Some(first) = first else { break };
+            let gathered = first.and_then(|first| self.gather(&first));
+            let mut writing = pin!(output.part(std::mem::take(&mut self.text)));
+            tokio::select! {
+                result = &mut writing => result?,
+                _ = signals.next() => match timeout(LAST_WRITE_MAX, writing).await {
+                    Ok(Ok(())) => self.left = 0,
+                    _ => break,
+                },
+            }
+            self.written = self.subscriber.position().clone();
+            gathered.or_else(outlast)?;
+        }
+        Ok(())
+    }
+
+    /// Adds an item, and those that have come with it.
+    fn gather(&mut self, first: &Received) -> kv_client::Result<()> {
+        self.add(first);
+        while self.left > 0
+            && self.text.len() < PART_BYTES
+            && let Some(next) = self.subscriber.next().now_or_never().flatten()
+        {
+            self.add(&next?);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, received: &Received) {
+        let position = || self.subscriber.position().to_string();
+        match (received, self.output.format) {
+            (Received::Message(message), _) => {
+                add_message(
+                    &mut self.text,
+                    message,
+                    || json!({ "event": "message", "position": position() }),
+                    self.output,
+                );
+                self.left -= 1;
+            }
+            (Received::Dropped { partition, count }, Format::Json) => {
+                let event =
+                    json!({ "event": "dropped", "partition": partition, "count": count, "position": position() });
+                json_line(&mut self.text, &event);
+            }
+            (_, Format::Table) => self.text.extend((received_line(received) + "\n").bytes()),
+            (_, Format::Raw) => eprintln!("kv: {}", received_line(received)),
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! Topics for callers that have no map. The node runs the client's own code, and each operation of that is a single call
+//! of the caller. So rights, limits, metrics and the audit log apply as for a client.
+//!
+//! A subscription or a claim is a *reader*. It has one of the node's permits, and its messages count as unread responses
+//! of its connection.
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use futures_util::{
+    FutureExt, StreamExt,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
+use kv_client::{
+    Client, Relay,
+    topics::{BATCH_MAX, Delivery, DeliveryId, Group, Received, Start, Subscriber, VISIBILITY_DEFAULT, Verdict},
+};
+use kv_core::{
+    error::{Error, ErrorKind, Outcome},
+    topic::{Name, TOPICS},
+};
+use kv_proto::{
+    limits::DEADLINE_MAX,
+    methods::{Effect, Method},
+    v1::{self, op::Operation, result::Result as Answered},
+};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{Gateway, reader::revoked, route::Route};
+use crate::{
+    access::{Admission, Caller},
+    net::limits::connection_state::Unread,
+    shared::clients::TOPIC_READERS_MAX,
+    support::{locks::lock, stop::stopping},
+};
+
+/// Most bytes of the messages of one claim.
+const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// Longest silence of a subscription. Proxies end idle streams, and only a write shows that a caller has vanished.
+const BEAT: Duration = Duration::from_secs(15);
+/// The pause that is advised at a full topic, and when all permits are taken.
+const RETRY_MILLIS: u64 = 1_000;
+
+/// An item of a subscription, and the position behind it. The first has only its position, as has one after each [`BEAT`].
+pub(crate) type News = (Option<Received>, String);
+
+impl Gateway {
+    /// A client for one request of this caller. Each operation has this time.
+    pub(crate) fn client(&self, caller: Caller, time: Duration) -> Client {
+        Client::relayed(Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
+    }
+
+    fn reading_client(&self, caller: Caller, time: Duration) -> Result<(Client, Arc<Reader>), Error> {
+        let permit = Arc::clone(&self.shared.clients.topic_readers).try_acquire_owned().map_err(|_| {
+            let message =
+                format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; ask another");
+            Error::overloaded(message, RETRY_MILLIS)
+        })?;
+        let reader = Arc::new(Reader { unread: Mutex::new(Unread::new(caller.connection(), 0)), _permit: permit });
+        let agent = Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
+        Ok((Client::relayed(agent, time), reader))
+    }
+
+    /// Opens a subscription. Its stream ends only behind an error.
+    pub(crate) async fn subscribe(
+        &self,
+        caller: Caller,
+        time: Duration,
+        topic: &str,
+        start: Start,
+    ) -> kv_client::Result<BoxStream<'static, kv_client::Result<News>>> {
+        let (revoked, closing) = (revoked(&self.shared, &caller), self.shared.lifecycle.closing.clone());
+        let ended = async move { closing.run_until_cancelled(revoked).await.unwrap_or_else(stopping) }.boxed();
+        let (client, reader) = self.reading_client(caller, time)?;
+        let subscriber = client.topic(topic).subscribe().from(start).await?;
+        let first = Ok((None, subscriber.position().to_string()));
+        let rest = stream::try_unfold(Subscription { subscriber, reader, ended }, |mut open| async move {
+            let received = open.next().await?;
+            Ok(Some(((received, open.subscriber.position().to_string()), open)))
+        });
+        Ok(stream::iter([first]).chain(rest).boxed())
+    }
+
+    /// Claims messages, and waits if there are none.
+    pub(crate) async fn claim(
+        &self,
+        caller: Caller,
+        time: Duration,
+        request: v1::ClaimRequest,
+    ) -> kv_client::Result<Vec<Delivery>> {
+        // A claim that finds nothing only reads, and would hide from its caller that it lacks the right.
+        let prefix = format!("{TOPICS}{}/", Name::new(request.topic.clone())?);
+        Admission::new(&self.shared.security, &caller).check_write("topic_claim", prefix.as_bytes())?;
+        let (client, _) = self.reading_client(caller, time)?;
+        let visibility = Some(request.visibility_ms).filter(|millis| *millis > 0).map(Duration::from_millis);
+        let consume = client.topic(request.topic).consume(request.group).max_bytes(CLAIM_BYTES_MAX);
+        let consume = consume.batch(request.count.max(1) as usize).visibility(visibility.unwrap_or(VISIBILITY_DEFAULT));
+        consume.claim(Duration::from_millis(request.wait_ms).min(DEADLINE_MAX)).await
+    }
+}
+
+/// Gives deliveries a verdict, and returns those for which it is too late.
+pub(crate) async fn settle(group: Group, ids: &[impl AsRef<str>], verdict: Verdict) -> kv_client::Result<Vec<String>> {
+    if !(1..=BATCH_MAX).contains(&ids.len()) {
+        return Err(Error::invalid(format!("an acknowledgement has the ids of 1 to {BATCH_MAX} deliveries")).into());
+    }
+    let ids: Vec<DeliveryId> = ids.iter().map(|id| id.as_ref().parse()).collect::<Result<_, _>>()?;
+    Ok(group.settle(ids, verdict).await?.iter().map(ToString::to_string).collect())
+}
+
+/// A time in milliseconds since 1970.
+pub(crate) fn time_ms(time: Option<SystemTime>) -> Option<u64> {
+    Some(time?.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
+}
+
+/// An error of the client in the kinds of the wire, which has none for topics. gRPC and HTTP tell these by their statuses.
+pub(crate) fn wire_error(error: &kv_client::Error) -> Error {
+    use kv_client::ErrorKind as Kind;
+    let message = error.message().to_owned();
+    let plain = match error.kind() {
+        Kind::Denied => Error::denied(message),
+        Kind::Full => return Error::overloaded(message, RETRY_MILLIS),
+        Kind::Invalid | Kind::Unsupported | Kind::NotFound | Kind::HistoryLost | Kind::Conflict => {
+            Error::invalid(message)
+        }
+        Kind::Unavailable => Error::not_applied(ErrorKind::NoQuorum, message),
+        Kind::Overloaded => Error::not_applied(ErrorKind::Overloaded, message),
+        Kind::DiskFull => Error::not_applied(ErrorKind::DiskFull, message),
+        Kind::Timeout => Error::not_applied(ErrorKind::Timeout, message),
+        Kind::Corrupt => Error::not_applied(ErrorKind::Corrupt, message),
+        _ => Error::not_applied(ErrorKind::Internal, message),
+    };
+    match error.outcome() {
+        kv_client::Outcome::Unknown => plain.with_outcome(Outcome::Unknown),
+        kv_client::Outcome::NotApplied => {
+            plain.with(|detail| detail.retry_after_ms = error.retry_after().map(|pause| pause.as_millis() as u64))
+        }
+    }
+}
+
+struct Reader {
+    unread: Mutex<Unread>,
+    _permit: OwnedSemaphorePermit,
+}
+
+struct Subscription {
+    subscriber: Subscriber,
+    reader: Arc<Reader>,
+    /// Ends when the node closes, or the caller loses a right.
+    ended: BoxFuture<'static, Error>,
+}
+
+impl Subscription {
+    async fn next(&mut self) -> kv_client::Result<Option<Received>> {
+        let next = async {
+            if let Some(at_hand) = self.subscriber.next().now_or_never() {
+                return at_hand;
+            }
+            // Its last batch is given out.
+            lock(&self.reader.unread).set(0);
+            self.subscriber.next().await
+        };
+        tokio::select! {
+            biased;
+            error = &mut self.ended => Err(error.into()),
+            next = timeout(BEAT, next) => next.ok().map(|next| next.unwrap_or_else(|| Err(stopping().into()))).transpose(),
+        }
+    }
+}
+
+/// Runs the operations of one request.
+struct Agent {
+    gateway: Gateway,
+    caller: Caller,
+    /// Whether one has succeeded.
+    has_begun: AtomicBool,
+    reader: Option<Arc<Reader>>,
+}
+
+impl Agent {
+    async fn call_once(&self, call: Operation, time: Duration) -> Result<Answered, Error> {
+        let (gateway, closing) = (&self.gateway, &self.gateway.shared.lifecycle.closing);
+        let is_read = Method::of_wire(Some(&call)).effect() == Effect::Read;
+        let answer = match call {
+            // Most waits end by being dropped, which the metrics would count as a failure.
+            Operation::AwaitMessages(_) => {
+                let wait =
+                    Route::new(&gateway.shared, &gateway.waits, time, gateway.is_here_only).call(&self.caller, call);
+                closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
+            }
+            // This ends a claim that waits. One that has its offsets still reads their messages.
+            Operation::Execute(_) if self.reader.is_some() && closing.is_cancelled() => Err(stopping()),
+            _ => gateway.call(&self.caller, time, call).await,
+        };
+        answer.map_err(|error| if is_read { error.with_outcome(Outcome::NotApplied) } else { error })
+    }
+
+    /// The user's limit refuses a request at its first operation, and slows the later ones down. Otherwise a request with
+    /// more operations than the limit allows in a second could never succeed.
+    fn pause_after(&self, error: &Error) -> Option<Duration> {
+        let is_put_off = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
+        let millis = error.retry_after_ms().filter(|_| is_put_off && self.has_begun.load(Ordering::Relaxed))?;
+        Some(Duration::from_millis(millis.clamp(20, RETRY_MILLIS)))
+    }
+}
+
+impl Relay for Agent {
+    fn call(&self, call: Operation, time: Duration) -> BoxFuture<'_, Result<Answered, Error>> {
+        let end = Instant::now() + time;
+        Box::pin(async move {
+            let answer = loop {
+                match self.call_once(call.clone(), end.duration_since(Instant::now())).await {
+                    Ok(answer) => break answer,
+                    Err(error) => {
+                        sleep(self.pause_after(&error).filter(|pause| Instant::now() + *pause < end).ok_or(error)?)
+                            .await
+                    }
+                }
+            };
+            self.has_begun.store(true, Ordering::Relaxed);
+            if let (Some(reader), Answered::Get(v1::GetResponse { entry: Some(entry), .. })) = (&self.reader, &answer) {
+                let mut unread = lock(&reader.unread);
+                let bytes = unread.bytes() + entry.value.len();
+                unread.set(bytes);
+            }
+            Ok(answer)
+        })
+    }
+}
+
+impl fmt::Debug for Agent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Agent").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,175 @@
+//! The service `Topics`. It only converts: the [gateway](crate::api::gateway::topics) runs the calls.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
+use kv_client::{
+    Client, Error, ErrorKind, Outcome,
+    topics::{Message, Received, Start, TopicOptions, TopicStatus, Verdict, WhenFull},
+};
+use kv_proto::{
+    limits::DEADLINE_DEFAULT,
+    methods::Method,
+    v1::{self, ack_request, topics_server::Topics},
+};
+use tonic::{Code, Request, Response, Status};
+
+use super::kv::{KvService, timeout_of};
+use crate::{
+    access::Caller,
+    api::gateway::{
+        Gateway,
+        topics::{News, settle, time_ms, wire_error},
+    },
+    convert::{error_to_status, refused_call},
+};
+
+/// A claim stops waiting so long before its deadline, or at half its time. A message that comes last must still get through.
+const CLAIM_MARGIN: Duration = Duration::from_secs(1);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+impl KvService {
+    /// The gateway for a call, its caller, and the time of each of its operations.
+    fn begin<T>(&self, request: &Request<T>) -> Result<(Gateway, Caller, Duration), Status> {
+        let time = timeout_of(request.metadata()).unwrap_or(DEADLINE_DEFAULT);
+        Ok((self.gateway(request.metadata(), Method::Other)?, Caller::of(request.extensions()), time))
+    }
+
+    fn client<T>(&self, request: Request<T>) -> Result<(Client, T), Status> {
+        let (gateway, caller, time) = self.begin(&request)?;
+        Ok((gateway.client(caller, time), request.into_inner()))
+    }
+}
+
+#[tonic::async_trait]
+impl Topics for KvService {
+    type SubscribeStream = BoxStream<'static, Result<v1::SubscribeResponse, Status>>;
+
+    async fn create_topic(&self, request: Request<v1::CreateTopicRequest>) -> Answer<v1::CreateTopicResponse> {
+        let (client, v1::CreateTopicRequest { topic, settings }) = self.client(request)?;
+        client.topic(topic).create(options_from_wire(settings.unwrap_or_default())).await.map_err(failed)?;
+        Ok(Response::new(v1::CreateTopicResponse {}))
+    }
+
+    async fn describe_topic(&self, request: Request<v1::DescribeTopicRequest>) -> Answer<v1::DescribeTopicResponse> {
+        let (client, request) = self.client(request)?;
+        Ok(Response::new(status_to_wire(&client.topic(request.topic).describe().await.map_err(failed)?)))
+    }
+
+    async fn list_topics(&self, request: Request<v1::ListTopicsRequest>) -> Answer<v1::ListTopicsResponse> {
+        let (client, request) = self.client(request)?;
+        let topics = client.topics_with_prefix(&request.prefix).await.map_err(failed)?;
+        Ok(Response::new(v1::ListTopicsResponse { topics }))
+    }
+
+    async fn delete_topic(&self, request: Request<v1::DeleteTopicRequest>) -> Answer<v1::DeleteTopicResponse> {
+        let (client, request) = self.client(request)?;
+        client.topic(request.topic).delete().await.map_err(failed)?;
+        Ok(Response::new(v1::DeleteTopicResponse {}))
+    }
+
+    async fn publish(&self, request: Request<v1::PublishRequest>) -> Answer<v1::PublishResponse> {
+        let (client, v1::PublishRequest { topic, values, key }) = self.client(request)?;
+        let published = client.topic(topic).publish_batch(values).key(key).await.map_err(failed)?;
+        Ok(Response::new(v1::PublishResponse { partition: published.partition, offset: published.offset }))
+    }
+
+    async fn subscribe(&self, request: Request<v1::SubscribeRequest>) -> Answer<Self::SubscribeStream> {
+        let ((gateway, caller, time), request) = (self.begin(&request)?, request.into_inner());
+        let start = if request.position.is_empty() { Start::Now } else { request.position.parse().map_err(failed)? };
+        let news = gateway.subscribe(caller, time, &request.topic, start).await.map_err(failed)?;
+        Ok(Response::new(news.map_ok(news_to_wire).map_err(failed).boxed()))
+    }
+
+    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Answer<v1::ClaimResponse> {
+        let wait_max = timeout_of(request.metadata()).map(|time| time - CLAIM_MARGIN.min(time / 2));
+        let ((gateway, caller, time), mut request) = (self.begin(&request)?, request.into_inner());
+        request.wait_ms = request.wait_ms.min(wait_max.map_or(u64::MAX, |wait| wait.as_millis() as u64));
+        let deliveries = gateway.claim(caller, time, request).await.map_err(failed)?;
+        let deliveries = deliveries.iter().map(|delivery| v1::TopicDelivery {
+            id: delivery.id().to_string(),
+            partition: delivery.partition,
+            offset: delivery.offset,
+            message: Some(message_to_wire(delivery)),
+            attempts: delivery.attempts(),
+        });
+        Ok(Response::new(v1::ClaimResponse { deliveries: deliveries.collect() }))
+    }
+
+    async fn ack(&self, request: Request<v1::AckRequest>) -> Answer<v1::AckResponse> {
+        let (client, v1::AckRequest { topic, group, ids, verdict }) = self.client(request)?;
+        let verdict = match verdict {
+            None => Verdict::Done,
+            Some(ack_request::Verdict::RetryAfterMs(millis)) => Verdict::RetryAfter(Duration::from_millis(millis)),
+            Some(ack_request::Verdict::ExtendMs(millis)) => Verdict::Extend(Duration::from_millis(millis)),
+        };
+        let late = settle(client.topic(topic).group(group), &ids, verdict).await.map_err(failed)?;
+        Ok(Response::new(v1::AckResponse { late }))
+    }
+}
+
+fn failed(error: Error) -> Status {
+    match (error.kind(), error.outcome()) {
+        (ErrorKind::NotFound, Outcome::NotApplied) => refused_call(Code::NotFound, error.message()),
+        (ErrorKind::Conflict, Outcome::NotApplied) => refused_call(Code::AlreadyExists, error.message()),
+        (ErrorKind::HistoryLost, Outcome::NotApplied) => refused_call(Code::OutOfRange, error.message()),
+        _ => error_to_status(&wire_error(&error)),
+    }
+}
+
+fn options_from_wire(settings: v1::TopicSettings) -> TopicOptions {
+    let mut options = TopicOptions::default().partitions(settings.partitions.max(1));
+    (options.is_queue, options.groups) = (settings.queue, settings.groups);
+    options.max_messages = Some(settings.messages_max).filter(|most| *most > 0);
+    options.max_bytes = settings.bytes_max.or(options.max_bytes).filter(|most| *most > 0);
+    options.max_age = Some(Duration::from_millis(settings.age_ms_max)).filter(|age| !age.is_zero());
+    options.max_attempts = settings.attempts_max.or(options.max_attempts).filter(|most| *most > 0);
+    options.when_full(if settings.drop_oldest { WhenFull::DropOldest } else { WhenFull::Refuse })
+}
+
+fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
+    let options = &status.options;
+    let settings = v1::TopicSettings {
+        partitions: options.partitions,
+        queue: options.is_queue,
+        messages_max: options.max_messages.unwrap_or(0),
+        bytes_max: options.max_bytes.or(Some(0)),
+        age_ms_max: options.max_age.map_or(0, |age| age.as_millis() as u64),
+        attempts_max: options.max_attempts.or(Some(0)),
+        drop_oldest: options.when_full == WhenFull::DropOldest,
+        groups: options.groups.clone(),
+    };
+    let partitions = status.partitions.iter().map(|partition| v1::TopicPartitionStatus {
+        first: partition.first,
+        next: partition.next,
+        messages: partition.messages,
+        bytes: partition.bytes,
+        dropped: partition.dropped,
+        oldest_time_ms: time_ms(partition.oldest).unwrap_or(0),
+    });
+    let groups = status.groups().into_iter().map(|group| v1::TopicGroupStatus {
+        name: group.name,
+        waiting: group.waiting,
+        pending: group.pending,
+        dead: group.dead,
+    });
+    v1::DescribeTopicResponse { settings: Some(settings), partitions: partitions.collect(), groups: groups.collect() }
+}
+
+fn message_to_wire(message: &Message) -> v1::TopicMessage {
+    let (value, key) = (message.value.clone(), message.key.clone().unwrap_or_default());
+    v1::TopicMessage { value, key, time_ms: time_ms(message.time).unwrap_or(0) }
+}
+
+fn news_to_wire((received, position): News) -> v1::SubscribeResponse {
+    let bare = v1::SubscribeResponse { position, ..Default::default() };
+    match received {
+        None => bare,
+        Some(Received::Dropped { partition, count }) => v1::SubscribeResponse { partition, dropped: count, ..bare },
+        Some(Received::Message(message)) => {
+            let Message { partition, offset, .. } = message;
+            v1::SubscribeResponse { partition, offset, message: Some(message_to_wire(&message)), ..bare }
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Reads the figures of topics for the metrics. A scrape begins a *census*, and a later scrape shows its result.
+//!
+//! A node has no right to the keys of its peers, so each reads the shards that it leads, from its own replicas. These
+//! reads are no requests of clients, and pass neither their metrics nor the audit log.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use kv_core::{
+    io::{Answer, Consistency, Operation, Request},
+    node::Role,
+    range::KeyRange,
+    scan::{PAGE_BYTES_MAX, PageRequest, Scan},
+    shard_map,
+    topic::{Group, Head, Partition, TOPICS},
+    types::{Entry, Epoch, Key, RequestId, ShardId},
+};
+use kv_proto::{convert::message_from_value, limits::DEADLINE_DEFAULT, methods::Method};
+use tokio::sync::Mutex;
+
+use crate::{
+    shared::Shared,
+    support::clock,
+    telemetry::{
+        metrics::{TopicFigures, TopicTable},
+        status::Report,
+    },
+};
+
+/// The least pause after a census: while topics are in use, and while nothing hints at one.
+const PAUSE: Duration = Duration::from_secs(10);
+const IDLE_PAUSE: Duration = Duration::from_secs(120);
+/// A pause also lasts so many times as long as its census.
+const PAUSE_FACTOR: u32 = 20;
+/// Keys of a page, and most pages of a shard. Partitions behind these are left out: an application may have other data there.
+const PAGE_KEYS: usize = 32;
+const PAGES_MAX: usize = 2_000;
+
+/// The schedule of censuses. A running one holds its lock.
+pub(super) struct Census {
+    earliest: Instant,
+    /// The next is due now even if no command hints at topics.
+    latest: Instant,
+    /// The number of such commands before the last one.
+    commands: u64,
+}
+
+impl Census {
+    pub(super) fn new() -> Arc<Mutex<Self>> {
+        let now = Instant::now();
+        Arc::new(Mutex::new(Self { earliest: now, latest: now + IDLE_PAUSE, commands: 0 }))
+    }
+
+    /// Begins a census if one is due.
+    pub(super) fn begin(census: &Arc<Mutex<Self>>, shared: &Arc<Shared>, report: &Report) {
+        let Ok(mut census) = Arc::clone(census).try_lock_owned() else { return };
+        let (began, commands) = (Instant::now(), shared.metrics.requests.succeeded(Method::Execute));
+        if began < census.earliest || (began < census.latest && commands == census.commands) {
+            return;
+        }
+        let led = report.shards().iter().filter(|status| status.role == Role::Leader);
+        let replicas: Vec<_> = led
+            .filter_map(|it| {
+                Some(Replica { shared: Arc::clone(shared), shard: it.shard, epoch: it.epoch, arc: it.arc? })
+            })
+            .collect();
+        let metrics = Arc::clone(&shared.metrics);
+        tokio::spawn(async move {
+            let (mut table, mut is_whole) = (TopicTable::default(), true);
+            for replica in replicas {
+                is_whole &= replica.count(&mut table).await.is_some();
+            }
+            let earliest = Instant::now() + PAUSE.max(PAUSE_FACTOR * began.elapsed());
+            let latest = if is_whole && table.is_empty() { began + IDLE_PAUSE } else { earliest };
+            *census = Self { earliest, latest, commands };
+            metrics.topics.publish(table);
+        });
+    }
+}
+
+/// A replica at this node. Its reads give `None` if they fail.
+struct Replica {
+    shared: Arc<Shared>,
+    shard: ShardId,
+    epoch: Epoch,
+    arc: shard_map::Arc,
+}
+
+impl Replica {
+    async fn count(&self, table: &mut TopicTable) -> Option<()> {
+        let mut range = KeyRange::prefix(TOPICS.as_bytes());
+        for _ in 0..PAGES_MAX {
+            let scan = Scan { range: range.clone(), reverse: false, keys_only: true };
+            let request = PageRequest {
+                scan,
+                arc: self.arc,
+                count_max: PAGE_KEYS,
+                bytes_max: PAGE_BYTES_MAX,
+                entry_bytes_max: None,
+            };
+            let asked = Operation::Page { request: Box::new(request), consistency: Consistency::Stale };
+            let Answer::Page(page) = self.ask(asked).await? else { return None };
+            for found in &page.entries {
+                let Some(partition) = Partition::of_head(found.key.as_bytes().clone()) else { continue };
+                if let Some(figures) = self.figures(&partition).await {
+                    table.add(partition.name().0.as_str(), figures);
+                }
+                // The messages follow the head.
+                range.from = Bytes::from([partition.prefix(), b"\xff"].concat());
+            }
+            let Some(next) = page.next else { break };
+            range.from = range.from.max(next);
+        }
+        Some(())
+    }
+
+    async fn figures(&self, partition: &Partition) -> Option<TopicFigures> {
+        let head = Head::decode(self.get(partition.head().clone()).await??).ok()?;
+        let (stored, limits) = (&head.stored, head.limits);
+        let (mut backlog, mut dead, mut unsettled) = (0, 0, Vec::new());
+        for name in &head.groups {
+            let group = self.get(partition.group(name)).await?.map_or(Ok(Group::default()), Group::decode).ok()?;
+            let pending = group.pending.iter().map(|pending| pending.offset).filter(|offset| stored.contains(*offset));
+            backlog = u64::max(backlog, stored.count_from(group.next) + pending.clone().count() as u64);
+            dead += group.dead.from(0).filter(|offset| stored.contains(*offset)).count();
+            unsettled.extend(pending.chain(stored.from(group.next)).next());
+        }
+        // A queue keeps all for its first group.
+        if limits.is_queue && head.groups.is_empty() {
+            (backlog, unsettled) = (stored.count(), Vec::from_iter(stored.first()));
+        }
+        let part =
+            |used: u64, most: u64| if most == 0 || limits.drops_oldest { 0.0 } else { used as f64 / most as f64 };
+        Some(TopicFigures {
+            messages: stored.count() as f64,
+            bytes: head.bytes as f64,
+            backlog: backlog as f64,
+            dead: dead as f64,
+            fill: f64::max(part(stored.count(), limits.messages_max), part(head.bytes, limits.bytes_max)),
+            oldest_seconds: self.age_seconds(partition, stored.first()).await.unwrap_or(0.0),
+            backlog_seconds: self.age_seconds(partition, unsettled.into_iter().min()).await.unwrap_or(0.0),
+        })
+    }
+
+    async fn age_seconds(&self, partition: &Partition, offset: Option<u64>) -> Option<f64> {
+        let time_ms = message_from_value(self.get(partition.message(offset?)).await??.value.as_bytes()).time_ms;
+        let age = UNIX_EPOCH.elapsed().ok()?.checked_sub(Duration::from_millis(time_ms))?;
+        (time_ms > 0).then_some(age.as_secs_f64())
+    }
+
+    async fn get(&self, key: Key) -> Option<Option<Entry>> {
+        let answer = self.ask(Operation::Get { key, consistency: Consistency::Stale }).await?;
+        if let Answer::Got { entry, .. } = answer { Some(entry) } else { None }
+    }
+
+    async fn ask(&self, operation: Operation) -> Option<Answer> {
+        let deadline = clock::now().plus_micros(DEADLINE_DEFAULT.as_micros() as u64);
+        let request = Request { id: RequestId(0), shard: self.shard, epoch: Some(self.epoch), deadline, operation };
+        self.shared.inbox.call(request).await.ok()
+    }
+}

@@ -1,0 +1,81 @@
+//! Reads the topics for one open page, as its user. So the page can show none that the user may not read.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use kv_client::{admin::format, topics::TopicStatus};
+use kv_core::topic::TOPICS;
+use kv_proto::limits::DEADLINE_DEFAULT;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use crate::{access::Caller, api::gateway::Gateway};
+
+/// Most topics on the page: the first by name.
+const TOPICS_MAX: usize = 100;
+/// A reading asks all shards. The pause after it lasts at least so long, and so many times as long as the reading.
+const PAUSE: Duration = Duration::from_secs(3);
+const PAUSE_FACTOR: u32 = 10;
+
+/// The result of a reading.
+#[derive(Default)]
+pub(super) struct Topics {
+    pub(super) rows: Vec<TopicStatus>,
+    /// Sentences on all that is missing.
+    pub(super) notes: Vec<String>,
+}
+
+/// Reads again and again, until the receiver is dropped.
+pub(super) fn follow(gateway: Gateway, caller: Caller) -> watch::Receiver<Topics> {
+    let (sender, receiver) = watch::channel(Topics { rows: Vec::new(), notes: vec!["Reading…".to_owned()] });
+    tokio::spawn(async move {
+        while !sender.is_closed() {
+            let began = Instant::now();
+            sender.send_replace(read(&gateway, &caller, &sender).await);
+            sleep(PAUSE.max(PAUSE_FACTOR * began.elapsed())).await;
+        }
+    });
+    receiver
+}
+
+async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) -> Topics {
+    let client = gateway.client(caller.clone(), DEADLINE_DEFAULT);
+    let (mut topics, mut names) = (Topics::default(), BTreeSet::new());
+    let prefixes: BTreeSet<_> =
+        caller.readable(&gateway.shared().security).iter().filter_map(|it| of_names(it)).collect();
+    for prefix in prefixes {
+        match client.topics_with_prefix(&prefix).await {
+            Ok(found) => names.extend(found),
+            Err(error) => return Topics { notes: vec![format!("The topics can't be listed: {error}")], ..topics },
+        }
+    }
+    for name in names.iter().take(TOPICS_MAX) {
+        match client.topic(name).describe().await {
+            _ if page.is_closed() => break,
+            Ok(status) => topics.rows.push(status),
+            Err(error) => topics.notes.push(format!("{name}: {error}")),
+        }
+    }
+    match names.len() {
+        0 => topics.notes.push("None.".to_owned()),
+        1..=TOPICS_MAX => {}
+        all => topics.notes.push(format!("And {} more.", all - TOPICS_MAX)),
+    }
+    topics
+}
+
+/// The beginning of the names of all topics within a prefix of keys.
+fn of_names(prefix: &[u8]) -> Option<String> {
+    let prefix = str::from_utf8(prefix).ok()?;
+    if TOPICS.starts_with(prefix) { Some(String::new()) } else { prefix.strip_prefix(TOPICS).map(str::to_owned) }
+}
+
+pub(super) fn stored_size(topic: &TopicStatus) -> String {
+    format::size(topic.partitions.iter().map(|partition| partition.bytes).fold(0, u64::saturating_add))
+}
+
+pub(super) fn oldest_age(topic: &TopicStatus) -> String {
+    let oldest = topic.partitions.iter().filter_map(|partition| partition.oldest).min();
+    oldest.map_or("–".to_owned(), |time| format::span(time.elapsed().unwrap_or_default().as_secs()))
+}

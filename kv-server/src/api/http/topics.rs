@@ -1,0 +1,246 @@
+//! Topics under `/v1/topics`. It only converts: the [gateway](crate::api::gateway::topics) runs the requests.
+//!
+//! Invariant: no GET changes anything. A foreign page can send a POST without a preflight, but never without its
+//! `Origin`, which [`browsers`](super::browsers) checks.
+
+use std::{convert::Infallible, time::Duration};
+
+use axum::{
+    body::Body,
+    http::{Method, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use kv_client::{
+    Client, ErrorKind, Outcome,
+    console::{
+        self, millis,
+        topics::{Create, Limits, age_limit, number_limit, size_limit, when_full, when_full_name},
+    },
+    text,
+    topics::{BATCH_MAX, Delivery, GroupStatus, Message, PartitionStatus, Received, Start, Verdict},
+};
+use kv_proto::{
+    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
+    v1,
+};
+use serde_json::{Value, json};
+
+use super::{
+    call::Call,
+    events::{HEADERS, block},
+    json::{line, response},
+    problem::Problem,
+};
+use crate::api::gateway::topics::{settle, time_ms, wire_error};
+
+type Answer = Result<Response, Problem>;
+
+/// The topic that a path names, and the action behind it. Either may be empty.
+pub(super) fn route(path: &str) -> Option<(&str, &str)> {
+    let rest = if path == "/v1/topics" { "" } else { path.strip_prefix("/v1/topics/")? };
+    Some(rest.split_once('/').unwrap_or((rest, "")))
+}
+
+/// Answers a request with such a path.
+pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: Bytes) -> Answer {
+    match (action, &call.head.method) {
+        ("", &Method::POST) => publish(&call, topic, body).await,
+        ("ack", &Method::POST) => ack(&call, topic, &body).await,
+        ("" | "claim" | "events", _) if !body.is_empty() => Err(Problem::invalid(
+            "this request takes no body; parameters go behind a `?` in the address, and POST /v1/topics/TOPIC publishes",
+        )),
+        ("", &Method::GET | &Method::HEAD) if topic.is_empty() => {
+            call.query.allow("a list of topics", &["prefix", "timeout"])?;
+            let prefix = text_of(&call, "prefix").unwrap_or_default();
+            let names = client(&call)?.topics_with_prefix(&prefix).await?;
+            Ok(response(&json!({ "topics": names })))
+        }
+        ("", &Method::GET | &Method::HEAD) => describe(&call, topic).await,
+        ("", &Method::PUT) => create(&call, topic).await,
+        ("", &Method::DELETE) => {
+            call.query.allow("a delete of a topic", &["timeout"])?;
+            client(&call)?.topic(topic).delete().await?;
+            Ok(StatusCode::NO_CONTENT.into_response())
+        }
+        ("", _) => Err(Problem::method("GET, HEAD, PUT, POST, DELETE", "PUT creates a topic, and POST publishes")),
+        ("events", &Method::GET) => subscribe(&call, topic).await,
+        ("events", _) => Err(Problem::method("GET", "a subscription only reads")),
+        ("claim", &Method::POST) => claim(&call, topic).await,
+        ("claim" | "ack", _) => Err(Problem::method("POST", "the request changes its group")),
+        _ => {
+            Err(Problem::refused(StatusCode::NOT_FOUND, "there is no such path; a topic has /events, /claim and /ack"))
+        }
+    }
+}
+
+async fn create(call: &Call<'_>, topic: &str) -> Answer {
+    let query = &call.query;
+    let known = [
+        "partitions",
+        "queue",
+        "groups",
+        "max_messages",
+        "max_bytes",
+        "max_age",
+        "max_attempts",
+        "when_full",
+        "timeout",
+    ];
+    query.allow("a new topic", &known)?;
+    let create = Create {
+        topic: topic.to_owned(),
+        partitions: query.read("partitions", number)?.unwrap_or(1),
+        queue: query.switch("queue")?,
+        group: text_of(call, "groups").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
+        limits: Limits {
+            max_messages: query.read("max_messages", number_limit)?,
+            max_bytes: query.read("max_bytes", size_limit)?,
+            max_age: query.read("max_age", age_limit)?,
+            max_attempts: query.read("max_attempts", number_limit)?,
+            when_full: query.read("when_full", when_full)?,
+        },
+    };
+    client(call)?.topic(topic).create(create.options()).await?;
+    Ok(StatusCode::CREATED.into_response())
+}
+
+async fn describe(call: &Call<'_>, topic: &str) -> Answer {
+    call.query.allow("the state of a topic", &["timeout"])?;
+    let status = client(call)?.topic(topic).describe().await?;
+    let group = |group: &GroupStatus| json!({ "name": group.name, "waiting": group.waiting, "pending": group.pending, "dead": group.dead });
+    let partition = |partition: &PartitionStatus| {
+        json!({
+            "first": partition.first,
+            "next": partition.next,
+            "messages": partition.messages,
+            "bytes": partition.bytes,
+            "dropped": partition.dropped,
+            "oldest_time_ms": time_ms(partition.oldest),
+        })
+    };
+    Ok(response(&json!({
+        "name": status.name,
+        "queue": status.options.is_queue,
+        "max_messages": status.options.max_messages,
+        "max_bytes": status.options.max_bytes,
+        "max_age_ms": status.options.max_age.map(millis),
+        "max_attempts": status.options.max_attempts,
+        "when_full": when_full_name(status.options.when_full),
+        "messages": status.messages(),
+        "partitions": status.partitions.iter().map(partition).collect::<Value>(),
+        "groups": status.groups().iter().map(group).collect::<Value>(),
+    })))
+}
+
+async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
+    call.query.allow("a publish", &["key", "timeout"])?;
+    if call.head.headers.get_all(header::CONTENT_ENCODING).iter().any(|coding| coding != "identity") {
+        let message = "the node stores the body as it is and keeps no headers; leave Content-Encoding out";
+        return Err(Problem::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
+    let published = client(call)?.topic(topic).publish(value).key(call.query.bytes("key").unwrap_or_default()).await?;
+    Ok(response(&json!({ "partition": published.partition, "offset": published.offset })))
+}
+
+/// The id of each event is the position behind it.
+async fn subscribe(call: &Call<'_>, topic: &str) -> Answer {
+    call.query.allow("a subscription", &["from", "timeout"])?;
+    // A browser comes back to the same address, so the header is newer than the parameter.
+    let last_id = call.head.headers.get("last-event-id").filter(|id| !id.is_empty());
+    let from = last_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()).or_else(|| text_of(call, "from"));
+    let start = from.map_or(Ok(Start::Now), |from| from.parse())?;
+    let news = call.gateway.subscribe(call.caller.clone(), timeout(call)?, topic, start).await?;
+    let events = news.enumerate().map(|(number, news)| match news {
+        Ok((None, id)) => block(if number == 0 { "started" } else { "progress" }, &id, "{}\n"),
+        Ok((Some(Received::Message(message)), id)) => block("message", &id, &line(&as_json(&message))),
+        Ok((Some(Received::Dropped { partition, count }), id)) => {
+            block("dropped", &id, &line(&json!({ "partition": partition, "count": count })))
+        }
+        Err(error) => format!("event: failed\ndata: {}\n", line(&Problem::from(error).document())),
+    });
+    Ok((HEADERS, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response())
+}
+
+async fn claim(call: &Call<'_>, topic: &str) -> Answer {
+    call.query.allow("a claim", &["group", "count", "visibility", "wait", "timeout"])?;
+    let request = v1::ClaimRequest {
+        topic: topic.to_owned(),
+        group: group(call)?,
+        count: call.query.read("count", number)?.unwrap_or(1),
+        visibility_ms: call.query.read("visibility", console::ttl)?.map_or(0, millis),
+        wait_ms: call.query.read("wait", text::duration)?.map_or(0, millis),
+    };
+    let deliveries = call.gateway.claim(call.caller.clone(), timeout(call)?, request).await?;
+    let delivery = |delivery: &Delivery| {
+        let mut object = as_json(delivery);
+        object["id"] = json!(delivery.id().to_string());
+        object["attempts"] = json!(delivery.attempts());
+        object
+    };
+    Ok(response(&json!({ "deliveries": deliveries.iter().map(delivery).collect::<Value>() })))
+}
+
+/// The body has the ids, as words or as an array of JSON.
+async fn ack(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
+    call.query.allow("an acknowledgement", &["group", "retry_after", "extend", "timeout"])?;
+    let verdict = match (call.query.read("retry_after", text::duration)?, call.query.read("extend", text::duration)?) {
+        (None, None) => Verdict::Done,
+        (Some(pause), None) => Verdict::RetryAfter(pause),
+        (None, Some(time)) => Verdict::Extend(time),
+        _ => return Err(Problem::invalid("the request has both `retry_after` and `extend`; leave one out")),
+    };
+    let body = String::from_utf8_lossy(body);
+    let is_between = |one: char| one.is_whitespace() || "[\",]".contains(one);
+    let ids: Vec<_> = body.split(is_between).filter(|id| !id.is_empty()).take(BATCH_MAX + 1).collect();
+    let late = settle(client(call)?.topic(topic).group(group(call)?), &ids, verdict).await?;
+    Ok(response(&json!({ "late": late })))
+}
+
+/// Control characters grow sixfold in JSON, so bytes with other ones than white space stand in base64 too.
+fn as_json(message: &Message) -> Value {
+    let mut object =
+        json!({ "partition": message.partition, "offset": message.offset, "time_ms": time_ms(message.time) });
+    let is_plain = |text: &&str| text.bytes().all(|byte| byte >= b' ' || byte.is_ascii_whitespace());
+    for (name, bytes) in message.key.iter().map(|key| ("key", key)).chain([("value", &message.value)]) {
+        match str::from_utf8(bytes).ok().filter(is_plain) {
+            Some(text) => object[name] = json!(text),
+            None => object[format!("{name}64")] = json!(STANDARD.encode(bytes)),
+        }
+    }
+    object
+}
+
+fn client(call: &Call<'_>) -> Result<Client, Problem> {
+    Ok(call.gateway.client(call.caller.clone(), timeout(call)?))
+}
+
+fn timeout(call: &Call<'_>) -> Result<Duration, Problem> {
+    Ok(call.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
+}
+
+fn group(call: &Call<'_>) -> Result<String, Problem> {
+    text_of(call, "group").ok_or_else(|| Problem::invalid("the request names no group; add ?group=NAME"))
+}
+
+fn text_of(call: &Call<'_>, name: &str) -> Option<String> {
+    call.query.bytes(name).map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+}
+
+fn number(text: &str) -> Result<u32, String> {
+    text.parse().ok().filter(|number| *number > 0).ok_or_else(|| "write a whole number from 1".to_owned())
+}
+
+impl From<kv_client::Error> for Problem {
+    fn from(error: kv_client::Error) -> Self {
+        let problem = Self::from(wire_error(&error));
+        match (error.kind(), error.outcome()) {
+            (ErrorKind::NotFound, Outcome::NotApplied) => problem.with_status(StatusCode::NOT_FOUND),
+            (ErrorKind::Conflict, Outcome::NotApplied) => problem.with_status(StatusCode::CONFLICT),
+            (ErrorKind::HistoryLost, Outcome::NotApplied) => problem.with_status(StatusCode::GONE),
+            _ => problem,
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Commands of the prompt on topics. A subscription goes on beside later commands, as a watch does.
+
+use std::{
+    ffi::{OsStr, OsString},
+    time::Duration,
+};
+
+use clap::Subcommand;
+use futures_util::{
+    StreamExt,
+    stream::{BoxStream, SelectAll},
+};
+use kv_client::{
+    Client, Error,
+    console::topics::{Create, Subscribe, message_line, received_line, status_lines},
+};
+
+use super::status;
+use crate::output::print_line;
+
+#[derive(Debug, PartialEq, Eq, Subcommand)]
+pub(super) enum Topics {
+    /// Create, list, show or delete topics
+    #[command(subcommand)]
+    Topic(Manage),
+    /// Publish a message
+    Publish {
+        /// The topic
+        topic: String,
+        /// The message
+        #[arg(required = true, allow_negative_numbers = true)]
+        value: Vec<OsString>,
+        /// Messages with one key go to one partition
+        #[arg(long)]
+        key: Option<OsString>,
+    },
+    /// Show messages until `unwatch`
+    Subscribe(Subscribe),
+    /// Take a group's next message, and acknowledge it
+    Consume {
+        /// The topic
+        topic: String,
+        /// The group
+        #[arg(long)]
+        group: String,
+    },
+}
+
+#[derive(Debug, PartialEq, Eq, Subcommand)]
+pub(super) enum Manage {
+    /// Create a topic
+    Create(Create),
+    /// List all topics
+    List,
+    /// Show a topic's depth, and the progress of its groups
+    Show {
+        /// The topic
+        topic: String,
+    },
+    /// Delete a topic with its messages
+    Delete {
+        /// The topic
+        topic: String,
+        /// Confirm it
+        #[arg(short, long, required = true)]
+        yes: bool,
+    },
+}
+
+impl Topics {
+    /// Runs the command and returns its status. A subscription adds its lines to `news`.
+    pub(super) async fn run(
+        self,
+        client: &Client,
+        news: &mut SelectAll<BoxStream<'static, String>>,
+    ) -> Result<u8, Error> {
+        match self {
+            Self::Topic(Manage::Create(create)) => {
+                client.topic(&create.topic).create(create.options()).await?;
+                print_line("OK created");
+            }
+            Self::Topic(Manage::List) => client.topics().await?.into_iter().for_each(print_line),
+            Self::Topic(Manage::Show { topic }) => {
+                print_line(status_lines(&client.topic(topic).describe().await?).join("\n"))
+            }
+            Self::Topic(Manage::Delete { topic, .. }) => {
+                client.topic(topic).delete().await?;
+                print_line("OK deleted");
+            }
+            Self::Publish { topic, value, key } => {
+                let publish = client.topic(topic).publish(value.join(OsStr::new(" ")).into_encoded_bytes());
+                let published = publish.key(key.unwrap_or_default().as_encoded_bytes()).await?;
+                print_line(format_args!("OK partition {}  offset {}", published.partition, published.offset));
+            }
+            Self::Subscribe(Subscribe { topic, from }) => {
+                let lines = client.topic(&topic).subscribe().from(from).await?.map(move |received| match received {
+                    Ok(received) => format!("{topic}: {}", received_line(&received)),
+                    Err(error) => format!("{topic}: {error}"),
+                });
+                news.push(lines.boxed());
+                print_line("subscribed; `unwatch` ends it");
+            }
+            Self::Consume { topic, group } => {
+                let Some(delivery) = client.topic(topic).consume(group).claim(Duration::ZERO).await?.pop() else {
+                    print_line("(no message)");
+                    return Ok(status::NOT_FOUND);
+                };
+                print_line(message_line(&delivery));
+                delivery.ack().await?;
+            }
+        }
+        Ok(0)
+    }
+}

@@ -1,0 +1,121 @@
+//! The gauges of topics, over the partitions that this node leads.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use prometheus::GaugeVec;
+
+use super::registry::Registry;
+use crate::support::locks::lock;
+
+/// Most topics with series of their own: the first by name.
+const TOPICS_MAX: usize = 200;
+/// The label of all further ones. No topic has this name.
+const OTHERS: &str = "(others)";
+
+/// The figures of a partition, or of several.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct TopicFigures {
+    pub(crate) messages: f64,
+    pub(crate) bytes: f64,
+    pub(crate) backlog: f64,
+    pub(crate) dead: f64,
+    pub(crate) fill: f64,
+    pub(crate) oldest_seconds: f64,
+    pub(crate) backlog_seconds: f64,
+}
+
+impl TopicFigures {
+    fn add(&mut self, other: Self) {
+        self.messages += other.messages;
+        self.bytes += other.bytes;
+        self.backlog += other.backlog;
+        self.dead += other.dead;
+        self.fill = self.fill.max(other.fill);
+        self.oldest_seconds = self.oldest_seconds.max(other.oldest_seconds);
+        self.backlog_seconds = self.backlog_seconds.max(other.backlog_seconds);
+    }
+}
+
+type Family = (&'static str, &'static str, fn(&TopicFigures) -> f64);
+
+const FAMILIES: [Family; 7] = [
+    ("kv_topic_messages", "Stored messages.", |it| it.messages),
+    ("kv_topic_bytes", "Bytes of the stored messages.", |it| it.bytes),
+    ("kv_topic_backlog_messages", "Waiting and pending messages of each partition's slowest group.", |it| it.backlog),
+    ("kv_topic_dead_messages", "Dead messages of all groups.", |it| it.dead),
+    ("kv_topic_fill_ratio", "Used part of the limit at which the fullest partition refuses messages.", |it| it.fill),
+    ("kv_topic_oldest_age_seconds", "Age of the oldest stored message.", |it| it.oldest_seconds),
+    ("kv_topic_backlog_age_seconds", "Age of the oldest waiting or pending message.", |it| it.backlog_seconds),
+];
+
+/// The figures by the label of their topic.
+#[derive(Default)]
+pub(crate) struct TopicTable(BTreeMap<String, TopicFigures>);
+
+impl TopicTable {
+    /// Adds a partition.
+    pub(crate) fn add(&mut self, topic: &str, figures: TopicFigures) {
+        self.0.entry(topic.to_owned()).or_default().add(figures);
+        // `OTHERS` sorts before all names.
+        if self.0.len() - usize::from(self.0.contains_key(OTHERS)) > TOPICS_MAX
+            && let Some((_, last)) = self.0.pop_last()
+        {
+            self.add(OTHERS, last);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+/// The gauges. Only a scrape sets them, so that none shows half a table.
+pub(crate) struct TopicGauges {
+    gauges: [GaugeVec; FAMILIES.len()],
+    newer: Mutex<Option<TopicTable>>,
+}
+
+impl TopicGauges {
+    pub(super) fn new(registry: &Registry) -> Self {
+        Self {
+            gauges: FAMILIES.map(|(name, help, _)| registry.gauges(name, help, &["topic"])),
+            newer: Mutex::default(),
+        }
+    }
+
+    /// Gives the next scrape this table.
+    pub(crate) fn publish(&self, table: TopicTable) {
+        *lock(&self.newer) = Some(table);
+    }
+
+    pub(super) fn set(&self) {
+        let Some(table) = lock(&self.newer).take() else { return };
+        for (gauges, (.., figure)) in self.gauges.iter().zip(FAMILIES) {
+            gauges.reset();
+            table.0.iter().for_each(|(topic, figures)| gauges.with_label_values(&[topic]).set(figure(figures)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn further_topics_share_one_series_and_a_topic_that_is_gone_has_none() {
+        let (registry, mut table) = (Registry::default(), TopicTable::default());
+        let gauges = TopicGauges::new(&registry);
+        for number in (0..TOPICS_MAX + 3).rev().chain(0..TOPICS_MAX + 3) {
+            table.add(&format!("-{number:03}"), TopicFigures { dead: 1.0, ..TopicFigures::default() });
+        }
+        let scrape = |table| {
+            gauges.publish(table);
+            gauges.set();
+            registry.text()
+        };
+        let text = scrape(table);
+        assert_eq!(text.matches("} 2\n").count(), TOPICS_MAX);
+        assert!(text.contains("kv_topic_dead_messages{topic=\"(others)\"} 6\n") && !text.contains("-200"), "{text}");
+        assert_eq!(scrape(TopicTable::default()), "");
+    }
+}

@@ -1,0 +1,195 @@
+//! The service `Topics`, and commands on topics through `Kv/Execute`.
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use kv_client::topics::TopicOptions;
+use kv_proto::v1::{self, ack_request::Verdict, topics_client::TopicsClient};
+use kv_server::testing::{TestCluster, until};
+use tonic::{Code, transport::Channel};
+
+use crate::{
+    data::support::{cluster, node, patient},
+    support::{metric, scrape},
+};
+
+async fn topics(cluster: &TestCluster, node: u64) -> TopicsClient<Channel> {
+    TopicsClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap()
+}
+
+fn publish(values: Vec<Bytes>) -> tonic::Request<v1::PublishRequest> {
+    patient(v1::PublishRequest { topic: "t".into(), values, key: "k".into() })
+}
+
+fn subscribe(position: &str) -> tonic::Request<v1::SubscribeRequest> {
+    patient(v1::SubscribeRequest { topic: "t".into(), position: position.into() })
+}
+
+async fn claim(mut node: TopicsClient<Channel>, wait_ms: u64) -> tonic::Result<Vec<v1::TopicDelivery>> {
+    let request =
+        v1::ClaimRequest { topic: "t".into(), group: "g".into(), count: 128, visibility_ms: 3_600_000, wait_ms };
+    Ok(node.claim(patient(request)).await?.into_inner().deliveries)
+}
+
+#[tokio::test]
+async fn a_topic_lives_through_any_node() {
+    let (cluster, client) = cluster(2, 3, |_| {}).await;
+    for (one, other) in [(1, 2), (2, 1)] {
+        let (mut one, mut other) = (topics(&cluster, one).await, topics(&cluster, other).await);
+        let settings = Some(v1::TopicSettings { partitions: 4, messages_max: 2, ..Default::default() });
+        let create = || patient(v1::CreateTopicRequest { topic: "t".into(), settings: settings.clone() });
+        assert_eq!(one.publish(publish(vec!["a".into()])).await.unwrap_err().code(), Code::NotFound);
+        one.create_topic(create()).await.unwrap();
+        assert_eq!(other.create_topic(create()).await.unwrap_err().code(), Code::AlreadyExists);
+        assert_eq!(
+            one.list_topics(patient(v1::ListTopicsRequest::default())).await.unwrap().into_inner().topics,
+            ["t"]
+        );
+
+        let mut news = one.subscribe(subscribe("")).await.unwrap().into_inner();
+        assert_eq!(news.message().await.unwrap().unwrap().message, None);
+        let waiting = tokio::spawn(claim(one.clone(), 60_000));
+        until(async || client.topic("t").describe().await.unwrap().partitions.iter().all(|it| it.groups.len() == 1))
+            .await;
+        let place = other.publish(publish(vec!["a".into(), "b".into()])).await.unwrap().into_inner();
+        for (count, code) in [(0, Code::InvalidArgument), (129, Code::InvalidArgument), (1, Code::ResourceExhausted)] {
+            assert_eq!(one.publish(publish(vec!["c".into(); count])).await.unwrap_err().code(), code);
+        }
+        let first =
+            until(async || news.message().await.unwrap().filter(|it| it.message.is_some()).ok_or("a beat")).await;
+        assert_eq!((first.partition, first.offset), (place.partition, 0));
+        let mut resumed = other.subscribe(subscribe(&first.position)).await.unwrap().into_inner();
+        let second = until(async || resumed.message().await.unwrap().unwrap().message.ok_or("a beat")).await;
+        assert_eq!((second.value, second.key), ("b".into(), "k".into()));
+
+        let ids: Vec<_> = waiting.await.unwrap().unwrap().into_iter().map(|delivery| delivery.id).collect();
+        let mut ack = async |ids: &[String], verdict| {
+            let request = v1::AckRequest { topic: "t".into(), group: "g".into(), ids: ids.to_vec(), verdict };
+            other.ack(patient(request)).await.unwrap().into_inner().late
+        };
+        assert!(ack(&ids, Some(Verdict::ExtendMs(3_600_000))).await.is_empty());
+        assert!(ack(&ids[1..], Some(Verdict::RetryAfterMs(0))).await.is_empty());
+        assert_eq!(ack(&ids, None).await, ids[1..]);
+        assert!(matches!(
+            claim(one.clone(), 60_000).await.unwrap()[..],
+            [v1::TopicDelivery { offset: 1, attempts: 2, .. }]
+        ));
+        let state =
+            one.describe_topic(patient(v1::DescribeTopicRequest { topic: "t".into() })).await.unwrap().into_inner();
+        assert_eq!(
+            (state.settings.unwrap().bytes_max, state.partitions.len(), state.groups[0].pending),
+            (Some(1 << 30), 4, 1)
+        );
+
+        let delete = || patient(v1::DeleteTopicRequest { topic: "t".into() });
+        one.delete_topic(delete()).await.unwrap();
+        assert_eq!(until(async || resumed.message().await.err().ok_or("a beat")).await.code(), Code::NotFound);
+        one.create_topic(create()).await.unwrap();
+        assert_eq!(one.subscribe(subscribe(&first.position)).await.unwrap_err().code(), Code::OutOfRange);
+        one.delete_topic(delete()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn long_messages_come_in_several_claims_and_an_empty_wait_is_no_failure() {
+    let (cluster, client) = cluster(1, 1, |_| {}).await;
+    let (topic, node) = (client.topic("t"), topics(&cluster, 1).await);
+    topic.create(TopicOptions::queue().max_attempts(1)).await.unwrap();
+    assert_eq!(claim(node.clone(), 200).await.unwrap(), []);
+    assert_eq!(metric(&cluster, 1, "kv_requests_failed_total{kind=\"Timeout\"}").await, 0.0);
+    for _ in 0..5 {
+        topic.publish(vec![7; 1_000_000]).await.unwrap();
+    }
+    topic.publish_batch(["short"; 100]).await.unwrap();
+    let mut offsets = Vec::new();
+    while let deliveries @ [_, ..] = &claim(node.clone(), 0).await.unwrap()[..] {
+        assert!(deliveries.iter().filter(|delivery| delivery.offset < 5).count() <= 2);
+        offsets.extend(deliveries.iter().map(|delivery| delivery.offset));
+    }
+    assert_eq!(offsets, Vec::from_iter(0..105));
+}
+
+#[tokio::test]
+async fn readers_have_a_limit_and_free_their_place() {
+    let (cluster, client) = cluster(1, 1, |_| {}).await;
+    client.topic("t").create(TopicOptions::default()).await.unwrap();
+    let mut open = Vec::new();
+    for _ in 0..8 {
+        let node = topics(&cluster, 1).await;
+        open.extend(
+            try_join_all((0..128).map(|_| async { node.clone().subscribe(subscribe("")).await })).await.unwrap(),
+        );
+    }
+    let mut node = topics(&cluster, 1).await;
+    assert!(node.subscribe(subscribe("")).await.unwrap_err().message().contains("limit of 1024"));
+    assert_eq!(claim(node.clone(), 0).await.unwrap_err().code(), Code::ResourceExhausted);
+    open.pop();
+    until(async || claim(node.clone(), 0).await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn an_append_with_a_session_is_stored_once_whichever_node_gets_it() {
+    let (cluster, client) = cluster(2, 3, |_| {}).await;
+    client.topic("t").create(TopicOptions::default()).await.unwrap();
+    let open = patient(v1::OpenSessionRequest { key: "topics/t/{t/0}head".into() });
+    let session = node(&cluster, 1).await.open_session(open).await.unwrap().into_inner().session;
+    // One of the nodes does not lead. Each is the first to get one of the requests.
+    for (sequence, nodes) in [(1, [1, 2]), (2, [2, 1])] {
+        let session = Some(v1::SessionStamp { session, sequence, floor: sequence });
+        let messages = vec![v1::TopicMessage { value: "once".into(), ..Default::default() }];
+        let request = v1::ExecuteRequest {
+            transaction: Some(v1::TransactRequest { session, ..Default::default() }),
+            increments: vec![v1::Addition { key: "{t/0}count".into(), by: 1 }],
+            topic: Some(v1::TopicCommand {
+                partition: Some(v1::TopicPartition { topic: "t".into(), ..Default::default() }),
+                action: Some(v1::topic_command::Action::Append(v1::TopicMessages { messages })),
+                ..Default::default()
+            }),
+        };
+        let run = async |at| node(&cluster, at).await.execute(patient(request.clone())).await.unwrap().into_inner();
+        assert_eq!(run(nodes[0]).await, run(nodes[1]).await);
+        assert_eq!(client.topic("t").describe().await.unwrap().messages(), sequence);
+        assert_eq!(client.get("{t/0}count").await.unwrap().unwrap().value, sequence.to_string());
+    }
+}
+
+#[tokio::test]
+async fn the_metrics_show_depth_age_and_dead_messages_without_any_request() {
+    let (cluster, client) = cluster(1, 1, |_| {}).await;
+    assert!(!scrape(&cluster, 1).await.contains("kv_topic"));
+    let (log, queue) = (client.topic("log"), client.topic("queue"));
+    log.create(TopicOptions::default().partitions(2)).await.unwrap();
+    queue.create(TopicOptions::queue().max_messages(200).max_attempts(1)).await.unwrap();
+    for topic in [&log, &log, &queue] {
+        topic.publish_batch(["m"; 100]).await.unwrap();
+    }
+    let deliveries = queue.consume("g").batch(2).claim(Default::default()).await.unwrap();
+    deliveries[0].retry_after(Default::default()).await.unwrap();
+    let requests = metric(&cluster, 1, "kv_requests_total").await;
+    until(async || scrape(&cluster, 1).await.contains("kv_topic")).await;
+    let of =
+        async |topic: &str, name: &str| metric(&cluster, 1, &format!("kv_topic_{name}{{topic=\"{topic}\"}}")).await;
+    for (name, value) in [("messages", 100.0), ("backlog_messages", 99.0), ("dead_messages", 1.0), ("fill_ratio", 0.5)]
+    {
+        assert_eq!(of("queue", name).await, value, "{name}");
+    }
+    assert_eq!([of("log", "messages").await, of("log", "backlog_age_seconds").await], [200.0, 0.0]);
+    assert!(of("log", "oldest_age_seconds").await > 0.0 && of("queue", "backlog_age_seconds").await > 0.0);
+    assert_eq!(metric(&cluster, 1, "kv_requests_total").await, requests);
+
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md")).unwrap();
+    for (name, _) in scrape(&cluster, 1).await.lines().filter_map(|line| line.split_once("{topic=")) {
+        assert!(page.contains(&format!("`{name}`")), "{name}");
+    }
+}
+
+#[test]
+fn the_playground_publishes_subscribes_and_consumes() {
+    let script = "topic create t --queue; topic list; publish t two words --key k; subscribe t; \
+                  consume t --group g; topic show t; topic delete t --yes; publish t late";
+    let mut playground = std::process::Command::new(env!("CARGO_BIN_EXE_kv-server"));
+    let ran = playground.args(["playground", "--nodes", "1", "--shards", "1", "--execute", script]).output().unwrap();
+    let text = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+    let parts =
+        ["created\nt\nOK partition 0", "subscribed", "key k  two words\nqueue t  0 messages", "there is no topic t"];
+    assert!(ran.status.code() == Some(3) && parts.iter().all(|part| text.contains(part)), "{text}");
+}
