@@ -18,6 +18,7 @@
 //! | for | see |
 //! |---|---|
 //! | ranges of keys, in order | [`Client::scan`] |
+//! | whole ranges, in parallel | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
 //! | keys that expire | [`Put::ttl`], [`Client::renew`], [`Client::ttl`] |
 //! | counters | [`Client::increment`] |
 //! | several keys at one moment | [`Client::transact`], [`Client::transaction`] |
@@ -89,6 +90,7 @@ pub use api::{
     near_cache::NearCacheStatistics,
     operations::{
         Call,
+        bulk::{count::Count, delete_prefix::DeletePrefix, map_reduce::MapReduce},
         expiry::{GetTtl, Increment, Renew},
         get::{GET_MANY_AT_ONCE, Get, GetMany},
         lock::{
@@ -107,10 +109,12 @@ pub use api::{
     },
     topics,
 };
+pub use kv_core::totals::Totals;
 pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
 pub use model::{
     error::{Error, ErrorKind, Outcome, Result},
     keys::Keys,
+    partition::Partition,
     types::{
         Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, Secret, ShardId,
         Token,

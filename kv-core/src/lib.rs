@@ -55,7 +55,7 @@ pub use self::{
         cluster_settings, codec, command, configuration, counter, error, leap, level, policy, range, refusal, ring,
         shard_map, topic, types,
     },
-    routing::{router, scan, watch},
+    routing::{parallel, router, scan, totals, watch},
     storage::disk,
 };
 

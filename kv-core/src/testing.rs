@@ -238,7 +238,10 @@ impl StateStore for MemoryTrees {
     }
 
     fn range(&self, tree: ReplicaId, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.scan(tree, &Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX })
+        self.scan(
+            tree,
+            &Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX, shares_buffers: false },
+        )
     }
 
     fn scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {

@@ -3,6 +3,7 @@
 pub(crate) mod error;
 pub(crate) mod keys;
 pub(crate) mod operation;
+pub(crate) mod partition;
 pub(crate) mod poison;
 pub(crate) mod types;
 pub(crate) mod watch_token;

@@ -124,14 +124,18 @@ impl Store {
         (self.history, self.history_bytes) = (VecDeque::new(), 0);
     }
 
+    /// A page of entries, also for a count: the client adds them up, as it does for an older node.
     pub(super) fn page(&self, request: &PageRequest) -> Page {
-        let (scan, mut page) =
-            (&request.scan, Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None });
+        let (scan, mut page) = (
+            &request.scan,
+            Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() },
+        );
         if scan.range.is_empty() {
             return page;
         }
         let KeyRange { from, to } = scan.range.clone();
-        let mut within = self.entries.range((Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded)));
+        let within = self.entries.range((Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded)));
+        let mut within = within.filter(|(key, _)| request.arc.contains(kv_core::ring::position(key)));
         let mut bytes = 0;
         while let Some((key, held)) = if scan.reverse { within.next_back() } else { within.next() } {
             let found = self.found(held, scan.keys_only);

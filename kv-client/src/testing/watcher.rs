@@ -102,6 +102,7 @@ impl Watcher {
             count_max: PAGE_ENTRIES_MAX,
             bytes_max: PAGE_BYTES_MAX,
             entry_bytes_max: None,
+            totals: None,
         };
         let entries = store.page(&request).entries;
         self.unlisted = entries.last().map(|last| successor(last.key.as_bytes()));

@@ -19,11 +19,18 @@ pub enum NotCounted {
 /// # Errors
 /// If the value is no number, or the sum overflows.
 pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, NotCounted> {
-    let parse = |bytes: &[u8]| {
-        let text = std::str::from_utf8(bytes.get(..=BYTES_MAX).unwrap_or(bytes)).ok()?;
-        text.parse::<i64>().ok().filter(|number| number.to_string().as_bytes() == bytes)
-    };
     value.map_or(Some(0), parse).ok_or(NotCounted::NoNumber)?.checked_add(by).ok_or(NotCounted::Overflow)
+}
+
+/// The number in a value, if that is a counter.
+#[inline]
+#[must_use]
+pub fn parse(value: &[u8]) -> Option<i64> {
+    match value {
+        [b'0'] => Some(0),
+        [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if value.len() <= BYTES_MAX => str::from_utf8(value).ok()?.parse().ok(),
+        _ => None,
+    }
 }
 
 /// The value that holds a number.

@@ -4,6 +4,8 @@
 //! kv-client and the server's gateway drive these state machines, and so do the simulator's clients.
 
 pub(crate) mod backup_cut;
+pub mod parallel;
 pub mod router;
 pub mod scan;
+pub mod totals;
 pub mod watch;

@@ -21,6 +21,7 @@ use std::{
 
 use bytes::Bytes;
 
+use super::totals::{Grouping, Totals};
 use crate::model::{
     error::{Error, ErrorKind},
     range::KeyRange,
@@ -65,6 +66,9 @@ pub struct PageRequest {
     pub bytes_max: usize,
     /// The page ends before an entry of more bytes. An older node gives that entry all the same.
     pub entry_bytes_max: Option<usize>,
+    /// Asks for totals instead of entries, in ascending order. Of the limits only `bytes_max` applies, to the bytes that are
+    /// read. An older node gives entries all the same.
+    pub totals: Option<Grouping>,
 }
 
 /// The first keys of a range in one shard. It may have no entries although more follow.
@@ -78,6 +82,8 @@ pub struct Page {
     pub next: Option<Bytes>,
     /// The bytes of the next entry, if the page ends because that is too long.
     pub left_out: Option<usize>,
+    /// Instead of entries, if they were asked for: the totals of each prefix.
+    pub groups: Vec<(Bytes, Totals)>,
 }
 
 /// An entry that a scan has found.
@@ -141,6 +147,16 @@ impl Merge {
         Self { reverse, keys_only, left, page_entries, ahead_bytes: AHEAD_BYTES_MAX, parts }
     }
 
+    /// Reads only the keys at these positions. It must come before the first request.
+    #[must_use]
+    pub fn within(mut self, arc: Arc) -> Self {
+        self.parts.retain_mut(|part| {
+            part.arc = Arc { first: part.arc.first.max(arc.first), last: part.arc.last.min(arc.last) };
+            part.arc.first <= part.arc.last
+        });
+        self
+    }
+
     /// Fetches at most so many bytes of long entries before it needs them.
     #[must_use]
     pub fn fetching_ahead(self, bytes: usize) -> Self {
@@ -170,6 +186,7 @@ impl Merge {
             count_max,
             bytes_max: bytes_max.min(PAGE_BYTES_MAX),
             entry_bytes_max: Some(bytes_max.max(part.left_out)),
+            totals: None,
         };
         usual.into_iter().chain(self.due(long, bytes_max).into_iter().take(left)).map(request).collect()
     }
@@ -318,7 +335,7 @@ mod tests {
     /// The page that a shard makes of these entries, which are in the order of the scan.
     fn page(all: &[Found], request: &PageRequest) -> Page {
         let is_asked = |key: &[u8]| request.scan.range.contains(key) && request.arc.contains(position(key));
-        let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None };
+        let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };
         for found in all.iter().filter(|found| is_asked(found.key.as_bytes())) {
             let (key, is_long) = (found.key.as_bytes(), Some(found.bytes()) > request.entry_bytes_max);
             page.left_out = is_long.then(|| found.bytes());

@@ -22,6 +22,9 @@ pub struct Span<'a> {
     pub count_max: usize,
     /// The read ends with the record that reaches so many bytes of keys and values; at least 1.
     pub bytes_max: usize,
+    /// Whether records may be slices of the buffers that were read. That saves two allocations for each, but a record
+    /// then keeps its neighbours in memory.
+    pub shares_buffers: bool,
 }
 
 impl Span<'_> {

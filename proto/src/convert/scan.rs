@@ -6,6 +6,7 @@ use kv_core::{
     range::KeyRange,
     scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, Page, PageRequest, Scan},
     shard_map::Arc,
+    totals::{Grouping, Totals},
     types::{Entry, Key, Revision, Value},
 };
 
@@ -50,6 +51,10 @@ pub fn page_request_to_wire(request: &PageRequest) -> v1::PageRequest {
         count_max: narrow(request.count_max),
         bytes_max: narrow(request.bytes_max),
         entry_bytes_max: narrow(request.entry_bytes_max.unwrap_or(0)),
+        totals: request
+            .totals
+            .clone()
+            .map(|Grouping { prefix_bytes, separator }| v1::Grouping { prefix_bytes: narrow(prefix_bytes), separator }),
         ..Default::default()
     }
 }
@@ -64,7 +69,11 @@ pub fn page_request_from_wire(page: v1::PageRequest) -> Result<PageRequest, Erro
     }
     let scan = Scan { range: range_from_wire(page.range)?, reverse: page.reverse, keys_only: page.keys_only };
     let entry_bytes_max = Some(page.entry_bytes_max as usize).filter(|bytes| *bytes > 0);
-    Ok(PageRequest { scan, arc: positions_from_wire(page.arc)?, count_max, bytes_max, entry_bytes_max })
+    let totals = page.totals.map(|by| Grouping::new(by.prefix_bytes as usize, &by.separator)).transpose()?;
+    if totals.is_some() && scan.reverse {
+        return Err(Error::invalid("totals have no order; leave reverse out"));
+    }
+    Ok(PageRequest { scan, arc: positions_from_wire(page.arc)?, count_max, bytes_max, entry_bytes_max, totals })
 }
 
 /// Encodes the page of one shard.
@@ -74,7 +83,21 @@ pub fn page_to_wire(page: Page) -> v1::PageResponse {
         entries: found_to_wire(page.entries),
         next: page.next,
         left_out_bytes: page.left_out.unwrap_or(0) as u32,
+        groups: page.groups.into_iter().map(group_to_wire).collect(),
     }
+}
+
+fn group_to_wire((prefix, totals): (Bytes, Totals)) -> v1::PrefixTotals {
+    let Totals { keys, key_bytes, value_bytes, counters, sum, min, max, .. } = totals;
+    v1::PrefixTotals { prefix, keys, key_bytes, value_bytes, counters, sum: sum.to_string(), min, max }
+}
+
+fn group_from_wire(group: v1::PrefixTotals) -> Result<(Bytes, Totals), Error> {
+    let mut totals = Totals::default();
+    (totals.keys, totals.key_bytes, totals.value_bytes) = (group.keys, group.key_bytes, group.value_bytes);
+    (totals.counters, totals.min, totals.max) = (group.counters, group.min, group.max);
+    totals.sum = group.sum.parse().map_err(|_| unexpected_answer())?;
+    Ok((bound_from_wire(group.prefix)?, totals))
 }
 
 /// Encodes the entries of a page.
@@ -102,11 +125,13 @@ pub fn page_from_wire(page: v1::PageResponse, asked: &PageRequest) -> Result<Pag
             entries,
             next: page.next.map(bound_from_wire).transpose()?,
             left_out,
+            groups: page.groups.into_iter().map(group_from_wire).collect::<Result<_, Error>>()?,
         })
     };
     let fits = |page: &Page| {
         let keys = || page.entries.iter().map(|found| found.key.as_bytes());
         asked.arc.begins_with(page.arc)
+            && (page.groups.is_empty() || (asked.totals.is_some() && page.entries.is_empty()))
             && page.entries.len() <= asked.count_max
             && keys().all(|key| asked.scan.range.contains(key))
             && keys().is_sorted_by(|key, next| if asked.scan.reverse { key > next } else { key < next })

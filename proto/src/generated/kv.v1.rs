@@ -2968,6 +2968,48 @@ pub struct PageRequest {
     /// The page ends before an entry whose key and value have more bytes; 0 = absent: any entry comes. An older node ignores it.
     #[prost(uint32, tag = "9")]
     pub entry_bytes_max: u32,
+    /// Asks for totals instead of entries; not with `reverse`. The page ends when the shard has read `bytes_max`, or some
+    /// thousand keys. An older node ignores it and sends entries, which the caller then adds up.
+    #[prost(message, optional, tag = "10")]
+    pub totals: ::core::option::Option<Grouping>,
+}
+/// Gives each key a prefix, under which it is counted. If nothing is set, that is empty for all keys.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Grouping {
+    /// The prefix has the first so many bytes of the key.
+    #[prost(uint32, tag = "1")]
+    pub prefix_bytes: u32,
+    /// If this follows anywhere behind them, the prefix ends with its first occurrence. At most 16 bytes; empty = absent.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub separator: ::prost::bytes::Bytes,
+}
+/// The totals of those keys of a page that are counted under one prefix.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrefixTotals {
+    /// The prefix.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub prefix: ::prost::bytes::Bytes,
+    /// The number of keys.
+    #[prost(uint64, tag = "2")]
+    pub keys: u64,
+    /// The bytes of the keys.
+    #[prost(uint64, tag = "3")]
+    pub key_bytes: u64,
+    /// The bytes of their values.
+    #[prost(uint64, tag = "4")]
+    pub value_bytes: u64,
+    /// The number of values that are counters.
+    #[prost(uint64, tag = "5")]
+    pub counters: u64,
+    /// Their sum in decimal digits, since it may not fit into 64 bits.
+    #[prost(string, tag = "6")]
+    pub sum: ::prost::alloc::string::String,
+    /// The least counter.
+    #[prost(sint64, optional, tag = "7")]
+    pub min: ::core::option::Option<i64>,
+    /// The greatest counter.
+    #[prost(sint64, optional, tag = "8")]
+    pub max: ::core::option::Option<i64>,
 }
 /// The first keys of a range in one shard. It may have no entries although more follow.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2984,6 +3026,9 @@ pub struct PageResponse {
     /// The bytes of the next entry, if the page ends because they are above `entry_bytes_max`; else 0.
     #[prost(uint32, tag = "4")]
     pub left_out_bytes: u32,
+    /// Instead of entries, if `totals` was set: the totals of each prefix that has keys in the page.
+    #[prost(message, repeated, tag = "5")]
+    pub groups: ::prost::alloc::vec::Vec<PrefixTotals>,
 }
 /// Writes a key that is deleted after a time: never early, and within 2 seconds while its shard has a leader. A later
 /// write without a time to live makes the key permanent again.

@@ -8,6 +8,11 @@ pub mod workloads;
 #[doc = include_str!("../../../docs/rust-client.md")]
 pub struct RustClient;
 
+/// Compiles the code of the page on counts and parallel scans.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/parallel-scans.md")]
+pub struct ParallelScans;
+
 /// Compiles the program of the tutorial.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/tutorial.md")]

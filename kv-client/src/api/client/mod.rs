@@ -2,6 +2,7 @@
 //!
 //! This file has the operations on single keys, and [`multi_key`] those on several.
 
+mod bulk;
 mod multi_key;
 
 use std::time::Duration;

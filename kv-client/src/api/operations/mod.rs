@@ -1,5 +1,6 @@
 //! One file for each kind of operation. Each is a builder: the application sets options first, then awaits it.
 
+pub(crate) mod bulk;
 pub(crate) mod expiry;
 pub(crate) mod get;
 pub(crate) mod lock;

@@ -18,7 +18,12 @@ use futures_util::{
     Stream, StreamExt, TryFutureExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use kv_core::scan::{self, Found, Merge, Page, PageRequest};
+use kv_core::{
+    parallel,
+    range::KeyRange,
+    scan::{self, Found, Merge, Page, PageRequest},
+    shard_map::Arc,
+};
 
 use super::Call;
 use crate::{
@@ -27,6 +32,7 @@ use crate::{
         error::{Error, ErrorKind, Result},
         keys::Keys,
         operation::{Answer, Operation, unexpected_answer},
+        partition::Partition,
         types::{Consistency, KeyEntry},
     },
 };
@@ -40,6 +46,8 @@ const REQUESTS_AT_ONCE: usize = 64;
 pub struct Scan {
     backend: Backend,
     keys: Keys,
+    /// The positions of the keys: all, or those of a partition.
+    arc: Arc,
     after: Option<Bytes>,
     reverse: bool,
     keys_only: bool,
@@ -52,6 +60,7 @@ impl Scan {
     pub(crate) fn new(backend: Backend, keys: Keys) -> Self {
         Self {
             keys,
+            arc: Arc::RING,
             after: None,
             reverse: false,
             keys_only: false,
@@ -60,6 +69,12 @@ impl Scan {
             deadline: None,
             backend,
         }
+    }
+
+    pub(crate) fn of_partition(backend: Backend, Partition(partition): &Partition) -> Self {
+        let KeyRange { from, to } = &partition.range;
+        let keys = to.as_ref().map_or_else(|| Keys::range(from..), |to| Keys::range(from..to));
+        Self { arc: partition.arc, ..Self::new(backend, keys) }
     }
 
     /// Gives the highest key first.
@@ -112,7 +127,8 @@ impl Scan {
             range.check()?;
         }
         let scan = scan::Scan { range, reverse: self.reverse, keys_only: self.keys_only };
-        let merge = self.backend.with_map(self.deadline, |map| Merge::new(scan, self.limit, map)).await?;
+        let merge =
+            self.backend.with_map(self.deadline, |map| Merge::new(scan, self.limit, map).within(self.arc)).await?;
         Ok((self, merge))
     }
 
@@ -122,7 +138,8 @@ impl Scan {
         }
         let requests = merge.requests();
         let has_asked = !requests.is_empty();
-        let mut answers = stream::iter(requests).map(|request| this.ask(request)).buffer_unordered(REQUESTS_AT_ONCE);
+        let ask = |request| read_page(&this.backend, request, this.consistency, this.deadline);
+        let mut answers = stream::iter(requests).map(ask).buffer_unordered(REQUESTS_AT_ONCE);
         while let Some(page) = answers.try_next().await? {
             merge.take(page)?;
         }
@@ -133,14 +150,25 @@ impl Scan {
         }
         Ok(Some((page, (this, merge))))
     }
+}
 
-    async fn ask(&self, request: PageRequest) -> Result<Page> {
-        let operation = Operation::Page { request: Box::new(request), consistency: self.consistency };
-        match self.backend.run(operation, self.deadline).await? {
-            Answer::Page(page) => Ok(page),
-            other => Err(unexpected_answer(&other)),
-        }
+/// Reads a page of one shard.
+pub(super) async fn read_page(
+    backend: &Backend,
+    request: PageRequest,
+    consistency: Consistency,
+    deadline: Option<Duration>,
+) -> Result<Page> {
+    match backend.run(Operation::Page { request: Box::new(request), consistency }, deadline).await? {
+        Answer::Page(page) => Ok(page),
+        other => Err(unexpected_answer(&other)),
     }
+}
+
+/// Cuts a range by the client's map.
+pub(crate) async fn partitions(backend: &Backend, keys: Keys, deadline: Option<Duration>) -> Result<Vec<Partition>> {
+    let range = keys.checked()?;
+    backend.with_map(deadline, |map| parallel::Partition::all(&range, map).into_iter().map(Partition).collect()).await
 }
 
 impl IntoFuture for Scan {

@@ -20,7 +20,7 @@ use commands::{
     bench,
     cluster::{config, doctor, maintenance, nodes, shards, status, users},
     context,
-    data::{export, import, keys, lock, scan, txn, watch},
+    data::{count, export, import, keys, lock, scan, txn, watch},
     topics::{consume, manage, publish, subscribe},
 };
 use output::{Output, exit::Exit};
@@ -68,6 +68,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             }
         },
         Command::Scan(wanted) => scan::scan(args.common.connect().await?, wanted, &output).await,
+        Command::Count(wanted) => count::run(args.common.connect().await?, wanted, &output).await,
         Command::Ttl(ttl) => keys::ttl(args.common.connect().await?, ttl, &output).await,
         Command::Incr(incr) => keys::incr(args.common.connect().await?, incr, &output).await,
         Command::Txn { file } => {

@@ -8,21 +8,15 @@ pub mod words;
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt};
 use kv_core::types::Ttl;
 
 pub use crate::text::shown;
 use crate::{
-    api::{client::Client, operations::watch::Event},
-    model::{
-        error::Result,
-        types::{Durability, KeyEntry, Revision},
-    },
+    api::operations::watch::Event,
+    model::types::{KeyEntry, Revision},
     text,
 };
 
-/// Most deletes of [`delete_prefix`] that run at once. The next one begins when one is answered.
-const DELETES_AT_ONCE: usize = 256;
 /// The column of keys grows up to this many characters. A longer key shifts the rest of its own row only.
 const KEY_COLUMN_MAX: usize = 48;
 
@@ -36,7 +30,7 @@ pub fn counted(keys: u64) -> String {
 ///
 /// # Errors
 /// If it is no time, or not one that a key can have.
-pub fn ttl(typed: &str) -> std::result::Result<Duration, String> {
+pub fn ttl(typed: &str) -> Result<Duration, String> {
     let time = text::duration(typed)?;
     Ttl::from_millis(millis(time)).map(|_| time).map_err(|error| error.message().to_owned())
 }
@@ -154,37 +148,6 @@ impl<'a> Told<'a> {
         let value = self.value.map(|value| format!("  {}", shown(value))).unwrap_or_default();
         format!("{kind:7}  {}  revision {revision}{value}", shown(key))
     }
-}
-
-/// Counts the keys that begin with a prefix. `counted` hears of each.
-///
-/// # Errors
-/// Those of a scan.
-pub async fn count_prefix(client: &Client, prefix: &[u8], mut counted: impl FnMut()) -> Result<u64> {
-    let keys = client.scan_prefix(prefix).keys_only().stream();
-    keys.try_fold(0, |count, _| {
-        counted();
-        std::future::ready(Ok(count + 1))
-    })
-    .await
-}
-
-/// Deletes the keys that begin with a prefix, each by a sync write of its own. `deleted` hears of each.
-///
-/// # Errors
-/// The first of the scan or of a delete. Deletes that are under way then may still happen.
-pub async fn delete_prefix(client: &Client, prefix: &[u8], mut deleted: impl FnMut()) -> Result<()> {
-    let keys = client.scan_prefix(prefix).keys_only().stream();
-    let mut deletes = keys
-        .map_ok(|entry| client.delete(entry.key).durability(Durability::Sync).into_future())
-        .try_buffer_unordered(DELETES_AT_ONCE);
-    while let Some(receipt) = deletes.next().await {
-        // Revision 0: the key had gone since the scan.
-        if receipt?.revision != Some(Revision(0)) {
-            deleted();
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

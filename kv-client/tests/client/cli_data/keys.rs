@@ -1,4 +1,4 @@
-//! `scan`, `del --prefix`, `ttl`, `incr` and `txn`.
+//! `scan`, `count`, `del --prefix`, `ttl`, `incr` and `txn`.
 
 use crate::cli_data::{Cluster, json, until, words};
 
@@ -26,6 +26,27 @@ fn a_scan_lists_a_range_in_every_format() {
     let table = cluster.ok("scan z -o table");
     assert!(table.contains("\nz\\xff  ") && table.ends_with("  \\x1b[2J\\n\n"), "{table}");
     assert_eq!(json(&cluster.ok("scan z -o json"))["key_hex"], "7aff");
+}
+
+#[test]
+fn a_count_gives_totals_in_every_format() {
+    let cluster = Cluster::start();
+    for line in
+        ["put shop/name Iron", "put shop/stock/nuts 40", "put shop/stock/bolts 2", "put z\x1b/a 9223372036854775807"]
+    {
+        cluster.ok(line);
+    }
+    assert_eq!(["count", "count shop/ --from shop/s", "count x"].map(|line| cluster.ok(line)), ["4\n", "2\n", "0\n"]);
+    assert_eq!(cluster.ok("count shop/ --by /"), "1\tshop/\n2\tshop/stock/\n");
+    let table = cluster.ok("count shop/ --by / -o table");
+    assert!(include_str!("../../../../docs/parallel-scans.md").contains(&format!("--by /\n{table}```")), "{table}");
+    assert!(cluster.ok("count --by / -o table").contains("\nz\\x1b/ "));
+    let stock = r#"{"prefix":"shop/s","keys":2,"key_bytes":31,"value_bytes":3,"counters":2,"sum":42,"min":2,"max":40}"#;
+    assert_eq!(json(&cluster.ok("count shop/s -o json")), json(stock));
+    assert_eq!(json(&cluster.ok("count -o json"))["sum"], "9223372036854775849");
+    cluster.kv("count --by=").fails(2, "separator is empty");
+    cluster.kv("count --by 12345678901234567").fails(2, "at most 16");
+    cluster.kv("count --by / --from a").fails(2, "--from");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Scans, transactions, watches and locks under planned failures. kv-server's tests run them on a real cluster.
 
 use crate::fake;
+mod bulk;
 mod memory;
 mod nodes;
 

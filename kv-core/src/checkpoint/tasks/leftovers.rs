@@ -57,7 +57,14 @@ impl LeftoverTask {
         };
         let (shard, replica) = (self.shard, self.replica);
         let count_max = slice.records_left();
-        let span = Span { from: &self.from, to: &[u8::MAX], reverse: false, count_max, bytes_max: SLICE_BYTES_MAX };
+        let span = Span {
+            from: &self.from,
+            to: &[u8::MAX],
+            reverse: false,
+            count_max,
+            bytes_max: SLICE_BYTES_MAX,
+            shares_buffers: false,
+        };
         let records = cx.store.scan(replica, &span).inspect_err(|error| {
             known.is_loaded = false;
             step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason: error.to_string() });

@@ -349,7 +349,14 @@ impl LoadTask {
         let mut slice = cx.slice();
         let from = self.resident.last().map_or(vec![SPACE_LOCKS], |(last, _)| [&last[..], &[0]].concat());
         let count_max = slice.records_left();
-        let span = Span { from: &from, to: &[SPACE_HANDED], reverse: false, count_max, bytes_max: SLICE_BYTES_MAX };
+        let span = Span {
+            from: &from,
+            to: &[SPACE_HANDED],
+            reverse: false,
+            count_max,
+            bytes_max: SLICE_BYTES_MAX,
+            shares_buffers: false,
+        };
         for (key, value) in cx.store.scan(self.wanted.replica, &span)? {
             slice.count(&key, Some(&value));
             self.resident.push((key, value));

@@ -87,7 +87,14 @@ impl Deadlines {
             && memtables.order(&mut budget)
             && budget > 0
         {
-            let span = Span { from, to: &[SPACE_DEADLINES + 1], reverse: false, count_max, bytes_max: usize::MAX };
+            let span = Span {
+                from,
+                to: &[SPACE_DEADLINES + 1],
+                reverse: false,
+                count_max,
+                bytes_max: usize::MAX,
+                shares_buffers: false,
+            };
             let walked = memtables.walk(tree, &span)?;
             budget = budget.saturating_sub(walked.cost);
             let is_own = |name: &[u8]| header.arc.is_some_and(|arc| arc.contains(ring::position(name)));

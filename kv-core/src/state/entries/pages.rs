@@ -1,4 +1,4 @@
-//! Pages of a shard's entries, in the order of their keys.
+//! Pages of a shard's entries, in the order of their keys, and pages of their totals.
 
 use bytes::Bytes;
 
@@ -9,10 +9,16 @@ use crate::{
         shard_map::Arc,
         types::{Key, LogTime, Value},
     },
-    routing::scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, Page, PageRequest},
+    routing::{
+        scan::{Found, PAGE_BYTES_MAX, PAGE_ENTRIES_MAX, Page, PageRequest},
+        totals::{Grouping, Tally},
+    },
     state::{
         memtable::tables::{Memtables, Tree},
-        record::{SPACE_ENTRIES, codec::decode_record},
+        record::{
+            SPACE_ENTRIES,
+            codec::{decode_record, value_in_record},
+        },
     },
     storage::disk::{Span, StateStore, StoreError},
 };
@@ -20,6 +26,8 @@ use crate::{
 /// A page ends when it has cost so many bytes of work, even without an entry. Deleted keys and those of other arcs
 /// count.
 const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
+/// A page of totals ends after so many records.
+const COUNTED_RECORDS_MAX: usize = 4_096;
 
 /// The first entries of a range in this arc, and the bytes of work that they took. The memtables must be ordered.
 pub(crate) fn page<S: StateStore>(
@@ -35,9 +43,15 @@ pub(crate) fn page<S: StateStore>(
     let mut to = range.to.as_deref().map_or(Bytes::from_static(&[SPACE_ENTRIES + 1]), record_key);
     let (count_max, bytes_max) =
         (request.count_max.clamp(1, PAGE_ENTRIES_MAX), request.bytes_max.clamp(1, PAGE_BYTES_MAX));
+    if let Some(grouping) = request.totals.as_ref().filter(|_| from < to) {
+        let count_max = COUNTED_RECORDS_MAX;
+        let span = Span { from: &from, to: &to, reverse: false, count_max, bytes_max, shares_buffers: true };
+        return totals(memtables, tree, &span, grouping, arc);
+    }
     let (mut entries, mut bytes, mut cost, mut count) = (Vec::new(), 0, 0, count_max);
     while from < to {
-        let walked = memtables.walk(tree, &Span { from: &from, to: &to, reverse, count_max: count, bytes_max })?;
+        let walked = memtables
+            .walk(tree, &Span { from: &from, to: &to, reverse, count_max: count, bytes_max, shares_buffers: false })?;
         let (mut last, mut is_full) = (walked.last, false);
         for (key, record) in walked.records {
             // The tree may still have records of a split child, which are stale here.
@@ -48,7 +62,7 @@ pub(crate) fn page<S: StateStore>(
             if request.entry_bytes_max.is_some_and(|bytes_max| found.bytes() > bytes_max) {
                 // The copy frees the record, which the key may be a part of.
                 let next = if reverse { successor(&key[1..]) } else { Bytes::copy_from_slice(&key[1..]) };
-                let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()) };
+                let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()), groups: Vec::new() };
                 return Ok((page, cost + walked.cost));
             }
             bytes += found.bytes();
@@ -66,13 +80,39 @@ pub(crate) fn page<S: StateStore>(
             point!(PageCut);
 
             debug_assert!(entries.len() <= count_max, "a page has no more entries than were asked for");
-            return Ok((Page { arc, entries, next: Some(next.slice(1..)), left_out: None }, cost));
+            return Ok((Page { arc, entries, next: Some(next.slice(1..)), left_out: None, groups: Vec::new() }, cost));
         }
         *(if reverse { &mut to } else { &mut from }) = next;
         // Much of what was read did not count. Larger reads get past it sooner.
         count = (count * 2).min(PAGE_ENTRIES_MAX);
     }
-    Ok((Page { arc, entries, next: None, left_out: None }, cost))
+    Ok((Page { arc, entries, next: None, left_out: None, groups: Vec::new() }, cost))
+}
+
+/// The totals of the first entries of a span in this arc, and the bytes of work that they took. It copies no entry.
+fn totals<S: StateStore>(
+    memtables: &Memtables,
+    tree: &Tree<'_, S>,
+    span: &Span<'_>,
+    grouping: &Grouping,
+    arc: Arc,
+) -> Result<(Page, usize), StoreError> {
+    let (mut tally, mut is_damaged) = (Tally::new(grouping), false);
+    let (last, cost) = memtables.visit(tree, span, |visited| {
+        if let ([_space, key @ ..], Some(record)) = visited.get()
+            && arc.contains(ring::position(key))
+        {
+            match value_in_record(record) {
+                Some(value) => tally.count(key, value),
+                None => is_damaged = true,
+            }
+        }
+    })?;
+    if is_damaged {
+        return Err(StoreError("the record of an entry is cut short".to_owned()));
+    }
+    let next = last.map(|last| successor(&last[1..]));
+    Ok((Page { arc, entries: Vec::new(), next, left_out: None, groups: tally.finish() }, cost))
 }
 
 fn found(key: Bytes, record: Bytes, keys_only: bool, now: LogTime) -> Result<Found, StoreError> {

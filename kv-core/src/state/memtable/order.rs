@@ -133,7 +133,7 @@ mod tests {
             while !order.is_complete(&table) {
                 prop_assert!(order.step(&table, run_records_max) <= run_records_max);
             }
-            let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1 };
+            let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1, shares_buffers: false };
             let mut keys = MergedKeys::new([(&table, &order)].into_iter(), &span);
             let mut found: Vec<u8> = std::iter::from_fn(|| keys.peek().filter(|key| keys.pass(key)).map(|key| key[0])).collect();
             if reverse {

@@ -87,11 +87,15 @@ impl Memtable {
     /// The value of a key; `None` if the memtable has no record of it, `Some(None)` if it has a tombstone.
     #[must_use]
     pub fn get(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        Some(self.records.share(self.place_of(key)?))
+    }
+
+    #[inline]
+    pub(super) fn place_of(&self, key: &[u8]) -> Option<Place> {
         if self.slots.is_empty() {
             return None;
         }
-        let (_, place) = self.find(self.hash_of(key), key).ok()?;
-        Some(self.records.share(place))
+        self.find(self.hash_of(key), key).ok().map(|(_, place)| place)
     }
 
     /// Number of bytes of its keys and values, including places that values have outgrown.

@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 pub use super::tree::Tree;
 use super::{
+    arena::Place,
     order::{MergedKeys, Order, RUN_RECORDS_MAX},
     table::{FrozenMemtable, Memtable},
 };
@@ -30,6 +31,32 @@ pub(crate) struct Walked {
     pub(crate) last: Option<Bytes>,
     /// The work that it took, in bytes.
     pub(crate) cost: usize,
+}
+
+/// A record or a tombstone, where a walk has met it. Nothing is copied yet.
+pub(crate) enum Visited<'a> {
+    Stored(Bytes, Option<Bytes>),
+    Changed(&'a Memtable, Place),
+}
+
+impl Visited<'_> {
+    /// Its key and its value; `None` for a tombstone.
+    #[inline]
+    pub(crate) fn get(&self) -> (&[u8], Option<&[u8]>) {
+        match self {
+            Self::Stored(key, value) => (key, value.as_deref()),
+            Self::Changed(table, place) => table.records.get(*place),
+        }
+    }
+
+    fn into_live(self) -> Option<(Bytes, Bytes)> {
+        match self {
+            Self::Stored(key, value) => Some((key, value?)),
+            Self::Changed(table, place) => {
+                table.records.share(place).map(|value| (Bytes::copy_from_slice(table.records.key(place)), value))
+            }
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default)]
@@ -121,10 +148,23 @@ impl Memtables {
     }
 
     /// The first live records of a span. The memtables must be [ordered](Self::order).
+    pub(crate) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
+        let mut records = Vec::new();
+        let (last, cost) = self.visit(tree, span, |record| records.extend(record.into_live()))?;
+        Ok(Walked { records, last, cost })
+    }
+
+    /// Shows `visitor` the records of a [walk](Self::walk), and the tombstones between them. Returns [`Walked::last`] and
+    /// [`Walked::cost`].
     ///
     /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen memtable, which hides them
     /// here.
-    pub(crate) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
+    pub(crate) fn visit<S: StateStore>(
+        &self,
+        tree: &Tree<'_, S>,
+        span: &Span<'_>,
+        mut visitor: impl FnMut(Visited<'_>),
+    ) -> Result<(Option<Bytes>, usize), StoreError> {
         debug_assert!(self.active_order.is_complete(&self.active), "a walk would miss keys that are not ordered yet");
         let Scanned { records: stored, has_more, read_bytes } = tree.scan(span)?;
         let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
@@ -132,28 +172,32 @@ impl Memtables {
 
         let mut changed = MergedKeys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
         let comes_first = |key: &[u8], other: &[u8]| if span.reverse { key > other } else { key < other };
-        let (mut stored, mut records, mut bytes, mut tombstones) = (stored.into_iter().peekable(), Vec::new(), 0, 0);
+        let (mut stored, mut live, mut bytes, mut tombstones) = (stored.into_iter().peekable(), 0, 0, 0);
         loop {
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
-            let (key, mut value) = match (next, changed.peek()) {
-                (Some(record), _) => record,
-                (None, Some(key)) => (Bytes::copy_from_slice(key), None),
-                (None, None) => return Ok(Walked { records, last: None, cost }),
-            };
-            if changed.pass(&key) {
-                value = self.changed(&key).flatten();
-                cost += RECORD_COST_BYTES + value.as_ref().map_or(0, Bytes::len);
-            }
-            match value {
-                Some(value) => {
-                    bytes += key.len() + value.len();
-                    records.push((key.clone(), value));
+            let record = match (next, changed.peek()) {
+                (Some((key, value)), newer) if newer != Some(&key[..]) => Visited::Stored(key, value),
+                (_, Some(key)) => {
+                    changed.pass(key);
+                    let mut tables = [&self.active].into_iter().chain(frozen.map(|(table, _)| table));
+                    let record = tables.find_map(|table| Some(Visited::Changed(table, table.place_of(key)?)));
+                    let record = record.expect("an order has only keys of its memtable");
+                    cost += RECORD_COST_BYTES + record.get().1.map_or(0, <[u8]>::len);
+                    record
                 }
+                (_, None) => return Ok((None, cost)),
+            };
+            let (key, value) = record.get();
+            match value {
+                Some(value) => (live, bytes) = (live + 1, bytes + key.len() + value.len()),
                 None => tombstones += 1,
             }
             let is_at_unread = has_more && stored.peek().is_none();
-            if is_at_unread || span.is_full(records.len(), bytes) || tombstones >= TOMBSTONES_MAX {
-                return Ok(Walked { records, last: Some(key), cost });
+            let is_last = is_at_unread || span.is_full(live, bytes) || tombstones >= TOMBSTONES_MAX;
+            let last = is_last.then(|| Bytes::copy_from_slice(key));
+            visitor(record);
+            if is_last {
+                return Ok((last, cost));
             }
         }
     }

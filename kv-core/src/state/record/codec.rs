@@ -177,6 +177,18 @@ pub fn decode_record(bytes: Bytes) -> Result<Stored, CodecError> {
     Ok(Stored { entry: decode_entry(reader.rest())?, deadline: Some(LogTime(deadline)) })
 }
 
+/// The value that [`decode_record`] would find, without a look at the numbers before it; `None` if they have no end.
+#[inline]
+pub(crate) fn value_in_record(record: &[u8]) -> Option<&[u8]> {
+    fn behind_varint(bytes: &[u8]) -> Option<&[u8]> {
+        Some(&bytes[bytes.iter().position(|byte| byte & 0x80 == 0)? + 1..])
+    }
+    match record {
+        [0, timed @ ..] => behind_varint(behind_varint(timed)?),
+        _ => behind_varint(record),
+    }
+}
+
 /// Decodes what [`encode_entry`] wrote. The value is a slice of the input.
 ///
 /// # Errors

@@ -7,7 +7,11 @@ use crate::{
         range::KeyRange,
         types::{LogTime, Ttl, VALUE_BYTES_MAX},
     },
-    routing::scan::{Merge, Scan},
+    routing::{
+        parallel::Count,
+        scan::{Merge, Scan},
+        totals::Grouping,
+    },
 };
 
 fn raised() -> Replica {
@@ -64,6 +68,33 @@ fn a_scan_passes_many_deleted_keys_in_bounded_pages() {
     replica.insert();
     let (backward, _) = scan(&mut replica, KeyRange::prefix(b"{a}"), true);
     assert!(backward.iter().rev().eq(&left));
+}
+
+#[test]
+fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
+    let mut replica = raised();
+    let put = |value: &'static str| move |number| change(name(number), Action::Put(Value::new(value).unwrap()));
+    replica.apply(Term(1), &(0..15_000).map(put("1")).collect::<Vec<_>>());
+    replica.freeze();
+    replica.insert();
+    replica.apply(Term(1), &(14_000..16_000).map(put("-20")).collect::<Vec<_>>());
+    replica.freeze();
+    let deletes = (0..9_000).map(|number| change(name(number), Action::Delete));
+    replica.apply(Term(1), &deletes.chain([timed(14_000, 1_000), put("300")(15_999)]).collect::<Vec<_>>());
+    assert!(replica.state.order(&mut (1 << 30)));
+
+    // All keys have one position, so the other arcs must count none.
+    let map = crate::membership::founding::tests::record(3, 3, 3).layout();
+    let mut count = Count::new(&KeyRange::default(), Grouping::default(), &map);
+    while let Some(request) = count.next_request() {
+        let tree = Tree::new(&replica.store, REPLICA);
+        let (page, cost) = replica.state.page(&tree, &request, request.arc, LogTime(0)).unwrap();
+        assert!(page.entries.is_empty() && cost < 2 << 20, "{cost}");
+        count.take(request, page).unwrap();
+    }
+    let all = count.finish()[&b""[..]];
+    assert_eq!((all.keys, all.key_bytes, all.value_bytes), (7_000, 8 * 7_000, 5_001 + 3 * 1_999));
+    assert_eq!((all.counters, all.sum, all.min, all.max), (6_999, 5_300 - 20 * 1_998, Some(-20), Some(300)));
 }
 
 #[test]

@@ -73,6 +73,9 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         }
         let lacks = || StoreError(format!("{} lacks a key of its index", self.file.file.path()));
         let record = self.left.last().ok_or_else(lacks)?;
+        if self.span.shares_buffers {
+            return Ok(self.section.share(record));
+        }
         Ok((Bytes::copy_from_slice(self.section.key(record)), self.section.value(record)))
     }
 

@@ -227,7 +227,14 @@ impl<F: OpenFile> FileTree<F> {
     /// If a file can't be read or has changed.
     pub fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         // Every key begins with a letter.
-        self.scan(&Span { from, to: &[u8::MAX], reverse: false, count_max, bytes_max: usize::MAX })
+        self.scan(&Span {
+            from,
+            to: &[u8::MAX],
+            reverse: false,
+            count_max,
+            bytes_max: usize::MAX,
+            shares_buffers: false,
+        })
     }
 
     fn merge<E: From<StoreError>>(

@@ -52,6 +52,11 @@ impl Section {
         Some(if is_alone { self.0.slice(value) } else { Bytes::copy_from_slice(&self.0[value]) })
     }
 
+    /// The key and value of a record, as slices of the section.
+    pub(super) fn share(&self, record: &Record) -> (Bytes, Option<Bytes>) {
+        (self.0.slice(record.key.clone()), record.value.clone().map(|value| self.0.slice(value)))
+    }
+
     /// The value or tombstone of a key, if the section has the key.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, StoreError> {
         for record in self.records() {

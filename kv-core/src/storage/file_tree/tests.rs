@@ -106,7 +106,7 @@ proptest! {
         prop_assert_eq!(tree.get_many(&keys).unwrap(), values);
         prop_assert_eq!(tree.range(b"", usize::MAX).unwrap(), Vec::from_iter(live.clone()));
 
-        let span = Span { from: keys[0], to: keys[1], reverse, count_max, bytes_max };
+        let span = Span { from: keys[0], to: keys[1], reverse, count_max, bytes_max, shares_buffers: count_max % 2 == 0 };
         prop_assert_eq!(tree.scan(&span).unwrap(), span.read(&live));
         // A tombstone counts as an empty value does.
         let all = newest.iter().map(|(key, value)| (key.clone(), value.clone().unwrap_or_default())).collect();
@@ -176,7 +176,8 @@ fn a_lookup_reads_once_and_an_absent_key_hardly_ever() {
 
 #[test]
 fn a_turn_reads_neither_hidden_long_values_nor_all_deleted_keys() {
-    let span = Span { from: b"k", to: b"l", reverse: false, count_max: 3, bytes_max: usize::MAX };
+    let span =
+        Span { from: b"k", to: b"l", reverse: false, count_max: 3, bytes_max: usize::MAX, shares_buffers: false };
     let (tree, memories) = tree_of(&vec![numbered(5, Some(10_000)); 20], 5, AMPLE);
     assert_eq!((tree.scan_in_turn(&span).unwrap().records.len(), reads(&memories)), (3, 3));
     let (tree, memories) = tree_of(&[numbered(9_000, Some(130)), numbered(9_000, None)], 440, AMPLE);
@@ -185,7 +186,8 @@ fn a_turn_reads_neither_hidden_long_values_nor_all_deleted_keys() {
 
 #[test]
 fn a_turn_counts_hidden_records_and_ends_at_its_bound() {
-    let span = Span { from: b"k", to: b"l", reverse: false, count_max: 1_000, bytes_max: usize::MAX };
+    let span =
+        Span { from: b"k", to: b"l", reverse: false, count_max: 1_000, bytes_max: usize::MAX, shares_buffers: false };
     let (tree, _) = tree_of(&vec![numbered(300, Some(1_000)); 20], 60, AMPLE);
     let scanned = tree.scan_in_turn(&span).unwrap();
     assert!(scanned.has_more && (90..110).contains(&scanned.records.len()), "{}", scanned.records.len());

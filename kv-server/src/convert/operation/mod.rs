@@ -13,6 +13,7 @@ use kv_core::{
     ring::position,
     router::OperationKind,
     scan::Found,
+    totals::GROUP_BYTES,
     types::{Durability, Entry, Key, Position, Revision, Ttl, UserId, Value},
 };
 use kv_proto::{
@@ -294,7 +295,10 @@ pub(crate) fn values_in(answer: &Answer) -> (usize, bool) {
     let value_bytes = |entry: &Entry| entry.value.as_bytes().len();
     match answer {
         Answer::Got { entry, .. } | Answer::GotTtl { entry, .. } => (entry.iter().map(value_bytes).sum(), true),
-        Answer::Page(page) => (page.entries.iter().map(Found::bytes).sum(), true),
+        Answer::Page(page) => {
+            let groups = page.groups.iter().map(|(prefix, _)| prefix.len() + GROUP_BYTES);
+            (page.entries.iter().map(Found::bytes).chain(groups).sum(), true)
+        }
         Answer::Written { previous: Previous::Entry(entry), .. } => (value_bytes(entry), false),
         Answer::Transacted(transacted) => match &**transacted {
             Transacted::Committed { revisions, reads, topic } => {
@@ -330,7 +334,10 @@ pub(crate) fn read_bytes(answer: &result::Result) -> usize {
                 _ => 0,
             }
         }
-        result::Result::Page(page) => page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum(),
+        result::Result::Page(page) => {
+            let groups = page.groups.iter().map(|group| group.prefix.len() + GROUP_BYTES);
+            page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).chain(groups).sum()
+        }
         result::Result::Changes(found) => {
             found.changes.iter().chain(&found.listed).map(|event| event.key.len() + event.value.len()).sum()
         }

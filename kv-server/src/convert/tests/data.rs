@@ -7,6 +7,7 @@ use kv_core::{
     range::KeyRange,
     scan::{Found, Page, PageRequest, Scan},
     shard_map::Arc,
+    totals::{Grouping, Totals},
     types::{ClusterId, Entry, Key, Position, Revision, ShardId, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, WatchToken},
 };
@@ -27,7 +28,7 @@ const ARC: Arc = Arc { first: Position(5), last: Position(90) };
 
 fn page_request() -> PageRequest {
     let scan = Scan { range: KeyRange::prefix(b"a/"), reverse: true, keys_only: false };
-    PageRequest { scan, arc: ARC, count_max: 3, bytes_max: 100, entry_bytes_max: Some(200) }
+    PageRequest { scan, arc: ARC, count_max: 3, bytes_max: 100, entry_bytes_max: Some(200), totals: None }
 }
 
 fn changes_request() -> ChangesRequest {
@@ -50,6 +51,7 @@ fn page() -> Page {
         entries: vec![found("a/2", Some(0)), found("a/1", None)],
         next: Some("a/1".into()),
         left_out: Some(300),
+        groups: Vec::new(),
     }
 }
 
@@ -119,6 +121,21 @@ fn requests_and_answers_between_nodes_come_back_as_they_went() {
 }
 
 #[test]
+fn totals_come_back_as_they_went_and_only_if_they_were_asked_for() {
+    let grouping = Grouping::new(2, b"/").unwrap();
+    let asked = PageRequest { scan: Scan::default(), totals: Some(grouping), ..page_request() };
+    let consistency = Consistency::Stale;
+    let decoded = operation_from_wire(Some(op::Operation::Page(page_request_to_wire(&asked, consistency))));
+    assert_eq!(decoded, Ok(Operation::Page { request: Box::new(asked.clone()), consistency }));
+    let mut totals = Totals::default();
+    (totals.keys, totals.sum, totals.max) = (3, i128::MIN, Some(0));
+    let page = Page { entries: Vec::new(), groups: vec![("a/".into(), totals)], ..page() };
+    let result::Result::Page(sent) = answer(Answer::Page(Box::new(page.clone()))) else { panic!("a page") };
+    assert_eq!(page_from_wire(sent.clone(), &asked), Ok(page));
+    assert_eq!(page_from_wire(sent, &page_request()), Err(unexpected_answer()));
+}
+
+#[test]
 fn an_answer_that_does_not_fit_its_request_is_refused() {
     let result::Result::Page(sent) = answer(Answer::Page(Box::new(page()))) else { panic!("a page") };
     let changed: [fn(&mut PageRequest); 4] = [
@@ -149,6 +166,14 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
     let (long, key) = (Bytes::from(vec![b'k'; 4_098]), Bytes::from("{t}3"));
     let delete = v1::Mutation { key: key.clone(), delete: true, ttl_ms: 1, ..Default::default() };
     for (operation, cause) in [
+        (Page(v1::PageRequest { totals: Some(v1::Grouping::default()), ..page.clone() }), "reverse"),
+        (
+            Page(v1::PageRequest {
+                totals: Some(v1::Grouping { prefix_bytes: 0, separator: long.clone() }),
+                ..page.clone()
+            }),
+            "separator",
+        ),
         (Page(v1::PageRequest { count_max: 0, ..page.clone() }), "count_max"),
         (Page(v1::PageRequest { count_max: 1_001, ..page.clone() }), "count_max"),
         (Page(v1::PageRequest { bytes_max: (1 << 20) + 1, ..page.clone() }), "bytes_max"),

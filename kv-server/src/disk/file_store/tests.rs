@@ -169,7 +169,14 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
     let (store, tree) = (&bench.store, bench.store.tree(replica).unwrap());
     lock(&store.share.stalls).note_read(Instant::now(), Duration::from_secs(86_400), 0);
     for (reverse, from) in [(false, 500), (true, 1_000)] {
-        let span = Span { from: &key(from), to: &key(from + 400), reverse, count_max: 300, bytes_max: usize::MAX };
+        let span = Span {
+            from: &key(from),
+            to: &key(from + 400),
+            reverse,
+            count_max: 300,
+            bytes_max: usize::MAX,
+            shares_buffers: false,
+        };
         assert_eq!(store.try_scan(replica, &span), Err(NotRead::Cold { record_bytes: 0 }));
         tree.fetch(&Lookup::Span(OwnedSpan::new(&span)), &TreeFile::fetch).unwrap();
         assert_eq!(store.try_scan(replica, &span).unwrap(), store.scan_in_turn(replica, &span).unwrap());

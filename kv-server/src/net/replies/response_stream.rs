@@ -427,7 +427,7 @@ pub(crate) mod tests {
         let entry = kv_core::types::Entry { revision: Revision(1), value: Value::new(vec![0; bytes]).unwrap() };
         let (arc, entries) =
             (kv_core::shard_map::Arc::RING, vec![Found { key: Key::new("k").unwrap(), entry, ttl_millis: None }]);
-        Ok(Answer::Page(Box::new(Page { arc, entries, next: None, left_out: None })))
+        Ok(Answer::Page(Box::new(Page { arc, entries, next: None, left_out: None, groups: Vec::new() })))
     }
 
     #[test]

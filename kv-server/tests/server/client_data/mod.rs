@@ -3,6 +3,7 @@
 //! The same [`scenarios`] run on the store in memory and on a real cluster. The other modules have
 //! what only a cluster can show.
 
+mod bulk;
 mod deadlines;
 mod faults;
 mod long_lived;

@@ -25,7 +25,7 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
     let arguments: Vec<_> = arguments.into_iter().collect();
     let Some(at) = subcommand(&kv, &arguments) else { return arguments };
     let has_value = ["put", "incr", "publish"].iter().any(|name| arguments[at] == *name);
-    let is_on_keys = has_value || ["del", "scan", "watch", "export"].iter().any(|name| arguments[at] == *name);
+    let is_on_keys = has_value || ["del", "scan", "count", "watch", "export"].iter().any(|name| arguments[at] == *name);
     let Some(command) = kv.find_subcommand(&arguments[at]).filter(|_| is_on_keys) else {
         return typed::joined(arguments, at);
     };

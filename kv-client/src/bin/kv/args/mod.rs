@@ -22,6 +22,7 @@ use crate::{
         },
         context::ContextCommand,
         data::{
+            count::Count,
             import::Import,
             keys::{Del, Get, Put},
             lock::Lock,
@@ -59,6 +60,8 @@ pub(crate) enum Command {
     Del(Del),
     /// List keys and their values in byte order
     Scan(Scan),
+    /// Count keys and their bytes, and add up counters
+    Count(Count),
     /// Show, set or remove the time that a key has left
     Ttl(options::Ttl),
     /// Add to a counter

@@ -299,7 +299,7 @@ impl Ranges {
         let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };
         let (count_max, bytes_max) = (LISTED_ENTRIES_MAX, LISTED_BYTES_MAX);
-        let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None };
+        let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None, totals: None };
         let (page, cost) = state.page(tree, &request, told.arc, state.time())?;
         cx.budget.take_scan_bytes(cost);
         let event = |Found { key, entry, .. }| Event {

@@ -265,13 +265,13 @@ async fn delete(client: &Client, prefix: Option<OsString>, yes: bool) -> Result<
     }
     let prefix = prefix.unwrap_or_default().into_vec();
     if !yes {
-        let count = console::count_prefix(client, &prefix, || {}).await?;
+        let count = client.count(kv_client::Keys::prefix(&prefix)).await?.keys;
         return Ok(refuse(format!("this would delete {}; confirm with --yes", counted(count))));
     }
     let mut deleted = 0;
-    let done = console::delete_prefix(client, &prefix, || deleted += 1).await;
+    let done = client.delete_prefix(&prefix).allow_all_keys().on_progress(|keys| deleted = keys).await;
     print_line(format_args!("{} {} deleted", if done.is_ok() { "OK" } else { "at least" }, counted(deleted)));
-    done.map(|()| 0)
+    done.map(|_| 0)
 }
 
 /// Says why a command is not run.

@@ -3,8 +3,8 @@
 use std::io::{self, IsTerminal};
 
 use kv_client::{
-    Client, Consistency, Entries, Error, KeyEntry,
-    console::{self, Listing, counted, millis, options},
+    Client, Consistency, Entries, Error, KeyEntry, Keys,
+    console::{Listing, counted, millis, options},
 };
 use serde_json::json;
 
@@ -118,7 +118,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
     let mut total = None;
     if !yes || io::stderr().is_terminal() {
         let bar = progress::bar("counting", None);
-        total = Some(console::count_prefix(&client, prefix, || bar.inc(1)).await?);
+        total = Some(client.count(Keys::prefix(prefix)).on_progress(|keys| bar.set_position(keys)).await?.keys);
     }
     if let Some(total @ 1..) = total.filter(|_| !yes) {
         let which = match prefix {
@@ -134,7 +134,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
     if yes || total != Some(0) {
         let rest = || format!("At least {} went. The same command deletes the rest.", counted(bar.position()));
         tokio::select! {
-            done = console::delete_prefix(&client, prefix, || bar.inc(1)) => {
+            done = client.delete_prefix(prefix).allow_all_keys().on_progress(|keys| bar.set_position(keys)) => {
                 done.map_err(|error| Exit::stopped(error, rest()))?;
             }
             _interrupted = tokio::signal::ctrl_c() => return Err(Exit::Failure(format!("interrupted. {}", rest()))),

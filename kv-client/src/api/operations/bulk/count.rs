@@ -1,0 +1,105 @@
+//! Counts. The core's [`parallel::Count`] says which pages to ask for, and adds them up.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{TryFutureExt, TryStreamExt, future::BoxFuture, stream::FuturesUnordered};
+use kv_core::{
+    error::Error as CoreError,
+    parallel,
+    totals::{Grouping, Totals},
+};
+
+use super::OnProgress;
+use crate::{
+    api::{backend::Backend, operations::scan::read_page},
+    model::{error::Result, keys::Keys, types::Consistency},
+};
+
+/// Most requests of one count that run at once. The next one begins when one is answered.
+const REQUESTS_AT_ONCE: usize = 16;
+
+/// A count of keys; made by [`Client::count`](crate::Client::count) or [`Client::count_by`](crate::Client::count_by).
+#[derive(Debug)]
+#[must_use = "nothing is counted until it is awaited"]
+pub struct Count<'a, T = Totals> {
+    backend: Backend,
+    keys: Keys,
+    grouping: std::result::Result<Grouping, CoreError>,
+    finish: fn(BTreeMap<Bytes, Totals>) -> T,
+    consistency: Consistency,
+    deadline: Option<Duration>,
+    on_progress: OnProgress<'a>,
+}
+
+impl Count<'_> {
+    pub(crate) fn whole(backend: Backend, keys: Keys) -> Self {
+        Self::new(backend, keys, Ok(Grouping::default()), |groups| groups.into_values().next().unwrap_or_default())
+    }
+}
+
+impl Count<'_, BTreeMap<Bytes, Totals>> {
+    pub(crate) fn grouped(backend: Backend, prefix: &[u8], separator: &[u8]) -> Self {
+        let grouping = match separator {
+            [] => Err(CoreError::invalid("the separator is empty; name one, such as /")),
+            _ => Grouping::new(prefix.len(), separator),
+        };
+        Self::new(backend, Keys::prefix(prefix), grouping, |groups| groups)
+    }
+}
+
+impl<'a, T> Count<'a, T> {
+    fn new(
+        backend: Backend,
+        keys: Keys,
+        grouping: std::result::Result<Grouping, CoreError>,
+        finish: fn(BTreeMap<Bytes, Totals>) -> T,
+    ) -> Self {
+        let (consistency, on_progress) = (backend.consistency(), OnProgress::default());
+        Self { backend, keys, grouping, finish, consistency, deadline: None, on_progress }
+    }
+
+    /// Sets how fresh the counted entries must be.
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+
+    /// Sets the deadline of each page. The count as a whole has none.
+    pub fn deadline(mut self, deadline: Duration) -> Self {
+        self.deadline = Some(deadline);
+        self
+    }
+
+    /// Calls `report` after each page, with the number of keys so far.
+    pub fn on_progress(mut self, report: impl FnMut(u64) + Send + 'a) -> Self {
+        self.on_progress = OnProgress(Box::new(report));
+        self
+    }
+
+    async fn run(mut self) -> Result<T> {
+        let (range, grouping) = (self.keys.checked()?, self.grouping?);
+        let mut count = self.backend.with_map(self.deadline, |map| parallel::Count::new(&range, grouping, map)).await?;
+        let mut pages = FuturesUnordered::new();
+        loop {
+            while pages.len() < REQUESTS_AT_ONCE
+                && let Some(request) = count.next_request()
+            {
+                let page = read_page(&self.backend, request.clone(), self.consistency, self.deadline);
+                pages.push(page.map_ok(|page| (request, page)));
+            }
+            let Some((request, page)) = pages.try_next().await? else { return Ok((self.finish)(count.finish())) };
+            count.take(request, page)?;
+            (self.on_progress.0)(count.keys());
+        }
+    }
+}
+
+impl<'a, T: 'a> IntoFuture for Count<'a, T> {
+    type Output = Result<T>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}

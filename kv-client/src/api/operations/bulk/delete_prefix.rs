@@ -1,0 +1,94 @@
+//! Deletes the keys of a prefix: a scan lists them, and each gets a sync delete of its own.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+
+use super::OnProgress;
+use crate::{
+    api::{
+        backend::Backend,
+        operations::{scan::Scan, write::Delete},
+    },
+    model::{
+        error::{Error, ErrorKind, Outcome, Result},
+        keys::Keys,
+        types::{Consistency, Durability, Revision},
+    },
+};
+
+/// Most deletes that run at once. The next one begins when one is answered.
+const DELETES_AT_ONCE: usize = 256;
+
+/// The deletion of all keys with a prefix; made by [`Client::delete_prefix`](crate::Client::delete_prefix).
+#[derive(Debug)]
+#[must_use = "nothing is deleted until it is awaited"]
+pub struct DeletePrefix<'a> {
+    backend: Backend,
+    prefix: Bytes,
+    allows_all_keys: bool,
+    on_progress: OnProgress<'a>,
+}
+
+impl<'a> DeletePrefix<'a> {
+    pub(crate) fn new(backend: Backend, prefix: &[u8]) -> Self {
+        let prefix = Bytes::copy_from_slice(prefix);
+        Self { backend, prefix, allows_all_keys: false, on_progress: OnProgress::default() }
+    }
+
+    /// Accepts an empty prefix, which deletes every key of the cluster.
+    pub fn allow_all_keys(mut self) -> Self {
+        self.allows_all_keys = true;
+        self
+    }
+
+    /// Calls `report` after each deleted key, with their number so far.
+    pub fn on_progress(mut self, report: impl FnMut(u64) + Send + 'a) -> Self {
+        self.on_progress = OnProgress(Box::new(report));
+        self
+    }
+
+    async fn run(mut self) -> Result<u64> {
+        if self.prefix.is_empty() && !self.allows_all_keys {
+            let refusal = "the prefix is empty; to delete every key, add .allow_all_keys()";
+            return Err(Error::not_applied(ErrorKind::Invalid, refusal));
+        }
+        // Whatever the client's default is: a stale scan could miss keys that were written before this call.
+        let scan = Scan::new(self.backend.clone(), Keys::prefix(&self.prefix)).consistency(Consistency::Linearizable);
+        let (mut keys, mut deletes) = (scan.keys_only().stream(), FuturesUnordered::new());
+        let (mut deleted, mut failure, mut is_unknown) = (0, None, false);
+        // After a failure the deletes under way still end, since they decide the outcome.
+        loop {
+            let step = tokio::select! {
+                Some(entry) = keys.next(), if failure.is_none() && deletes.len() < DELETES_AT_ONCE => entry.map(|entry| {
+                    deletes.push(Delete::new(self.backend.clone(), &entry.key).durability(Durability::Sync).into_future());
+                }),
+                Some(receipt) = deletes.next() => receipt.map(|receipt| {
+                    // Revision 0: the key had gone since the scan.
+                    if receipt.revision != Some(Revision(0)) {
+                        deleted += 1;
+                        (self.on_progress.0)(deleted);
+                    }
+                }),
+                else => break,
+            };
+            if let Err(error) = step {
+                is_unknown |= error.outcome() == Outcome::Unknown;
+                failure.get_or_insert(error);
+            }
+        }
+        match failure {
+            None => Ok(deleted),
+            Some(error) if is_unknown || deleted > 0 => Err(error.with_outcome(Outcome::Unknown)),
+            Some(error) => Err(error),
+        }
+    }
+}
+
+impl<'a> IntoFuture for DeletePrefix<'a> {
+    type Output = Result<u64>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
