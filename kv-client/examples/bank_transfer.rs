@@ -12,8 +12,7 @@ const ADA: &str = "example/bank/ada";
 const BOB: &str = "example/bank/bob";
 
 async fn balance(txn: &Txn, account: &str) -> Result<u64, Failed> {
-    let entry = txn.get(account).await?.ok_or("there is no such account")?;
-    Ok(str::from_utf8(&entry.value)?.parse()?)
+    Ok(txn.get(account).await?.ok_or("there is no such account")?.text()?.parse()?)
 }
 
 async fn transfer(client: &Client, from: &str, to: &str, amount: u64) -> Result<(), Failed> {

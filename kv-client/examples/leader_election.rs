@@ -35,7 +35,7 @@ async fn observe(mut leaders: Leaders) -> Result<(), Failed> {
     {
         match leader {
             Ok(Some(leader)) => {
-                println!("{} leads with token {}", String::from_utf8_lossy(&leader.value), leader.revision);
+                println!("{} leads with token {}", leader.text()?, leader.revision);
                 seen += 1;
             }
             Ok(None) => {}

@@ -7,7 +7,7 @@ mod common;
 use std::time::Duration;
 
 use common::Failed;
-use kv_client::{Client, ErrorKind, Event};
+use kv_client::{Client, ErrorKind};
 
 const IDLE_MAX: Duration = Duration::from_secs(1);
 
@@ -24,7 +24,6 @@ async fn visit(client: &Client, session: &str) -> Result<Option<String>, Failed>
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Failed> {
     let client = common::client().await?;
-    let mut sessions = client.watch_prefix("example/session/").keys_only().await?;
     // A real id is a secret from the operating system's random numbers.
     let session = "example/session/7";
     client.put(session, "ada").ttl(IDLE_MAX).await?;
@@ -32,12 +31,9 @@ async fn main() -> Result<(), Failed> {
         tokio::time::sleep(IDLE_MAX / 2).await;
         println!("in use: {:?}", visit(&client, session).await?);
     }
-    while let Some(event) = sessions.next().await {
-        match event {
-            Ok(Event::Expired { key, .. }) if key == session => break,
-            Ok(_) => {}
-            Err(error) => eprintln!("{error}"),
-        }
+    let mut sessions = client.watched_map("example/session/").await?;
+    while sessions.get(session).is_some() {
+        sessions.changed().await?;
     }
     println!("expired: {:?}", visit(&client, session).await?);
     Ok(())

@@ -8,7 +8,7 @@
 //! let client = Client::connect("kv://127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103").await?;
 //! client.put("hello", "world").await?;
 //! if let Some(entry) = client.get("hello").await? {
-//!     println!("{:?} at revision {}", entry.value, entry.revision);
+//!     println!("{} at revision {}", entry.text()?, entry.revision);
 //! }
 //! # Ok(())
 //! # }
@@ -24,6 +24,8 @@
 //! | several keys at one moment | [`Client::transact`], [`Client::transaction`] |
 //! | changes as they happen | [`Client::watch`] |
 //! | messages and queues | [`topics`] |
+//! | a local copy of a prefix | [`Client::watched_map`] |
+//! | values of any size | [`Client::blobs`] |
 //! | locks and elections | [`Client::lock`], [`Client::election`] |
 //! | bounded reads from the client's memory | [`ClientBuilder::near_cache`] |
 //!
@@ -45,6 +47,10 @@
 //! * `cli`, on by default: the command line `kv`. It enables `load`.
 //! * `backup`: the module `backup`, for backups and restores.
 //! * `load`: the module `load`, a load generator.
+//! * `blocking`: the module `blocking`, for programs without async.
+//! * `json`: the module `json`, for values as the application's own types. It enables `serde`.
+//! * `object-store`: a [bucket](blobs::Bucket) is an `object_store::ObjectStore`.
+//! * `serde`: [`Revision`] implements `Serialize` and `Deserialize`.
 //!
 //! An application that embeds the client needs none: set `default-features = false`.
 //!
@@ -65,6 +71,8 @@ mod net;
 
 mod api;
 
+pub mod blobs;
+
 pub mod admin;
 
 #[cfg(feature = "backup")]
@@ -83,6 +91,10 @@ pub use admin::status::{
 };
 #[doc(hidden)] // For the server.
 pub use api::backend::Relay;
+#[cfg(feature = "blocking")]
+pub use api::blocking;
+#[cfg(feature = "json")]
+pub use api::json;
 pub use api::{
     backend::DEADLINE_DEFAULT,
     builder::{ClientBuilder, ENDPOINTS_MAX},
@@ -108,17 +120,20 @@ pub use api::{
         write::{Change, Delete, Deleting, Put, Putting, WaitDurable},
     },
     topics,
+    watched_map::{WatchMap, WatchedMap},
 };
+pub use bytes::Bytes;
 pub use kv_core::totals::Totals;
 pub use kv_core::types::{ClusterId, Epoch, KEY_BYTES_MAX, LogIndex, MapVersion, Term, VALUE_BYTES_MAX};
 pub use model::{
     error::{Error, ErrorKind, Outcome, Result},
-    keys::Keys,
+    keys::{KeyOrKeys, Keys},
     partition::Partition,
     types::{
         Consistency, Durability, Entry, Fate, KeyEntry, NodeId, Previous, Read, Receipt, Revision, Secret, ShardId,
         Token,
     },
+    value::IntoValue,
     watch_token::WatchToken,
 };
 #[doc(hidden)] // For the server.

@@ -2,8 +2,13 @@
 //! [`backend`], which may answer from its [`near_cache`].
 
 pub(crate) mod backend;
+#[cfg(feature = "blocking")]
+pub mod blocking;
 pub(crate) mod builder;
 pub(crate) mod client;
+#[cfg(feature = "json")]
+pub mod json;
 pub(crate) mod near_cache;
 pub(crate) mod operations;
 pub mod topics;
+pub(crate) mod watched_map;

@@ -138,7 +138,7 @@ impl Error {
     }
 
     /// With [`ErrorKind::Conflict`] of a transaction: the key of the first requirement that did not hold. Of a lock: its
-    /// name. Otherwise `None`.
+    /// name. With [`ErrorKind::Invalid`] for a value that does not decode: its key, if that is known. Otherwise `None`.
     #[must_use]
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()

@@ -47,7 +47,7 @@ impl Keys {
         range.into()
     }
 
-    /// Only those of these keys that are not below `first`.
+    /// Only those of these keys that are not below `first`. To convert a range, use [`Keys::range`].
     pub fn from(self, first: impl AsRef<[u8]>) -> Self {
         Self { range: self.range.and(Self::range(first..).range) }
     }
@@ -126,5 +126,39 @@ impl<K: AsRef<[u8]>> From<RangeToInclusive<K>> for Keys {
 impl From<RangeFull> for Keys {
     fn from(_: RangeFull) -> Self {
         Self::all()
+    }
+}
+
+/// The argument of [`Client::watch`](crate::Client::watch): [`Keys`], a range, or a text, which names exactly one key.
+///
+/// A text does not convert into [`Keys`], because `scan("user/")` would then compile and find nothing.
+#[diagnostic::on_unimplemented(note = "name the keys with `Keys::key(..)`, `Keys::prefix(..)` or a range")]
+pub trait KeyOrKeys {
+    /// The keys that the argument names.
+    fn keys_of(argument: Self) -> Keys;
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: Into<Keys>> KeyOrKeys for T {
+    fn keys_of(keys: Self) -> Keys {
+        keys.into()
+    }
+}
+
+impl KeyOrKeys for &str {
+    fn keys_of(key: Self) -> Keys {
+        Keys::key(key)
+    }
+}
+
+impl KeyOrKeys for &String {
+    fn keys_of(key: Self) -> Keys {
+        Keys::key(key)
+    }
+}
+
+impl KeyOrKeys for String {
+    fn keys_of(key: Self) -> Keys {
+        Keys::key(key)
     }
 }

@@ -6,4 +6,5 @@ pub(crate) mod operation;
 pub(crate) mod partition;
 pub(crate) mod poison;
 pub(crate) mod types;
+pub(crate) mod value;
 pub(crate) mod watch_token;

@@ -73,6 +73,19 @@ struct State {
     faults: VecDeque<Fault>,
     /// In the order in which the test added them. Used-up failures are removed.
     failures: Vec<Failure>,
+    interruption: Option<Interruption>,
+}
+
+/// See [`MemoryKv::interrupt_after`].
+struct Interruption {
+    operations_left: usize,
+    action: Box<dyn FnOnce() + Send>,
+}
+
+impl std::fmt::Debug for Interruption {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Interruption").field("operations_left", &self.operations_left).finish_non_exhaustive()
+    }
 }
 
 impl MemoryKv {
@@ -94,11 +107,23 @@ impl MemoryKv {
         self.lock().failures.push(failure);
     }
 
-    /// Removes all failures and faults that have not occurred yet.
+    /// Removes all failures, faults and interruptions that have not occurred yet.
     pub fn heal(&self) {
         let mut state = self.lock();
         state.failures.clear();
         state.faults.clear();
+        let interruption = state.interruption.take();
+        // The action may own values whose drop uses the store.
+        drop(state);
+        drop(interruption);
+    }
+
+    /// Lets so many reads and writes pass, and runs `action` just before the next one. The action may use the store. With
+    /// each number in turn, a test puts a crash or a rival between any two steps of an application. A second call replaces
+    /// the first.
+    pub fn interrupt_after(&self, operations: usize, action: impl FnOnce() + Send + 'static) {
+        let _replaced =
+            self.lock().interruption.replace(Interruption { operations_left: operations, action: Box::new(action) });
     }
 
     /// Makes the next call fail, whatever its operation. Faults that were added earlier occur first, one for each call.
@@ -140,6 +165,13 @@ impl MemoryKv {
 impl LocalStore for MemoryKv {
     fn run(&self, operation: Operation) -> Result<Answer> {
         let mut state = self.lock();
+        if let Some(due) = state.interruption.take_if(|next| next.operations_left == 0) {
+            drop(state);
+            (due.action)();
+            state = self.lock();
+        } else if let Some(next) = &mut state.interruption {
+            next.operations_left -= 1;
+        }
         match state.failure(Target::Operation(&operation)) {
             None => state.store.apply(operation),
             Some((error, happens)) => {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod admin;
+mod blobs;
 mod calls;
 #[cfg(feature = "cli")]
 mod cli;
@@ -10,4 +11,5 @@ mod cli_data;
 mod data_failures;
 mod dependencies;
 mod fake;
+mod newcomer;
 mod routing;

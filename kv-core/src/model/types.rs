@@ -74,7 +74,11 @@ number!(/** The id of a shard: one arc of the ring, one Raft group. 0 is the met
 number!(/** The id of a replica, also its raft id. Starts at 1, and is never reused; 0 stands for none. */ ReplicaId);
 number!(/** A Raft term. Every shard starts in term 1. */ Term);
 number!(/** An index in a shard's log. Every shard starts as if it had a snapshot at index 1. */ LogIndex);
-number!(/** A version of a shard's state. Each change of a key gets a higher one. 0 stands for an absent key. */ Revision);
+number!(
+    /// A version of a shard's state. Each change of a key gets a higher one. 0 stands for an absent key.
+    #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize), serde(transparent))]
+    Revision
+);
 number!(/** The version of a shard's row in the map. Grows when its arc or replicas change. Starts at 1. */ Epoch);
 number!(/** The id of a client's session with one shard, which assigns it. Never reused. Starts at 1. */ SessionId);
 number!(/** The number of a write within its session. Starts at 1. */ Sequence);

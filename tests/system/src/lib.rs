@@ -13,6 +13,11 @@ pub struct RustClient;
 #[doc = include_str!("../../../docs/parallel-scans.md")]
 pub struct ParallelScans;
 
+/// Compiles the code of the page on blobs.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/blobs.md")]
+pub struct Blobs;
+
 /// Compiles the program of the tutorial.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/tutorial.md")]

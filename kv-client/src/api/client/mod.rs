@@ -23,6 +23,7 @@ use super::{
 use crate::model::{
     error::{Error, Result},
     types::{Entry, Token},
+    value::IntoValue,
 };
 
 /// A client of one cluster. It is cheap to clone, can be used from many tasks at once, and is closed when its last
@@ -90,7 +91,7 @@ impl Client {
     /// `Invalid` if the key or the value is out of bounds, or if the options exclude each other; `Conflict` if a
     /// condition did not hold; otherwise see [`ErrorKind`](crate::ErrorKind). The write happens at most once;
     /// [`Error::outcome`] says whether it may have happened.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Put {
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Put {
         Put::new(self.backend.clone(), key.as_ref(), value.into())
     }
 

@@ -15,7 +15,7 @@ use crate::{
     },
     model::{
         error::{Error, Result},
-        keys::Keys,
+        keys::{KeyOrKeys, Keys},
     },
 };
 
@@ -54,7 +54,7 @@ impl Client {
         self.scan(Keys::prefix(prefix))
     }
 
-    /// Follows the changes of a range of keys. `.await` returns once the watch has started: every later change will come.
+    /// Follows the changes of one key, or of a range. `.await` returns once the watch has started: every later change will come.
     ///
     /// Each change of a key comes once and in order, also over failures of nodes, moves and splits. Changes of different
     /// shards are not ordered against each other. If the cluster no longer has the changes that the watch needs,
@@ -84,8 +84,8 @@ impl Client {
     /// # Errors
     /// `Invalid` if the range is empty, or the token is that of other keys or another cluster; otherwise as
     /// [`Client::get`]. [`Watching`](crate::Watching) describes the errors after the start.
-    pub fn watch(&self, keys: impl Into<Keys>) -> Watch {
-        Watch::new(self.backend.clone(), keys.into())
+    pub fn watch(&self, keys: impl KeyOrKeys) -> Watch {
+        Watch::new(self.backend.clone(), KeyOrKeys::keys_of(keys))
     }
 
     /// Follows the keys that begin with these bytes. Otherwise the same as [`Client::watch`].
@@ -122,7 +122,8 @@ impl Client {
     ///
     /// The closure may run several times and should have no side effects. A run that will be repeated may see keys of
     /// different moments. Write it as `async |txn| ..`, without `move`: each run borrows what it needs. For a closure with
-    /// errors of its own, use [`Client::try_transaction`].
+    /// errors of its own, use [`Client::try_transaction`]. To move a value in or to count the runs, do that before the
+    /// `async` block: `|txn| { runs += 1; let name = name.clone(); async move { .. } }`.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

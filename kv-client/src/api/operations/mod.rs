@@ -4,7 +4,7 @@ pub(crate) mod bulk;
 pub(crate) mod expiry;
 pub(crate) mod get;
 pub(crate) mod lock;
-mod rounds;
+pub(crate) mod rounds;
 pub(crate) mod scan;
 pub(crate) mod transaction;
 pub(crate) mod update;

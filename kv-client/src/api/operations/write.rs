@@ -43,7 +43,7 @@ pub type Put = Change<Putting>;
 pub type Delete = Change<Deleting>;
 
 impl<What> Change<What> {
-    fn of(backend: Backend, key: &[u8], action: Result<Action>) -> Self {
+    pub(crate) fn of(backend: Backend, key: &[u8], action: Result<Action>) -> Self {
         let write = key_of(key).and_then(|key| {
             Ok(Write { key, action: action?, condition: Condition::Always, return_previous: false, durability: None })
         });

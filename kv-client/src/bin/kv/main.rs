@@ -20,7 +20,7 @@ use commands::{
     bench,
     cluster::{config, doctor, maintenance, nodes, shards, status, users},
     context,
-    data::{count, export, import, keys, lock, scan, txn, watch},
+    data::{blob, count, export, import, keys, lock, scan, txn, watch},
     topics::{consume, manage, publish, subscribe},
 };
 use output::{Output, exit::Exit};
@@ -86,6 +86,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
             let source = import::open(&wanted)?;
             import::run(args.common.connect().await?, wanted, source, &output).await
         }
+        Command::Blob(command) => blob::run(&args.common, command, &output).await,
         Command::Backup(command) => commands::backup::run(&args.common, command, &output).await,
         Command::Restore(wanted) => commands::backup::restore::run(&args.common, wanted, &output).await,
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,

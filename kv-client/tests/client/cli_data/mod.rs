@@ -3,6 +3,7 @@
 //! No test sleeps for a fixed time. Each waits for a line or a state, with a limit that only a broken build reaches.
 
 mod backups;
+mod blobs;
 mod files;
 mod keys;
 mod operating;

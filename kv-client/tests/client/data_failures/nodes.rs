@@ -90,3 +90,18 @@ async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending(
     cluster.store.lock().watches.push_back(vec![started(0), puts(1, 1)]);
     assert!(matches!(soon(watching.next()).await, Some(Ok(Event::Put(_)))));
 }
+
+#[tokio::test]
+async fn a_watched_map_never_shows_half_a_listing() {
+    let cluster = Cluster::start(1);
+    let news = |news: v1::WatchNews| v1::WatchResponse { news: news.into(), ..started(1) };
+    let denied = || failed(v1::ErrorKind::Invalid, true);
+    cluster.store.lock().watches.extend([
+        vec![started(0), puts(1, 1), news(v1::WatchNews::Synced)],
+        vec![started(1), news(v1::WatchNews::HistoryLost), puts(2, 2), denied()],
+        vec![denied()],
+    ]);
+    let mut map = soon(cluster.client().await.watched_map("")).await.unwrap();
+    assert_eq!(soon(map.changed()).await.unwrap_err().kind(), ErrorKind::Denied);
+    assert_eq!(map.get("a").unwrap().revision, Revision(1));
+}

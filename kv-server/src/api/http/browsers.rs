@@ -36,8 +36,10 @@ const PROTECTIONS: [(&str, &str); 5] = [
     ("vary", "origin"),
 ];
 /// Further headers for a configured origin. Its credentials are the user's certificate.
-const SHARING: [(&str, &str); 2] =
-    [("access-control-allow-credentials", "true"), ("access-control-expose-headers", "etag, retry-after, kv-age-ms")];
+const SHARING: [(&str, &str); 2] = [
+    ("access-control-allow-credentials", "true"),
+    ("access-control-expose-headers", "etag, retry-after, kv-age-ms, kv-ttl-ms"),
+];
 /// The answer to a preflight of a configured origin.
 const PREFLIGHT: [(&str, &str); 3] = [
     ("access-control-allow-methods", "GET, HEAD, PUT, PATCH, DELETE"),

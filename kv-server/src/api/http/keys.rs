@@ -1,4 +1,4 @@
-//! Reads, writes and deletes one key, changes its deadline, and waits for its next change.
+//! Reads, writes and deletes one key, adds to it, changes its deadline, and waits for its next change.
 //!
 //! Writes are sync whatever the cluster's default is, because only then does the answer have a revision. They have no
 //! session, so the node repeats none whose outcome is unknown.
@@ -34,12 +34,18 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Answers a GET or a HEAD.
 pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
-    call.query.allow("a read of a key", &["key", "consistency", "wait", "timeout"])?;
+    call.query.allow("a read of a key", &["key", "consistency", "wait", "with_ttl", "timeout"])?;
     let (condition, (consistency, age_ms_max)) = (Condition::of(&call.head.headers)?, call.query.consistency()?);
     let request = v1::GetRequest { key: key.as_bytes().clone(), consistency: consistency.into(), age_ms_max };
     let is_linearizable = consistency == v1::Consistency::Linearizable;
+    let (with_ttl, mut ttl) = (call.query.switch("with_ttl")?, None);
     let read = match call.query.duration("wait", WAIT_MAX)? {
+        None if with_ttl => read_with_ttl(&call, request).await.map(|v1::GetTtlResponse { entry, ttl_ms }| {
+            ttl = Some([("kv-ttl-ms", ttl_ms.map_or_else(|| "none".to_owned(), |ttl_ms| ttl_ms.to_string()))]);
+            v1::GetResponse { entry, ..Default::default() }
+        }),
         None => read(&call, &request).await,
+        Some(_) if with_ttl => Err(Error::invalid("the request has both `wait` and `with_ttl`; leave one out")),
         Some(_) if matches!(condition, Condition::Always | Condition::At(_)) => Err(Error::invalid(
             "`wait` needs If-None-Match with the ETag that you have, or with \"0\" if the key is absent",
         )),
@@ -51,16 +57,24 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
     let Some(v1::Entry { revision, value }) = entry else { return Ok((age, problem::absent()).into_response()) };
     match condition {
         _ if condition.holds(revision) => {
-            Ok((age, etag(revision), [(header::CONTENT_TYPE, "application/octet-stream")], value).into_response())
+            Ok((age, ttl, etag(revision), [(header::CONTENT_TYPE, "application/octet-stream")], value).into_response())
         }
         Condition::At(_) => Err(Error::conflict(Revision(revision)).into()),
-        _ => Ok((StatusCode::NOT_MODIFIED, age, etag(revision), ()).into_response()),
+        _ => Ok((StatusCode::NOT_MODIFIED, age, ttl, etag(revision), ()).into_response()),
     }
 }
 
 async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetResponse, Error> {
     match call.gateway.call(&call.caller, timeout(call)?, Operation::Get(request.clone())).await? {
         Answered::Get(response) => Ok(response),
+        _ => Err(mismatch()),
+    }
+}
+
+/// A plain read does not use this operation: its answer has no age, and release 0.1.0 refuses it.
+async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::GetTtlResponse, Error> {
+    match call.gateway.call(&call.caller, timeout(call)?, Operation::GetTtl(request)).await? {
+        Answered::GetTtl(response) => Ok(response),
         _ => Err(mismatch()),
     }
 }
@@ -141,6 +155,34 @@ pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem>
     match write(&call, Operation::Renew(renew)).await {
         Err(error) if error.kind() == ErrorKind::Conflict && if_revision == 0 => Ok(problem::absent().into_response()),
         written => Ok(written.map(|written| (etag(written.revision), json::response(&written)))?.into_response()),
+    }
+}
+
+/// Answers a POST with `increment`. Proxies and libraries repeat a PUT by themselves, which would count twice.
+pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<Response, Problem> {
+    call.query.allow("an increment", &["key", "increment", "ttl", "timeout"])?;
+    if !body.is_empty() {
+        return Err(Problem::invalid("an increment takes no body; give the number as in ?increment=5"));
+    }
+    if Condition::of(&call.head.headers)? != Condition::Always {
+        return Err(Problem::invalid("an increment takes no condition; leave If-Match and If-None-Match out"));
+    }
+    // The `+` of `increment=+5` arrives as a space.
+    let number = |text: &str| {
+        text.trim_start().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())
+    };
+    let increment = v1::IncrementRequest {
+        key: key.as_bytes().clone(),
+        by: call.query.read("increment", number)?.unwrap_or(0),
+        ttl_ms: call.query.read("ttl", ttl_millis)?.unwrap_or(0),
+        session: None,
+    };
+    match call.gateway.call(&call.caller, timeout(&call)?, Operation::Increment(increment)).await? {
+        Answered::Increment(v1::IncrementResponse { value, revision }) => {
+            Ok((etag(revision), json::response(&serde_json::json!({ "revision": revision, "value": value })))
+                .into_response())
+        }
+        _ => Err(mismatch().into()),
     }
 }
 

@@ -163,7 +163,13 @@ impl Api {
             (Some(key), &Method::GET | &Method::HEAD) => keys::get(call, key).await,
             (Some(key), &Method::DELETE) => keys::delete(call, key).await,
             (Some(key), &Method::PATCH) => keys::patch(call, key).await,
-            (Some(_), _) => Err(Problem::method("GET, HEAD, PUT, PATCH, DELETE", "write a key with PUT")),
+            (Some(key), &Method::POST) if call.query.bytes("increment").is_some() => {
+                keys::increment(call, key, &body).await
+            }
+            (Some(_), _) => Err(Problem::method(
+                "GET, HEAD, PUT, PATCH, DELETE",
+                "write a key with PUT, or add to a counter with POST and ?increment=1",
+            )),
             (None, &Method::GET) if path == "/v1/watch" => events::watch(call).await,
             (None, _) if path == "/v1/watch" => Err(Problem::method("GET", "a watch only reads")),
             (None, &Method::GET | &Method::HEAD) => listing::page(call).await,

@@ -36,6 +36,42 @@ async fn any_node_serves_any_key_and_value_and_grpc_sees_the_same() {
 }
 
 #[tokio::test]
+async fn a_post_adds_to_a_counter_and_a_refused_one_changes_nothing() {
+    let (_cluster, caller) = start(1).await;
+    assert_eq!(caller.ask("POST /v1/keys/n?increment=+5&timeout=60").await.expect(200).json()["value"], 5);
+    let counted = caller.ask("POST /v1/keys?key=n&increment=-7&timeout=60").await.expect(200);
+    assert_eq!(counted.json()["value"], -2);
+    for wrong in ["", "1.5", "one", "9223372036854775808"] {
+        caller.ask(&format!("POST /v1/keys/n?increment={wrong}")).await.refused(400, "whole number");
+    }
+    caller.ask("POST /v1/keys/n?increment=-9223372036854775807&timeout=60").await.expect(400);
+    caller.send("POST /v1/keys/n?increment=1", "5").await.refused(400, "no body");
+    caller.with("if-none-match: *").ask("POST /v1/keys/n?increment=1").await.refused(400, "no condition");
+    // A form of any page can send a POST without a preflight.
+    caller.with("origin: https://other.example.com").ask("POST /v1/keys/n?increment=1").await.expect(403);
+    let read = caller.ask("GET /v1/keys/n").await.expect(200);
+    assert_eq!((read.text().as_str(), read.header("etag")), ("-2", counted.header("etag")));
+    caller.put("text", "five").await;
+    caller.ask("POST /v1/keys/text?increment=1&timeout=60").await.expect(400);
+}
+
+#[tokio::test]
+async fn a_header_shows_the_time_to_live_and_its_renewal() {
+    let (_cluster, caller) = start(1).await;
+    let left = async || caller.ask("GET /v1/keys/n?with_ttl").await.expect(200).header("kv-ttl-ms").unwrap().to_owned();
+    caller.ask("POST /v1/keys/n?increment=1&ttl=1h&timeout=60").await.expect(200);
+    assert!((1..=3_600_000).contains(&left().await.parse::<u64>().unwrap()));
+    caller.ask("PATCH /v1/keys/n?ttl=7d&timeout=60").await.expect(200);
+    assert!(left().await.parse::<u64>().unwrap() > 3_600_000);
+    caller.ask("PATCH /v1/keys/n?ttl=none&timeout=60").await.expect(200);
+    assert_eq!(left().await, "none");
+    let knowing = caller.with("if-none-match: *");
+    assert_eq!(knowing.ask("GET /v1/keys/n?with_ttl").await.expect(304).header("kv-ttl-ms"), Some("none"));
+    knowing.ask("GET /v1/keys/n?with_ttl&wait=1s").await.refused(400, "leave one out");
+    assert_eq!(caller.ask("GET /v1/keys/absent?with_ttl").await.expect(404).header("kv-ttl-ms"), None);
+}
+
+#[tokio::test]
 async fn a_deadline_is_kept_set_and_removed() {
     let (_cluster, caller) = start(1).await;
     let left = async || caller.ask("GET /v1/keys?prefix=k").await.expect(200).json()["entries"][0]["ttl_ms"].as_u64();

@@ -29,6 +29,8 @@ async fn each_caller_has_exactly_its_rights() {
         ("PUT /v1/keys/a%2Fk?timeout=60", [401, 401, 403, 403, 200]),
         ("PUT /v1/keys?key=a/k&ttl=1h&timeout=60", [401, 401, 403, 403, 200]),
         ("GET /v1/keys/a%2Fk", [401, 401, 200, 403, 200]),
+        ("GET /v1/keys/a%2Fk?with_ttl", [401, 401, 200, 403, 200]),
+        ("POST /v1/keys/a%2Fn?increment=1&timeout=60", [401, 401, 403, 403, 200]),
         ("GET /v1/keys?prefix=a/", [401, 401, 200, 403, 200]),
         ("GET /v1/keys?prefix=a", [401, 401, 403, 403, 403]),
         ("GET /v1/keys?from=a/", [401, 401, 403, 403, 403]),

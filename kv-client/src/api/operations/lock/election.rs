@@ -21,6 +21,7 @@ use crate::{
         error::Result,
         keys::Keys,
         types::{Consistency, Entry},
+        value::IntoValue,
     },
 };
 
@@ -42,7 +43,7 @@ impl Election {
     ///
     /// # Errors
     /// As [`Client::lock`](crate::Client::lock).
-    pub fn campaign(&self, value: impl Into<Bytes>) -> Lock {
+    pub fn campaign(&self, value: impl IntoValue) -> Lock {
         Lock::new(self.backend.clone(), &self.name).value(value)
     }
 

@@ -29,6 +29,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         keys::Keys,
         types::{Consistency, Durability, Revision},
+        value::IntoValue,
     },
     net::claim::{Claim, Moment},
 };
@@ -89,7 +90,7 @@ impl Lock {
     /// Sets the value of the lock's key, such as the holder's name. If it is not set, the value is a random text. Only by
     /// that can a contender recognize its own put after an unknown outcome; with another value it waits until the put's
     /// time to live has ended.
-    pub fn value(mut self, value: impl Into<Bytes>) -> Self {
+    pub fn value(mut self, value: impl IntoValue) -> Self {
         (self.value, self.is_unique) = (value.into(), false);
         self
     }

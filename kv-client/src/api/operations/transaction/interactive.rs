@@ -39,6 +39,7 @@ use crate::{
         operation::{key_of, ttl_of},
         poison::lock,
         types::{Consistency, Entry, Revision},
+        value::IntoValue,
     },
 };
 
@@ -181,18 +182,18 @@ impl Txn {
     }
 
     /// Writes a key, without a time to live: it becomes permanent.
-    pub fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+    pub fn put(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
         self.write(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever))));
     }
 
     /// Writes a key with a time to live, which counts from the commit or a little later.
-    pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) {
+    pub fn put_with_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) {
         self.write(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For))));
     }
 
     /// Writes a key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does. After an earlier write of the key in
     /// this run, it keeps the deadline which that one gave.
-    pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+    pub fn put_keeping_ttl(&self, key: impl AsRef<[u8]>, value: impl IntoValue) {
         let earlier =
             lock(&self.notes).commit.steps.mutations.iter().find(|one| one.key.as_bytes() == key.as_ref()).cloned();
         let lifetime = earlier.map_or(Lifetime::Kept, |earlier| earlier.put.unwrap_or_default().1);

@@ -26,6 +26,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         operation::{Answer, Operation, key_of, ttl_of, unexpected_answer},
         types::{Entry, Revision},
+        value::IntoValue,
     },
     net::claim::Claim,
 };
@@ -81,17 +82,17 @@ impl Transaction {
     }
 
     /// Writes the key, without a time to live: it becomes permanent.
-    pub fn put(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+    pub fn put(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Forever)))))
     }
 
     /// Writes the key with a time to live, as [`Put::ttl`](crate::Put::ttl) does.
-    pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>, ttl: Duration) -> Self {
+    pub fn put_with_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue, ttl: Duration) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), ttl_of(ttl).map(Lifetime::For)))))
     }
 
     /// Writes the key and keeps its deadline, as [`Put::keep_ttl`](crate::Put::keep_ttl) does.
-    pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+    pub fn put_keeping_ttl(self, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         self.write(mutation(key.as_ref(), Some((value.into(), Ok(Lifetime::Kept)))))
     }
 

@@ -22,6 +22,7 @@ use crate::{
         },
         context::ContextCommand,
         data::{
+            blob::BlobCommand,
             count::Count,
             import::Import,
             keys::{Del, Get, Put},
@@ -89,6 +90,9 @@ pub(crate) enum Command {
     Export(options::Range),
     /// Write the keys of an export to the cluster
     Import(Import),
+    /// Store, fetch, list and delete files of any size
+    #[command(subcommand)]
+    Blob(BlobCommand),
     /// Back the cluster up to a directory or an object store; list and verify backups
     Backup(BackupCommand),
     /// Restore a backup into an empty cluster, or the keys with a prefix into any

@@ -91,10 +91,25 @@ pub(crate) fn report(message: &str, is_done: bool, output: &Output) -> Result<()
 /// A count of keys on standard error, with a bar if their number is known. It shows only on a terminal, and goes when
 /// it is dropped.
 pub(crate) fn bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
-    let (bar, template) = match total {
-        Some(total) => (ProgressBar::new(total), "{prefix} [{bar:30}] {human_pos} of {human_len} keys, {eta} left"),
-        None => (ProgressBar::no_length(), "{prefix}: {human_pos} keys"),
-    };
+    match total {
+        Some(total) => {
+            styled(ProgressBar::new(total), doing, "{prefix} [{bar:30}] {human_pos} of {human_len} keys, {eta} left")
+        }
+        None => styled(ProgressBar::no_length(), doing, "{prefix}: {human_pos} keys"),
+    }
+}
+
+/// The same as [`bar`], for bytes.
+pub(crate) fn bytes_bar(doing: &'static str, total: Option<u64>) -> ProgressBar {
+    match total {
+        Some(total) => {
+            styled(ProgressBar::new(total), doing, "{prefix} [{bar:20}] {bytes} of {total_bytes}, {eta} left")
+        }
+        None => styled(ProgressBar::no_length(), doing, "{prefix}: {bytes}, {bytes_per_sec}"),
+    }
+}
+
+fn styled(bar: ProgressBar, doing: &'static str, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
     bar.with_style(style).with_prefix(doing).with_finish(ProgressFinish::AndClear)
 }

@@ -11,7 +11,7 @@ async fn the_examples_do_what_they_say() {
     let cluster = cluster(3).await;
     let addresses: Vec<_> = cluster.nodes().map(|node| address(&cluster, node)).collect();
     let python = std::env::var("KV_PYTHON").unwrap_or_else(|_| "python3".to_owned());
-    for example in ["kv_put_get.py", "kv_write_once.py"] {
+    for example in ["kv_put_get.py", "kv_write_once.py", "kv_lock.py", "kv_watch.py"] {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python").join(example);
         let mut command = Command::new(&python);
         command.arg(path).args(&addresses);

@@ -1,5 +1,6 @@
 //! Commands that read and write keys.
 
+pub(crate) mod blob;
 pub(crate) mod count;
 #[cfg(test)]
 mod damaged;

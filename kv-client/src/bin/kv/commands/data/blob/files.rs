@@ -1,0 +1,127 @@
+//! The local end of a transfer: a file, or `-` for a standard stream.
+//!
+//! Other threads read and write, so the client serves its connections and renews its lease while a pipe stalls.
+
+use std::{
+    fs::{self, File, Permissions},
+    io::{self, IsTerminal, Read, Write},
+    os::{fd::AsFd, unix::fs::PermissionsExt},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use futures_util::{Stream, stream};
+use kv_client::{Bytes, blobs::PIECE_BYTES};
+use tempfile::TempPath;
+use tokio::task::spawn_blocking;
+
+use crate::output::{exit::Exit, shown};
+
+/// The input of `blob put`.
+pub(super) struct Source {
+    file: File,
+    /// `None` for a pipe.
+    pub(super) size: Option<u64>,
+}
+
+impl Source {
+    pub(super) fn open(path: &Path) -> Result<Self, Exit> {
+        let open = || {
+            let file =
+                if is_standard(path) { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
+            match file.metadata()? {
+                metadata if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
+                metadata => Ok(Self { file, size: metadata.is_file().then_some(metadata.len()) }),
+            }
+        };
+        open().map_err(|error: io::Error| Exit::Usage(format!("{} can't be read: {error}", name(path))))
+    }
+
+    /// The bytes in whole pieces, which the client need not copy.
+    pub(super) fn chunks(self) -> impl Stream<Item = io::Result<Vec<u8>>> {
+        stream::try_unfold(Some(self.file), |file| async {
+            let Some(file) = file else { return Ok(None) };
+            let mut chunk = Vec::with_capacity(PIECE_BYTES);
+            let read = spawn_blocking(move || {
+                let is_full = (&file).take(PIECE_BYTES as u64).read_to_end(&mut chunk)? == PIECE_BYTES;
+                Ok(Some((chunk, is_full.then_some(file))))
+            });
+            read.await?
+        })
+    }
+}
+
+/// The output of `blob get`. A regular file is written under another name, and renamed when it is whole.
+pub(super) struct Sink {
+    file: Arc<File>,
+    path: PathBuf,
+    temporary: Option<TempPath>,
+}
+
+impl Sink {
+    pub(super) async fn open(path: &Path) -> Result<Self, Exit> {
+        // Opening a named pipe waits for its reader.
+        let owned = path.to_owned();
+        let opened = async { spawn_blocking(move || Self::create(owned)).await? };
+        opened.await.map_err(|error| not_written(path, &error))
+    }
+
+    fn create(path: PathBuf) -> io::Result<Self> {
+        let (file, temporary) = match fs::symlink_metadata(&path).ok() {
+            _ if is_standard(&path) => (io::stdout().as_fd().try_clone_to_owned()?.into(), None),
+            // A rename would replace the device, the pipe or the link itself.
+            Some(old) if !old.is_file() => (File::create(&path)?, None),
+            old => {
+                let mode = old.map_or(0o666, |old| old.permissions().mode() & 0o777);
+                let mut builder = tempfile::Builder::new();
+                builder.prefix(".kv-blob-").permissions(Permissions::from_mode(mode));
+                let (file, temporary) = builder.tempfile_in(path.parent().unwrap_or(&path))?.into_parts();
+                (file, Some(temporary))
+            }
+        };
+        Ok(Self { file: Arc::new(file), path, temporary })
+    }
+
+    pub(super) fn is_terminal(&self) -> bool {
+        self.file.is_terminal()
+    }
+
+    /// A sentence on the output after a failure.
+    pub(super) fn state(&self) -> &'static str {
+        if self.temporary.is_some() { "The file is unchanged." } else { "The output is incomplete; discard it." }
+    }
+
+    pub(super) async fn write(&mut self, chunk: Bytes) -> Result<(), Exit> {
+        let chunk = if self.is_terminal() { escaped(&chunk) } else { chunk };
+        let mut file = self.file.clone();
+        let written = async { spawn_blocking(move || file.write_all(&chunk)).await? };
+        written.await.map_err(|error| not_written(&self.path, &error))
+    }
+
+    pub(super) fn finish(self) -> Result<(), Exit> {
+        let Some(temporary) = self.temporary else { return Ok(()) };
+        let renamed = self.file.sync_all().and_then(|()| Ok(temporary.persist(&self.path)?));
+        renamed.map_err(|error| not_written(&self.path, &error))
+    }
+}
+
+/// Lines without the control characters that a terminal would obey.
+fn escaped(chunk: &[u8]) -> Bytes {
+    chunk.split(|byte| *byte == b'\n').map(shown).collect::<Vec<_>>().join("\n").into()
+}
+
+fn is_standard(path: &Path) -> bool {
+    path.as_os_str() == "-"
+}
+
+fn name(path: &Path) -> String {
+    shown(path.as_os_str().as_encoded_bytes())
+}
+
+fn not_written(path: &Path, error: &io::Error) -> Exit {
+    match error.kind() {
+        io::ErrorKind::BrokenPipe => Exit::OutputClosed,
+        _ if is_standard(path) => Exit::Failure(format!("standard output: {error}")),
+        _ => Exit::Failure(format!("{} can't be written: {error}", name(path))),
+    }
+}

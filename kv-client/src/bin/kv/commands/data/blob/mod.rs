@@ -1,0 +1,255 @@
+//! `blob`: stores, fetches, lists and deletes files of any size.
+
+mod files;
+
+use std::{
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use futures_util::StreamExt;
+use kv_client::{
+    Error, ErrorKind, Outcome, Revision,
+    blobs::{Blob, Bucket, GRACE_DEFAULT},
+};
+use kv_core::codec::hex;
+use serde_json::{Value, json};
+
+use self::files::{Sink, Source};
+use crate::{
+    options::{Common, typed},
+    output::{Format, Output, bytes, exit::Exit, json_line, progress, shown},
+};
+
+/// `ls` writes at most so many lines at once.
+const LINES_AT_ONCE: usize = 1_000;
+
+/// The commands on blobs.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum BlobCommand {
+    /// Store a file; readers see the old blob until the new one is whole
+    Put {
+        /// The blob
+        #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
+        blob: Place,
+        /// The file, or - for standard input
+        file: PathBuf,
+        /// Only if the blob is absent
+        #[arg(long, conflicts_with = "if_revision")]
+        if_absent: bool,
+        /// Only if the blob is at this revision
+        #[arg(long, value_name = "REVISION")]
+        if_revision: Option<u64>,
+        #[command(flatten)]
+        grace: Grace,
+    },
+    /// Fetch a blob
+    Get {
+        /// The blob
+        #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
+        blob: Place,
+        /// The file, which is replaced once all bytes have come; or - for standard output
+        #[arg(default_value = "-")]
+        file: PathBuf,
+        /// Only these bytes, counted from 0 and with both ends: 0-99, or 100- for the rest
+        #[arg(long, value_name = "FIRST-LAST", value_parser = range)]
+        range: Option<RangeInclusive<u64>>,
+    },
+    /// List blobs in byte order
+    Ls {
+        /// The bucket, and the beginning of the names
+        #[arg(value_name = "BUCKET[/PREFIX]")]
+        prefix: String,
+    },
+    /// Delete a blob
+    Rm {
+        /// The blob
+        #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
+        blob: Place,
+        /// Only if the blob is at this revision
+        #[arg(long, value_name = "REVISION")]
+        if_revision: Option<u64>,
+        #[command(flatten)]
+        grace: Grace,
+    },
+    /// Delete the pieces of replaced, deleted and abandoned blobs whose grace time is over
+    Gc {
+        /// The bucket
+        bucket: String,
+        /// Also look for pieces that nothing names, as `kv restore --prefix` can leave them
+        #[arg(long)]
+        deep: bool,
+        #[command(flatten)]
+        grace: Grace,
+    },
+}
+
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct Grace {
+    /// How long the pieces stay that this command turns into garbage, so that readers can finish; 15m by default
+    #[arg(long, value_name = "TIME", value_parser = typed::duration)]
+    grace: Option<Duration>,
+}
+
+/// A bucket, and a name in it.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    bucket: String,
+    name: String,
+}
+
+fn blob(text: &str) -> Result<Place, &'static str> {
+    match text.split_once('/') {
+        Some((bucket, name)) if !name.is_empty() => Ok(Place { bucket: bucket.to_owned(), name: name.to_owned() }),
+        _ => Err("write the bucket and the name, as in photos/cat.jpg"),
+    }
+}
+
+fn range(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
+    let read = |(first, last): (&str, &str)| {
+        Some(first.parse().ok()?..=if last.is_empty() { u64::MAX } else { last.parse().ok()? })
+    };
+    text.split_once('-')
+        .and_then(read)
+        .filter(|range| !range.is_empty())
+        .ok_or("write the first byte and the last, as in 0-99, or 100- for the rest")
+}
+
+/// Runs a command on blobs.
+pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) -> Result<(), Exit> {
+    let open = async |bucket: &str, Grace { grace }| {
+        common.connect().await.map(|client| client.blobs(bucket).grace(grace.unwrap_or(GRACE_DEFAULT)))
+    };
+    match command {
+        BlobCommand::Put { blob, file, if_absent, if_revision, grace } => {
+            let (source, condition) = (Source::open(&file)?, if_revision.or(if_absent.then_some(0)));
+            put(open(&blob.bucket, grace).await?, &blob.name, source, condition, output).await
+        }
+        BlobCommand::Get { blob, file, range } => {
+            let bucket = open(&blob.bucket, Grace::default()).await?;
+            // An interrupt must drop the sink, which removes its temporary file.
+            tokio::select! {
+                ended = get(bucket, &blob.name, range.unwrap_or(0..=u64::MAX), &file) => ended,
+                _interrupted = tokio::signal::ctrl_c() => Err(Exit::Failure("interrupted".to_owned())),
+            }
+        }
+        BlobCommand::Ls { prefix } => {
+            let (bucket, prefix) = prefix.split_once('/').unwrap_or((&prefix, ""));
+            list(open(bucket, Grace::default()).await?, prefix, output).await
+        }
+        BlobCommand::Rm { blob, if_revision, grace } => {
+            let mut delete = open(&blob.bucket, grace).await?.delete(&blob.name);
+            if let Some(revision) = if_revision {
+                delete = delete.if_revision(Revision(revision));
+            }
+            let existed = delete.await.map_err(not_written)?;
+            let sentence = if existed { "deleted" } else { "the blob was absent" };
+            report(output, sentence, &json!({ "deleted": existed }), existed.into())
+        }
+        BlobCommand::Gc { bucket, deep, grace } => {
+            collect(open(bucket.trim_end_matches('/'), grace).await?, deep, output).await
+        }
+    }
+}
+
+async fn put(bucket: Bucket, name: &str, source: Source, condition: Option<u64>, output: &Output) -> Result<(), Exit> {
+    let bar = progress::bytes_bar("storing", source.size);
+    let mut put = bucket.put_stream(name, source.chunks()).on_progress(move |stored| bar.set_position(stored));
+    if let Some(revision) = condition {
+        put = put.if_revision(Revision(revision));
+    }
+    let blob = put.await.map_err(not_written)?;
+    report(output, &format!("{} at revision {}", bytes(blob.size), blob.revision), &as_json(&blob), blob.revision.0)
+}
+
+async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path) -> Result<(), Exit> {
+    let absent = || Exit::Status(3, Some("the blob is absent".to_owned()));
+    let mut download = bucket.get(name).await?.ok_or_else(absent)?.range(range);
+    let mut sink = Sink::open(file).await?;
+    let bar = (!sink.is_terminal()).then(|| progress::bytes_bar("fetching", Some(download.remaining())));
+    while let Some(chunk) = download.next().await {
+        let chunk = chunk.map_err(|error| match error.kind() {
+            // The usual advice for this kind is about replicas.
+            ErrorKind::Corrupt => Exit::Failure(format!("{error}\n    {}", sink.state())),
+            _ => Exit::stopped(error, sink.state()),
+        })?;
+        bar.iter().for_each(|bar| bar.inc(chunk.len() as u64));
+        sink.write(chunk).await?;
+    }
+    sink.finish()
+}
+
+async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit> {
+    let row =
+        |[modified, size, revision, name]: [&str; 4]| format!("{modified:20}  {size:>8}  {revision:>8}  {name}\n");
+    let mut header = (output.format == Format::Table).then(|| row(["MODIFIED", "SIZE", "REVISION", "NAME"]));
+    // No request is under way between two parts, so a slow reader lets no deadline pass.
+    let mut parts = bucket.list(prefix).chunks(LINES_AT_ONCE);
+    while let Some(part) = parts.next().await {
+        let mut text = header.take().unwrap_or_default().into_bytes();
+        for blob in part {
+            let blob = blob?;
+            match output.format {
+                Format::Table => text.extend(
+                    row([
+                        &modified(&blob),
+                        &bytes(blob.size),
+                        &blob.revision.to_string(),
+                        &shown(blob.name.as_bytes()),
+                    ])
+                    .bytes(),
+                ),
+                Format::Json => json_line(&mut text, &as_json(&blob)),
+                Format::Raw => {
+                    output.raw_line(&mut text, &[blob.name.as_bytes(), blob.size.to_string().as_bytes()], None)
+                }
+            }
+        }
+        output.part(text).await?;
+    }
+    if header.is_some() { output.line("no blobs") } else { Ok(()) }
+}
+
+async fn collect(bucket: Bucket, is_deep: bool, output: &Output) -> Result<(), Exit> {
+    let bar = progress::bar("deleting pieces", None);
+    let collect = bucket.collect_garbage().on_progress(move |pieces| bar.set_position(pieces));
+    let collect = if is_deep { collect.deep() } else { collect };
+    let done = collect.await.map_err(|error| Exit::stopped(error, "It is safe to run the command again."))?;
+    let (pieces, uploads, waiting) = (done.pieces, done.uploads, done.waiting);
+    let sentence = format!("pieces deleted: {pieces}; uploads removed: {uploads}; not due yet: {waiting}");
+    report(output, &sentence, &json!({ "pieces": pieces, "uploads": uploads, "waiting": waiting }), pieces)
+}
+
+fn report(output: &Output, sentence: &str, object: &Value, raw: u64) -> Result<(), Exit> {
+    match output.format {
+        Format::Table => output.line(format!("OK  {sentence}")),
+        Format::Raw => output.line(raw),
+        Format::Json => {
+            let mut line = Vec::new();
+            json_line(&mut line, object);
+            output.bytes(&line)
+        }
+    }
+}
+
+fn not_written(error: Error) -> Exit {
+    match error.outcome() {
+        Outcome::NotApplied => Exit::stopped(error, "The blob is unchanged."),
+        Outcome::Unknown => Exit::stopped(error, "`kv blob ls -o json` shows the blob with its SHA-256."),
+    }
+}
+
+fn modified(blob: &Blob) -> String {
+    humantime::format_rfc3339_seconds(blob.modified).to_string()
+}
+
+fn as_json(blob: &Blob) -> Value {
+    json!({
+        "name": blob.name,
+        "size": blob.size,
+        "sha256": hex(&blob.sha256),
+        "modified": modified(blob),
+        "revision": blob.revision.0,
+    })
+}

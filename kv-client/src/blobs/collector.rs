@@ -1,0 +1,239 @@
+//! Deletes the pieces that belong to no blob.
+//!
+//! Once the timer of a registration is gone, a collector takes it one step further. It marks an abandoned upload as garbage, with
+//! a new timer. It deletes the pieces of garbage, and the registration last. So any number of collectors may run at once, and
+//! each may die at any step.
+
+use std::{collections::BTreeSet, fmt};
+
+use futures_util::{StreamExt, TryStreamExt, future::BoxFuture};
+
+use super::{
+    Blob, Bucket, OnProgress, PIECE_BYTES, is_conflict,
+    layout::{Registration, Stage, UploadId},
+};
+use crate::{
+    api::operations::transaction::Transaction,
+    model::{
+        error::{ErrorKind, Result},
+        keys::Keys,
+        types::{Durability, Revision},
+    },
+};
+
+/// A collector has so many deletes under way.
+const DELETES_AT_ONCE: usize = 64;
+/// A writer looks at so many registrations. Its own commit adds at most one.
+const WRITER_REGISTRATIONS_MAX: u64 = 8;
+/// A writer deletes at most so many pieces, and two more for each that it has written.
+const WRITER_PIECES_MAX: u64 = 256;
+
+/// The result of a collection.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Collected {
+    /// The pieces that it deleted.
+    pub pieces: u64,
+    /// The uploads that it removed completely.
+    pub uploads: u64,
+    /// The uploads that it left for a later collection, because their lease or their grace time still runs, or a disk is full.
+    pub waiting: u64,
+}
+
+impl Bucket {
+    /// Deletes all garbage whose [grace](Bucket::grace) is over, and begins the grace of abandoned uploads. Each put does a
+    /// part of this by itself. The collection is safe beside writers, readers and other collections.
+    ///
+    /// # Errors
+    /// As [`Client::delete`](crate::Client::delete). Whatever the outcome, it is safe to collect again.
+    pub fn collect_garbage<'a>(&self) -> Collect<'a> {
+        Collect {
+            bucket: self.clone(),
+            is_deep: false,
+            pieces_max: u64::MAX,
+            on_progress: Box::new(drop),
+            done: Collected::default(),
+        }
+    }
+
+    /// The share of a writer. It begins at its own random id, so that garbage which is not due yet hides no other for long.
+    pub(super) async fn collect_some(&self, written: &Blob) {
+        let pieces_max = WRITER_PIECES_MAX + 2 * written.size.div_ceil(PIECE_BYTES as u64);
+        let mut collect = Collect { pieces_max, ..self.collect_garbage() };
+        let (all, own) = (Keys::prefix(self.registration_key("")), self.registration_key(written.upload));
+        let collected = async {
+            let mut entries = self.scan(all.clone().from(&own)).limit(WRITER_REGISTRATIONS_MAX).await?;
+            if let more @ 1.. = WRITER_REGISTRATIONS_MAX.saturating_sub(entries.len() as u64) {
+                entries.extend(self.scan(all.to(&own)).limit(more).await?);
+            }
+            for entry in entries {
+                collect.advance(self.registration_of(&entry)?).await?;
+            }
+            Result::Ok(())
+        };
+        if let Err(error) = collected.await {
+            tracing::warn!(%error, "the blob is written, but the garbage of its bucket stays for now");
+        }
+    }
+}
+
+/// A collection of garbage; made by [`Bucket::collect_garbage`].
+#[must_use = "nothing is deleted until it is awaited"]
+pub struct Collect<'a> {
+    bucket: Bucket,
+    is_deep: bool,
+    pieces_max: u64,
+    on_progress: OnProgress<'a>,
+    done: Collected,
+}
+
+impl<'a> Collect<'a> {
+    /// Also collects pieces that no manifest and no registration names, as the restore of a prefix can leave them. One deep
+    /// collection begins their grace, and a later one deletes them. It takes one scan, and memory for one id, for each blob.
+    pub fn deep(mut self) -> Self {
+        self.is_deep = true;
+        self
+    }
+
+    /// Calls `tell` after each piece, with the number that are deleted so far.
+    pub fn on_progress(mut self, tell: impl FnMut(u64) + Send + 'a) -> Self {
+        self.on_progress = Box::new(tell);
+        self
+    }
+
+    async fn run(mut self) -> Result<Collected> {
+        self.bucket.check()?;
+        // An upload has its registration before its first piece, and its manifest as soon as the registration is gone. So the
+        // order of these three scans finds one of the two for each upload that is a blob or may become one.
+        let mut unowned = if self.is_deep { uploads_with_pieces(&self.bucket).await? } else { BTreeSet::new() };
+        let mut orphans = Vec::new();
+        let mut entries = self.bucket.scan(Keys::prefix(self.bucket.registration_key(""))).stream();
+        while let Some(entry) = entries.try_next().await? {
+            let registration = self.bucket.registration_of(&entry)?;
+            if self.is_deep && registration.stage == Stage::Orphan {
+                orphans.push(registration);
+            } else {
+                unowned.remove(&registration.upload);
+                self.advance(registration).await?;
+            }
+        }
+        let mut blobs = self.bucket.list("");
+        while !unowned.is_empty()
+            && let Some(blob) = blobs.try_next().await?
+        {
+            unowned.remove(&blob.upload);
+        }
+        for orphan in orphans {
+            if !unowned.remove(&orphan.upload) {
+                self.unregister(&orphan).await?;
+            } else if self.is_due(&orphan).await? {
+                self.remove(&orphan).await?;
+            }
+        }
+        for upload in unowned {
+            let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
+            if self.mark(&mut orphan, Stage::Orphan).await? {
+                self.remove(&orphan).await?;
+            }
+        }
+        Ok(self.done)
+    }
+
+    /// Takes the next step of a registration, if it is due.
+    async fn advance(&mut self, mut registration: Registration) -> Result<()> {
+        if registration.stage == Stage::Orphan || !self.is_due(&registration).await? {
+            return Ok(());
+        }
+        if registration.stage == Stage::Writing && !self.mark(&mut registration, Stage::Garbage).await? {
+            return Ok(());
+        }
+        // The restore of a prefix mixes keys of two times, so a manifest may name an upload that is registered as garbage.
+        match self.bucket.head(&registration.name).await? {
+            Some(blob) if blob.upload == registration.upload => self.unregister(&registration).await.map(drop),
+            _ => self.remove(&registration).await,
+        }
+    }
+
+    async fn is_due(&mut self, registration: &Registration) -> Result<bool> {
+        let has_timer = self.bucket.read(&self.bucket.timer_key(registration.upload)).await?.is_some();
+        self.done.waiting += u64::from(has_timer);
+        Ok(!has_timer)
+    }
+
+    /// Begins the grace of an upload, unless its writer or another collector was faster. Returns whether it is due at once.
+    async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<bool> {
+        let (bucket, upload) = (&self.bucket, registration.upload);
+        let unchanged = Transaction::new()
+            .require(bucket.registration_key(upload), registration.revision)
+            .require_absent(bucket.timer_key(upload));
+        match bucket.commit(bucket.register(unchanged, upload, stage, &registration.name)).await {
+            Err(error) if is_conflict(&error) => return Ok(false),
+            // The mark is a put. The deletes of other garbage must go on, since they make room for it.
+            Err(error) if error.kind() == ErrorKind::DiskFull => {
+                self.done.waiting += 1;
+                return Ok(false);
+            }
+            marked => registration.revision = marked?,
+        }
+        self.is_due(registration).await
+    }
+
+    /// Deletes the pieces of an upload, and then its registration.
+    async fn remove(&mut self, registration: &Registration) -> Result<()> {
+        let allowed @ 1.. = self.pieces_max.saturating_sub(self.done.pieces) else { return Ok(()) };
+        let (client, deadline) = (self.bucket.client.clone(), self.bucket.deadline());
+        let pieces = self.bucket.scan(Keys::prefix(self.bucket.piece_key(registration.upload, "")));
+        let pieces = pieces.keys_only().limit(allowed).stream();
+        let deletes = pieces.map_ok(move |piece| {
+            client.delete(piece.key).durability(Durability::Sync).deadline(deadline).into_future()
+        });
+        let mut deletes = deletes.try_buffer_unordered(DELETES_AT_ONCE).boxed();
+        while deletes.try_next().await?.is_some() {
+            self.done.pieces += 1;
+            (self.on_progress)(self.done.pieces);
+        }
+        if self.done.pieces < self.pieces_max && self.unregister(registration).await? {
+            self.done.uploads += 1;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the registration was still unchanged. Its writer renews it if it may have stored further pieces.
+    async fn unregister(&mut self, registration: &Registration) -> Result<bool> {
+        match self
+            .bucket
+            .commit(self.bucket.unregister(Transaction::new(), registration.upload, registration.revision))
+            .await
+        {
+            Err(error) if is_conflict(&error) => Ok(false),
+            deleted => deleted.map(|_| true),
+        }
+    }
+}
+
+/// Reads one key of each upload, and leaps over its other pieces.
+async fn uploads_with_pieces(bucket: &Bucket) -> Result<BTreeSet<UploadId>> {
+    let (mut uploads, mut keys) = (BTreeSet::new(), Keys::prefix(bucket.pieces_prefix()));
+    while let Some(piece) = bucket.scan(keys.clone()).keys_only().limit(1).await?.pop() {
+        let upload = bucket.upload_of(&piece.key)?;
+        uploads.insert(upload);
+        // `0` is the character behind `/`.
+        keys = keys.from(format!("{}{upload}0", bucket.pieces_prefix()));
+    }
+    Ok(uploads)
+}
+
+impl<'a> IntoFuture for Collect<'a> {
+    type Output = Result<Collected>;
+    type IntoFuture = BoxFuture<'a, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl fmt::Debug for Collect<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Collect").field("is_deep", &self.is_deep).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,165 @@
+//! Reads the pieces of a blob ahead of their reader, and checks them.
+//!
+//! Each read is a task. A future that waited for a slow reader to poll it would miss its deadline.
+
+use std::{
+    collections::VecDeque,
+    fmt,
+    ops::{Bound, Range, RangeBounds},
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use futures_util::{FutureExt, Stream, StreamExt};
+use ring::digest;
+use tokio::task::JoinHandle;
+
+use super::{Blob, Bucket, PIECE_BYTES, PIECES_AT_ONCE};
+use crate::model::error::{Error, ErrorKind, Result, shown};
+
+const PIECE: u64 = PIECE_BYTES as u64;
+
+/// The bytes of a blob, as a [`Stream`] of chunks; made by [`Bucket::get`]. It reads at most 16 pieces ahead.
+///
+/// An error is its last item. `Conflict` says that the blob was replaced or deleted, and its [grace](Bucket::grace) is over.
+/// `Corrupt` says that another program has changed its keys. A read of the whole blob checks the SHA-256 before it gives out
+/// the last chunk; a read of a part checks only the sizes of the pieces.
+#[must_use = "nothing is read until the stream is"]
+pub struct Download {
+    bucket: Bucket,
+    blob: Blob,
+    /// The bytes that are not given out yet.
+    left: Range<u64>,
+    /// The reads of their first pieces.
+    reads: VecDeque<JoinHandle<Result<Bytes>>>,
+    /// `None` for a part of the blob.
+    digest: Option<digest::Context>,
+}
+
+impl Download {
+    pub(super) fn new(bucket: Bucket, blob: Blob) -> Self {
+        Self { bucket, left: 0..0, blob, reads: VecDeque::new(), digest: None }.range(..)
+    }
+
+    /// The blob's description.
+    #[must_use]
+    pub fn blob(&self) -> &Blob {
+        &self.blob
+    }
+
+    /// Reads these bytes of the blob, as far as it has them. It also resumes a download after an error.
+    pub fn range(mut self, range: impl RangeBounds<u64>) -> Self {
+        let start = match range.start_bound() {
+            Bound::Included(first) => *first,
+            Bound::Excluded(before) => before.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let end = match range.end_bound() {
+            Bound::Included(last) => last.saturating_add(1),
+            Bound::Excluded(end) => *end,
+            Bound::Unbounded => u64::MAX,
+        };
+        self.stop();
+        self.left = start..end.min(self.blob.size);
+        self.digest = (self.left == (0..self.blob.size)).then(|| digest::Context::new(&digest::SHA256));
+        self
+    }
+
+    /// The number of bytes that are still to come.
+    #[must_use]
+    pub fn remaining(&self) -> u64 {
+        self.left.end.saturating_sub(self.left.start)
+    }
+
+    /// The next chunk; `None` at the end. No chunk is lost if the future is dropped.
+    pub async fn next(&mut self) -> Option<Result<Bytes>> {
+        StreamExt::next(self).await
+    }
+
+    /// Collects all chunks in memory.
+    ///
+    /// # Errors
+    /// Those of the stream.
+    pub async fn bytes(mut self) -> Result<Bytes> {
+        let mut all = Vec::new();
+        while let Some(chunk) = self.next().await {
+            all.extend_from_slice(&chunk?);
+        }
+        Ok(all.into())
+    }
+
+    /// Gives out the wanted part of the next piece.
+    fn take(&mut self, piece: &Bytes) -> Result<Bytes> {
+        let skipped = self.left.start % PIECE;
+        let length = (PIECE - skipped).min(self.remaining());
+        self.left.start += length;
+        if let Some(digest) = &mut self.digest {
+            digest.update(piece);
+            if self.left.is_empty() && digest.clone().finish().as_ref() != self.blob.sha256 {
+                return Err(damaged(&self.blob, "its SHA-256 differs"));
+            }
+        }
+        Ok(piece.slice(skipped as usize..(skipped + length) as usize))
+    }
+
+    fn stop(&mut self) {
+        self.left = 0..0;
+        self.reads.drain(..).for_each(|read| read.abort());
+    }
+}
+
+impl Stream for Download {
+    type Item = Result<Bytes>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        if this.left.is_empty() {
+            return Poll::Ready(None);
+        }
+        let numbers = this.left.start / PIECE..this.left.end.div_ceil(PIECE);
+        for number in numbers.take(PIECES_AT_ONCE).skip(this.reads.len()) {
+            this.reads.push_back(tokio::spawn(read(this.bucket.clone(), this.blob.clone(), number)));
+        }
+        let piece = ready!(this.reads[0].poll_unpin(context)).unwrap_or_else(|error| {
+            Err(Error::not_applied(ErrorKind::Internal, format!("the read of a piece: {error}")))
+        });
+        this.reads.pop_front();
+        Poll::Ready(Some(piece.and_then(|piece| this.take(&piece)).inspect_err(|_| this.stop())))
+    }
+}
+
+impl Drop for Download {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+impl fmt::Debug for Download {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Download").field("blob", &self.blob).field("left", &self.left).finish_non_exhaustive()
+    }
+}
+
+/// Reads a piece, and checks its size.
+async fn read(bucket: Bucket, blob: Blob, number: u64) -> Result<Bytes> {
+    let piece = bucket.read(&bucket.piece_key(blob.upload, number)).await?;
+    if let Some(piece) = piece.filter(|piece| piece.value.len() as u64 == (blob.size - number * PIECE).min(PIECE)) {
+        return Ok(piece.value);
+    }
+    match bucket.head(&blob.name).await? {
+        Some(now) if now.upload == blob.upload => {
+            Err(damaged(&blob, &format!("piece {number} is missing or has the wrong size")))
+        }
+        now => {
+            let name = shown(blob.name.as_bytes());
+            let message = format!("the blob {name} was replaced or deleted during the read; read it again");
+            Err(Error::not_applied(ErrorKind::Conflict, message).with_current(now.map(|now| now.revision)))
+        }
+    }
+}
+
+fn damaged(blob: &Blob, cause: &str) -> Error {
+    let name = shown(blob.name.as_bytes());
+    Error::not_applied(ErrorKind::Corrupt, format!("the blob {name} is damaged: {cause}; write or restore it again"))
+}

@@ -1,0 +1,165 @@
+//! The keys of a bucket, their stored format, and the calls that read and write them.
+//!
+//! | key, behind `blobs/BUCKET/` | value |
+//! |---|---|
+//! | `o/NAME`, a manifest | version, upload, size, milliseconds since 1970, SHA-256 |
+//! | `c/UPLOAD/N`, a piece | its bytes |
+//! | `u/UPLOAD`, a registration | version, [`Stage`], the blob's name |
+//! | `t/UPLOAD`, its timer | empty |
+//!
+//! A timer has a time to live, and collectors leave an upload alone while its timer exists. It is the lease of a writer, and
+//! later the grace of garbage. So the clock of no client decides what is deleted.
+
+use std::{
+    fmt,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use bytes::Bytes;
+use kv_core::codec::{Reader, put_u64, put_u128};
+
+use super::{Blob, Bucket};
+use crate::{
+    api::operations::{get::Get, scan::Scan, transaction::Transaction},
+    model::{
+        error::{Error, Result},
+        keys::Keys,
+        types::{Consistency, KeyEntry, Revision},
+        value::invalid_value,
+    },
+};
+
+const VERSION: u8 = 1;
+/// An upload counts as abandoned when its writer has not renewed its timer for so long.
+pub(super) const LEASE: Duration = Duration::from_secs(60);
+/// The end of the year 9999. Libraries for dates panic on later times.
+const MODIFIED_MILLIS_MAX: u64 = 253_402_300_799_999;
+
+/// The random id of an upload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct UploadId(pub(super) u128);
+
+impl fmt::Display for UploadId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", self.0)
+    }
+}
+
+/// The state of an upload that is no blob.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    /// Its writer may still commit it.
+    Writing = 0,
+    /// No writer can commit it any more.
+    Garbage = 1,
+    /// A deep collection has found its pieces, and neither a manifest nor a registration. Its name is unknown.
+    Orphan = 2,
+}
+
+/// The record of an upload that is no blob.
+pub(super) struct Registration {
+    pub(super) upload: UploadId,
+    pub(super) stage: Stage,
+    pub(super) name: String,
+    pub(super) revision: Revision,
+}
+
+impl Blob {
+    pub(super) fn manifest(&self) -> Vec<u8> {
+        let millis = self.modified.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+        let mut manifest = vec![VERSION];
+        put_u128(&mut manifest, self.upload.0);
+        put_u64(&mut manifest, self.size);
+        put_u64(&mut manifest, millis.min(MODIFIED_MILLIS_MAX.into()) as u64);
+        manifest.extend(self.sha256);
+        manifest
+    }
+}
+
+impl Bucket {
+    pub(super) fn manifest_key(&self, name: &str) -> String {
+        format!("blobs/{}/o/{name}", self.name)
+    }
+
+    pub(super) fn pieces_prefix(&self) -> String {
+        format!("blobs/{}/c/", self.name)
+    }
+
+    pub(super) fn piece_key(&self, upload: UploadId, number: impl fmt::Display) -> String {
+        format!("{}{upload}/{number}", self.pieces_prefix())
+    }
+
+    pub(super) fn registration_key(&self, upload: impl fmt::Display) -> String {
+        format!("blobs/{}/u/{upload}", self.name)
+    }
+
+    pub(super) fn timer_key(&self, upload: UploadId) -> String {
+        format!("blobs/{}/t/{upload}", self.name)
+    }
+
+    pub(super) fn blob_of(&self, key: &[u8], manifest: Bytes, revision: Revision) -> Result<Blob> {
+        let decode = || {
+            let name = str::from_utf8(key).ok()?.strip_prefix(&self.manifest_key(""))?.to_owned();
+            let mut reader = Reader::new(manifest);
+            reader.u8().ok().filter(|version| *version == VERSION)?;
+            let (upload, size) = (UploadId(reader.u128().ok()?), reader.u64().ok()?);
+            let millis = reader.u64().ok().filter(|millis| *millis <= MODIFIED_MILLIS_MAX)?;
+            let sha256 = reader.rest()[..].try_into().ok()?;
+            Some(Blob { name, size, sha256, modified: UNIX_EPOCH + Duration::from_millis(millis), revision, upload })
+        };
+        decode().ok_or_else(|| foreign(key))
+    }
+
+    pub(super) fn registration_of(&self, entry: &KeyEntry) -> Result<Registration> {
+        let upload = self.upload_of(&entry.key)?;
+        let decode = || {
+            let [VERSION, stage, name @ ..] = &entry.value[..] else { return None };
+            let stage =
+                [Stage::Writing, Stage::Garbage, Stage::Orphan].into_iter().find(|known| *known as u8 == *stage)?;
+            Some(Registration { upload, stage, name: str::from_utf8(name).ok()?.to_owned(), revision: entry.revision })
+        };
+        decode().filter(|_| entry.key == self.registration_key(upload)).ok_or_else(|| foreign(&entry.key))
+    }
+
+    /// The upload in the key of a piece or a registration.
+    pub(super) fn upload_of(&self, key: &[u8]) -> Result<UploadId> {
+        let decode = || {
+            let digits = str::from_utf8(key).ok()?.split('/').nth(3)?;
+            u128::from_str_radix(digits, 16).ok().map(UploadId).filter(|upload| upload.to_string() == digits)
+        };
+        decode().ok_or_else(|| foreign(key))
+    }
+
+    /// Adds the writes of a registration and its timer.
+    pub(super) fn register(&self, to: Transaction, upload: UploadId, stage: Stage, name: &str) -> Transaction {
+        let registered = to.put(self.registration_key(upload), [&[VERSION, stage as u8], name.as_bytes()].concat());
+        match if stage == Stage::Writing { LEASE } else { self.grace } {
+            Duration::ZERO => registered.delete(self.timer_key(upload)),
+            ttl => registered.put_with_ttl(self.timer_key(upload), "", ttl),
+        }
+    }
+
+    /// Adds the deletes of a registration, which must be at this revision, and of its timer.
+    pub(super) fn unregister(&self, to: Transaction, upload: UploadId, revision: Revision) -> Transaction {
+        let key = self.registration_key(upload);
+        to.require(&key, revision).delete(&key).delete(self.timer_key(upload))
+    }
+
+    pub(super) fn read(&self, key: &str) -> Get {
+        self.client.get(key).consistency(Consistency::Linearizable).deadline(self.deadline())
+    }
+
+    pub(super) fn scan(&self, keys: Keys) -> Scan {
+        self.client.scan(keys).consistency(Consistency::Linearizable).deadline(self.deadline())
+    }
+
+    /// Runs a transaction, and returns the revision of its first write.
+    pub(super) async fn commit(&self, transaction: Transaction) -> Result<Revision> {
+        let committed = self.client.transact(transaction).deadline(self.deadline()).await?;
+        Ok(committed.revisions.first().copied().unwrap_or_default())
+    }
+}
+
+fn foreign(key: &[u8]) -> Error {
+    invalid_value(Some(key), "is no record of blobs that this version knows; upgrade the client, or delete the key")
+}

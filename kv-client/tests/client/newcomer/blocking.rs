@@ -1,0 +1,56 @@
+//! The blocking client, on threads without a runtime.
+
+use std::{sync::mpsc, thread, time::Duration};
+
+use kv_client::{ErrorKind, Event, Keys, Transaction, blocking::Client, testing::MemoryKv};
+use kv_server::testing::TestCluster;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[test]
+fn threads_share_a_client_of_a_real_cluster() -> kv_client::Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let cluster = runtime.block_on(TestCluster::start_with(1, None, |config| config.shards = 3)).unwrap();
+    let client = Client::connect_with(kv_client::Client::builder().url(&cluster.url())?.deadline(PATIENCE))?;
+    client.put("n/sum", "0")?;
+    let add = || {
+        client.increment("n/count", 1).unwrap();
+        let added = client.transaction(|txn| {
+            txn.put("n/sum", (txn.get("n/sum")?.unwrap().number()? + 10).to_string());
+            Ok(())
+        });
+        added.unwrap();
+    };
+    thread::scope(|scope| (0..3).for_each(|_| drop(scope.spawn(add))));
+    assert_eq!(
+        client.scan(Keys::prefix("n/")).map(|entry| entry.unwrap().number().unwrap()).collect::<Vec<_>>(),
+        [3, 30]
+    );
+    assert_eq!(client.run(|client| client.put("n/sum", "1").if_absent()).unwrap_err().kind(), ErrorKind::Conflict);
+    let guard = client.lock("lock")?;
+    client.transact(Transaction::new().fence(&guard).put("fenced", "1"))?;
+    guard.release()?;
+    assert_eq!(client.get("lock")?, None);
+
+    let mut changes = client.watch("fenced")?.map(Result::unwrap).filter(|event| !matches!(event, Event::Progress(_)));
+    client.update("fenced", |_| "2")?;
+    client.delete("fenced")?;
+    drop(client);
+    assert!(matches!((changes.next(), changes.next()), (Some(Event::Put(_)), Some(Event::Delete { .. }))));
+    Ok(())
+}
+
+#[test]
+fn tasks_run_between_calls_and_end_with_the_client() {
+    let client = Client::new(MemoryKv::new().client()).unwrap();
+    let (tell, told) = mpsc::channel();
+    let task = async move {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        tell.send(()).unwrap();
+        std::future::pending::<()>().await;
+    };
+    client.run(|_| async { drop(tokio::spawn(task)) });
+    assert_eq!(told.recv_timeout(PATIENCE), Ok(()));
+    drop(client);
+    assert_eq!(told.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected));
+}

@@ -1,0 +1,114 @@
+//! The lines that a newcomer types first: each works, or the compiler names the way.
+
+#[cfg(feature = "blocking")]
+mod blocking;
+#[cfg(feature = "json")]
+mod json;
+mod watched_map;
+
+use std::{fs, path::Path, process::Command};
+
+use kv_client::{Bytes, Client, ErrorKind, Event, Keys, Transaction, testing::MemoryKv};
+
+type Failed = Box<dyn std::error::Error + Send + Sync>;
+
+/// The compiler's errors for a source that uses the library.
+fn errors_of(source: &str) -> Vec<String> {
+    let (program, directory) = (std::env::current_exe().unwrap(), tempfile::tempdir().unwrap());
+    let built = program.parent().unwrap();
+    let is_library = |name: &str| name.starts_with("libkv_client-") && name.ends_with(".rlib");
+    let files = fs::read_dir(built).unwrap().map(Result::unwrap);
+    // Builds with other features lie beside this one. The newest is of the present sources.
+    let libraries = files.filter(|file| is_library(&file.file_name().to_string_lossy()));
+    let library = libraries.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap().path();
+    fs::write(directory.path().join("typed.rs"), source).unwrap();
+    let compiled = Command::new(Path::new(env!("CARGO")).with_file_name("rustc"))
+        .args(["--edition=2024", "--crate-type=lib", "--emit=metadata", "typed.rs"])
+        .args([format!("--extern=kv_client={}", library.display()), format!("-Ldependency={}", built.display())])
+        .current_dir(&directory)
+        .output();
+    String::from_utf8(compiled.unwrap().stderr).unwrap().split("error[").skip(1).map(str::to_owned).collect()
+}
+
+#[test]
+fn the_compiler_names_the_way_to_write_borrowed_text_and_numbers() {
+    let calls = [
+        "client.put(\"k\", &text)",
+        "client.put(\"k\", 5)",
+        "txn.put(\"k\", &text)",
+        "Transaction::new().put(\"k\", &text)",
+        "client.election(\"k\").campaign(&text)",
+    ];
+    let source =
+        format!("use kv_client::*;\nfn typed(client: Client, txn: Txn, text: String) {{\n{};\n}}", calls.join(";\n"));
+    let errors = errors_of(&source);
+    assert_eq!(errors.len(), calls.len(), "{errors:#?}");
+    for (error, call) in errors.iter().zip(calls) {
+        assert!(
+            [call, "`Client::put_copy`", "a number, pass `.to_string()`"].iter().all(|part| error.contains(part)),
+            "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn generic_callers_and_inferred_values_still_compile() {
+    async fn write(client: &Client, keys: impl Into<Keys>, value: impl Into<Bytes> + Clone) -> Event {
+        let mut watching = client.watch(keys).await.unwrap();
+        client.put("k", value.clone()).await.unwrap();
+        client
+            .transact(Transaction::new().put("k", value).put("zeros", vec![0; 3]).put("empty", Vec::new()))
+            .await
+            .unwrap();
+        watching.next().await.unwrap().unwrap()
+    }
+    assert!(matches!(write(&MemoryKv::new().client(), .., "v").await, Event::Put(entry) if entry.value == "v"));
+}
+
+#[tokio::test]
+async fn entries_read_as_text_and_as_the_numbers_that_counters_take() {
+    let client = MemoryKv::new().client();
+    for value in ["5", "-5", "0", "+5", "05", "5\n", "", "9223372036854775808"] {
+        client.put("k", value).await.unwrap();
+        let entry = client.get("k").await.unwrap().unwrap();
+        assert_eq!(entry.text().unwrap(), value);
+        assert_eq!(entry.number().ok(), client.increment("k", 0).await.ok());
+    }
+    client.put("k", Bytes::from_static(b"\xff")).await.unwrap();
+    let entry = client.scan(..).await.unwrap().remove(0);
+    for error in [entry.text().unwrap_err(), entry.number().unwrap_err()] {
+        assert_eq!((error.kind(), error.key()), (ErrorKind::Invalid, Some(&b"k"[..])));
+    }
+}
+
+#[tokio::test]
+async fn the_closure_of_a_transaction_moves_values_counts_its_runs_and_has_its_own_errors() {
+    let client = MemoryKv::new().client();
+    client.put("price", "1.5").await.unwrap();
+    let (key, mut runs) = ("price".to_owned(), 0);
+    let doubled = client.try_transaction(|txn| {
+        runs += 1;
+        let (key, rival) = (key.clone(), client.clone());
+        async move {
+            let price: f64 = txn.get(&key).await?.ok_or("no price")?.text()?.parse()?;
+            rival.put(&key, "free").await?;
+            txn.put(key, (2.0 * price).to_string());
+            Ok::<_, Failed>(())
+        }
+    });
+    assert!(doubled.await.unwrap_err().is::<std::num::ParseFloatError>());
+    assert_eq!(runs, 2);
+}
+
+#[tokio::test]
+async fn a_call_is_spawned_and_a_text_watches_one_key() {
+    let (client, key) = (MemoryKv::new().client(), "a".to_owned());
+    let watches = [client.watch("a").await, client.watch(&key).await, client.watch(key).await];
+    for key in ["ab", "b", "a"] {
+        tokio::spawn(client.put(key, "1").into_future()).await.unwrap().unwrap();
+    }
+    for watching in watches {
+        assert!(matches!(watching.unwrap().next().await, Some(Ok(Event::Put(entry))) if entry.key == "a"));
+    }
+    assert_eq!(client.scan(Keys::range("a".."b")).await.unwrap().len(), 2);
+}
