@@ -16,7 +16,7 @@ use kv_client::{
 /// Works until the queue is empty. A service would await `consume`, and read that stream for ever.
 async fn work(client: &Client, jobs: &Topic, worker: &str) -> Result<(), Failed> {
     while let Some(job) = jobs.consume("workers").claim(Duration::ZERO).await?.pop() {
-        let result = str::from_utf8(&job.value)?.to_uppercase();
+        let result = job.text()?.to_uppercase();
         client
             .transact(Transaction::new().ack(&job).put(format!("example/done/{}", job.offset), result.clone()))
             .await?;

@@ -23,7 +23,7 @@ async fn main() -> Result<(), Failed> {
 
     if let Some(Received::Message(message)) = news.next().await.transpose()? {
         let order = client.get(&message.value).await?.ok_or("a message without its order")?;
-        println!("shipping {}; a restart would go on at {}", str::from_utf8(&order.value)?, news.position());
+        println!("shipping {}; a restart would go on at {}", order.text()?, news.position());
     }
     Ok(())
 }

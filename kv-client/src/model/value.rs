@@ -59,7 +59,7 @@ impl KeyEntry {
     }
 }
 
-fn text<'a>(key: Option<&[u8]>, value: &'a [u8]) -> Result<&'a str> {
+pub(crate) fn text<'a>(key: Option<&[u8]>, value: &'a [u8]) -> Result<&'a str> {
     str::from_utf8(value).map_err(|_| invalid_value(key, "is no UTF-8; the field `value` has its bytes"))
 }
 

@@ -22,3 +22,8 @@ pub struct Blobs;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/tutorial.md")]
 pub struct Tutorial;
+
+/// Compiles the code of the page on topics.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/topics.md")]
+pub struct Topics;

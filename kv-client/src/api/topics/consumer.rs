@@ -208,7 +208,7 @@ impl Claimer {
             match entry {
                 _ if bytes > self.bytes_max && !deliveries.is_empty() => break Ok(()),
                 Some(entry) if entry.revision < claimed.revision => {
-                    let (message, group) = (Message::of(number, offset, &entry), self.group.clone());
+                    let (message, group) = (Message::of(partition, offset, &entry), self.group.clone());
                     deliveries.push(Delivery { message, attempts, id: id(offset), group });
                 }
                 // The topic was created anew, or restored, since the claim.

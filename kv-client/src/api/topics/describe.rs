@@ -97,8 +97,10 @@ impl Topic {
 
     async fn status_of(&self, partition: &Partition, head: &Head) -> Result<PartitionStatus> {
         let first = head.stored.first().unwrap_or(head.next);
-        let oldest =
-            self.read(&partition.message(first), None).await?.and_then(|entry| Message::of(0, first, &entry).time);
+        let oldest = self
+            .read(&partition.message(first), None)
+            .await?
+            .and_then(|entry| Message::of(partition, first, &entry).time);
         let (&Head { next, bytes, dropped, .. }, groups) = (head, self.groups_of(partition, head).await?);
         Ok(PartitionStatus { first, next, messages: head.stored.count(), bytes, dropped, oldest, groups })
     }

@@ -98,8 +98,13 @@ impl Group {
             .enumerate()
             .flat_map(|(number, offsets)| offsets.into_iter().map(move |offset| (number, offset)));
         let reads = stream::iter(places).map(move |(number, offset)| {
-            let (topic, key) = (topic.clone(), layout.partitions[number].message(offset));
-            async move { Ok(topic.read(&key, None).await?.map(|entry| Message::of(number, offset, &entry))) }
+            let (topic, partition) = (topic.clone(), layout.partitions[number].clone());
+            async move {
+                Ok(topic
+                    .read(&partition.message(offset), None)
+                    .await?
+                    .map(|entry| Message::of(&partition, offset, &entry)))
+            }
         });
         Ok(reads.buffered(READS_AT_ONCE).try_filter_map(|found| std::future::ready(Ok(found))).boxed())
     }

@@ -3,15 +3,19 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use kv_core::types::Entry;
+use kv_core::{
+    topic::Partition,
+    types::{Entry, Key},
+};
 use kv_proto::convert::message_from_value;
+
+use crate::model::{error::Result, value::text};
 
 /// The year 10000 begins here. A publisher may name any time, and few programs can print a later one.
 const TIME_MILLIS_END: u64 = 253_402_300_800_000;
 
 /// A message of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Message {
     /// Its partition, from 0.
     pub partition: u32,
@@ -23,14 +27,27 @@ pub struct Message {
     pub value: Bytes,
     /// When it was published, by the publisher's clock.
     pub time: Option<SystemTime>,
+    home: Partition,
 }
 
 impl Message {
-    pub(super) fn of(partition: usize, offset: u64, entry: &Entry) -> Self {
+    /// Its value as text.
+    ///
+    /// # Errors
+    /// `Invalid` if that is no UTF-8.
+    pub fn text(&self) -> Result<&str> {
+        text(Some(self.stored_key().as_bytes()), &self.value)
+    }
+
+    pub(super) fn stored_key(&self) -> Key {
+        self.home.message(self.offset)
+    }
+
+    pub(super) fn of(home: &Partition, offset: u64, entry: &Entry) -> Self {
         let stored = message_from_value(entry.value.as_bytes());
         let time =
             (1..TIME_MILLIS_END).contains(&stored.time_ms).then(|| UNIX_EPOCH + Duration::from_millis(stored.time_ms));
         let key = Some(stored.key).filter(|key| !key.is_empty());
-        Self { partition: partition as u32, offset, key, value: stored.value, time }
+        Self { partition: home.name().1, home: home.clone(), offset, key, value: stored.value, time }
     }
 }

@@ -22,6 +22,8 @@
 mod consumer;
 mod describe;
 mod group;
+#[cfg(feature = "json")]
+mod json;
 mod lifecycle;
 mod message;
 mod options;

@@ -17,12 +17,15 @@ use tokio::time::{Instant, timeout_at};
 use super::{BATCH_MAX, Topic, invalid, unexpected_result};
 use crate::{
     api::operations::{Call, transaction::Transaction},
-    model::error::{Error, Result},
+    model::{
+        error::{Error, Result},
+        value::IntoValue,
+    },
 };
 
 /// A publish; made by [`Topic::publish`] and [`Topic::publish_batch`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is published until it is awaited, or given to a transaction"]
+#[must_use = "nothing is published until it is awaited"]
 pub struct Publish {
     topic: Topic,
     messages: Vec<TopicMessage>,
@@ -44,12 +47,12 @@ impl Topic {
     ///
     /// # Errors
     /// `NotFound` without the topic, `Full` at its limits; otherwise as a put.
-    pub fn publish(&self, value: impl Into<Bytes>) -> Publish {
+    pub fn publish(&self, value: impl IntoValue) -> Publish {
         self.publish_batch([value])
     }
 
     /// Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none.
-    pub fn publish_batch(&self, values: impl IntoIterator<Item = impl Into<Bytes>>) -> Publish {
+    pub fn publish_batch(&self, values: impl IntoIterator<Item = impl IntoValue>) -> Publish {
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let messages = values.into_iter().map(|value| TopicMessage { value: value.into(), key: Bytes::new(), time_ms });
         // One too many is enough for a refusal.

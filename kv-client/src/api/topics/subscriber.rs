@@ -161,7 +161,7 @@ impl Reads {
             unread = offset + 1;
             let Some(entry) = entry else { continue };
             items.extend(dropped(next, offset));
-            items.push((Received::Message(Message::of(number, offset, &entry)), Cursor::behind(offset, &entry)));
+            items.push((Received::Message(Message::of(partition, offset, &entry)), Cursor::behind(offset, &entry)));
             (next, bytes) = (unread, bytes + entry.value.as_bytes().len() as u64);
         }
         drop(entries);

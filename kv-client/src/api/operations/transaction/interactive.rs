@@ -226,12 +226,12 @@ impl Txn {
     }
 
     /// Publishes a message with the commit: see [`Transaction::publish`].
-    pub fn publish(&self, topic: &Topic, value: impl Into<Bytes>) {
+    pub fn publish(&self, topic: &Topic, value: impl IntoValue) {
         self.publish_with_key(topic, "", value);
     }
 
     /// The same with the key that chooses the partition.
-    pub fn publish_with_key(&self, topic: &Topic, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
+    pub fn publish_with_key(&self, topic: &Topic, key: impl AsRef<[u8]>, value: impl IntoValue) {
         let (key, value) = (key.as_ref(), value.into());
         self.change(|commit| commit.publish_with_key(topic, key, value));
     }

@@ -110,12 +110,12 @@ impl Transaction {
     }
 
     /// Publishes a message if the transaction commits. A transaction publishes to one partition, and then acknowledges nothing.
-    pub fn publish(self, topic: &Topic, value: impl Into<Bytes>) -> Self {
+    pub fn publish(self, topic: &Topic, value: impl IntoValue) -> Self {
         self.publish_with_key(topic, "", value)
     }
 
     /// The same with the [key](crate::topics::Publish::key) that chooses the partition.
-    pub fn publish_with_key(self, topic: &Topic, key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
+    pub fn publish_with_key(self, topic: &Topic, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
         self.on_topic(Ok(TopicPart::Publish(topic.publish(value).key(key))))
     }
 
