@@ -78,9 +78,11 @@ impl Group {
         let by_partition =
             ids.chunk_by(|one, other| (one.topic_id, one.partition) == (other.topic_id, other.partition));
         let batches: Vec<_> = by_partition.flat_map(|ids| ids.chunks(BATCH_MAX)).collect();
-        for batch in batches {
-            if self.is_late(batch, verdict).await? {
-                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, verdict))).await?;
+        for (done, batch) in batches.into_iter().enumerate() {
+            if self.is_late(batch, verdict).await.map_err(|error| unfinished(error, done > 0))? {
+                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, verdict)))
+                    .await
+                    .map_err(|error| unfinished(error, true))?;
                 late.extend(batch.iter().zip(each).filter(|(_, is_late)| *is_late).map(|(id, _)| *id));
             }
         }
@@ -136,7 +138,7 @@ impl Group {
     }
 
     async fn is_late(&self, ids: &[DeliveryId], verdict: Verdict) -> Result<bool> {
-        Ok(unless(ErrorKind::Conflict, self.settle_together(ids, verdict).await).map_err(unfinished)?.is_none())
+        Ok(unless(ErrorKind::Conflict, self.settle_together(ids, verdict).await)?.is_none())
     }
 
     pub(super) async fn settle_together(&self, ids: &[DeliveryId], verdict: Verdict) -> Result<()> {
@@ -164,7 +166,11 @@ impl Group {
         for (partition, offsets) in layout.partitions.iter().zip(dead) {
             for offsets in offsets.chunks(BATCH_MAX) {
                 let action = action(name_of(&self.name)?, offsets.to_vec());
-                changed += self.topic.run_and_sweep(partition, layout.id, action).await.map_err(unfinished)?;
+                changed += self
+                    .topic
+                    .run_and_sweep(partition, layout.id, action)
+                    .await
+                    .map_err(|error| unfinished(error, changed > 0))?;
             }
         }
         Ok(changed)

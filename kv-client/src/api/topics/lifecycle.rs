@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures_util::{TryStreamExt, future::try_join_all};
+use futures_util::{TryStreamExt, future::join_all};
 use kv_core::{
     command::transaction::TRANSACTION_KEYS_MAX,
     topic::{GROUPS_MAX, Head, Name, PARTITIONS_MAX, Partition, TOPICS, TopicAction},
@@ -18,7 +18,7 @@ use crate::{
         operations::{scan::Scan, transaction::Transaction},
     },
     model::{
-        error::{Error, ErrorKind, Result, shown},
+        error::{Error, ErrorKind, Outcome, Result, shown},
         keys::Keys,
         operation::key_of,
         poison::lock,
@@ -98,7 +98,8 @@ impl Topic {
         let exists = || Error::not_applied(ErrorKind::Conflict, format!("the topic {} exists already", self.name()));
         if let Some(other) = self.client().keys_below(self.prefix()).limit(1).await?.pop() {
             return Err(match self.read_layout(None).await {
-                Ok(_) => exists(),
+                // An interrupted deletion leaves the settings.
+                Ok(layout) => self.head(&layout.partitions[0], layout.id).await.err().unwrap_or_else(exists),
                 Err(error) if error.kind() != ErrorKind::NotFound => error,
                 Err(_) => invalid(format!(
                     "keys such as {} are in the way; delete them, or choose another name",
@@ -106,6 +107,9 @@ impl Topic {
                 )),
             });
         }
+        // Older nodes would take the transaction, and then refuse to use or delete the topic. They refuse this too.
+        let probe = unless(ErrorKind::NotFound, self.run(&partitions[0], topic_id, TopicAction::Sweep).await);
+        probe.map_err(|error| error.with_outcome(Outcome::NotApplied))?;
         let text = format!("{FORMAT}{topic_id:016x} partitions={}", partitions.len());
         let mut transaction = Transaction::new().require_absent(&settings).put(&settings, text);
         for key in partitions.iter().map(|partition| partition.head().as_bytes()) {
@@ -139,17 +143,30 @@ impl Topic {
     /// `NotFound` without the topic. After an error with an unknown outcome, call it again.
     pub async fn delete(&self) -> Result<()> {
         let layout = self.read_layout(None).await?;
+        for (done, partition) in layout.partitions.iter().enumerate() {
+            unless(ErrorKind::NotFound, self.run(partition, layout.id, TopicAction::Close).await)
+                .map_err(|error| unfinished(error, done > 0))?;
+        }
+        self.delete_rest(&layout).await.map_err(|error| unfinished(error, true))
+    }
+
+    async fn delete_rest(&self, layout: &Layout) -> Result<()> {
         let deletion = async {
-            for partition in &layout.partitions {
-                unless(ErrorKind::NotFound, self.run(partition, layout.id, TopicAction::Close).await)?;
-            }
             for partition in &layout.partitions {
                 self.delete_keys(partition).await?;
             }
             self.client().delete(self.prefix() + SETTINGS).if_revision(layout.revision).await
         };
-        // A conflict shows that another caller has finished it.
-        unless(ErrorKind::Conflict, deletion.await).map(drop).map_err(unfinished)
+        // After a conflict another caller has finished it, unless the same settings are still there.
+        if unless(ErrorKind::Conflict, deletion.await)?.is_none()
+            && unless(ErrorKind::NotFound, self.read_layout(None).await)?.is_some_and(|left| left.id == layout.id)
+        {
+            return Err(invalid(format!(
+                "keys of two topics are mixed, as after an import; delete the prefix {}",
+                self.prefix()
+            )));
+        }
+        Ok(())
     }
 
     /// Each step requires that the head is absent, so that a slow caller deletes nothing of a new topic.
@@ -166,7 +183,10 @@ impl Topic {
     pub(super) async fn run_everywhere(&self, action: TopicAction) -> Result<u64> {
         let layout = self.read_layout(None).await?;
         let runs = layout.partitions.iter().map(|partition| self.run_and_sweep(partition, layout.id, action.clone()));
-        Ok(try_join_all(runs).await.map_err(unfinished)?.into_iter().sum())
+        let results = join_all(runs).await;
+        let has_changed =
+            results.iter().any(|result| result.as_ref().err().is_none_or(|error| error.outcome() == Outcome::Unknown));
+        results.into_iter().sum::<Result<u64>>().map_err(|error| unfinished(error, has_changed))
     }
 
     pub(super) async fn read_layout(&self, deadline: Option<Duration>) -> Result<Arc<Layout>> {

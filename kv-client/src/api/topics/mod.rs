@@ -137,7 +137,9 @@ impl Topic {
     async fn run_and_sweep(&self, partition: &Partition, topic_id: u64, mut action: TopicAction) -> Result<u64> {
         let mut changes = 0;
         loop {
-            let TopicResult::Done { count, needs_sweep } = self.run(partition, topic_id, action).await? else {
+            let has_begun = action == TopicAction::Sweep;
+            let result = self.run(partition, topic_id, action).await.map_err(|error| unfinished(error, has_begun))?;
+            let TopicResult::Done { count, needs_sweep } = result else {
                 return Err(unexpected_result());
             };
             changes += u64::from(count);
@@ -161,12 +163,12 @@ fn unexpected_result() -> Error {
     Error::not_applied(ErrorKind::Internal, "the result does not fit the command").with_outcome(Outcome::Unknown)
 }
 
-/// The error of a call of several steps, of which some may be done.
-fn unfinished(error: Error) -> Error {
-    if !error.is_transient() {
+/// The error of a step, as that of a call whose other steps may have changed something.
+fn unfinished(error: Error, has_changed: bool) -> Error {
+    if !has_changed || error.outcome() == Outcome::Unknown {
         return error;
     }
-    Error::not_applied(error.kind(), format!("{}; repeat the call to finish it", error.message()))
+    Error::not_applied(error.kind(), format!("{}; a part of the call is done, and it can be repeated", error.message()))
         .with_outcome(Outcome::Unknown)
 }
 

@@ -43,7 +43,8 @@ pub struct Published {
 }
 
 impl Topic {
-    /// Publishes a message of up to 1 MiB, less its key and 16 bytes. It is stored once, however often it is sent.
+    /// Publishes a message of up to 1 MiB, less its key and 16 bytes. The client's own retries store it once; another
+    /// call after an unknown outcome may store it again.
     ///
     /// # Errors
     /// `NotFound` without the topic, `Full` at its limits; otherwise as a put.

@@ -256,6 +256,15 @@ async fn mistakes_are_refused_with_their_cause(client: &Client) {
     client.put("topics/odd/{odd/0}head", "mine").await.unwrap();
     refused(topic.publish("m").await, ErrorKind::Invalid, "is damaged");
     topic.delete().await.unwrap();
+
+    topic.create(TopicOptions::default().partitions(2)).await.unwrap();
+    let foreign = client.get("topics/news/{news/0}head").await.unwrap().unwrap();
+    client.put("topics/odd/{odd/1}head", foreign.value).await.unwrap();
+    for in_part in [topic.configure(&TopicOptions::queue()).await, topic.delete().await] {
+        assert_eq!(in_part.unwrap_err().outcome(), Outcome::Unknown);
+    }
+    refused(topic.create_if_absent(TopicOptions::default()).await, ErrorKind::NotFound, "delete it again");
+    client.delete_prefix("topics/odd/").await.unwrap();
 }
 
 async fn all(client: &Client) {

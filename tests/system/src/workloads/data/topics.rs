@@ -69,8 +69,7 @@ pub(super) async fn create(task: &mut Task) -> Result<(), String> {
     for (topic, options) in any_topics(task).into_iter().zip([TopicOptions::default(), queue]) {
         task.insist(move |_| {
             let (topic, options) = (topic.clone(), options.clone().partitions(PARTITIONS as u32));
-            // Older nodes would create it, but they refuse the command.
-            Box::pin(async move { topic.create_if_absent(options.clone()).await.and(topic.configure(&options).await) })
+            Box::pin(async move { topic.create_if_absent(options).await })
         })
         .await?;
     }
