@@ -104,6 +104,7 @@ impl Deliveries {
             Verdict::Done => State::Settled,
             Verdict::RetryAfter(_) if is_last(attempts, attempts_max) => State::Dead,
             Verdict::RetryAfter(pause) => State::Open { token: None, attempts, hidden: Hidden::new(pause, times) },
+            Verdict::Release => State::Open { token: None, attempts: attempts - 1, hidden: Hidden::default() },
             Verdict::Extend(time) => State::Open { token, attempts, hidden: Hidden::new(time, times) },
         };
         self.0.insert(settlement.offset, next);

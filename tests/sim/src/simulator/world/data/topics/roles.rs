@@ -277,6 +277,7 @@ impl Draw<'_> {
                 _ if self.is_draining => (Verdict::Done, false),
                 0 | 1 => (Verdict::Extend(self.time()), true),
                 2 | 3 => (Verdict::RetryAfter(self.time()), self.rng.u32(..8) == 0),
+                4 => (Verdict::Release, self.rng.u32(..8) == 0),
                 _ => (Verdict::Done, self.rng.u32(..30) == 0),
             };
             held.extend(keeps.then_some((offset, token)));
