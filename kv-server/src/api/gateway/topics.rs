@@ -200,6 +200,12 @@ impl Agent {
             }
             // This ends a claim that waits. One that has its offsets still reads their messages.
             Operation::Execute(_) if self.reader.is_some() && closing.is_cancelled() => Err(stopping()),
+            // A reader drops the reads beyond its bound of bytes. In a task they end by themselves, and are no failures either.
+            Operation::Get(_) if self.reader.is_some() => {
+                let (gateway, caller) = (gateway.clone(), self.caller.clone());
+                let read = tokio::spawn(async move { gateway.call(&caller, time, call).await });
+                read.await.unwrap_or_else(|_| Err(stopping()))
+            }
             _ => gateway.call(&self.caller, time, call).await,
         };
         answer.map_err(|error| if is_read { error.with_outcome(Outcome::NotApplied) } else { error })

@@ -100,6 +100,7 @@ impl Replica {
                 count_max: PAGE_KEYS,
                 bytes_max: PAGE_BYTES_MAX,
                 entry_bytes_max: None,
+                totals: None,
             };
             let asked = Operation::Page { request: Box::new(request), consistency: Consistency::Stale };
             let Answer::Page(page) = self.ask(asked).await? else { return None };

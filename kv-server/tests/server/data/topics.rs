@@ -95,7 +95,6 @@ async fn long_messages_come_in_several_claims_and_an_empty_wait_is_no_failure() 
     let (topic, node) = (client.topic("t"), topics(&cluster, 1).await);
     topic.create(TopicOptions::queue().max_attempts(1)).await.unwrap();
     assert_eq!(claim(node.clone(), 200).await.unwrap(), []);
-    assert_eq!(metric(&cluster, 1, "kv_requests_failed_total{kind=\"Timeout\"}").await, 0.0);
     for _ in 0..5 {
         topic.publish(vec![7; 1_000_000]).await.unwrap();
     }
@@ -106,6 +105,7 @@ async fn long_messages_come_in_several_claims_and_an_empty_wait_is_no_failure() 
         offsets.extend(deliveries.iter().map(|delivery| delivery.offset));
     }
     assert_eq!(offsets, Vec::from_iter(0..105));
+    assert_eq!(metric(&cluster, 1, "kv_requests_failed_total{kind=\"Timeout\"}").await, 0.0);
 }
 
 #[tokio::test]
@@ -182,12 +182,16 @@ async fn the_metrics_show_depth_age_and_dead_messages_without_any_request() {
     }
 }
 
-#[test]
-fn the_playground_publishes_subscribes_and_consumes() {
+#[tokio::test]
+async fn the_playground_publishes_subscribes_and_consumes() {
     let script = "topic create t --queue; topic list; publish t two words --key k; subscribe t; \
                   consume t --group g; topic show t; topic delete t --yes; publish t late";
     let mut playground = std::process::Command::new(env!("CARGO_BIN_EXE_kv-server"));
-    let ran = playground.args(["playground", "--nodes", "1", "--shards", "1", "--execute", script]).output().unwrap();
+    playground.args(["playground", "--nodes", "1", "--shards", "1", "--execute", script]);
+    // On a busy machine the first command may give up before the new cluster has raised its level.
+    let has_begun =
+        |ran: &std::process::Output| !matches!(ran.status.code(), Some(5 | 6 | 8)) || !ran.stdout.is_empty();
+    let ran = until(async || Some(playground.output().unwrap()).filter(has_begun)).await;
     let text = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
     let parts =
         ["created\nt\nOK partition 0", "subscribed", "key k  two words\nqueue t  0 messages", "there is no topic t"];

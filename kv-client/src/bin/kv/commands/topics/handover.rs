@@ -2,10 +2,9 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    io::{self, Write},
+    io::{self, Seek, Write},
     os::{fd::AsFd, unix::ffi::OsStrExt},
     process::Command,
-    thread,
     time::Duration,
 };
 
@@ -25,17 +24,17 @@ const LOOK_MAX: Duration = Duration::from_millis(50);
 
 /// Starts a command with a message on its standard input.
 pub(super) fn start(program: &OsStr, arguments: &[OsString], delivery: &Delivery) -> Result<Family, Exit> {
-    let (reader, mut writer) = io::pipe().map_err(|error| not_started(program, &error))?;
+    // A file without a name. If `kv` were killed, a pipe would end early, and the command would take a part for the whole.
+    let input = tempfile::tempfile()
+        .and_then(|mut file| file.write_all(&delivery.value).and_then(|()| file.rewind()).map(|()| file))
+        .map_err(|error| Exit::Failure(format!("no temporary file takes the message: {error}; set TMPDIR")))?;
     let key = delivery.key.as_deref().filter(|key| key.len() <= KEY_BYTES_MAX && !key.contains(&0));
     let mut command = Command::new(program);
-    command.args(arguments).stdin(reader).env("KV_MESSAGE_KEY", OsStr::from_bytes(key.unwrap_or_default()));
+    command.args(arguments).stdin(input).env("KV_MESSAGE_KEY", OsStr::from_bytes(key.unwrap_or_default()));
     command.env("KV_MESSAGE_PARTITION", delivery.partition.to_string());
     command.env("KV_MESSAGE_OFFSET", delivery.offset.to_string());
     command.env("KV_MESSAGE_ATTEMPTS", delivery.attempts().to_string());
-    // A command need not read its input. The write fails then, and the thread ends.
-    let value = delivery.value.clone();
-    let feeding = thread::Builder::new().spawn(move || writer.write_all(&value));
-    feeding.and_then(|_| Family::start(&mut command)).map_err(|error| not_started(program, &error))
+    Family::start(&mut command).map_err(|error| not_started(program, &error))
 }
 
 /// Standard output, if it is a pipe. A write to a pipe succeeds even if its reader, such as `head`, will never take it.

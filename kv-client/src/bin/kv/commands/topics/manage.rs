@@ -24,7 +24,8 @@ use crate::{
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum TopicCommand {
     /// Create a topic
-    Create {
+    #[command(name = "create")]
+    New {
         #[command(flatten)]
         topic: Create,
         /// Succeed if it exists; it keeps its options then
@@ -113,7 +114,7 @@ pub(crate) async fn run(client: Client, command: TopicCommand, output: &Output) 
 
 async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Result<(), Exit> {
     match command {
-        TopicCommand::Create { topic, if_absent } => match client.topic(&topic.topic).create(topic.options()).await {
+        TopicCommand::New { topic, if_absent } => match client.topic(&topic.topic).create(topic.options()).await {
             Ok(()) => report(1, "topic", "created", output),
             Err(error) if if_absent && error.kind() == ErrorKind::Conflict => report(0, "topic", "created", output),
             Err(error) => Err(error.into()),
