@@ -4,7 +4,8 @@
 //! They rest while the quiet phase judges the cluster. Then they *drain* the topic: each publisher sends a last message,
 //! and consumers acknowledge at once. Their waits are so long then that one which misses a message is noticed.
 //!
-//! *Never produced*: the deletion of a topic, plain writes to its keys, and a group at its bounds.
+//! *Never produced*: the deletion of a topic, plain writes to its keys, and a group at its bounds. Nor a command on a
+//! group in the entry that creates its partition: a shard does not foresee the group's key then, and may wait for the disk.
 
 mod roles;
 
@@ -145,7 +146,7 @@ impl World {
         transaction.topic.iter().for_each(|command| self.data.topic_judge.called(command, self.now));
         if !self.transact(client, *transaction) {
             self.data.topics.open.remove(&number);
-            self.schedule_topic_user(user, 10_000);
+            self.schedule_topic_user(user, 50_000);
         }
     }
 

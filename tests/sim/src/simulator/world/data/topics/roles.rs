@@ -80,6 +80,7 @@ impl Role {
     pub(super) fn next(&mut self, draw: &mut Draw<'_>) -> Option<Operation> {
         let transaction = match self {
             Self::Publisher if draw.ledger.is_none() => draw.create(),
+            Self::Consumer { .. } | Self::Operator if draw.ledger.is_none() => draw.command(TopicAction::Sweep),
             Self::Publisher if draw.is_draining => {
                 *self = Self::Ended;
                 draw.publish()
