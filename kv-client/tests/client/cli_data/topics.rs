@@ -206,7 +206,7 @@ fn a_transaction_adds_to_counters_or_changes_nothing() {
     let revision = |key| json(&cluster.ok(&format!("get {{a}}{key} -o json")))["revision"].clone();
     assert_eq!(done, format!("incr\t{{a}}n\t{}\nput\t{{a}}text\t{}\n", revision("n"), revision("text")));
     txn(r#"{"op":"incr","key":"{a}n","by":7}"#).ok();
-    txn("incr {a}n 1\nincr {a}text 1").fails(2, "number");
+    txn("incr {a}n 1\nincr {a}text 1").fails(2, "is no counter");
     txn("incr {a}n 1.5").fails(2, "line 1: write a whole number");
     txn(r#"{"op":"incr","key":"{a}n"}"#).fails(2, "\"by\" is missing");
     txn(r#"{"op":"del","key":"{a}n","by":1}"#).fails(2, "\"by\" belongs");
