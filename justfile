@@ -68,7 +68,7 @@ members *parts:
     cargo build --profile dist -p kv-server -p kv-client
     tests/bench/scripts/members {{parts}}
 
-# Data far larger than memory, beside etcd; rewrites docs/large-data.md. `just large long start gets` runs two parts on one set of data.
+# Data far larger than memory, beside etcd; rewrites docs/large-*.md. `just large long start gets` runs two parts on one set of data.
 [positional-arguments]
 large *args:
     cargo build --profile dist -p kv-server -p kv-client

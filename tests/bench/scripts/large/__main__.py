@@ -1,4 +1,4 @@
-"""Measures kv with data far larger than its memory, beside etcd, and rewrites the tables of docs/large-data.md.
+"""Measures kv with data far larger than its memory, beside etcd, and rewrites the tables of docs/large-*.md.
 
 A set of data is written once for all its parts. It needs Linux, a C compiler, and a disk (not tmpfs) with 30 GB free.
 """
@@ -74,14 +74,14 @@ def parse() -> Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
     parser.add_argument("names", nargs="*", metavar="SET|PART", help="only these sets, and only these parts")
     parser.add_argument("--size", choices=["large", "small"], help="only this size; small is a tenth")
-    parser.add_argument("--render", action="store_true", help="only rewrite the page from the saved results")
+    parser.add_argument("--render", action="store_true", help="only rewrite the pages from the saved results")
     option("--server", Path, target / "dist/kv-server", "the server to measure")
     option("--baseline", Path, None, "the server that `in-turn` compares it with; without one that part is left out")
     option("--kv", Path, target / "dist/kv", "the command line")
     option("--peers", Path, target / "release/peers", "etcd's client")
     option("--flags", str, "", "further flags for every kv-server")
     option("--data", Path, None, "keep kv's data here, for later runs; otherwise they are below TMPDIR, and deleted")
-    option("--results", Path, None, "append results to this file and write the page beside it, not into docs/")
+    option("--results", Path, None, "append results to this file and write the pages beside it, not into docs/")
     option("--mib", int, 8192, "MiB of values in the set `long`")
     option("--short-keys", int, 20_000_000, "keys in the set `short`")
     option("--etcd-mib", int, 5120, "MiB of values in the sets `etcd` and `copied`")
@@ -158,8 +158,7 @@ def measure(part: Part, subject: Cluster | Etcd, options: Namespace) -> dict[str
 def main() -> None:
     options = parse()
     raw = options.results or results.RESULTS
-    page = Path(f"{raw}.md") if options.results else results.PAGE
-    page.write_text(results.page(raw))
+    results.render(raw)
     if options.render:
         return
     # Settings in the environment would change what is measured, or whom `kv` asks.
@@ -182,7 +181,7 @@ def main() -> None:
                     has_failed |= "failed" in run["figures"]
                     with raw.open("a") as file:
                         print(json.dumps(run, ensure_ascii=False, separators=(",", ":")), file=file)
-                    page.write_text(results.page(raw))
+                    results.render(raw)
             finally:
                 if not is_kept:
                     subject.wipe()

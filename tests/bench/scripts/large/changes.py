@@ -1,4 +1,4 @@
-"""The parts on moves and splits. docs/large-data.md has their method."""
+"""The parts on moves and splits. docs/large-moves.md has their method."""
 
 import time
 from collections.abc import Iterator, Mapping

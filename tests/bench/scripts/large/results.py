@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[4]
-PAGE = ROOT / "docs/large-data.md"
+PAGES = [ROOT / "docs/large-data.md", ROOT / "docs/large-moves.md"]
 RESULTS = ROOT / "docs/benchmarks/large.jsonl"
 
 # What a part yields: the rows of its table, as soon as they are known.
@@ -40,8 +40,8 @@ def setup(runs: list[Any]) -> str:
     return f"- Machine: {machines}.\n- Servers: {servers}.\n- Failed operations: {failed:,}.\n"
 
 
-def page(results: Path) -> str:
-    """The page with the last run of each part, set and size."""
+def render(results: Path) -> None:
+    """Rewrites the pages with the last run of each part, set and size. Other results get their pages beside them."""
     lines = results.read_text().splitlines() if results.exists() else []
     last = {(run["set"], run["size"], run["part"]): run for run in map(json.loads, lines)}
     runs = sorted(last.values(), key=lambda run: (run["set"] == "etcd", run["set"], run["size"] == "large"))
@@ -51,4 +51,6 @@ def page(results: Path) -> str:
         text = (setup if found[2] == "setup" else table)(shown) if shown else "Not measured.\n"
         return f"{found[1]}{text}<!-- end -->"
 
-    return re.sub(r"(<!-- measured: (\S+) -->\n).*?<!-- end -->", fill, PAGE.read_text(), flags=re.DOTALL)
+    for page in PAGES:
+        text = re.sub(r"(<!-- measured: (\S+) -->\n).*?<!-- end -->", fill, page.read_text(), flags=re.DOTALL)
+        (page if results == RESULTS else Path(f"{results}.{page.name}")).write_text(text)
