@@ -14,6 +14,7 @@ mod notice_log;
 mod pending_requests;
 mod readiness;
 mod slow_requests;
+mod snapshot_log;
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -353,7 +354,10 @@ impl EventLoop {
         let mut outputs = std::mem::take(&mut self.outputs);
         for output in outputs.drain(..) {
             match output {
-                Output::Send { to, message } => self.peers.send(to, message),
+                Output::Send { to, message } => {
+                    snapshot_log::log_snapshot(to, &message);
+                    self.peers.send(to, message);
+                }
                 Output::LogBatch(batch) => {
                     if self.batches.send(batch).is_err() {
                         self.shared.stop.fail(Trouble::Internal, "the log thread is gone");

@@ -1,5 +1,6 @@
 """The parts on moves and splits. docs/large-moves.md has their method."""
 
+import json
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -39,6 +40,17 @@ def member(cluster: Cluster) -> Figures:
         yield from member_figures(moved, node.age(), node.usage())
 
 
+def repeated_bases(lines: list[tuple[int, str]]) -> Iterator[str]:
+    """Explains each base that a node was sent again, from the lines that the nodes with these numbers have logged."""
+    sent = [(json.loads(line), node) for node, line in lines if "begins to send a whole shard" in line]
+    senders: dict[tuple[str, str], int] = {}
+    for event, node in sorted(sent, key=lambda each: each[0]["timestamp"]):
+        if before := senders.get((event["shard"], event["to"])):
+            why = f"node {node} sent both" if before == node else f"the leader changed from node {before} to {node}"
+            yield f"{event['timestamp']} node {event['to']} got another base of shard {event['shard']}: {why}"
+        senders[event["shard"], event["to"]] = node
+
+
 def join(cluster: Cluster) -> Figures:
     rate = JOIN_SHARDS * cluster.options.move_mib * MIB / 4 / (KEY_BYTES + cluster.value_bytes)
     received: set[tuple[Path, str, int]] = set()
@@ -51,6 +63,7 @@ def join(cluster: Cluster) -> Figures:
                 received.add((path.parents[1], path.name, stat.st_ino))
 
     with cluster.undone():
+        logged = {node: len(node.log()) for node in cluster.nodes}
         yield "move rate, MiB per second", cluster.options.move_mib
         yield "puts per second, offered", rate
         with cluster.load(f"--mix put --rate {rate} --out 1024 --warm-up 0s --duration 1h"), postponed(failures):
@@ -61,6 +74,9 @@ def join(cluster: Cluster) -> Figures:
         yield "puts per second, done", cluster.reports[-1]["operations_per_second"]
         yield "replicas moved", sum(len(cluster.nodes) in shard["nodes"] for shard in cluster.shards())
         yield "bases received", len(received)
+        lines = [(int(each.directory.name), line) for each, old in logged.items() for line in each.log()[old:]]
+        for sentence in repeated_bases(lines):
+            print(f"  {sentence}")
         yield "peak memory of the receiver, MiB", node.usage()["VmHWM"]
     if failures:
         raise failures[0]

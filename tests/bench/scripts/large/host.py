@@ -111,6 +111,9 @@ class Server:
         self.process.kill()
         self.process.wait()
 
+    def log(self) -> list[str]:
+        return self.directory.with_suffix(".out").read_text().splitlines()
+
     def age(self) -> float:
         return time.monotonic() - self.started
 
