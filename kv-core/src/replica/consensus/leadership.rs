@@ -2,7 +2,7 @@
 //!
 //! A leader hands its leadership to the shard's preferred leader once that has been fit for a while. A leader that is
 //! not fit itself (its state is not proven, its disk is nearly full, its log is past its bound or stalls, or its node
-//! stops) hands it to any fit replica.
+//! stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's node drains.
 
 use raft::StateRole;
 
@@ -362,6 +362,7 @@ impl Consensus {
         }
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
         let is_fit = self.is_fit(preferred);
+        let is_moving = self.fills_a_learner() || self.configuration.is_joint();
         let leadership = &mut self.leadership;
         if !is_fit {
             // raft forgets once an election timeout which followers answered, until the next heartbeat is answered.
@@ -379,7 +380,7 @@ impl Consensus {
         // A person waits for a node that drains or leaves.
         let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas()
             && leadership.preferred_fit_ticks >= 2 * cx.settings.election_ticks;
-        if is_urgent || (leadership.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused) {
+        if is_urgent || (leadership.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving) {
             point!(HandOverToPreferredLeader);
             (leadership.has_handed_over, leadership.is_handing_over) = (true, true);
             leadership.since_hand_over_ticks = 0;

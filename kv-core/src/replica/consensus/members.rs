@@ -8,7 +8,7 @@
 //! 2. *Vote*: when the new replicas have caught up, the group enters a joint configuration, in which a majority of the
 //!    old voters and one of the new voters must agree.
 //! 3. *Leave* the joint configuration. A leader that is not one of the new voters hands the leadership over first: raft
-//!    would let it lead a group to which it does not belong.
+//!    would let it lead a group to which it does not belong. It waits a while for new voters that lag.
 //! 4. *Remove* each learner that the plan does not have.
 //!
 //! Invariant: raft hears of a configuration when its entry is handed out as committed, before it hears that the entry
@@ -45,12 +45,17 @@ const STEP_TICKS: u64 = 2;
 /// A replica that has all that was committed so many ticks ago, or a little earlier, has caught up.
 const CAUGHT_UP_TICKS: u64 = 10;
 
+/// A leader that leaves the group waits at most so many ticks for new voters that lag.
+const PARTING_TICKS_MAX: u64 = 200;
+
 /// What a leader remembers between the steps of a plan.
 #[derive(Debug, Default)]
 pub(super) struct PlanProgress {
     ticks: u64,
     /// Commit indexes of this leader a while ago, the older one first. A replica that has the older one has caught up.
     commits: Option<[LogIndex; 2]>,
+    /// At a leader that leaves the group: the tick at which it began to wait, and its commit index a step ago.
+    parting: Option<(u64, LogIndex)>,
 }
 
 /// The next thing to do for a plan.
@@ -177,6 +182,9 @@ impl Consensus {
         cx: &mut Context<'_, S>,
     ) -> bool {
         self.plan_progress.ticks += 1;
+        if !self.configuration.is_joint() {
+            self.plan_progress.parting = None;
+        }
         if !self.leads() {
             self.plan_progress.commits = None;
         }
@@ -216,6 +224,9 @@ impl Consensus {
                 self.propose_change(&ConfigurationChange { plan: number, step });
             }
             NextStep::HandOver(ready) => {
+                if self.waits_for_new_voters() {
+                    return false;
+                }
                 point!(HandOverToLeaveTheGroup);
                 let turn = usize::try_from(self.plan_progress.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
                 self.transfer_leadership(ready[turn]);
@@ -223,6 +234,31 @@ impl Consensus {
             NextStep::Propose(_) | NextStep::Wait(_) | NextStep::Nothing => {}
         }
         false
+    }
+
+    /// Whether a leader that leaves the group stays for one more step, because a new voter lacks entries that were
+    /// committed a step ago.
+    ///
+    /// A learner gets its vote while it may still lag by a second. Only this leader keeps entries and files for it. The
+    /// next one may have neither, and would send the whole shard again.
+    fn waits_for_new_voters(&mut self) -> bool {
+        let (now, commit) = (self.plan_progress.ticks, self.commit());
+        let (since, goal) = self.plan_progress.parting.unwrap_or((now, commit));
+        self.plan_progress.parting = Some((since, commit));
+        let group = &self.configuration;
+        let lags = |voter: &ReplicaId| !group.voters_outgoing.contains(voter) && self.matched(*voter) < Some(goal);
+        group.is_joint() && now - since < PARTING_TICKS_MAX && group.voters.iter().any(lags)
+    }
+
+    /// Whether this leader fills a learner that answers. Another leader has other files, and would start over.
+    pub(super) fn fills_a_learner(&self) -> bool {
+        let election_ticks = self.raft.raft.election_timeout() as u64;
+        self.configuration.learners.iter().any(|learner| self.followers.has_heard(*learner, election_ticks))
+    }
+
+    /// Whether a replica votes, and no change of the voters is under way.
+    pub(crate) fn is_settled_voter(&self, replica: ReplicaId) -> bool {
+        self.is_voter(replica) && !self.configuration.is_joint()
     }
 
     /// Proposes a change. raft puts an empty entry in its place if another is under way: then it is proposed again.

@@ -5,7 +5,8 @@
 //! replicas *pin* the files that they share, and no merge replaces those. So rounds get shorter as long as files move
 //! faster than the shard is written, until the log bridges one.
 //!
-//! *Left out*: a new leader has other files, and may have to send all of them.
+//! *Left out*: a new leader has other files, and may have to send all of them. So a leader that has the choice
+//! keeps the leadership until the receiver has caught up.
 
 use std::collections::BTreeMap;
 
@@ -84,11 +85,12 @@ impl Retained {
         self.receivers.retain(|replica, needs| {
             let Some(matched) = consensus.matched(*replica).filter(|_| consensus.leads()) else { return false };
             needs.log_above = needs.log_above.map(|above| above.max(matched));
-            // A learner gets its vote when it has caught up.
-            Some(matched) < consensus.confirmed_checkpoint().max(needs.log_above) || !consensus.is_voter(*replica)
+            // A learner gets its vote when it has nearly caught up, and may need one more round before the move ends.
+            Some(matched) < consensus.confirmed_checkpoint().max(needs.log_above)
+                || !consensus.is_settled_voter(*replica)
         });
         let has_caught_up = (applied > self.installed && consensus.has_caught_up()) || self.idle_ticks >= IDLE_TICKS;
-        self.installed.take_if(|_| has_caught_up && consensus.is_voter(consensus.id()));
+        self.installed.take_if(|_| has_caught_up && consensus.is_settled_voter(consensus.id()));
         self.pin(consensus, cx);
     }
 

@@ -1,6 +1,6 @@
 //! A replica that needs several snapshots to catch up is sent a base only with the first.
 //!
-//! This holds while one replica leads and nothing is lost or damaged, so only scenarios without faults demand it.
+//! This holds while no leader fails and no file is lost or damaged, so only some scenarios demand it.
 
 use std::collections::BTreeMap;
 

@@ -11,7 +11,7 @@ use super::stage::{Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
 use crate::simulator::world::{World, cluster::weather::About};
 
 /// Whether a node's log is about to write such a change of the shard's configuration.
-fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bool) -> bool {
+pub(super) fn writes_step(world: &World, node: usize, is_such: fn(&ConfigurationStep) -> bool) -> bool {
     writes_entry(world, node, |entry| {
         ConfigurationChange::decode(entry.context.clone()).is_ok_and(|change| is_such(&change.step))
     })

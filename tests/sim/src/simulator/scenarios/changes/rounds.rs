@@ -1,11 +1,17 @@
 //! Moves of a shard that is written so fast that its leader can't keep the log: the new replica catches up by files.
 
-use kv_core::{log::record::Record, types::NodeId};
+use kv_core::{configuration::ConfigurationStep, log::record::Record, types::NodeId};
 
-use super::stage::{Reached, SECOND, SHARD, Stage, writes};
+use super::{
+    moves::writes_step,
+    stage::{Reached, SECOND, SHARD, Stage, writes},
+};
 use crate::{
     invariants::shards::base_sent_once,
-    simulator::{plan::Plan, world::World},
+    simulator::{
+        plan::Plan,
+        world::{World, cluster::weather::About},
+    },
 };
 
 /// Writes come at about a quarter of the rate of moves, and a node keeps their entries for two seconds.
@@ -68,11 +74,55 @@ pub(super) fn crash_in_a_further_round(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-/// Fills the shard and requests a move. Returns its leader and the node of the new replica.
-fn begin(stage: &mut Stage) -> Result<(usize, usize), &'static str> {
+/// The leader is not the preferred one, and its hand-over becomes due while it sends the files.
+pub(super) fn hand_over_is_due(stage: &mut Stage) -> Reached {
+    let [a, b, c, d, ..] = fill(stage);
+    stage.reorder(SHARD, &[b, a, c])?;
+    let settings = &stage.world.plan.settings;
+    stage.pass((settings.hand_over_ticks * settings.tick_micros).saturating_sub(3 * SECOND));
+    stage.request_move(SHARD, &[b, a, d])?;
+    stage.until_voters_changed()?;
+    // Small replicas often have equal files, so the count of bases alone would seldom show a hand-over.
+    if stage.world.leader_of(SHARD) != Some(a) {
+        stage.world.fail(base_sent_once::NAME, "the sender gave up its leadership during the move".to_owned());
+    }
+    end_with_one_base(stage, d);
+    stage.until("the preferred leader leads", |world| world.leader_of(SHARD) == Some(b))
+}
+
+/// The new replica falls behind the log just when it gets its vote, and the leader is the one to go.
+pub(super) fn leader_goes_while_the_receiver_lags(stage: &mut Stage) -> Reached {
+    let [a, b, c, d, ..] = fill(stage);
+    stage.request_move(SHARD, &[d, b, c])?;
+    stage.until("the vote is proposed", |world| {
+        writes_step(world, a, |step| matches!(step, ConfigurationStep::Vote { .. }))
+    })?;
+    stage.isolate(&[d], About::Shard(SHARD));
+    stage.pass(3 * SECOND);
+    stage.unmute();
+    end_with_one_base(stage, d);
+    Ok(())
+}
+
+fn end_with_one_base(stage: &mut Stage, receiver: usize) {
+    stage.finish_moves(|stage| stage.pass(SECOND / 10));
+    stage.pass(2 * SECOND);
+    if let Err(what) = streams(stage.world, receiver) {
+        stage.world.fail(base_sent_once::NAME, what);
+    }
+    stage.world.shorten_values();
+}
+
+/// Fills the shard. Returns its [nodes](Stage::nodes).
+fn fill(stage: &mut Stage) -> [usize; 6] {
     let micros = stage.world.plan.stream("time to fill").u64(20 * SECOND..26 * SECOND);
     stage.pass(micros);
-    let [a, b, _, d, ..] = stage.nodes(SHARD);
+    stage.nodes(SHARD)
+}
+
+/// Fills the shard and requests a move. Returns its leader and the node of the new replica.
+fn begin(stage: &mut Stage) -> Result<(usize, usize), &'static str> {
+    let [a, b, _, d, ..] = fill(stage);
     stage.request_move(SHARD, &[a, b, d])?;
     Ok((a, d))
 }

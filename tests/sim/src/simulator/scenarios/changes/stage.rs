@@ -112,6 +112,16 @@ impl<'a> Stage<'a> {
         )
     }
 
+    /// Gives a shard's replicas another order, and so the shard another preferred leader.
+    pub(super) fn reorder(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
+        let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
+        self.request(
+            shard,
+            |row| ClusterCommand::Plan { shard, epoch: row.epoch, nodes: nodes.clone() },
+            |map| map.shards.iter().any(|row| row.shard == shard && row.nodes() == nodes),
+        )
+    }
+
     /// Requests a move that has to end.
     pub(crate) fn move_to(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
         self.request_move(shard, nodes)?;
