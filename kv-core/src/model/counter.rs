@@ -28,7 +28,9 @@ pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, NotCounted> {
 pub fn parse(value: &[u8]) -> Option<i64> {
     match value {
         [b'0'] => Some(0),
-        [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if value.len() <= BYTES_MAX => str::from_utf8(value).ok()?.parse().ok(),
+        [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] if value.len() <= BYTES_MAX => {
+            str::from_utf8(value).ok()?.parse().ok()
+        }
         _ => None,
     }
 }
