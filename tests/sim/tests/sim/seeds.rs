@@ -95,7 +95,8 @@ impl Write for Shared {
 
 #[test]
 fn a_seed_does_the_same_each_time_byte_for_byte() {
-    for seed in [1, 5, 9] {
+    // Seed 15 has a topic.
+    for seed in [1, 5, 9, 15] {
         let once = || {
             let text = Shared::default();
             let options = Options { sim_secs: Some(20), ..Options::default() };
