@@ -318,7 +318,7 @@ fn finish(
             namespaces: setup.namespaces,
             nemeses: nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect(),
             workload: [
-                &options.workload,
+                options.workload.as_str(),
                 if options.data { ",data" } else { "" },
                 if options.topics { ",topics" } else { "" },
             ]
