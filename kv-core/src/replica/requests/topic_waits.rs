@@ -156,8 +156,8 @@ impl TopicWaits {
                 if line.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
                     continue;
                 }
-                // Head and group may each miss.
-                let may_wait = line.misses >= 2 * KEY_MISSES_MAX && cx.budget.take_wait_of_read();
+                // Head and group may each miss, and each wait for the disk.
+                let may_wait = line.misses >= 2 * KEY_MISSES_MAX && (0..2).all(|_| cx.budget.take_wait_of_read());
                 let look =
                     |tree: &Tree<'_, S>| state.look(tree, |lookup| awaited.outlook(partition, *topic_id, now, lookup));
                 match Tree::attempt(cx.store, consensus.id(), may_wait, look)? {
