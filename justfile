@@ -44,12 +44,12 @@ sim-long:
 sim-century:
     cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
-# Measures kv beside etcd and Redis for about ten minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
+# Measures kv beside etcd and Valkey for about fifteen minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
 benchmarks *args:
     tests/bench/scripts/benchmarks {{args}}
 
-# The same load on kv, etcd and Redis (Debian packages etcd-server and redis-server), alternating: an hour for all workloads.
-# `just peers --bounds` measures scans, watches, transactions, expiry and failover beside etcd instead, and `--loops 1,2` one node by its loops.
+# The same load on kv, etcd and Valkey (`etcd` and `valkey-server` in PATH), alternating: an hour for all workloads.
+# `just peers --bounds` measures scans, watches, transactions, expiry and failover beside etcd instead, and `--members 1,2` one host by its members.
 peers *args:
     cargo build --profile dist -p kv-server
     cargo run --profile dist -p kv-bench --features peers --bin peers -- {{args}}
@@ -94,7 +94,7 @@ flame mix out *svg:
 micro *args:
     cargo bench -p kv-bench --features micro --bench micro -- {{args}}
 
-# The planner and the maps with 1,000 nodes and 100,000 shards, without data: a join, the bytes of its changes, the time of routing.
+# The planner and the maps with 1,024 members and 16,384 shards, without data: a join, the bytes of its changes, the time of routing.
 scale *args:
     cargo run --release -p kv-bench --bin scale -- {{args}}
 

@@ -1,6 +1,6 @@
 //! The server around kv-core: threads, sockets and files. All decisions are made in kv-core.
 //!
-//! [`Server`] is one node of a cluster. The binary runs one (`serve`) or several in one process (`playground`); tests
+//! [`Server`] is one node of a cluster. The binary runs a [`Host`] with one or more (`serve`), or a cluster (`playground`); tests
 //! use [`testing::TestCluster`]. Everything that happens to a node goes through one queue (`shared::inbox`) to the core, one
 //! turn at a time, and the event loop (`node::event_loop`) carries out what the core returns. Nothing here is global to
 //! the process except the logger and [`Server::log_lines_lost`]: metrics, links and the decision to stop belong to a
@@ -39,7 +39,10 @@ pub mod testing;
 pub use admin::{recovery, socket::new_administrator};
 pub use config::{Config, Listeners};
 pub use net::tls;
-pub use node::server::{Addresses, Server};
+pub use node::{
+    host::Host,
+    server::{Addresses, Server},
+};
 pub use support::{
     faults::Faults,
     partitions::Links,

@@ -41,8 +41,8 @@ pub const STEPS_MAX: usize = 16_384 + 128;
 pub const MESSAGES_MAX: usize = 16_384 + 1;
 /// Most entries in one envelope: the smallest that raft makes take about 6 bytes of the 1 MiB that it sends at a time.
 pub const ENTRIES_MAX: usize = 262_144;
-/// Most files, nodes and shards that one envelope describes.
-pub const DESCRIPTIONS_MAX: usize = 16_384;
+/// Most files, nodes and shards that one envelope describes: more than the largest map has.
+pub const DESCRIPTIONS_MAX: usize = 2 * kv_core::level::Level::NEWEST.shards_max();
 
 impl Frame for v1::BatchRequestMessage {
     const LISTS: &'static [List] = &[
@@ -92,6 +92,7 @@ impl Frame for v1::Envelope {
         List { path: &[4, 1, 11, 7], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 11, 8], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 11, 9], items_max: DESCRIPTIONS_MAX },
+        List { path: &[4, 1, 11, 12], items_max: DESCRIPTIONS_MAX },
         List { path: &[4, 1, 14, 2], items_max: ENTRIES_MAX },
         List { path: &[4, 1, 21, 2], items_max: ENTRIES_MAX },
     ];
@@ -370,6 +371,7 @@ mod tests {
             plans: vec![v1::ReplicaPlan::default(); 10],
             removed: vec![v1::ReplicaPlace::default(); 11],
             splits: vec![v1::ShardSplit::default(); 12],
+            hosts: vec![v1::HostMember::default(); 14],
             ..Default::default()
         };
         let marks = v1::MarkReport { checkpoints: vec![v1::MarkDigest::default(); 8], ..Default::default() };
@@ -384,7 +386,7 @@ mod tests {
             message(peer_message::Body::DiskUsage(usage)),
         ]);
         let counted: Vec<usize> = v1::Envelope::LISTS.iter().map(|list| count(&bytes, list.path)).collect();
-        assert_eq!(counted, [6, 7, 2, 3, 4, 5, 9, 10, 11, 12, 8, 13]);
+        assert_eq!(counted, [6, 7, 2, 3, 4, 5, 9, 10, 11, 12, 14, 8, 13]);
         for length in 0..bytes.len() {
             assert!(count(&bytes[..length], &[4, 1]) <= 6, "a message that is cut short ends the count");
         }

@@ -18,6 +18,7 @@ use super::{
 fn node(id: u64, zone: &str, replicas: usize) -> Node {
     Node {
         node: NodeId(id),
+        host: NodeId(id),
         client_address: String::new(),
         peer_address: String::new(),
         zone: zone.to_owned(),

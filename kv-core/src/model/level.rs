@@ -8,7 +8,7 @@
 //! |---|---|
 //! | 1 | all that release 0.1.0 writes |
 //! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
-//! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time; `Drop`, and dropped children in state headers; the policy, with the settings of the cluster; topics, and increments in transactions |
+//! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time; `Drop`, and dropped children in state headers; the policy, with the settings of the cluster; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
 //!
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.
@@ -39,6 +39,18 @@ impl Level {
     pub const GENERATIONS: Self = Self(3);
     /// The level of this build.
     pub const NEWEST: Self = Self::GENERATIONS;
+
+    /// Most members of a cluster at this level. A further one is refused.
+    #[must_use]
+    pub const fn members_max(self) -> usize {
+        if self.0 < Self::GENERATIONS.0 { 100 } else { 1_024 }
+    }
+
+    /// Most shards, without the meta shard. A further split is refused.
+    #[must_use]
+    pub const fn shards_max(self) -> usize {
+        if self.0 < Self::GENERATIONS.0 { 4_096 } else { 16_384 }
+    }
 
     /// Reads a level that was written as a varint.
     ///

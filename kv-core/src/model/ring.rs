@@ -4,6 +4,7 @@
 //! are version [`RING_VERSION`], which is part of the founding record, and the tests pin their results.
 //! [`placement`](crate::membership::placement) decides which nodes hold an arc.
 
+use memchr::memchr;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::{
@@ -30,9 +31,9 @@ pub fn position(key: &[u8]) -> Position {
 /// there are none. This is exactly the rule of Redis Cluster.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
-    let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
+    let Some(open) = memchr(b'{', key) else { return key };
     let inner = &key[open + 1..];
-    match inner.iter().position(|byte| *byte == b'}') {
+    match memchr(b'}', inner) {
         Some(length) if length > 0 => &inner[..length],
         _ => key,
     }

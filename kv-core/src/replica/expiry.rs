@@ -69,6 +69,7 @@ pub(super) fn queue_due<S: StateStore>(
 }
 
 /// Whether an entry has expired messages, and more are probably due.
+#[inline]
 pub(super) fn has_left_messages(applied: &Applied) -> bool {
     // Only an entry with a time can have an expiry.
     matches!(applied.commands.first(), Some(Command::Time(_)))

@@ -256,6 +256,7 @@ impl Replica {
     }
 
     /// Bytes of changes in memory that no checkpoint has taken over.
+    #[inline]
     pub(crate) fn table_bytes(&self) -> usize {
         self.machine.table_bytes()
     }

@@ -1,10 +1,7 @@
 //! The settings of a node, with defaults that work for most. Times are in ticks of the logical clock unless stated
 //! otherwise.
 
-use crate::{
-    membership::founding::SHARDS_MAX, model::level::Level, state::sessions::SessionBounds,
-    storage::log::record::BLOCK_BYTES_MAX,
-};
+use crate::{model::level::Level, state::sessions::SessionBounds, storage::log::record::BLOCK_BYTES_MAX};
 
 /// Settings of one node. All nodes of a cluster should have the same timing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -195,7 +192,7 @@ impl Default for Settings {
             move_bytes_per_second: 32 * MIB as u64,
             split_bytes: 4_096 * MIB as u64,
             shards_per_node: 4,
-            shards_max: SHARDS_MAX as usize,
+            shards_max: Level::NEWEST.shards_max(),
             watch_history_bytes: 64 * MIB,
             level: Level::NEWEST,
         }

@@ -290,6 +290,7 @@ fn newcomer(request: &v1::JoinRequest) -> Result<Newcomer, Error> {
         client_address: request.client_address.clone(),
         zone: request.zone.clone(),
         weight: request.weight,
+        host: (request.host > 0).then_some(NodeId(request.host)),
     })
 }
 
@@ -382,6 +383,7 @@ pub(crate) fn join_request(own: &NodeDescription) -> v1::JoinRequest {
         forwarded: false,
         level: 0,
         replaces: false,
+        host: 0,
     }
 }
 

@@ -16,7 +16,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::{DirectoryError, OfflineDirectory},
+    disk::{DirectoryError, OfflineDirectory, member_directory, stored_members},
     support::stop::{Failure, Trouble},
 };
 
@@ -55,15 +55,20 @@ pub struct Reading<'a> {
 }
 
 impl LeftCluster {
-    /// Reads all directories that are left, and decides how the cluster can go on. Nothing is changed.
+    /// Reads all directories that are left, with those of their further members, and decides how the cluster can go on. Nothing is changed.
     ///
     /// # Errors
     /// If a directory can't be used, or two don't belong together.
     pub fn read(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
         let (mut directories, mut remains) = (Vec::<(PathBuf, OfflineDirectory)>::new(), Vec::new());
-        for path in paths {
+        let further = paths.iter().flat_map(|path| stored_members(path).map(|number| member_directory(path, number)));
+        let further: Vec<_> = further.filter(|path| !paths.contains(path)).collect();
+        for path in paths.iter().chain(&further) {
             let mut directory = OfflineDirectory::open(path).map_err(|error| match error {
                 DirectoryError::Damaged(message) => left_out(&message),
+                DirectoryError::Foreign(message) if further.contains(path) => {
+                    DirectoryError::Foreign(format!("{message}. Move it out of its host to go on without it")).into()
+                }
                 other => other.into(),
             })?;
             belong_together(&directories, path, &directory)?;
@@ -83,7 +88,9 @@ impl LeftCluster {
         let is_removed = |node: NodeId| map.is_some_and(|map| map.members.standing(node) == Standing::Removed);
         if let Some((path, removed)) = directories.iter().find(|(_, left)| is_removed(left.node)) {
             let (path, node) = (path.display(), removed.node);
-            let message = format!("{path} is of node {node}, which the cluster had removed; leave it out");
+            let message = format!(
+                "{path} is of node {node}, which the cluster had removed; leave it out, or move it out of its host"
+            );
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
         let recovery = Recovery::plan(&first.record, map, &remains).at(leap()?);
@@ -185,7 +192,9 @@ fn failure(error: RecoveryError, path: &Path) -> Failure {
 
 /// Advice for a directory that is damaged.
 fn left_out(what: &str) -> Failure {
-    let message =
-        format!("{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is");
+    let message = format!(
+        "{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is; \
+         move that of a further member out of its host"
+    );
     Failure::new(Trouble::Damaged, message)
 }

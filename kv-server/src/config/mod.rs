@@ -1,5 +1,6 @@
 //! The configuration of a server. The binary reads it from a file, flags and the environment.
 
+mod host;
 pub(crate) mod memory_budget;
 mod peer_list;
 mod sites;
@@ -19,7 +20,11 @@ use kv_core::{
     types::{ClusterId, Durability, NodeId},
 };
 
-pub(crate) use self::{peer_list::resolve_peers, sites::Sites};
+pub(crate) use self::{
+    host::{BoundMember, bind_members},
+    peer_list::resolve_peers,
+    sites::Sites,
+};
 use crate::{
     config::memory_budget::MEMORY_BYTES_LEAST,
     disk::Engine,
@@ -39,9 +44,6 @@ use crate::{
 
 /// Longest election timeout in ticks. Raft itself accepts up to almost a million, which is too long to be useful.
 const ELECTION_TICKS_MAX: u64 = 10_000;
-
-/// Most event loops. One of them runs all turns, and can't keep more busy.
-const LOOPS_MAX: usize = 16;
 
 /// Configuration of a server.
 #[derive(Clone, Debug)]
@@ -119,8 +121,7 @@ pub struct Config {
     pub engine: Engine,
     /// Has no effect: the key index always reads the checkpoint files.
     pub index_on_files: bool,
-    /// Number of event loops, each on a thread of its own. The first runs the shards. The others, if there are any, serve the
-    /// connections of clients.
+    /// Has no effect: a node has one event loop. A [`Host`](crate::Host) uses more cores.
     pub loops: usize,
     /// Timing and limits of the core.
     pub settings: Settings,
@@ -234,9 +235,6 @@ impl Config {
         }
         if self.zone.len() > ADDRESS_BYTES_MAX {
             return mistake(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
-        }
-        if !(1..=LOOPS_MAX).contains(&self.loops) {
-            return mistake(format!("{} loops can't work; it can be 1 to {LOOPS_MAX}", self.loops));
         }
         if self.connections_max == 0 {
             return mistake("0 connections can't work; it can be 1 at least".to_owned());

@@ -26,7 +26,7 @@ pub(crate) use self::{
     heartbeats::HeartbeatRow,
     operation::{
         answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire, position_of, read_bytes,
-        stamp_of, values_in,
+        stamp_of,
     },
     peer::{FromPeer, batch_from_wire, count_of, founding_to_wire, message_to_wire},
     read::{page_request_to_wire, scan_from_wire},

@@ -10,6 +10,7 @@
 //! | `log/` | segments of the log |
 //! | `checkpoints/` | base and delta files |
 //! | `index/` | the key index, which may be deleted at any time |
+//! | `member-K/` | the data directory of a further member of the host |
 //!
 //! The core decides which of these may exist without which others (`kv_core::node::open_log`). Messages about it are
 //! written here.
@@ -31,6 +32,19 @@ use kv_core::{
 
 use super::{RealFiles, disk_error};
 use crate::support::stop::{Failure, Trouble};
+
+/// Most members of a host. More are refused as a mistake.
+pub(crate) const HOST_MEMBERS_MAX: u16 = 64;
+
+/// The directory of a further member, within that of the first.
+pub(crate) fn member_directory(first: &Path, number: u16) -> PathBuf {
+    first.join(format!("member-{number}"))
+}
+
+/// The numbers of the further members that have begun there.
+pub(crate) fn stored_members(first: &Path) -> impl Iterator<Item = u16> {
+    (2..=HOST_MEMBERS_MAX).filter(|number| member_directory(first, *number).join(IDENTITY_PATH).exists())
+}
 
 /// A directory that this process uses exclusively.
 #[derive(Debug)]

@@ -50,15 +50,12 @@ impl RealLog {
     }
 
     fn file(&mut self, segment: SegmentNumber) -> Result<&File, DiskError> {
-        let path = self.path(segment);
-        match self.open.entry(segment) {
-            std::collections::btree_map::Entry::Occupied(entry) => Ok(entry.into_mut()),
-            std::collections::btree_map::Entry::Vacant(entry) => {
-                let file = open(OpenOptions::new().read(true).write(true), &path)
-                    .map_err(|error| disk_error("open", &path, &error))?;
-                Ok(entry.insert(file))
-            }
+        if !self.open.contains_key(&segment) {
+            let path = self.path(segment);
+            let file = open(OpenOptions::new().read(true).write(true), &path);
+            self.open.insert(segment, file.map_err(|error| disk_error("open", &path, &error))?);
         }
+        Ok(&self.open[&segment])
     }
 }
 
@@ -103,18 +100,17 @@ impl LogDisk for RealLog {
     }
 
     fn read(&mut self, segment: SegmentNumber, offset: u64, into: &mut [u8]) -> Result<(), DiskError> {
-        let path = self.path(segment);
-        self.file(segment)?.read_exact_at(into, offset).map_err(|error| disk_error("read", &path, &error))
+        self.file(segment)?.read_exact_at(into, offset).map_err(|error| disk_error("read", &self.path(segment), &error))
     }
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        let path = self.path(segment);
-        self.file(segment)?.write_all_at(bytes, offset).map_err(|error| disk_error("write", &path, &error))
+        self.file(segment)?
+            .write_all_at(bytes, offset)
+            .map_err(|error| disk_error("write", &self.path(segment), &error))
     }
 
     fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
-        let path = self.path(segment);
-        self.file(segment)?.sync_data().map_err(|error| disk_error("sync", &path, &error))
+        self.file(segment)?.sync_data().map_err(|error| disk_error("sync", &self.path(segment), &error))
     }
 
     fn sync_directory(&mut self) -> Result<(), DiskError> {

@@ -26,6 +26,7 @@ use std::{
 use kv_core::disk::{DiskError, DiskErrorKind};
 use rustix::io::Errno;
 
+pub(crate) use self::directory::{HOST_MEMBERS_MAX, member_directory, stored_members};
 pub use kv_core::founding::DATA_FORMAT;
 
 pub(crate) use self::{

@@ -10,8 +10,8 @@ use super::limits::eviction::PortLimits;
 /// Default limit of client connections. A port also takes at most a fixed share of the files that the process may open:
 /// half of them for clients. A full port closes connections without open calls, or refuses new ones: see `eviction.rs`.
 pub(crate) const CONNECTIONS_MAX: usize = 10_000;
-/// The same for peers, of which each needs three, with an eighth of the files.
-const PEER_CONNECTIONS_MAX: usize = 1_024;
+/// The same for peers, of which each needs up to three, with an eighth of the files.
+const PEER_CONNECTIONS_MAX: usize = 4_096;
 /// The same for the HTTP port, with a sixteenth of the files.
 const HTTP_CONNECTIONS_MAX: usize = 256;
 /// A connection that makes no call for this long after it was opened is closed.
@@ -63,7 +63,7 @@ mod tests {
         let connections = |files_max| {
             [Port::Clients, Port::Peers, Port::Http].map(|port| port.limits(CONNECTIONS_MAX, files_max).connections_max)
         };
-        assert_eq!(connections(1_000_000), [10_000, 1_024, 256]);
+        assert_eq!(connections(1_000_000), [10_000, 4_096, 256]);
         assert_eq!(connections(1_024), [512, 128, 64]);
         assert_eq!(connections(1), [1, 1, 1]);
     }

@@ -6,7 +6,6 @@
 //! * `loop-ID` runs the event loop with all connections, on a single-threaded runtime. The results of other threads
 //!   arrive as events.
 //! * Up to 64 threads named `reader` start once lookups miss the page cache, and wait for the disk in the loop's place.
-//! * `clients-ID` are the `client_loops`, if the node has more than one loop. They take the connections of the port for clients.
 //! * `log-ID` writes and syncs the log.
 //! * `checkpoint-ID` writes the checkpoint files and the key index. It also frees tables whose records are in the
 //!   index, so that no turn has to.
@@ -14,7 +13,7 @@
 //!
 //! A node that joins a cluster has no id before that, and its threads are named after node 0.
 //!
-//! The program has two more for the whole process, which write stdout and stderr.
+//! Each member of a [`host`] has all of these. The program has two more for the whole process, which write stdout and stderr.
 //!
 //! The log has its own thread although waking it costs CPU. When the event loop synced the log itself, a put took about
 //! a third more CPU, and throughput fell by a third: nobody received requests during a sync, so turns and syncs became
@@ -36,6 +35,7 @@
 
 pub(crate) mod entry;
 pub(crate) mod event_loop;
+pub(crate) mod host;
 pub(crate) mod running;
 pub(crate) mod server;
 pub(crate) mod tasks;

@@ -1,4 +1,4 @@
-//! Runs the event loops with the ports and the tasks of a node, and shuts them down in order.
+//! Runs the event loop with the ports and the tasks of a node, and shuts them down in order.
 
 use std::{
     io,
@@ -18,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 use super::{
     event_loop::{EventLoop, EventLoopParts},
     tasks::{contact_list, disk_space, vitals},
-    threads::client_loops::ClientLoops,
 };
 use crate::{
     admin::{cluster_events, socket},
@@ -45,13 +44,11 @@ pub(super) struct Surroundings {
     pub(super) data: PathBuf,
 }
 
-/// Runs the event loops until the node ends.
-pub(super) fn run_loops(parts: EventLoopParts, around: Surroundings) -> io::Result<()> {
+/// Runs the event loop until the node ends.
+pub(super) fn run_loop(parts: EventLoopParts, around: Surroundings) -> io::Result<()> {
     let (shared, Surroundings { config, listeners, data }) = (Arc::clone(&parts.shared), around);
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut client_loops = ClientLoops::default();
     let serves = async {
-        shared.clients.set_loops(client_loops.start(config.loops - 1, runtime.handle(), &shared.identity)?);
         #[cfg(feature = "traces")]
         if let Some(traces) = config.traces.as_deref().map(crate::telemetry::traces::Traces::start).transpose()? {
             shared.traces.get_or_init(|| traces);
@@ -66,17 +63,24 @@ pub(super) fn run_loops(parts: EventLoopParts, around: Surroundings) -> io::Resu
         Ok(())
     };
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(serves)));
-    client_loops.end_with(runtime);
+    runtime.shutdown_background();
     ran.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
 fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> io::Result<ClosedPorts> {
     let open = |listener, port| {
         let tls = shared.security.tls.clone();
-        PortListener::open(port, listener, &shared.clients.memory, config.connections_max, tls, &shared.metrics)
+        PortListener::open(
+            port,
+            listener,
+            &shared.clients.memory,
+            config.connections_max,
+            shared.host.files_max(),
+            tls,
+            &shared.metrics,
+        )
     };
     let (peers, clients) = (open(listeners.peer, Port::Peers)?, open(listeners.client, Port::Clients)?);
-    let clients = clients.on_loops(shared.clients.loops());
     let closed = ClosedPorts::default();
     let [peers_open, clients_open, http_data_open] =
         [&closed.peers, &closed.clients, &closed.http_data].map(|closed| closed.clone().drop_guard());
@@ -106,7 +110,7 @@ fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Ar
     shared.spawn("the monitor of growth", |shared| vitals::note_sizes(shared, minute));
     shared.spawn("the audit of events", cluster_events::record);
     shared.spawn("the copy of the users on the disk", |shared| async move {
-        shared.security.users.keep_stored(&shared.identity, &shared.clients, &shared.stop).await;
+        shared.security.users.keep_stored(&shared.identity, &shared.stop).await;
     });
     shared.spawn("the socket for a new administrator", |shared| socket::serve(data.clone(), shared));
     shared.spawn("the monitor of disk space", |shared| async move {

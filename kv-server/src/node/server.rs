@@ -38,10 +38,10 @@ use crate::{
     node::{
         entry::{Entry, known_cluster::Membership},
         event_loop::{EventLoopParts, OpenNode, OpenedNode},
-        running::run_loops,
+        running::run_loop,
         threads::{checkpoint_jobs, checkpoint_thread, log_thread},
     },
-    shared::{Shared, security::Security},
+    shared::{Shared, host::HostPlace, security::Security},
     support::{
         clock,
         locks::lock,
@@ -93,7 +93,12 @@ impl Server {
     ///
     /// # Errors
     /// If the configuration or the data directory is refused.
-    pub fn start_with(mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
+    pub fn start_with(config: Config, listeners: Listeners) -> Result<Self, Failure> {
+        Self::start_in(HostPlace::first_of(1), config, listeners)
+    }
+
+    /// The same for a member of a host.
+    pub(super) fn start_in(host: HostPlace<Shared>, mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
         config.check()?;
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
@@ -102,13 +107,18 @@ impl Server {
         keep_promises(directory.path(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
-        let shared = Shared::new(&config, node, tls);
+        let shared = Shared::new(&config, node, tls, host);
         let audit = protect(&config, &directory, &shared.security)?;
         let (data, directory_lock) = (directory.path().to_owned(), directory.lock());
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
-        let store = KeyIndex::open(directory.path(), shared.memory.index_bytes as u64, &shared.metrics);
+        let store = KeyIndex::open(
+            directory.path(),
+            shared.memory.index_bytes as u64,
+            shared.host.files_max(),
+            &shared.metrics,
+        );
         let description = describe(&config, &addresses, shared.security.tls.as_deref());
         if let Some(tls) = &shared.security.tls {
             tls.serve_clients_at(host_of(&description.client_address));
@@ -120,7 +130,10 @@ impl Server {
         let open = opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
         // Errors in the data of a node that has begun before are found here, before anything runs.
         let (node, open) = match entry.membership()? {
-            Some(membership) => (Some(open(membership)?), None),
+            Some(membership) => {
+                membership.check_host(&shared, &data)?;
+                (Some(open(membership)?), None)
+            }
             None => (None, Some(open)),
         };
         let parts = EventLoopParts {
@@ -153,6 +166,7 @@ impl Server {
             drop(directory_lock);
             ended.send_replace(true);
         })?;
+        shared.host.take(&shared);
         Ok(Self { shared, addresses, ended: has_ended, thread: Mutex::new(Some(thread)) })
     }
 
@@ -275,7 +289,7 @@ fn start_loop_thread(
     let shared = Arc::clone(&parts.shared);
     let started = thread::Builder::new().name(format!("loop-{}", shared.identity.node())).spawn(move || {
         let _span = shared.identity.span().entered();
-        match catch_unwind(AssertUnwindSafe(|| run_loops(parts, around))) {
+        match catch_unwind(AssertUnwindSafe(|| run_loop(parts, around))) {
             Ok(Ok(())) => {}
             Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
             Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),

@@ -156,7 +156,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
             if is_member {
                 shared.view.addresses.note(peer.node, &hello.address);
             }
-            if !hello.searches {
+            if !hello.searches && !shared.is_on_host(peer.node) {
                 shared.peering.contacts.accept(peer.node);
             }
             let Introduction { start, earlier } = shared.peering.starts.own();

@@ -100,10 +100,6 @@ impl LaneTask {
 
     /// Connects for as long as the node runs.
     pub(super) async fn run(self) {
-        if self.lane != Lane::Main {
-            // Before the founding only the main connection is needed.
-            self.shared.identity.until_founded().await;
-        }
         let mut pause = PAUSE_MIN;
         for attempt in 0.. {
             let addresses = self.shared.view.addresses_to_dial(self.to);

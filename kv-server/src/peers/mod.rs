@@ -1,5 +1,6 @@
-//! Connections between nodes: each node opens three to each peer. The peers are those of the newest map; before the
-//! cluster is founded, they are the configured members.
+//! Connections between nodes: each node opens a main one to each peer, which also shows whether that is alive. It opens
+//! those for long messages and for snapshots to peers that share a shard with it, and to others on demand. The peers are
+//! those of the newest map; before the cluster is founded, they are the configured members.
 //!
 //! A node sends on the connections that it opened and reads on those that its peers opened. Messages of one connection
 //! keep their order. They are dropped if a queue is full or a connection breaks; the core is told, and they are never
@@ -74,6 +75,11 @@ impl Peers {
     /// Connects to the nodes of a new map, and ends the connections to those that it no longer has.
     pub(crate) fn follow(&mut self, map: &ShardMap) {
         self.connect_to(&map.nodes.iter().map(|node| node.node).collect());
+        let own = self.shared.identity.node();
+        for partner in map.shards.iter().filter(|row| row.replica_on(own).is_some()).flat_map(|row| &row.replicas) {
+            self.open(partner.node, Lane::Bulk);
+            self.open(partner.node, Lane::Snapshot);
+        }
     }
 
     /// Ends the connections of a founding that the node has left.
@@ -92,30 +98,35 @@ impl Peers {
         self.lanes.retain(|(node, _), _| nodes.contains(node));
         shared.peering.contacts.retain(nodes);
         shared.view.addresses.retain(nodes);
-        for node in nodes.iter().filter(|node| **node != shared.identity.node()) {
-            for lane in [Lane::Main, Lane::Bulk, Lane::Snapshot] {
-                self.lanes.entry((*node, lane)).or_insert_with(|| {
-                    let queue = Arc::new(LaneQueue::new(lane, shared.memory.thousandths));
-                    queue.need_level(shared.peering.level_needed());
-                    let task = connect::LaneTask::new(*node, lane, &queue, shared, &self.refusals);
-                    let is_over = CancellationToken::new();
-                    let over = is_over.clone();
-                    shared.spawn("a connection to a peer", |_| async move {
-                        tokio::select! {
-                            biased;
-                            () = over.cancelled() => {}
-                            () = task.run() => {}
-                        }
-                    });
-                    OpenLane { queue, _task: is_over.drop_guard() }
-                });
-            }
+        nodes.iter().for_each(|node| self.open(*node, Lane::Main));
+    }
+
+    fn open(&mut self, node: NodeId, lane: Lane) {
+        let shared = &self.shared;
+        if node == shared.identity.node() || self.lanes.contains_key(&(node, lane)) {
+            return;
         }
+        let queue = Arc::new(LaneQueue::new(lane, shared.memory.thousandths));
+        queue.need_level(shared.peering.level_needed());
+        let task = connect::LaneTask::new(node, lane, &queue, shared, &self.refusals);
+        let is_over = CancellationToken::new();
+        let over = is_over.clone();
+        shared.spawn("a connection to a peer", |_| async move {
+            tokio::select! {
+                biased;
+                () = over.cancelled() => {}
+                () = task.run() => {}
+            }
+        });
+        self.lanes.insert((node, lane), OpenLane { queue, _task: is_over.drop_guard() });
     }
 
     /// Queues a message of the core. If it is dropped at once, the core is told.
-    pub(crate) fn send(&self, to: NodeId, message: PeerMessage) {
+    pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
         let (lane, shard, bytes) = (message.lane(), message.shard(), message.bytes_about());
+        if lane != Lane::Main && self.lanes.contains_key(&(to, Lane::Main)) {
+            self.open(to, lane);
+        }
         let is_taken = match HeartbeatRow::of(&message) {
             Some(heartbeat) => {
                 self.lanes.get(&(to, lane)).is_some_and(|lane| lane.queue.push_heartbeat(heartbeat, bytes))

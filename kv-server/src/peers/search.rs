@@ -101,7 +101,7 @@ pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
     shared.identity.until_founded().await;
     let mut were_answering = false;
     while !shared.peering.contacts.was_called() {
-        if std::mem::replace(&mut were_answering, shared.peering.starts.is_any_answering()) && were_answering {
+        if std::mem::replace(&mut were_answering, shared.hears_another_host()) && were_answering {
             return tracing::warn!(reason = shared.view.not_called(), "peers can't reach this node");
         }
         sleep(CALL_WAIT).await;

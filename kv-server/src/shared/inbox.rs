@@ -40,6 +40,8 @@ use crate::{
 const TURN_POLLS_MAX: usize = 1_024;
 /// Time limit for the event loop to return a report.
 const REPORT_WAIT: Duration = Duration::from_secs(2);
+/// The pause that an overloaded node asks for.
+const RETRY_MILLIS: u64 = 50;
 
 /// Something that happened.
 pub(crate) enum Event {
@@ -130,7 +132,6 @@ impl Inbox {
         }
         answered
             .await
-            .map(|(result, _taken)| result)
             .unwrap_or_else(|_| Err(Error::unknown(ErrorKind::NoQuorum, "the node stopped before it answered")))
     }
 
@@ -219,9 +220,21 @@ impl Inbox {
         self.push(Event::Input(Input::HandOver));
     }
 
-    /// The error for a request that finds the queue full, or has waited in it for too long.
+    /// The error for a request that finds the queue full.
     pub(crate) fn overloaded(&self) -> Error {
-        self.for_caller(Error::overloaded("the node has too many requests waiting; ask again a little later", 50))
+        self.for_caller(Error::overloaded(
+            "the node has too many requests waiting; ask again a little later",
+            RETRY_MILLIS,
+        ))
+    }
+
+    /// The error for a request that has waited for too long, and had so much time when it came. The last retry before a
+    /// deadline has almost none, and must not report an outage as an overload.
+    pub(crate) fn late(&self, had_micros: u64) -> Error {
+        if had_micros < RETRY_MILLIS * 1_000 {
+            return Error::not_applied(ErrorKind::Timeout, "the deadline passed before the node began the request");
+        }
+        self.overloaded()
     }
 
     /// An error as its caller is to get it. "Overloaded" would make it wait for a node that stops, and ask there again.

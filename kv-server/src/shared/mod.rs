@@ -3,6 +3,7 @@
 //! [`Shared`] only holds the parts; each part has its own fields and methods. Code that needs one or two parts takes those.
 
 pub(crate) mod clients;
+pub(crate) mod host;
 pub(crate) mod identity;
 pub(crate) mod inbox;
 pub(crate) mod lifecycle;
@@ -14,12 +15,12 @@ pub(crate) mod view;
 use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use futures_util::FutureExt;
-use kv_core::{cluster_settings::ClusterSettings, types::NodeId};
+use kv_core::{cluster_settings::ClusterSettings, level::Level, types::NodeId};
 use tokio::sync::watch;
 
 use self::{
-    clients::Clients, identity::NodeIdentity, inbox::Inbox, lifecycle::Lifecycle, peering::Peering, security::Security,
-    small_files::SmallFiles, view::ClusterView,
+    clients::Clients, host::HostPlace, identity::NodeIdentity, inbox::Inbox, lifecycle::Lifecycle, peering::Peering,
+    security::Security, small_files::SmallFiles, view::ClusterView,
 };
 use crate::{
     config::{Config, memory_budget::MemoryBudget},
@@ -32,6 +33,8 @@ use crate::{
 pub(crate) struct Shared {
     /// Who the node is.
     pub(crate) identity: NodeIdentity,
+    /// The other members of its process.
+    pub(crate) host: HostPlace<Self>,
     /// Decides when and why it ends.
     pub(crate) stop: Arc<Stop>,
     /// Whether it is ready or closing.
@@ -65,7 +68,12 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// State of a node that is not founded yet. It has no id yet if it is to join a cluster.
-    pub(crate) fn new(config: &Config, node: Option<NodeId>, tls: Option<Arc<NodeTls>>) -> Arc<Self> {
+    pub(crate) fn new(
+        config: &Config,
+        node: Option<NodeId>,
+        tls: Option<Arc<NodeTls>>,
+        host: HostPlace<Self>,
+    ) -> Arc<Self> {
         let (metrics, stop, files) = (Arc::new(Metrics::new()), Arc::default(), SmallFiles::default());
         let memory = MemoryBudget::new(config.memory_bytes, config.unread_bytes_max, &config.settings);
         memory.publish(&metrics);
@@ -83,11 +91,39 @@ impl Shared {
             #[cfg(feature = "traces")]
             traces: Default::default(),
             faults: config.faults.clone(),
+            host,
             stop,
             lifecycle,
             memory,
             metrics,
         })
+    }
+
+    /// The further members of its host that were not removed. One that waits to join has the id 0.
+    pub(crate) fn further_members(&self) -> impl Iterator<Item = Arc<Self>> {
+        self.host.started().skip(1).filter(|member| !member.stop.is_retired())
+    }
+
+    /// Why this first member or a further one is not ready; `None` if all are. Until the cluster has the level for further
+    /// members, these don't count: they wait for the upgrade of other hosts, which waits for this one.
+    pub(crate) fn host_unready(&self) -> Option<String> {
+        let has_level = self.view.map().is_some_and(|map| map.map().members.level >= Level::GENERATIONS);
+        let of_further = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready()?) {
+            (NodeId(0), reason) => has_level.then(|| format!("a new member: {reason}")),
+            (member, reason) => Some(format!("member {member}: {reason}")),
+        };
+        let starts = || (!self.host.has_started()).then(|| "further members are starting".to_owned());
+        self.lifecycle.unready().or_else(starts).or_else(|| self.further_members().find_map(of_further))
+    }
+
+    /// Whether a node runs in this process. Connections to it say nothing about the network.
+    pub(crate) fn is_on_host(&self, node: NodeId) -> bool {
+        self.host.started().any(|member| member.identity.node() == node)
+    }
+
+    /// Whether a peer on another host answers on its main connection.
+    pub(crate) fn hears_another_host(&self) -> bool {
+        self.peering.starts.answering().into_iter().any(|peer| !self.is_on_host(peer))
     }
 
     /// Spawns a task that the node can't run without. If it panics, the node stops.

@@ -3,7 +3,14 @@
 //! Invariant: a panic never leaves a node running in part. The core takes a replica out of service if its work panics.
 //! Any other panic, in a turn, a thread or a task that the node needs, stops the node with a message and an exit code.
 
-use std::{any::Any, fmt, sync::Mutex};
+use std::{
+    any::Any,
+    fmt,
+    sync::{
+        Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use kv_core::{
     disk::{DiskError, DiskErrorKind},
@@ -129,12 +136,13 @@ pub enum Ending {
 #[derive(Debug)]
 pub(crate) struct Stop {
     deciding: Mutex<()>,
+    is_retired: AtomicBool,
     ending: watch::Sender<Option<Ending>>,
 }
 
 impl Default for Stop {
     fn default() -> Self {
-        Self { deciding: Mutex::default(), ending: watch::Sender::new(None) }
+        Self { deciding: Mutex::default(), is_retired: AtomicBool::new(false), ending: watch::Sender::new(None) }
     }
 }
 
@@ -169,7 +177,13 @@ impl Stop {
         if !self.is_abrupt() {
             tracing::info!("this node was removed from the cluster, and stops");
         }
+        self.is_retired.store(true, Ordering::Release);
         self.request(Ending::Failed(failure));
+    }
+
+    /// Whether it ends for that reason.
+    pub(crate) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Acquire)
     }
 
     /// Ends the node because a part of it panicked, which leaves its state unknown.

@@ -12,6 +12,7 @@ mod durability;
 mod failed_calls;
 mod frames;
 mod growth;
+mod hosts;
 mod http;
 mod members;
 mod memory;

@@ -5,7 +5,7 @@ use kv_client::{
     admin::{Admin, Layout},
 };
 use kv_server::{
-    Config,
+    Addresses, Config,
     testing::{TestCluster, until},
 };
 use tokio::{
@@ -24,7 +24,12 @@ pub(crate) async fn start_cluster(nodes: u64, shards: u32, mut change: impl FnMu
 
 /// The whole answer of a node's HTTP port, with its status line and headers.
 pub(crate) async fn http_get(cluster: &TestCluster, node: u64, path: &str) -> String {
-    let mut stream = TcpStream::connect(cluster.addresses(node).unwrap().http.unwrap()).await.unwrap();
+    http_get_at(cluster.addresses(node).unwrap(), path).await
+}
+
+/// The same for a node with these addresses.
+pub(crate) async fn http_get_at(addresses: Addresses, path: &str) -> String {
+    let mut stream = TcpStream::connect(addresses.http.unwrap()).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();

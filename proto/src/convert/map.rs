@@ -7,7 +7,7 @@ use kv_core::{
     error::Error,
     ring::RING_VERSION,
     shard_map::{
-        ADDRESS_BYTES_MAX, Arc, CheckedMap, MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap,
+        ADDRESS_BYTES_MAX, Arc, CheckedMap, Hosts, MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap,
         ShardRow, Split, Standing,
     },
     types::{Epoch, Incarnation, MapVersion, NodeId, Position, ReplicaId, ShardId},
@@ -34,6 +34,7 @@ pub fn map_to_wire(map: &ShardMap) -> v1::ShardMap {
         splits: map.members.splits.iter().map(split_to_wire).collect(),
         base: None,
         awaits_acceptance: map.members.awaits_acceptance,
+        hosts: map.members.hosts.0.iter().map(|(node, host)| v1::HostMember { node: node.0, host: host.0 }).collect(),
     }
 }
 
@@ -62,6 +63,7 @@ pub fn map_from_wire(map: v1::ShardMap) -> ShardMap {
             removed: map.removed.iter().map(|place| (ReplicaId(place.replica), NodeId(place.node))).collect(),
             splits: map.splits.into_iter().map(split_from_wire).collect(),
             awaits_acceptance: map.awaits_acceptance,
+            hosts: Hosts(map.hosts.iter().map(|member| (NodeId(member.node), NodeId(member.host))).collect()),
         },
     }
 }

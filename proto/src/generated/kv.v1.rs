@@ -703,6 +703,19 @@ pub struct ShardMap {
     /// Whether the cluster replaces no node and splits no shard by itself until AcceptPlan.
     #[prost(bool, tag = "11")]
     pub awaits_acceptance: bool,
+    /// The nodes that share a process with an earlier one, ascending by id. With `base`, only those among `nodes`.
+    #[prost(message, repeated, tag = "12")]
+    pub hosts: ::prost::alloc::vec::Vec<HostMember>,
+}
+/// A further member of a host. No shard has two votes on one host.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HostMember {
+    /// The member.
+    #[prost(uint64, tag = "1")]
+    pub node: u64,
+    /// The first member of its host.
+    #[prost(uint64, tag = "2")]
+    pub host: u64,
 }
 /// The maps to which changes apply. Changed nodes and rows replace those with their ids, and removed nodes are dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -5953,6 +5966,9 @@ pub struct JoinRequest {
     /// Whether the node is to replace a silent member at its address.
     #[prost(bool, tag = "8")]
     pub replaces: bool,
+    /// For a further member of a host: the id of the first one. Otherwise 0.
+    #[prost(uint64, tag = "9")]
+    pub host: u64,
 }
 /// The node is a member now.
 #[derive(Clone, PartialEq, ::prost::Message)]

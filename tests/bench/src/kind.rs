@@ -19,9 +19,9 @@ pub enum Kind {
     KvAsync,
     /// etcd with its defaults.
     Etcd,
-    /// Redis with `appendfsync always` on all three nodes and WAIT 1, with a connection for each caller.
+    /// Valkey with `appendfsync always` on all three nodes and `WAITAOF` for one replica, with a connection for each caller.
     RedisWait,
-    /// Redis with its defaults, over 8 shared connections.
+    /// Valkey with its defaults, over 8 shared connections.
     Redis,
     /// No store: servers that speak kv's protocol and answer every operation at once. This is the limit of the machine.
     Echo,
@@ -40,8 +40,8 @@ impl Kind {
             Self::KvUnary => "kv, single calls",
             Self::KvAsync => "kv async",
             Self::Etcd => "etcd",
-            Self::RedisWait => "Redis, synced",
-            Self::Redis => "Redis, pipelined",
+            Self::RedisWait => "Valkey, synced",
+            Self::Redis => "Valkey, pipelined",
             Self::Echo => "echo, the limit",
         }
     }

@@ -20,6 +20,30 @@ pub const ERRORS: &str = "ERRORS";
 pub const FIGURES: [(&str, usize); 7] =
     [(PER_SECOND, 0), (P50, 3), (P99, 3), (CPU, 2), ("OPS/CPU-s", 0), ("WAITS/op", 3), (ERRORS, 0)];
 
+/// The mean number of members with which one shares a shard.
+pub const PARTNERS: &str = "partners";
+/// The cores that the load generator keeps busy.
+pub const GENERATOR_CORES: &str = "cores of the generator";
+
+/// The processes of a cluster of kv.
+#[derive(Clone, Copy, Debug)]
+pub struct Shape {
+    /// Those that found it.
+    pub founders: usize,
+    /// Those that join it then, all at once.
+    pub joiners: usize,
+    /// The members of each.
+    pub members: usize,
+}
+
+/// The clusters of `--layouts`. Their names stand for the workload.
+pub const LAYOUTS: [(&str, Shape); 4] = [
+    ("3 founders", Shape { founders: 3, joiners: 0, members: 1 }),
+    ("12 founders", Shape { founders: 12, joiners: 0, members: 1 }),
+    ("3 hosts of 4", Shape { founders: 3, joiners: 0, members: 4 }),
+    ("3 founders, 9 joined", Shape { founders: 3, joiners: 9, members: 1 }),
+];
+
 /// What was measured, and where.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Setup {

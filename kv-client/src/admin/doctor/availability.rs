@@ -84,7 +84,7 @@ fn damage(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
-    let takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
+    let takers = layout.active_hosts();
     let wanted = layout.replication.unwrap_or(3);
     let advice = match wanted.max(3).saturating_sub(takers) {
         lacking @ 1.. => format!("Add {} with `kv-server serve --join`.", count(lacking as u64, "node")),

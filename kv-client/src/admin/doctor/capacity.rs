@@ -49,8 +49,11 @@ impl Capacity {
         let layout = evidence.layout;
         let longest = evidence.vitals().map(|(_, vitals)| vitals).max_by_key(|vitals| vitals.growth_seconds);
         let growth = longest.filter(|vitals| vitals.growth_seconds > 0).map(|vitals| vitals.growth_bytes_per_day);
-        let disks = layout.nodes.iter().filter(|node| node.standing.takes_replicas()).filter_map(|node| {
-            let held = layout.shards.iter().filter(|shard| shard.replicas.iter().any(|it| it.node == node.node));
+        let disks = layout.hosts().into_iter().filter(|node| node.standing.takes_replicas()).filter_map(|node| {
+            let held = layout
+                .shards
+                .iter()
+                .filter(|shard| shard.replicas.iter().any(|it| layout.host_of(it.node) == node.node));
             Some((node.node, node.data_bytes?, node.room_bytes?, held.map(share).sum()))
         });
         Self { measured_seconds: longest.map_or(0, |vitals| vitals.growth_seconds), ..Self::forecast(growth, disks) }

@@ -39,7 +39,12 @@ impl<'a> Evidence<'a> {
         let (nodes, symptoms): (Vec<_>, Vec<_>) =
             self.layout.nodes.iter().filter_map(|node| Some((node.node, symptom(node)?))).unzip();
         let worst = symptoms.into_iter().reduce(|worst, next| if next > worst { next } else { worst })?;
-        Some((node_names(&nodes), worst))
+        // A first member stands for its host, if all of that has the symptom.
+        let is_implied = |node: &NodeId| {
+            let host = self.layout.host_of(*node);
+            host != *node && self.layout.members_of(host).iter().all(|member| nodes.contains(member))
+        };
+        Some((node_names(&Vec::from_iter(nodes.iter().copied().filter(|node| !is_implied(node)))), worst))
     }
 
     /// The same by their vitals.

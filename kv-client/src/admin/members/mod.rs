@@ -33,7 +33,8 @@ impl Admin {
         invitation::invite(self.backend.cluster(deadline).await?, host, deadline).await
     }
 
-    /// Moves all replicas and leaderships of a node to other nodes. It stays a member.
+    /// Moves all replicas and leaderships of a node to other nodes. It stays a member. Here and in the next two
+    /// operations, the first member of a host stands for all its members.
     pub fn drain(&self, node: NodeId) -> Order {
         Order::new(self, Request::Drain(node))
     }

@@ -111,11 +111,13 @@ impl Following {
     pub(crate) fn look(&mut self, layout: &Layout) -> Result<Progress> {
         let (is_done, steps) = match self.goal.clone() {
             Goal::Active(node) => {
-                let steps = layout.shards.iter().filter(|shard| shard.names(node)).filter_map(Shard::step);
-                (layout.node(node).is_none_or(|node| node.standing == Standing::Active), steps.collect())
+                let members = layout.members_of(node);
+                let named = layout.shards.iter().filter(|shard| members.iter().any(|member| shard.names(*member)));
+                let is_active = |member: &NodeId| layout.node(*member).is_none_or(|it| it.standing == Standing::Active);
+                (members.iter().all(is_active), named.filter_map(Shard::step).collect())
             }
             Goal::Accepted => (!layout.awaits_acceptance, Vec::new()),
-            Goal::Drained(node) => self.emptied(&[node], layout)?,
+            Goal::Drained(node) => self.emptied(&layout.members_of(node), layout)?,
             Goal::Removed(nodes) => {
                 let members: Vec<_> = nodes.into_iter().filter(|node| layout.node(*node).is_some()).collect();
                 let (is_empty, mut steps) = self.emptied(&members, layout)?;

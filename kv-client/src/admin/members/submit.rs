@@ -134,7 +134,9 @@ impl Submitter<'_> {
         if !allows_fewer && forecast.weakened().next().is_some() {
             return Err(invalid(format!("{forecast}\nadd a node first, or allow fewer replicas")));
         }
-        for node in &nodes {
+        // The first member of a host stands for all.
+        let is_implied = |node: NodeId| layout.host_of(node) != node && nodes.contains(&layout.host_of(node));
+        for node in nodes.iter().filter(|node| !is_implied(**node)) {
             self.stand(*node, Wanted::Leaving).await?;
         }
         // The cluster moves replicas by itself only where there is room.

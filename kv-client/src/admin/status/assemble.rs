@@ -37,9 +37,10 @@ impl Layout {
             };
             Node {
                 node: node.node,
+                host: map.members.hosts.of(node.node),
                 client_address: node.client_address.clone(),
                 peer_address: node.peer_address.clone(),
-                zone: node.zone.clone(),
+                zone: map.node(map.members.hosts.of(node.node)).unwrap_or(node).zone.clone(),
                 weight: node.weight,
                 standing: standing(map, node.node),
                 replicas: map.shards.iter().filter(|row| row.replica_on(node.node).is_some()).count(),

@@ -54,10 +54,11 @@ impl<'a> Group<'a> {
         if shard.plan.is_none() && shard.splits_into.is_none() && !planned.iter().any(has_to_go) {
             let set =
                 layout.replication.filter(|_| shard.shard != META_SHARD && layout.setting("replication").is_some());
-            let takers = || layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
             return match set {
                 Some(wanted) if planned.len() > wanted => Some(Reason::Queued),
-                Some(wanted) if planned.len() < wanted && takers() >= wanted => Some(unplanned(shard, layout)),
+                Some(wanted) if planned.len() < wanted && layout.active_hosts() >= wanted => {
+                    Some(unplanned(shard, layout))
+                }
                 _ => layout.is_spread_due(shard).then(|| unplanned(shard, layout)),
             };
         }
@@ -85,7 +86,10 @@ impl<'a> Group<'a> {
 /// The reason why the cluster has not planned a change that is due.
 fn unplanned(shard: &Shard, layout: &Layout) -> Reason {
     let nodes = shard.nodes();
-    let others = layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !nodes.contains(&node.node));
+    let stays = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing.takes_replicas());
+    let staying: Vec<_> = nodes.iter().copied().filter(stays).collect();
+    let others =
+        layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !layout.shares_host(node, &staying));
     let (silent, takers): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
     let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
     // The leader of the meta shard plans replicas only on nodes that it reaches.

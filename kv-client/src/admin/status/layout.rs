@@ -100,6 +100,8 @@ impl Standing {
 pub struct Node {
     /// Its id.
     pub node: NodeId,
+    /// The first member of its process, which may be the node itself.
+    pub host: NodeId,
     /// The address that it announces to clients; empty if it has announced none.
     pub client_address: String,
     /// Its address for other nodes.
@@ -234,7 +236,9 @@ impl Layout {
     /// A node, if it is a member.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&Node> {
-        self.nodes.iter().find(|known| known.node == node)
+        // A program may have sorted them otherwise.
+        let index = self.nodes.binary_search_by_key(&node, |known| known.node).ok();
+        index.map(|index| &self.nodes[index]).or_else(|| self.nodes.iter().find(|known| known.node == node))
     }
 
     /// A shard, if there is one.
@@ -251,7 +255,7 @@ impl Layout {
 
     /// Whether a node can take a replica of a shard that is to stand on these nodes.
     pub(crate) fn has_room(&self, node: &Node, planned: &[NodeId]) -> bool {
-        node.standing.takes_replicas() && !node.is_silent() && !planned.contains(&node.node)
+        node.standing.takes_replicas() && !node.is_silent() && !self.shares_host(node, planned)
     }
 
     /// Whether the members of the cluster can change.
@@ -285,7 +289,7 @@ impl Layout {
         })
     }
 
-    /// Those of these nodes that were not removed already, each once.
+    /// Those of these nodes that were not removed already, and the further members of their hosts, each once.
     ///
     /// # Errors
     /// `Invalid` if a node never was a member, or none is named.
@@ -294,7 +298,8 @@ impl Layout {
             return Err(invalid("no node is named".to_owned()));
         }
         let left: BTreeSet<_> = nodes.iter().copied().filter(|node| !self.removed.contains(node)).collect();
-        left.into_iter().map(|node| self.member(node).map(|node| node.node)).collect()
+        left.iter().try_for_each(|node| self.member(*node).map(drop))?;
+        Ok(Vec::from_iter(left.into_iter().flat_map(|node| self.members_of(node)).collect::<BTreeSet<_>>()))
     }
 
     /// # Errors

@@ -3,6 +3,7 @@
 mod assemble;
 pub(super) mod broken_links;
 pub(super) mod diagnosis;
+mod hosts;
 pub(super) mod layout;
 pub(super) mod outlook;
 mod readiness;
@@ -62,12 +63,13 @@ impl ClusterDetail {
             && self.status.shards.iter().all(|shard| shard.leader.is_some())
     }
 
-    /// The shards that would have no majority that has caught up if this node stopped now. A shard whose replicas are being
+    /// The shards that would have no majority that has caught up if the host of this node stopped now. A shard whose replicas are being
     /// moved needs one among the planned replicas too.
     #[must_use]
     pub fn shards_that_need(&self, node: NodeId) -> Vec<ShardId> {
+        let stops = |other: NodeId| self.layout.host_of(other) == self.layout.host_of(node);
         let stays = |other: NodeId| {
-            other != node
+            !stops(other)
                 && self.layout.node(other).is_some_and(|other| other.report.as_ref().is_ok_and(|report| report.ready))
                 && self.nodes.get(&other).is_some_and(|detail| detail.caught_up != Some(false))
         };
@@ -83,7 +85,7 @@ impl ClusterDetail {
             2 * sound.len() <= shard.replicas.len()
                 || plan.is_some_and(|plan| {
                     let planned = || plan.replicas.iter().map(|replica| replica.node);
-                    planned().any(|planned| planned == node)
+                    planned().any(stops)
                         && 2 * planned().filter(|planned| sound.contains(planned)).count() <= plan.replicas.len()
                 })
         };
@@ -135,6 +137,15 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
         let answer = ask(&address, &cluster.dialer).await;
         let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
+        // It may have moved. Only operations on keys would find that out, and a monitor sends none.
+        if answer.is_err()
+            && let Some(announced) = map.node(node).map(|node| node.client_address.clone()).filter(|it| *it != address)
+            && let Ok(there) = ask(&announced, &cluster.dialer).await
+            && there.status.node == node.0
+            && there.status.cluster == cluster.routing.cluster().0.to_be_bytes()[..]
+        {
+            return (node, Asked { address: announced, answer: Ok(there), is_denied: false });
+        }
         (node, Asked { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
     });
     let answers = join_all(asked).await;

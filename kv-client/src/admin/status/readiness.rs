@@ -1,6 +1,8 @@
 //! Questions about a layout that decide whether an operator may go on: which nodes the cluster can do without, whether its
 //! shards lie well in the zones, and which have been split.
 
+use std::collections::BTreeSet;
+
 use kv_core::{
     level::Level,
     placement::Zones,
@@ -74,6 +76,7 @@ impl Layout {
         let is_fit =
             |node: &&Node| self.has_room(node, &[]) && (voters.contains(&node.node) || node.has_room_for(shard));
         let nodes: Vec<_> = self.nodes.iter().filter(is_fit).map(|node| node.node).collect();
-        voters.iter().all(|voter| nodes.contains(voter)) && self.zones().better(shard.shard, &voters, &nodes).is_some()
+        let hosts = Vec::from_iter(nodes.iter().map(|node| self.host_of(*node)).collect::<BTreeSet<_>>());
+        voters.iter().all(|voter| nodes.contains(voter)) && self.zones().better(shard.shard, &voters, &hosts).is_some()
     }
 }

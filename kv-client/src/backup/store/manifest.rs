@@ -23,8 +23,8 @@ use crate::backup::error::{Error, Result};
 
 pub(super) const FOLDER: &str = "backups";
 pub(crate) const FORMAT: u32 = 1;
-/// A longer manifest counts as damaged. That of 4,096 shards with 64 files each is shorter.
-const BYTES_MAX: u64 = 96 * 1024 * 1024;
+/// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
+const BYTES_MAX: u64 = 384 * 1024 * 1024;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {

@@ -14,6 +14,7 @@ use crate::{
         codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
         configuration::Configuration,
         error::Error,
+        level::Level,
         ring::{RING_VERSION, arcs},
         shard_map::{ADDRESS_BYTES_MAX, NodeDescription, ReplicaPlace, ShardMap, ShardRow},
         types::{ClusterId, Durability, Epoch, Incarnation, META_SHARD, MapVersion, NodeId, ReplicaId, ShardId},
@@ -21,9 +22,9 @@ use crate::{
 };
 
 /// Most members with which a cluster can be founded. More are refused as invalid. A cluster may grow beyond it later.
-pub const MEMBERS_MAX: usize = 100;
-/// Most shards, without the meta shard. More are refused as invalid.
-pub const SHARDS_MAX: u32 = 4096;
+pub const MEMBERS_MAX: usize = Level::FIRST.members_max();
+/// The same for shards, without the meta shard.
+pub const SHARDS_MAX: u32 = Level::FIRST.shards_max() as u32;
 /// Default number of shards, without the meta shard.
 pub const SHARDS_DEFAULT: u32 = 12;
 /// Most replicas of a shard. More are refused as invalid.

@@ -15,20 +15,22 @@
 //!
 //! *Limits.* A copy that was made after the last increase can't be told apart. A start that was only seen by peers that
 //! are down now is not known to the others. A node without peers has no one to ask. If a directory was started more
-//! than [`EARLIER_MAX`] times since a peer last saw it, only the number is compared. A cluster of more than
-//! [`PEERS_MAX`] other nodes forgets the starts of some. A build that does not count starts sends the default
+//! than [`EARLIER_MAX`] times since a peer last saw it, only the number is compared.
+//! A build that does not count starts sends the default
 //! [`Start`], and is always accepted. If an older copy is accepted in one of these cases, the node can give a vote
 //! twice, and an acknowledged write can be lost when another node fails or is cut off.
 
 use std::collections::BTreeMap;
 
 use super::{ClusterIncarnation, Refusal};
-use crate::model::types::NodeId;
+use crate::model::{level::Level, types::NodeId};
 
 /// Number of earlier starts that a directory remembers. The oldest ones are forgotten.
 pub const EARLIER_MAX: usize = 64;
 /// Number of peers whose last known start a directory remembers. Of more, that with the lowest id is forgotten.
-pub const PEERS_MAX: usize = 100;
+pub const PEERS_MAX: usize = Level::NEWEST.members_max();
+/// Released builds refuse a file with more peers.
+pub(super) const RELEASED_PEERS_MAX: usize = 100;
 /// Time in microseconds after which a running node increases its number.
 pub const COUNT_MICROS: u64 = 60_000_000;
 
@@ -195,9 +197,9 @@ impl Starts {
         Ok(true)
     }
 
-    /// Forgets peers that are no members any more, once there is no room for another one.
+    /// Forgets peers that are no members any more, before another one would make the file grow.
     pub fn make_room(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        if self.peers.len() >= PEERS_MAX {
+        if self.peers.len() >= RELEASED_PEERS_MAX {
             self.peers.retain(|peer, _| is_member(*peer));
         }
     }

@@ -3,7 +3,7 @@
 //! It is created once and then overwritten in place, so that a node can start and count on a full disk. It holds
 //! the same content twice. The second half is written only after the first is synced, so that one of them is always
 //! complete. The starts are not in the identity file, because released builds would refuse an identity file with
-//! additional content as damaged.
+//! additional content as damaged. In a cluster of more members than those builds allow, a larger file replaces it, once.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     ClusterIncarnation,
-    starts::{EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
+    starts::{EARLIER_MAX, Introduction, PEERS_MAX, RELEASED_PEERS_MAX, Start, Starts},
 };
 use crate::{
     membership::founding::IdentityError,
@@ -30,8 +30,10 @@ const UNFINISHED_PATH: &str = "starts.new";
 /// First bytes of each half.
 const MAGIC: u64 = u64::from_le_bytes(*b"kvstarts");
 const FORMAT: u8 = 1;
-/// Bytes of a half: more than the starts of the largest cluster take.
+/// Bytes of a half: enough for [`RELEASED_PEERS_MAX`] peers.
 const HALF_BYTES: usize = 4096;
+/// The same for [`PEERS_MAX`].
+const LARGE_HALF_BYTES: usize = 32 << 10;
 
 impl Starts {
     /// Counts a new start of a directory, with its random number, and stores it. After that it may be sent to peers.
@@ -59,17 +61,15 @@ impl Starts {
     /// # Errors
     /// If they can't be read, or neither half is complete.
     pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
-        if disk.size(STARTS_PATH)?.is_none() {
-            return Ok(None);
-        }
-        let first = disk.read(STARTS_PATH, 0, HALF_BYTES)?;
-        let second = disk.read(STARTS_PATH, HALF_BYTES as u64, HALF_BYTES)?;
+        let Some(half_bytes) = stored_half_bytes(disk)? else { return Ok(None) };
+        let first = disk.read(STARTS_PATH, 0, half_bytes)?;
+        let second = disk.read(STARTS_PATH, half_bytes as u64, half_bytes)?;
         let found = Self::decode(first.clone()).or_else(|_| Self::decode(second.clone()));
         let starts = found.map_err(|_| IdentityError::Damaged)?;
         if first == second {
             // The last sync may have failed, and the system may show data that is not on the disk. The next `store`
             // overwrites the first half, and relies on this one.
-            disk.write(STARTS_PATH, HALF_BYTES as u64, &second)?;
+            disk.write(STARTS_PATH, half_bytes as u64, &second)?;
             disk.sync(STARTS_PATH)?;
         }
         Ok(Some(starts))
@@ -78,11 +78,16 @@ impl Starts {
     /// Writes and syncs the starts, replacing the previous ones.
     ///
     /// # Errors
-    /// `Full` only if there is no file yet; then nothing has changed. After any other error the process must stop.
+    /// `Full` only if there is no file yet, or it must grow; then nothing has changed. After any other error the process must stop.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
-        let half = self.encode();
-        if disk.size(STARTS_PATH)?.is_some() {
-            for offset in [0, HALF_BYTES as u64] {
+        let stored = stored_half_bytes(disk)?;
+        let half = self.encode(if self.peers.len() > RELEASED_PEERS_MAX {
+            LARGE_HALF_BYTES
+        } else {
+            stored.unwrap_or(HALF_BYTES)
+        });
+        if stored == Some(half.len()) {
+            for offset in [0, half.len() as u64] {
                 disk.write(STARTS_PATH, offset, &half)?;
                 disk.sync(STARTS_PATH)?;
             }
@@ -95,8 +100,8 @@ impl Starts {
         disk.sync_directory("")
     }
 
-    fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(HALF_BYTES);
+    fn encode(&self, half_bytes: usize) -> Vec<u8> {
+        let mut out = Vec::with_capacity(half_bytes);
         put_u64(&mut out, MAGIC);
         put_u8(&mut out, FORMAT);
         put_start(&mut out, self.own.start);
@@ -113,19 +118,19 @@ impl Starts {
         put_varint(&mut out, self.cluster_incarnation.number);
         put_u64(&mut out, self.cluster_incarnation.run);
         put_u8(&mut out, u8::from(self.is_recovering));
-        debug_assert!(out.len() <= HALF_BYTES - HASH_BYTES, "the starts fit into a half of the file");
-        out.resize(HALF_BYTES - HASH_BYTES, 0);
+        debug_assert!(out.len() <= half_bytes - HASH_BYTES, "the starts fit into a half of the file");
+        out.resize(half_bytes - HASH_BYTES, 0);
         let hash = xxh3_64(&out);
         put_u64(&mut out, hash);
         out
     }
 
     fn decode(half: Bytes) -> Result<Self, CodecError> {
-        if half.len() != HALF_BYTES {
+        if ![HALF_BYTES, LARGE_HALF_BYTES].contains(&half.len()) {
             return Err(CodecError("half a file of starts"));
         }
-        let content = half.slice(..HALF_BYTES - HASH_BYTES);
-        if Reader::new(half.slice(HALF_BYTES - HASH_BYTES..)).u64()? != xxh3_64(&content) {
+        let content = half.slice(..half.len() - HASH_BYTES);
+        if Reader::new(half.slice(half.len() - HASH_BYTES..)).u64()? != xxh3_64(&content) {
             return Err(CodecError("a file of starts whose hash is right"));
         }
         let mut reader = Reader::new(content);
@@ -147,6 +152,12 @@ impl Starts {
 }
 
 const HASH_BYTES: usize = 8;
+
+fn stored_half_bytes(disk: &mut impl FileDisk) -> Result<Option<usize>, DiskError> {
+    Ok(disk
+        .size(STARTS_PATH)?
+        .map(|bytes| if bytes >= LARGE_HALF_BYTES as u64 { LARGE_HALF_BYTES } else { HALF_BYTES }))
+}
 
 fn put_start(out: &mut Vec<u8>, start: Start) {
     put_varint(out, start.number);
@@ -178,8 +189,8 @@ mod tests {
 
     #[test]
     fn it_is_read_back_and_damage_is_refused() {
-        for starts in [starts(0, 0), starts(3, 2), starts(1_000, PEERS_MAX as u64)] {
-            let half = Bytes::from(starts.encode());
+        for starts in [starts(0, 0), starts(3, 2), starts(1_000, RELEASED_PEERS_MAX as u64)] {
+            let half = Bytes::from(starts.encode(HALF_BYTES));
             assert_eq!(half.len(), HALF_BYTES);
             assert_eq!(Starts::decode(half.clone()), Ok(starts));
             for index in 0..half.len() {
@@ -204,7 +215,7 @@ mod tests {
             &[1, 3, 0xac, 2, 5, 0, 0, 0, 0, 0, 0, 0],
         ]
         .concat();
-        let half = starts.encode();
+        let half = starts.encode(HALF_BYTES);
         assert_eq!(half[..golden.len()], golden);
         assert!(half[golden.len()..HALF_BYTES - HASH_BYTES].iter().all(|byte| *byte == 0));
         assert_eq!(half[HALF_BYTES - HASH_BYTES..], xxh3_64(&half[..HALF_BYTES - HASH_BYTES]).to_le_bytes());

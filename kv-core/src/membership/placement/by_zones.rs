@@ -1,5 +1,8 @@
-//! The placement of a cluster that is founded with zones. Zones come before balance: each shard has the least crowding
-//! that the nodes allow, and within that its replicas go to the nodes with the least load by weight.
+//! The placement of a new cluster that has zones, or many nodes. Zones come before balance: each shard has the least
+//! crowding that the nodes allow, and within that its replicas go to the nodes with the least load by weight.
+//!
+//! Nodes of equal weight form *groups*, as small as the replication allows, and each shard stays within one. So a node
+//! has as few partners, and as large batches, as in a cluster of three.
 //!
 //! Invariant: the result never changes. Each start computes it again from the founding record.
 
@@ -19,19 +22,52 @@ pub fn place_by_zones(
     replication: u32,
 ) -> BTreeMap<ShardId, Vec<NodeId>> {
     let (ring, zones) = (NodeRing::new(nodes), Zones::of(nodes));
-    let ids: Vec<NodeId> = ring.nodes.iter().map(|node| node.node).collect();
-    let weights: Vec<u64> = ring.nodes.iter().map(|node| u64::from(node.weight)).collect();
-    // The first nodes of `order` with which the crowding stays the least possible.
-    let choose = |order: &[usize], replicas: usize| {
-        let crowding = zones.crowding_min(&ids, replicas);
-        let mut chosen = Vec::new();
-        for node in order.iter().map(|node| ids[*node]) {
-            if chosen.len() < replicas && zones.beside(node, &chosen) < crowding {
-                chosen.push(node);
-            }
-        }
-        chosen
+    let mut nodes = Vec::from_iter(ring.nodes.iter().copied().cloned());
+    let all = ids(&nodes);
+    nodes.sort_by(|one, other| one.zone.cmp(&other.zone));
+    let are_equal = nodes.iter().all(|node| node.weight == nodes[0].weight);
+    let mut counts = (2..=nodes.len() / replication.max(1) as usize).rev().filter(|_| are_equal);
+    let grouped = counts.find_map(|count| place_in_groups(&nodes, count, &zones, shards, replication));
+    let placed = grouped.unwrap_or_else(|| place_in(&nodes, &zones, shards, replication));
+    placed.into_iter().chain([(META_SHARD, choose(&zones, &all, zones.meta_replicas_max(&all)))]).collect()
+}
+
+/// Deals the nodes, which are sorted by zone, to so many groups. `None` if that crowds a zone more, or loads its nodes
+/// unevenly.
+fn place_in_groups(
+    nodes: &[NodeDescription],
+    count: usize,
+    zones: &Zones,
+    shards: &BTreeMap<ShardId, Position>,
+    replication: u32,
+) -> Option<Vec<(ShardId, Vec<NodeId>)>> {
+    let group = |number| (Vec::from_iter(nodes.iter().skip(number).step_by(count).cloned()), BTreeMap::new());
+    let mut groups = Vec::from_iter((0..count).map(group));
+    let crowding = |nodes: &[NodeDescription]| zones.crowding_min(&ids(nodes), replication as usize);
+    if groups.iter().any(|(group, _)| crowding(group) != crowding(nodes)) {
+        return None;
+    }
+    for (shard, first) in shards {
+        let (_, dealt) = groups.iter_mut().min_by_key(|(group, dealt)| (dealt.len() + 1) * 1_000 / group.len())?;
+        dealt.insert(*shard, *first);
+    }
+    let placed = Vec::from_iter(groups.iter().flat_map(|(group, dealt)| place_in(group, zones, dealt, replication)));
+    let is_even = |zone: &[NodeDescription]| {
+        let loads = zone.iter().map(|node| placed.iter().filter(|(_, on)| on.contains(&node.node)).count());
+        loads.clone().max() <= loads.min().map(|least| least + 1)
     };
+    nodes.chunk_by(|one, other| one.zone == other.zone).all(is_even).then_some(placed)
+}
+
+fn place_in(
+    group: &[NodeDescription],
+    zones: &Zones,
+    shards: &BTreeMap<ShardId, Position>,
+    replication: u32,
+) -> Vec<(ShardId, Vec<NodeId>)> {
+    let ring = NodeRing::new(group);
+    let ids = ids(ring.nodes.iter().copied());
+    let weights: Vec<u64> = ring.nodes.iter().map(|node| u64::from(node.weight)).collect();
     let mut loads = vec![0_u64; ids.len()];
     let mut placed = Vec::with_capacity(shards.len());
     for first in shards.values() {
@@ -39,13 +75,27 @@ pub fn place_by_zones(
         // Nodes of equal load stay in the order of the walk, so that shards do not all share the same nodes.
         let mut order = walk.clone();
         order.sort_by(|&one, &other| ((loads[one] + 1) * weights[other]).cmp(&((loads[other] + 1) * weights[one])));
-        let chosen = choose(&order, replication as usize);
+        let chosen = choose(zones, &Vec::from_iter(order.iter().map(|node| ids[*node])), replication as usize);
         walk.retain(|node| chosen.contains(&ids[*node]));
         walk.iter().for_each(|node| loads[*node] += 1);
         placed.push(walk);
     }
     put_preferred_leaders_first(&mut placed, &bounds(&weights, shards.len(), shards.len()));
     let placed = placed.into_iter().map(|chosen| chosen.into_iter().map(|node| ids[node]).collect());
-    let meta = choose(&(0..ids.len()).collect::<Vec<_>>(), zones.meta_replicas_max(&ids));
-    shards.keys().copied().zip(placed).chain([(META_SHARD, meta)]).collect()
+    shards.keys().copied().zip(placed).collect()
+}
+
+/// The first of these nodes with which the crowding stays the least possible.
+fn choose(zones: &Zones, nodes: &[NodeId], replicas: usize) -> Vec<NodeId> {
+    let (crowding, mut chosen) = (zones.crowding_min(nodes, replicas), Vec::new());
+    for node in nodes {
+        if chosen.len() < replicas && zones.beside(*node, &chosen) < crowding {
+            chosen.push(*node);
+        }
+    }
+    chosen
+}
+
+fn ids<'a>(nodes: impl IntoIterator<Item = &'a NodeDescription>) -> Vec<NodeId> {
+    nodes.into_iter().map(|node| node.node).collect()
 }

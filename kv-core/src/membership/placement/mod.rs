@@ -1,7 +1,7 @@
 //! The placement of shards on nodes, as a pure function of the nodes and the shards.
 //!
-//! A cluster that is founded with zones is placed by [`place_by_zones`]. This page is about [`place`], which places all
-//! others, and those that releases 0.1.0 and 0.1.1 have founded.
+//! A cluster that is founded with zones, or with nodes for several groups, is placed by [`place_by_zones`].
+//! This page is about [`place`], which places all others, and those that releases 0.1.0 and 0.1.1 have founded.
 //!
 //! A shard is placed at the first position of its arc. From there the algorithm walks the ring clockwise. The first
 //! nodes that it meets get the replicas. Nodes of other zones are preferred to a second node of the same zone, and

@@ -33,6 +33,13 @@ impl Zones {
         Self::new(nodes.iter().map(|node| (node.node, node.zone.as_str())))
     }
 
+    /// The zones of the nodes of a map. All members of a host have that of its first.
+    #[must_use]
+    pub fn of_map(map: &ShardMap) -> Self {
+        let zone = |node| map.node(map.members.hosts.of(node)).map_or("", |first| first.zone.as_str());
+        Self::new(map.nodes.iter().map(|node| (node.node, zone(node.node))))
+    }
+
     /// The number of zones that have a name.
     #[must_use]
     pub fn named(&self) -> usize {
@@ -58,7 +65,8 @@ impl Zones {
         self.crowding(nodes).max(self.beside(node, nodes) + 1)
     }
 
-    /// The least crowding that so many of these nodes can have; that of all, if there are fewer.
+    /// The least crowding that so many of these nodes can have; that of all, if there are fewer. Here and below, the nodes to
+    /// choose from are one for each host.
     #[must_use]
     pub fn crowding_min(&self, nodes: &[NodeId], replicas: usize) -> usize {
         let (sizes, replicas) = (self.sizes(nodes), replicas.min(nodes.len()));
@@ -128,7 +136,7 @@ impl Tolerance {
     /// of a shard on a node takes part.
     #[must_use]
     pub fn new(map: &ShardMap, replication: usize, is_live: impl Fn(ShardId, NodeId) -> bool) -> Self {
-        let zones = Zones::of(&map.nodes);
+        let zones = Zones::of_map(map);
         let (mut node_failures, mut zone_failures, mut shards_missing_replicas) = (None, None, 0);
         let lower = |least: Option<usize>, failures: usize| Some(least.map_or(failures, |least| least.min(failures)));
         for row in &map.shards {

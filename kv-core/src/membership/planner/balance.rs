@@ -6,22 +6,27 @@ use super::{INCOMING_MAX, PLANS_MAX, Planner};
 use crate::model::{
     command::ClusterCommand,
     shard_map::{NodeDescription, ShardRow, Standing},
-    types::{META_SHARD, NodeId},
+    types::{META_SHARD, NodeId, ShardId},
 };
+
+/// The merits of a move, by their priority: the receiver's slice has the shard, the giver's load, few new partners, the
+/// leadership goes where it is wanted, and a low id.
+type Rank = ((bool, usize), Reverse<usize>, bool, Reverse<ShardId>);
 
 impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     /// Moves replicas to the nodes that are being filled, to the emptiest first.
     pub(super) fn balance_replicas(&mut self) {
+        let mut receivers = self.filling();
         while self.plans_left > 0 {
-            let mut receivers = self.filling();
             receivers.retain(|node| self.loads[&node.node].incoming < INCOMING_MAX);
-            receivers.sort_by_key(|node| self.loads[&node.node].replicas);
-            let next = receivers.into_iter().find_map(|receiver| {
-                self.next_move(receiver, |row| {
-                    self.has_room(receiver.node, self.situation.planner_input.bytes_of(row.shard))
-                })
+            receivers.sort_by_key(|node| (self.loads[&node.node].replicas, node.node));
+            let next = receivers.iter().enumerate().find_map(|(at, receiver)| {
+                let fits =
+                    |row: &ShardRow| self.has_room(receiver.node, self.situation.planner_input.bytes_of(row.shard));
+                Some((at, self.next_move(receiver, fits)?))
             });
-            let Some((row, nodes)) = next else { return };
+            let Some((failed, (row, nodes))) = next else { return };
+            receivers.drain(..failed);
             self.plan(row, nodes);
         }
     }
@@ -73,23 +78,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         fits: impl Fn(&ShardRow) -> bool,
     ) -> Option<(&'a ShardRow, Vec<NodeId>)> {
         let map = self.situation.map;
-        let weights: usize =
-            self.active.iter().filter_map(|node| map.node(*node)).map(|node| node.weight as usize).sum();
-        let share = |total: usize| total * receiver.weight as usize / weights.max(1);
-        let own = self.loads[&receiver.node];
-        if own.replicas >= share(self.active.iter().map(|node| self.loads[node].replicas).sum()) {
-            return None;
-        }
-        let wants_to_lead = own.preferred < share(map.shards.len() - 1);
-        let givers: BTreeMap<NodeId, usize> = map
-            .nodes
-            .iter()
-            .filter_map(|giver| {
-                let (replicas, weight) = (self.loads[&giver.node].replicas, giver.weight.max(1) as usize);
-                let is_worth_it = replicas * receiver.weight as usize > (own.replicas + 1) * weight;
-                is_worth_it.then_some((giver.node, replicas * 1_000 / weight))
-            })
-            .collect();
+        let (own, hosts) = (self.loads[&receiver.node], &map.members.hosts);
+        let givers = Some(self.givers(receiver)).filter(|givers| !givers.is_empty())?;
+        let wants_to_lead = own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
         // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
         // zone.
         let takes_lead = |giver: NodeId| {
@@ -101,44 +92,91 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             nodes[at] = receiver.node;
             nodes
         };
-        let keeps_apart = |row: &ShardRow, at: usize| {
-            receiver.zone.is_empty() || self.zones.crowding(&moved(row, at)) <= self.zones.crowding(&row.nodes())
+        let keeps_apart = |row: &ShardRow, nodes: &[NodeId]| {
+            hosts.are_apart(nodes) && self.zones.crowding(nodes) <= self.zones.crowding(&row.nodes())
         };
-        let can_move = |row: &&ShardRow| {
-            self.is_free(row)
-                && !self.is_only_copy(row)
-                && row.replica_on(receiver.node).is_none()
+        let can_move = |row: &ShardRow, giver: NodeId| {
+            // A silent replica goes first, or it would have to be replaced by a further move.
+            let is_in_turn = !(self.situation.is_reached)(giver) || self.reached(row) == row.replicas.len();
+            is_in_turn
+                && self.is_free(row)
+                && (!self.is_only_copy(row) || hosts.shares(giver, &[receiver.node]))
                 && 2 * self.reached(row) > row.replicas.len()
                 && fits(row)
         };
-        let places =
-            map.shards.iter().filter(can_move).flat_map(|row| (0..row.replicas.len()).map(move |at| (row, at)));
-        let moves = places.filter_map(|(row, at)| {
-            let giver = row.replicas[at].node;
-            let rank = (*givers.get(&giver)?, (at == 0) == takes_lead(giver), Reverse(row.shard));
-            // A silent replica goes first, or it would have to be replaced by a further move.
-            let is_in_turn = !(self.situation.is_reached)(giver) || self.reached(row) == row.replicas.len();
-            (is_in_turn && keeps_apart(row, at)).then_some((rank, row, at))
-        });
-        let (_, row, at) = moves.max_by_key(|(rank, ..)| *rank)?;
-        Some((row, moved(row, at)))
+        let mut best: Option<(Rank, _, _)> = None;
+        for row in &map.shards {
+            for (at, giver) in row.replicas.iter().map(|place| place.node).enumerate() {
+                let Some(load) = givers.get(&giver) else { continue };
+                let need = (self.partners.is_in_slice(row, receiver.node), *load);
+                // In a large cluster most replicas end here, before the checks that take time.
+                if best.as_ref().is_some_and(|((most, ..), ..)| *most > need) {
+                    continue;
+                }
+                let nodes = moved(row, at);
+                let rank = (
+                    need,
+                    Reverse(self.partners.added(receiver.node, &nodes)),
+                    (at == 0) == takes_lead(giver),
+                    Reverse(row.shard),
+                );
+                if best.as_ref().is_none_or(|(most, ..)| *most <= rank)
+                    && can_move(row, giver)
+                    && keeps_apart(row, &nodes)
+                {
+                    best = Some((rank, row, nodes));
+                }
+            }
+        }
+        // A shard of its slice that another host is moving will soon be free.
+        let is_awaited = |row: &ShardRow| {
+            let gives = |node: &NodeId| givers.contains_key(node) && hosts.shares(*node, &[receiver.node]);
+            self.partners.is_in_slice(row, receiver.node)
+                && !self.is_at_rest(row)
+                && 2 * self.reached(row) > row.replicas.len()
+                && row.nodes().iter().any(gives)
+        };
+        let (((is_in_slice, _), ..), row, nodes) = best?;
+        (is_in_slice || !map.shards.iter().any(is_awaited)).then_some((row, nodes))
+    }
+
+    /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold
+    /// more than its share, which these then divide among themselves.
+    fn givers(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
+        let (map, own) = (self.situation.map, self.loads[&receiver.node].replicas);
+        let lacks = |among: &[NodeId]| {
+            own < self.share(receiver, among, among.iter().map(|node| self.loads[node].replicas).sum())
+        };
+        let on_host = self.partners.on_host_of(receiver.node);
+        let (lacks_on_host, lacks_in_cluster) = (lacks(on_host), lacks(&self.active));
+        let gives = |giver: &&NodeDescription| {
+            let is_worth_it =
+                self.loads[&giver.node].replicas * receiver.weight as usize > (own + 1) * giver.weight.max(1) as usize;
+            is_worth_it && if on_host.contains(&giver.node) { lacks_on_host } else { lacks_in_cluster }
+        };
+        map.nodes.iter().filter(gives).map(|giver| (giver.node, self.load(giver.node))).collect()
+    }
+
+    /// A node's part of a total that some nodes divide by weight.
+    fn share(&self, node: &NodeDescription, among: &[NodeId], total: usize) -> usize {
+        let weights = among.iter().filter_map(|node| self.situation.map.node(*node)).map(|node| node.weight as usize);
+        total * node.weight as usize / weights.sum::<usize>().max(1)
     }
 
     /// A shard that a node which is being filled is to lead from now on.
     fn next_leader(&self) -> Option<(&'a ShardRow, Vec<NodeId>)> {
         let map = self.situation.map;
         let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;
-        let gains = self.filling().into_iter().flat_map(|receiver| {
-            let rows =
-                map.shards.iter().filter(move |row| row.replica_on(receiver.node).is_some() && self.is_free(row));
-            rows.filter_map(move |row| {
-                let leader = map.node(row.preferred_leader()?)?;
+        let filling = &BTreeMap::from_iter(self.filling().into_iter().map(|node| (node.node, node)));
+        let gains = map.shards.iter().flat_map(|row| {
+            row.replicas.iter().filter_map(move |place| {
+                let (receiver, leader) = (*filling.get(&place.node)?, map.node(row.preferred_leader()?)?);
                 let is_worth_it =
                     preferred(leader) * receiver.weight as usize > (preferred(receiver) + 1) * leader.weight as usize;
-                is_worth_it.then_some((preferred(leader), row, receiver.node))
+                (is_worth_it && self.is_free(row)).then_some((preferred(leader), row, receiver.node))
             })
         });
-        let (_, row, receiver) = gains.max_by_key(|(given, row, _)| (*given, Reverse(row.shard)))?;
+        let (_, row, receiver) = gains.max_by_key(|(given, row, receiver)| (*given, Reverse(row.shard), *receiver))?;
         let others = row.replicas.iter().map(|place| place.node).filter(|node| *node != receiver);
         Some((row, std::iter::once(receiver).chain(others).collect()))
     }

@@ -12,6 +12,8 @@
 //!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
 //! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never
 //!   raises it, and a shard that could be less crowded is moved, also if a person has placed it.
+//! - A host has at most one replica of a shard, so their number follows from that of the hosts.
+//! - Nodes keep few [`partners`].
 //! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
 //! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
 //! - A leaving node that holds nothing any more is removed.
@@ -28,11 +30,13 @@
 
 mod balance;
 mod input;
+mod partners;
 mod splits;
 mod zones;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use self::partners::Partners;
 pub use crate::membership::planner::input::{DiskUsage, PlannerInput, ShardSize};
 use crate::{
     membership::placement::{META_REPLICAS_MAX, Zones},
@@ -76,7 +80,10 @@ struct Planner<'a, F> {
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that take replicas.
     active: Vec<NodeId>,
+    /// Their hosts.
+    active_hosts: Vec<NodeId>,
     zones: Zones,
+    partners: Partners<'a>,
     commands: Vec<ClusterCommand>,
     /// Plans that may still be begun.
     plans_left: usize,
@@ -86,10 +93,11 @@ struct Planner<'a, F> {
 pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<ClusterCommand> {
     let map = situation.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
-    let active = map.nodes.iter().map(|node| node.node).filter(takes).collect();
+    let active: Vec<_> = map.nodes.iter().map(|node| node.node).filter(takes).collect();
     let commands = removals(map, &situation.is_reached);
-    let (loads, zones) = (loads(map, situation.planner_input), Zones::of(&map.nodes));
-    let mut planner = Planner { situation, loads, active, zones, commands, plans_left: 0 };
+    let (loads, zones) = (loads(map, situation.planner_input), Zones::of_map(map));
+    let (active_hosts, partners) = (map.members.hosts.of_all(active.iter().copied()), Partners::new(map, &active));
+    let mut planner = Planner { situation, loads, active, active_hosts, zones, partners, commands, plans_left: 0 };
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
     let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
@@ -105,7 +113,7 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec
 }
 
 /// Removes leaving nodes that hold nothing any more. One that answers deletes its former replicas first: once it is no
-/// member it hears of nothing.
+/// member it hears of nothing. The first member of a host waits for the others.
 fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterCommand> {
     let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
     let places = map.shards.iter().flat_map(|row| &row.replicas).chain(plans);
@@ -113,7 +121,8 @@ fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterC
     let leaving = map.members.standings.iter().filter(|(_, standing)| **standing == Standing::Leaving);
     let deletes = |node: &NodeId| is_reached(*node) && map.members.removed.values().any(|at| at == node);
     let empty = leaving.map(|(node, _)| *node).filter(|node| !holds(node) && !deletes(node));
-    empty.map(|node| ClusterCommand::Stand { node, standing: Standing::Removed }).collect()
+    let alone = empty.filter(|node| map.members.hosts.members(*node).len() == 1);
+    alone.map(|node| ClusterCommand::Stand { node, standing: Standing::Removed }).collect()
 }
 
 /// The loads of all nodes once all plans are carried out.
@@ -151,6 +160,10 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
         rows.sort_by_key(|row| (row.shard != META_SHARD, self.reached(row), row.shard));
         for row in rows {
+            // The search for successors takes long in a large cluster.
+            if self.plans_left == 0 && row.shard != META_SHARD && !map.members.plans.contains_key(&row.shard) {
+                continue;
+            }
             let Some(nodes) = self.without_the_lost(row).or_else(|| self.nodes_for(row)) else { continue };
             if is_another_order(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
                 self.plan(row, nodes);
@@ -163,10 +176,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         row.replicas.iter().filter(|place| (self.situation.is_reached)(place.node)).count()
     }
 
-    /// Whether a node has room for so many bytes, besides the replicas that it is being sent.
+    /// Whether a node has room for so many bytes, besides the replicas that its host is being sent.
     fn has_room(&self, node: NodeId, bytes: u64) -> bool {
         let room = self.situation.planner_input.room.get(&node);
-        room.is_none_or(|room| *room > bytes.saturating_add(self.loads[&node].incoming_bytes))
+        let incoming = self.partners.on_host_of(node).iter().map(|member| self.loads[member].incoming_bytes);
+        room.is_none_or(|room| *room > incoming.fold(bytes, u64::saturating_add))
     }
 
     /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and
@@ -208,6 +222,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
         let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
             known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
+        // A move within a host has both of its members here.
+        let mut hosts = BTreeSet::new();
+        nodes.retain(|node| hosts.insert(members.hosts.of(*node)));
         let mut before = present.len().max(planned.len());
         if row.shard != META_SHARD
             && self.situation.planner_input.lowers_replicas
@@ -228,15 +245,16 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         // it. One that is dead or leaves does not.
         let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
         while (nodes.len() < before.min(2) || borne(nodes.len()) < to_bear)
-            && let Some(node) = kept.next()
+            && let Some(node) = kept.find(|node| !members.hosts.shares(**node, &nodes))
         {
             nodes.push(*node);
         }
         // A node that is silent for now, is being sent enough or lacks room may have a place soon.
         // One that is to give up a replica of the shard can get a new one only after that.
         let leftovers = self.leftovers(row.shard);
-        let is_place_to_come =
-            |nodes: &[NodeId]| self.active.iter().any(|node| !nodes.contains(node) && !leftovers.contains(node));
+        let is_place_to_come = |nodes: &[NodeId]| {
+            self.active.iter().any(|node| !members.hosts.shares(*node, nodes) && !leftovers.contains(node))
+        };
         if nodes.len() < wanted && is_place_to_come(&nodes) {
             return None;
         }
@@ -266,7 +284,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         if going.is_empty() {
             return (self.wanted(shard, before), borne(before));
         }
-        let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active));
+        let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active_hosts));
         let drains = going.iter().any(|node| self.situation.map.members.standing(*node) == Standing::Draining);
         let enough = if drains { wanted.min(self.situation.replication) } else { wanted };
         (wanted, borne(before.min(enough)))
@@ -287,22 +305,23 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     fn wanted(&self, shard: ShardId, present: usize) -> usize {
         let most = if shard == META_SHARD {
             // It gives up replicas for the sake of zones only while all of them answer.
-            self.zones.meta_replicas_max(&self.active).max(present).min(META_REPLICAS_MAX)
+            self.zones.meta_replicas_max(&self.active_hosts).max(present).min(META_REPLICAS_MAX)
         } else {
             self.situation.replication
         };
-        let possible = most.min(self.active.len());
+        let possible = most.min(self.active_hosts.len());
         let is_even_between = possible.is_multiple_of(2) && possible != most;
         (possible - usize::from(is_even_between && possible > 0)).max(present.min(most))
     }
 
-    /// The node for a further replica: one that keeps the crowding lowest, then the one with the least load.
+    /// The node for a further replica: one that keeps the crowding lowest, then one whose slice has the shard, then
+    /// the one with the least load.
     fn successor(&self, row: &ShardRow, nodes: &[NodeId]) -> Option<NodeId> {
         let map = self.situation.map;
         let leftovers = self.leftovers(row.shard);
         let is_candidate = |node: &&NodeDescription| {
             map.members.standing(node.node).takes_replicas()
-                && !nodes.contains(&node.node)
+                && !map.members.hosts.shares(node.node, nodes)
                 && !leftovers.contains(&node.node)
                 && (row.shard == META_SHARD
                     || self.has_room(node.node, self.situation.planner_input.bytes_of(row.shard)))
@@ -310,7 +329,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
         let rank = |node: &&NodeDescription| {
-            (self.zones.crowding_with(node.node, nodes), is_busy(node), self.load(node.node), node.node)
+            let (id, partners) = (node.node, &self.partners);
+            let place = (self.zones.crowding_with(id, nodes), !partners.is_in_slice(row, id));
+            (place, is_busy(node), self.load(id), partners.added(id, nodes), id)
         };
         let best = map.nodes.iter().filter(is_candidate).min_by_key(rank);
         best.filter(|node| !is_busy(node)).map(|node| node.node)
@@ -335,10 +356,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Adds a plan to the commands, and counts it.
     fn plan(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
         debug_assert!(!nodes.is_empty(), "a shard keeps a replica");
-        debug_assert!(
-            nodes.iter().enumerate().all(|(at, node)| !nodes[..at].contains(node)),
-            "a node has one replica of a shard"
-        );
+        debug_assert!(self.situation.map.members.hosts.are_apart(&nodes), "a host has one replica of a shard");
+        self.partners.note(row, &nodes);
         self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();

@@ -3,7 +3,7 @@
 //! Invariant: a replica is moved here only if that lowers its shard's crowding, and balance never raises that. So these
 //! moves end too.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use super::Planner;
 use crate::model::{
@@ -20,9 +20,14 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         if map.members.level < Level::GENERATIONS || map.members.awaits_acceptance || self.zones.named() == 0 {
             return;
         }
+        // Each aim takes a count of all hosts, and most shards have the same.
+        let mut aims = BTreeMap::new();
         for row in &map.shards {
+            let present = row.nodes();
+            let aim = aims.entry((row.shard == META_SHARD, present.len(), self.zones.crowding(&present)));
             if (self.plans_left > 0 || row.shard == META_SHARD)
-                && let Some(nodes) = self.less_crowded(row)
+                && let Some(aim) = *aim.or_insert_with(|| self.zones.better(row.shard, &present, &self.active_hosts))
+                && let Some(nodes) = self.less_crowded(row, aim)
             {
                 self.plan(row, nodes);
             }
@@ -30,9 +35,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     /// The nodes on which a shard is less crowded, if it can go there now.
-    fn less_crowded(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
+    fn less_crowded(&self, row: &ShardRow, (replicas, crowding): (usize, usize)) -> Option<Vec<NodeId>> {
         let present = row.nodes();
-        let (replicas, crowding) = self.zones.better(row.shard, &present, &self.active)?;
         let is_fit = |node: &NodeId| self.active.contains(node) && (self.situation.is_reached)(*node);
         if !self.is_at_rest(row) || !present.iter().all(is_fit) {
             return None;

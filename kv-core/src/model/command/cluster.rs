@@ -39,7 +39,8 @@ pub enum ClusterCommand {
     UserStore(Box<UserStoreCommand>),
     /// Changes the standing decisions of administrators.
     Policy(PolicyChange),
-    /// Changes the standing of a node. One that becomes active is filled first.
+    /// Changes the standing of a node. One that becomes active is filled first. The first member of a host stands for
+    /// all of them, unless it is declared dead or removed.
     Stand {
         /// The node.
         node: NodeId,
@@ -133,6 +134,8 @@ pub struct Newcomer {
     pub zone: String,
     /// Its share of the load relative to the other nodes; at least 1.
     pub weight: u32,
+    /// For a further member of a [host](crate::model::shard_map::Hosts): the first one.
+    pub host: Option<NodeId>,
 }
 
 /// The outcome of a [`ClusterCommand`].
@@ -167,7 +170,7 @@ pub enum NotChanged {
     AddressInUse(NodeId),
     /// The cluster has as many nodes as it can have.
     TooMany,
-    /// The replicas that are asked for can't be planned: none, too many, or two on one node.
+    /// The replicas that are asked for can't be planned: none, too many, or two on one host.
     Impossible,
     /// The shard is being split, or its replicas are being moved.
     UnderWay,
@@ -211,15 +214,20 @@ impl fmt::Display for NotChanged {
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
                  lost, remove the node first: kv node remove {node}"
             ),
-            Self::TooMany => f.write_str("the cluster has 100 nodes, and can't have more; remove one first"),
+            Self::TooMany => f.write_str(
+                "the cluster has as many members as it can have (1,024, or 100 below level 3); remove one first",
+            ),
             Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
             Self::UnderWay => f.write_str(
                 "the shard is being split, or its replicas are being moved; `kv shard list` shows when that is done",
             ),
             Self::Indivisible => f.write_str(
-                "the shard can't be split: it is the meta shard or a single position, or the cluster has 4,096 shards",
+                "the shard can't be split: it is the meta shard or a single position, or the cluster has 16,384 shards \
+                 (4,096 below level 3)",
             ),
-            Self::Impossible => f.write_str("a shard needs replicas on one node at least, and at most one on each"),
+            Self::Impossible => {
+                f.write_str("a shard needs replicas on one node at least, and at most one on each host")
+            }
         }
     }
 }
@@ -241,6 +249,7 @@ const TAG_READY: u8 = 14;
 const TAG_ACCEPT: u8 = 15;
 const TAG_LEDGER: u8 = 16;
 const TAG_POLICY: u8 = 24;
+const TAG_JOIN_HOST: u8 = 25;
 
 impl ClusterCommand {
     /// The level that a build needs to read it.
@@ -248,7 +257,7 @@ impl ClusterCommand {
     pub fn level(&self) -> Level {
         match self {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
-            Self::Policy(_) => Level::GENERATIONS,
+            Self::Policy(_) | Self::Join(Newcomer { host: Some(_), .. }) => Level::GENERATIONS,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
             Self::UserStore(command) => command.level(),
             _ => Level::MEMBERS,
@@ -292,7 +301,7 @@ impl ClusterCommand {
                 put_bytes(out, &map.encode());
             }
             Self::Join(newcomer) => {
-                put_u8(out, TAG_JOIN);
+                put_u8(out, if newcomer.host.is_some() { TAG_JOIN_HOST } else { TAG_JOIN });
                 newcomer.encode(out);
             }
             Self::Stand { node, standing } => {
@@ -370,7 +379,7 @@ impl ClusterCommand {
             TAG_RAISE => Self::Raise { level: Level::decode(reader)?, map: ShardMap::decode(reader.bytes()?)? },
             TAG_RECOVER => Self::Recover(ShardMap::decode(reader.bytes()?)?),
             TAG_POLICY => Self::Policy(PolicyChange::decode(reader)?),
-            TAG_JOIN => Self::Join(Newcomer::decode(reader)?),
+            tag @ (TAG_JOIN | TAG_JOIN_HOST) => Self::Join(Newcomer::decode(reader, tag == TAG_JOIN_HOST)?),
             TAG_STAND => Self::Stand { node: NodeId(reader.varint()?), standing: decode_standing(reader)? },
             TAG_MINUTE => {
                 let count = reader.count(1)?;
@@ -415,9 +424,10 @@ impl Newcomer {
         put_bytes(out, self.client_address.as_bytes());
         put_bytes(out, self.zone.as_bytes());
         put_varint(out, u64::from(self.weight));
+        self.host.iter().for_each(|host| put_varint(out, host.0));
     }
 
-    fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+    fn decode(reader: &mut Reader, has_host: bool) -> Result<Self, CodecError> {
         let incarnation = Incarnation(reader.u128()?);
         let mut text = || {
             let bytes = reader.bytes()?;
@@ -428,6 +438,7 @@ impl Newcomer {
         };
         let (peer_address, client_address, zone) = (text()?, text()?, text()?);
         let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
-        Ok(Self { incarnation, peer_address, client_address, zone, weight })
+        let host = has_host.then(|| reader.varint().map(NodeId)).transpose()?;
+        Ok(Self { incarnation, peer_address, client_address, zone, weight, host })
     }
 }

@@ -34,7 +34,9 @@ impl MapChanges {
         if map.version < self.since {
             return None;
         }
-        let ShardMap { version, nodes, shards, members } = self.changed.clone();
+        let ShardMap { version, nodes, shards, mut members } = self.changed.clone();
+        members.hosts.0.extend(map.members.hosts.0);
+        members.hosts.0.retain(|member, _| self.changed.members.standing(*member) != Standing::Removed);
         let mut nodes = merged(map.nodes, nodes, |node| node.node.0);
         nodes.retain(|node| members.standing(node.node) != Standing::Removed);
         let shards = merged(map.shards, shards, |row| row.shard.0);
@@ -93,7 +95,9 @@ impl MapHistory {
         let nodes = self.nodes.iter().filter(|(_, at)| **at > since).filter_map(|(node, _)| map.node(*node));
         let rows = self.rows.iter().filter(|(_, at)| **at > since).filter_map(|(shard, _)| map.row(*shard));
         let (nodes, shards) = (nodes.cloned().collect(), rows.cloned().collect());
-        let changed = ShardMap { version: map.version, nodes, shards, members: map.members.clone() };
+        let mut changed = ShardMap { version: map.version, nodes, shards, members: map.members.clone() };
+        // A member never changes its host, so that goes with its description.
+        changed.members.hosts.0.retain(|member, _| self.nodes.get(member).is_some_and(|at| *at > since));
         Some(MapChanges { since, changed, nodes_hash: hash(&map.nodes) })
     }
 }
@@ -133,6 +137,24 @@ mod tests {
         assert_eq!((last.changed.nodes.len(), last.changed.shards.len()), (0, 1));
         assert_eq!(seen(&[&maps[3]]).with_changes(&last), None, "a change in between is missing");
         assert_eq!(sender.changes_since(maps[0].version), None, "older than the sender's first map");
+    }
+
+    #[test]
+    fn changes_name_only_the_hosts_of_new_members() {
+        let mut maps = maps();
+        for (version, members) in [(0, &[5][..]), (1, &[5, 6]), (2, &[6])] {
+            let map = &mut maps[version];
+            for node in members.iter().copied().map(NodeId) {
+                map.nodes.push(NodeDescription { node, ..map.nodes[0].clone() });
+                map.members.hosts.0.insert(node, NodeId(1));
+            }
+        }
+        maps[2].members.standings.insert(NodeId(5), Standing::Removed);
+        for (pair, named) in maps.windows(2).zip([1, 0]) {
+            let changes = seen(&[&pair[0], &pair[1]]).changes_since(pair[0].version).unwrap();
+            assert_eq!(changes.changed.members.hosts.0.len(), named);
+            assert_eq!(seen(&[&pair[0]]).with_changes(&changes).as_ref(), Some(&pair[1]));
+        }
     }
 
     #[test]

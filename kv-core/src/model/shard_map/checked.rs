@@ -164,7 +164,7 @@ impl CheckedMap {
     pub fn with_changes(&self, changes: &MapChanges) -> Option<ShardMap> {
         let own = |row: &ShardRow| self.replaced.get(&row.shard).cloned().unwrap_or_else(|| Some(row.clone()));
         let (nodes, shards) = (self.map.nodes.clone(), self.map.shards.iter().filter_map(own).collect());
-        changes.applied_to(ShardMap { version: self.map.version, nodes, shards, ..ShardMap::default() })
+        changes.applied_to(ShardMap { version: self.map.version, nodes, shards, members: self.map.members.clone() })
     }
 
     /// The place of a shard among the map's rows.

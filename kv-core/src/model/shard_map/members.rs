@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use super::{
+    hosts::Hosts,
     rows::{ReplicaPlace, decode_places, encode_places},
     split::Split,
 };
@@ -72,7 +73,13 @@ pub struct Members {
     /// The cluster was upgraded from the first level. It replaces no node and splits no shard by itself until a person
     /// accepts.
     pub awaits_acceptance: bool,
+    /// The members that share a machine.
+    pub hosts: Hosts,
 }
+
+const FLAG_AWAITS_ACCEPTANCE: u8 = 1;
+/// The hosts follow. A map without further members is encoded as in release 0.1.1.
+const FLAG_HOSTS: u8 = 2;
 
 impl Members {
     /// The standing of a node.
@@ -116,7 +123,15 @@ impl Members {
             put_varint(out, shard.0);
             split.encode(out);
         }
-        put_u8(out, u8::from(self.awaits_acceptance));
+        let has_hosts = !self.hosts.0.is_empty();
+        put_u8(out, (u8::from(self.awaits_acceptance) * FLAG_AWAITS_ACCEPTANCE) | (u8::from(has_hosts) * FLAG_HOSTS));
+        if has_hosts {
+            put_varint(out, self.hosts.0.len() as u64);
+            for (member, host) in &self.hosts.0 {
+                put_varint(out, member.0);
+                put_varint(out, host.0);
+            }
+        }
     }
 
     /// Reads what [`Members::encode`] wrote.
@@ -129,7 +144,22 @@ impl Members {
         let plans = decode_map(reader, 4, |reader| Ok((ShardId(reader.varint()?), Plan::decode(reader)?)))?;
         let removed = decode_map(reader, 2, |reader| Ok((ReplicaId(reader.varint()?), NodeId(reader.varint()?))))?;
         let splits = decode_map(reader, 14, |reader| Ok((ShardId(reader.varint()?), Split::decode(reader)?)))?;
-        Ok(Self { level, standings, plans, removed, splits, awaits_acceptance: reader.bool()? })
+        let (flags, mut hosts) = (reader.u8()?, Hosts::default());
+        if flags & FLAG_HOSTS != 0 {
+            hosts.0 = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), NodeId(reader.varint()?))))?;
+        }
+        if flags & !FLAG_AWAITS_ACCEPTANCE != u8::from(!hosts.0.is_empty()) * FLAG_HOSTS {
+            return Err(CodecError("known flags of the members"));
+        }
+        Ok(Self {
+            level,
+            standings,
+            plans,
+            removed,
+            splits,
+            awaits_acceptance: flags & FLAG_AWAITS_ACCEPTANCE != 0,
+            hosts,
+        })
     }
 }
 

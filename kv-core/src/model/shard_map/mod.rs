@@ -6,6 +6,7 @@
 mod changes;
 mod checked;
 mod directory;
+mod hosts;
 pub mod members;
 pub(super) mod rows;
 mod split;
@@ -19,6 +20,7 @@ use crate::model::{
 
 pub use changes::MapChanges;
 pub use checked::{CheckedMap, MapError};
+pub use hosts::Hosts;
 pub use members::{Members, Plan, Standing};
 pub use rows::{ADDRESS_BYTES_MAX, Arc, NodeDescription, ReplicaPlace, ShardRow};
 pub use split::{DroppedChild, Split};

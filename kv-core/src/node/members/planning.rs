@@ -136,7 +136,7 @@ impl Planning {
             long_silent: dead.map(|(node, _)| *node).collect(),
             lowers_replicas: settings.of_cluster().get(Setting::Replication).is_some(),
             shards_min: self.shards_min(peers, view),
-            shards_max: view.settings.shards_max,
+            shards_max: shards_max(view),
         }
     }
 
@@ -145,7 +145,7 @@ impl Planning {
     fn shards_min(&self, peers: &Peers, view: NodeView<'_>) -> usize {
         let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.hears(*node);
         let nodes = view.nodes().filter(serves).count();
-        let wanted = nodes.saturating_mul(view.settings.shards_per_node).min(view.settings.shards_max);
+        let wanted = nodes.saturating_mul(view.settings.shards_per_node).min(shards_max(view));
         if nodes > self.founders { wanted } else { 0 }
     }
 
@@ -170,4 +170,8 @@ impl Planning {
             shards_min: self.shards_min(peers, view),
         })
     }
+}
+
+fn shards_max(view: NodeView<'_>) -> usize {
+    view.settings.shards_max.min(view.level().shards_max())
 }

@@ -6,6 +6,8 @@
 //!
 //! A node that has been silent for `repair-minutes` of the last hour is dead. But nothing is done while so many nodes are
 //! silent that the network is the likelier cause: then people decide.
+//!
+//! All counts are of hosts, since their members share links and fail together.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +77,7 @@ impl Repair {
             }
             return;
         }
-        let silent = self.silent(&unheard, view.map.map());
+        let silent = self.silent(view.node, &unheard, view.map.map());
         debug_assert!(!silent.contains(&view.node), "the leader does not hold itself to be silent");
         self.checks += 1;
         for node in &silent {
@@ -99,14 +101,19 @@ impl Repair {
     }
 
     /// Those of the nodes that this one doesn't hear which a majority of the others doesn't hear either.
-    fn silent(&mut self, unheard: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
+    fn silent(&mut self, own: NodeId, unheard: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
         self.reports.retain(|_, (at, _)| self.ticks - *at <= REPORT_TICKS);
-        let answering = map.nodes.len() - unheard.len();
-        let witnesses = |node: NodeId| {
-            let others = self.reports.iter().filter(|(by, _)| !unheard.contains(by));
-            1 + others.filter(|(_, (_, nodes))| nodes.contains(&node)).count()
-        };
-        unheard.iter().copied().filter(|node| 2 * witnesses(*node) > answering).collect()
+        let hosts = &map.members.hosts;
+        let mut witnesses = BTreeMap::from_iter(unheard.iter().map(|node| (*node, BTreeSet::from([hosts.of(own)]))));
+        let answering =
+            hosts.of_all(map.nodes.iter().map(|node| node.node).filter(|node| !unheard.contains(node))).len();
+        for (by, (_, nodes)) in self.reports.iter().filter(|(by, _)| !unheard.contains(by)) {
+            let host = hosts.of(*by);
+            for node in nodes {
+                witnesses.entry(*node).and_modify(|hosts| _ = hosts.insert(host));
+            }
+        }
+        witnesses.into_iter().filter(|(_, hosts)| 2 * hosts.len() > answering).map(|(node, _)| node).collect()
     }
 
     /// Has the meta shard note which nodes were silent for most of the last minute, if any was in the last hour.
@@ -140,7 +147,7 @@ impl Repair {
         self.hold = match dead_minutes {
             _ if silent.is_empty() => None,
             None => Some(RepairHold::Paused),
-            Some(_) => hold(map, silent),
+            Some(_) => hold(map, silent, dead),
         };
         let change = match (back, dead) {
             (Some(node), _) => ClusterCommand::Back { node },
@@ -155,10 +162,13 @@ impl Repair {
     }
 }
 
-/// The reason why no silent node is declared dead for now. Nodes that were emptied before don't count.
-fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>) -> Option<RepairHold> {
-    let holds = |node: NodeId| map.shards.iter().any(|row| row.replica_on(node).is_some());
-    let full: Vec<&NodeDescription> = map.nodes.iter().filter(|node| holds(node.node)).collect();
+/// The reason why no silent node is declared dead for now. Nodes that were emptied before don't count. The node that is
+/// `next` does not wait for others of its host.
+fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Option<RepairHold> {
+    let hosts = &map.members.hosts;
+    let holding: BTreeSet<_> = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.node).collect();
+    let count = |nodes: &mut dyn Iterator<Item = &&NodeDescription>| hosts.of_all(nodes.map(|node| node.node)).len();
+    let full: Vec<&NodeDescription> = map.nodes.iter().filter(|node| holding.contains(&node.node)).collect();
     let is_silent = |node: &&&NodeDescription| silent.contains(&node.node);
     // A shard without a majority keeps its dead replicas until a person recovers it.
     let answers = |row: &ShardRow| {
@@ -166,14 +176,14 @@ fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>) -> Option<RepairHold> {
     };
     let is_replaced = |node: NodeId| map.shards.iter().any(|row| row.replica_on(node).is_some() && answers(row));
     let dead = full.iter().filter(|node| map.members.standing(node.node) == Standing::Dead);
-    let is_replacing = dead.map(|node| node.node).any(is_replaced);
+    let is_replacing = dead.map(|node| node.node).filter(|node| !hosts.shares(*node, next.as_slice())).any(is_replaced);
     let is_zone_silent = full.iter().filter(is_silent).filter(|node| !node.zone.is_empty()).any(|node| {
         let zone = full.iter().filter(|other| other.zone == node.zone);
-        zone.clone().count() > 1 && zone.clone().all(|other| silent.contains(&other.node))
+        count(&mut zone.clone()) > 1 && zone.clone().all(|other| silent.contains(&other.node))
     });
     if is_zone_silent {
         Some(RepairHold::ZoneSilent)
-    } else if full.iter().filter(is_silent).count() > (full.len() / 5).max(1) {
+    } else if count(&mut full.iter().filter(is_silent)) > (count(&mut full.iter()) / 5).max(1) {
         Some(RepairHold::ManySilent)
     } else {
         is_replacing.then_some(RepairHold::Replacing)
@@ -192,14 +202,23 @@ mod tests {
     #[test]
     fn many_silent_nodes_are_a_matter_of_the_network() {
         let mut map = record(10, 30, 3).layout();
-        assert_eq!(hold(&map, &silent(&[1])), None);
-        assert_eq!(hold(&map, &silent(&[1, 2])), None);
-        assert_eq!(hold(&map, &silent(&[1, 2, 3])), Some(RepairHold::ManySilent));
+        assert_eq!(hold(&map, &silent(&[1]), None), None);
+        assert_eq!(hold(&map, &silent(&[1, 2]), None), None);
+        assert_eq!(hold(&map, &silent(&[1, 2, 3]), None), Some(RepairHold::ManySilent));
         map.members.standings.insert(NodeId(9), Standing::Dead);
-        assert_eq!(hold(&map, &silent(&[1, 9])), Some(RepairHold::Replacing), "one node at a time");
+        assert_eq!(hold(&map, &silent(&[1, 9]), None), Some(RepairHold::Replacing), "one node at a time");
         let three = record(3, 12, 3).layout();
-        assert_eq!(hold(&three, &silent(&[1])), None);
-        assert_eq!(hold(&three, &silent(&[1, 2])), Some(RepairHold::ManySilent));
+        assert_eq!(hold(&three, &silent(&[1]), None), None);
+        assert_eq!(hold(&three, &silent(&[1, 2]), None), Some(RepairHold::ManySilent));
+    }
+
+    #[test]
+    fn the_members_of_a_host_count_as_one() {
+        let mut map = record(10, 30, 3).layout();
+        map.members.hosts.0.extend([2, 3].map(|member| (NodeId(member), NodeId(1))));
+        map.members.standings.insert(NodeId(1), Standing::Dead);
+        assert_eq!(hold(&map, &silent(&[1, 2, 3]), Some(NodeId(2))), None);
+        assert_eq!(hold(&map, &silent(&[1, 4]), Some(NodeId(4))), Some(RepairHold::ManySilent));
     }
 
     #[test]
@@ -208,7 +227,7 @@ mod tests {
         for (position, node) in map.nodes.iter_mut().enumerate() {
             node.zone = format!("z{}", position / 2);
         }
-        assert_eq!(hold(&map, &silent(&[1, 3])), None);
-        assert_eq!(hold(&map, &silent(&[1, 2])), Some(RepairHold::ZoneSilent));
+        assert_eq!(hold(&map, &silent(&[1, 3]), None), None);
+        assert_eq!(hold(&map, &silent(&[1, 2]), None), Some(RepairHold::ZoneSilent));
     }
 }

@@ -61,8 +61,11 @@ impl Claims {
             let survives = |row: &ShardRow| {
                 2 * row.replicas.iter().filter(|place| peers.hears(place.node)).count() > row.replicas.len()
             };
-            let can_be_rebuilt = map.shards.iter().filter(|row| row.replica_on(node).is_some()).all(survives);
-            if has_lasted && may_be_lost(node, peers) && can_be_rebuilt {
+            // The whole host goes with its first member.
+            let members = map.members.hosts.members(node);
+            let is_held = |row: &&ShardRow| row.replicas.iter().any(|place| members.contains(&place.node));
+            let can_be_rebuilt = map.shards.iter().filter(is_held).all(survives);
+            if has_lasted && members.iter().all(|member| may_be_lost(*member, peers)) && can_be_rebuilt {
                 let removal = ClusterCommand::Stand { node, standing: Standing::Leaving };
                 if view.level() >= Level::MEMBERS {
                     meta::propose(removal, replicas);

@@ -471,6 +471,7 @@ fn map_after(
     map.members.level = Level::NEWEST;
     map.members.plans.clear();
     map.members.removed.clear();
+    map.members.hosts.0.retain(|member, host| !lost.contains(member) && !lost.contains(host));
     map.members.standings.extend(lost.into_iter().map(|node| (node, Standing::Removed)));
     map
 }

@@ -21,6 +21,7 @@ mod attempt;
 mod relay;
 mod remedy;
 mod restore;
+mod routes;
 mod throttle;
 mod window;
 
@@ -54,15 +55,13 @@ impl From<&Key> for Destination {
 
 /// The first choice for an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Target<'a> {
+pub struct Target {
     /// The shard.
     pub shard: ShardId,
     /// The epoch of the shard's row, which goes with the request.
     pub epoch: Epoch,
     /// The last known leader of the shard; if there is none, its preferred leader.
     pub node: NodeId,
-    /// The node's address for clients; empty if it has not announced one.
-    pub address: &'a str,
 }
 
 /// The known state of the cluster.
@@ -72,6 +71,7 @@ pub struct Router {
     map_wanted: bool,
     /// The last known leader of each shard, in the order of the map's rows.
     leaders: Vec<(ShardId, Option<NodeId>)>,
+    routes: routes::Routes,
     /// At most one entry for a node of the map.
     health: BTreeMap<NodeId, Health>,
     /// At most one entry for a node of the map.
@@ -207,14 +207,28 @@ impl Router {
                 self.leaders[index].1 = leader.filter(|leader| map.node(*leader).is_some());
             }
         }
+        self.routes = routes::Routes::new(map, |shard| self.leader(shard));
     }
 
     /// The first choice for a key; `None` without a map.
     #[must_use]
-    pub fn route(&self, key: &Key) -> Option<Target<'_>> {
-        let row = self.row(key.into())?;
-        let node = self.leader(row.shard).or_else(|| row.preferred_leader())?;
-        Some(Target { shard: row.shard, epoch: row.epoch, node, address: self.address(node)? })
+    pub fn route(&self, key: &Key) -> Option<Target> {
+        self.first_choice(ring::position(key.as_bytes()))
+    }
+
+    #[inline]
+    fn first_choice(&self, position: Position) -> Option<Target> {
+        let target = self.routes.at(position).map(|it| Target { shard: it.shard, epoch: it.epoch, node: it.node });
+        debug_assert_eq!(
+            target.map(|target| (target.shard, target.epoch, Some(target.node))),
+            self.row(Destination::Position(position)).map(|row| (
+                row.shard,
+                row.epoch,
+                self.leader(row.shard).or(row.preferred_leader())
+            )),
+            "the routes follow the map and the leaders"
+        );
+        target
     }
 
     /// The node's address for clients; empty if it has not announced one, `None` if the node is unknown.
@@ -291,15 +305,25 @@ impl Router {
 
     fn take_leader(&mut self, shard: ShardId, node: NodeId) {
         if let Some(index) = self.map.as_ref().and_then(|map| map.node(node).and(map.row_index(shard))) {
-            self.leaders[index].1 = Some(node);
+            self.set_leader(index, Some(node));
         } else {
             self.map_wanted = true;
         }
     }
 
     fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
-        if let Some(index) = self.map.as_ref().and_then(|map| map.row_index(shard)) {
-            self.leaders[index].1.take_if(|leader| *leader == node);
+        if let Some(index) = self.map.as_ref().and_then(|map| map.row_index(shard))
+            && self.leaders[index].1 == Some(node)
+        {
+            self.set_leader(index, None);
+        }
+    }
+
+    fn set_leader(&mut self, index: usize, leader: Option<NodeId>) {
+        if std::mem::replace(&mut self.leaders[index].1, leader) != leader
+            && let Some(map) = &self.map
+        {
+            self.routes.set_leader(&map.map().shards[index], leader);
         }
     }
 

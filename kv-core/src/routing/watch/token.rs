@@ -4,23 +4,21 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Event, EventKind};
-use crate::{
-    membership::founding::SHARDS_MAX,
-    model::{
-        codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
-        error::Error,
-        range::{KeyRange, successor},
-        ring,
-        shard_map::Arc,
-        types::{ClusterId, Generation, KEY_BYTES_MAX, Position, Revision, ShardId},
-    },
+use crate::model::{
+    codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+    error::Error,
+    level::Level,
+    range::{KeyRange, successor},
+    ring,
+    shard_map::Arc,
+    types::{ClusterId, Generation, KEY_BYTES_MAX, Position, Revision, ShardId},
 };
 
 const FORMAT: u8 = 1;
 /// The format of a token that names a generation. Release 0.1.1 can't read it.
 const FORMAT_WITH_GENERATIONS: u8 = 2;
 /// Most places of a token: one for each shard, and as many again for arcs that a recovery has joined.
-const PLACES_MAX: usize = 2 * SHARDS_MAX as usize;
+const PLACES_MAX: usize = 2 * Level::NEWEST.shards_max();
 
 /// The place of a watch. A watch that begins after it gets exactly the events that followed.
 #[derive(Clone, Debug, PartialEq, Eq)]

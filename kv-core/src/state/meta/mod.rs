@@ -10,6 +10,7 @@
 //! Invariant: a replica is listed as removed only after its group has removed it. Its node deletes it for no other
 //! reason. An id that a plan has dropped before the group had it is listed too: the replica may exist on its node.
 
+mod members;
 mod plans;
 mod policy;
 mod recovery;
@@ -25,14 +26,14 @@ use std::{
 use bytes::Bytes;
 
 use crate::{
-    membership::founding::MEMBERS_MAX,
     model::{
         codec::{CodecError, Reader, put_u8, put_varint},
-        command::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
+        command::{ClusterCommand, ClusterOutcome, NotChanged},
         level::Level,
         policy::{Policy, PolicyChange},
         shard_map::{
-            Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing, members::decode_standing,
+            Hosts, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing,
+            members::decode_standing,
         },
         types::{LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
         users::{AuditEvent, UserStore, UserStoreCommand, Users},
@@ -49,6 +50,7 @@ pub struct ClusterState {
     rows: BTreeMap<ShardId, ClusterRow>,
     /// Nodes that are not active.
     standings: BTreeMap<NodeId, Standing>,
+    hosts: Hosts,
     /// Replicas that were removed from their groups and may still be on their nodes.
     removed: BTreeMap<ReplicaId, NodeId>,
     /// The last hour of nodes that were silent in it.
@@ -77,10 +79,6 @@ struct ClusterRow {
 /// knows any more can't take part under an id that is given again.
 const RECOVERY_LEAP_OF_NODES: u64 = 1_000;
 
-/// More shards than a cluster can have. Ids of shards begin those of their sessions, so they can't leap as far as other
-/// numbers.
-const RECOVERY_LEAP_OF_SHARDS: u64 = 4_096;
-
 /// The records that a command has changed; `None` for those that are gone.
 pub(super) type Changes = Vec<(RecordKey, Option<Vec<u8>>)>;
 
@@ -94,6 +92,7 @@ const KIND_ACCEPTANCE: u8 = 7;
 const KIND_USERS: u8 = 8;
 const KIND_AUDIT_EVENT: u8 = 9;
 const KIND_POLICY: u8 = 18;
+const KIND_HOST: u8 = 19;
 
 /// The key of a record of this state. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -147,6 +146,7 @@ impl ClusterState {
                 self.rows.insert(row.shard, ClusterRow { row, followed, plan });
             }
             KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
+            KIND_HOST => drop(self.hosts.0.insert(NodeId(id), NodeId(reader.varint()?))),
             KIND_SILENCE => drop(self.silences.insert(NodeId(id), Silence::decode(&mut reader)?)),
             KIND_SPLIT => drop(self.splits.insert(ShardId(id), Split::decode(&mut reader)?)),
             _ => return Err(CodecError("a known record of the cluster")),
@@ -169,6 +169,7 @@ impl ClusterState {
                 removed: self.removed.clone(),
                 splits: self.splits.clone(),
                 awaits_acceptance: self.awaits_acceptance,
+                hosts: self.hosts.clone(),
             },
         }
     }
@@ -222,17 +223,12 @@ impl ClusterState {
             // A recovery writes at the level of its own build, so no node can go back.
             ClusterCommand::Recover(_) => self.change_policy(&PolicyChange::HoldLevel(false), changes),
             ClusterCommand::Policy(change) => self.change_policy(change, changes),
-            ClusterCommand::Join(newcomer) => match self.join(newcomer, nodes, changes) {
+            ClusterCommand::Join(newcomer) => match self.join(newcomer, level, nodes, changes) {
                 Ok(node) => return (ClusterOutcome::Joined(node.node), Some(node)),
                 Err(refused) => Err(refused),
             },
             ClusterCommand::Stand { node, standing } => {
-                let before = self.standing(*node);
-                let stood = self.stand(*node, *standing, nodes, changes);
-                if level >= Level::GENERATIONS && is_taken_back(before, self.standing(*node)) {
-                    self.withdraw_plans(*node, version, nodes, changes);
-                }
-                stood
+                self.stand_all(*node, *standing, (level, version), nodes, changes)
             }
             ClusterCommand::Minute { silent } => {
                 self.note_minute(silent, nodes, changes);
@@ -258,7 +254,7 @@ impl ClusterState {
             ClusterCommand::Plan { shard, epoch, nodes: wanted } => {
                 self.plan(*shard, *epoch, wanted, version, nodes, changes)
             }
-            ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, changes),
+            ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, level, changes),
             ClusterCommand::Ready { shard, node } => {
                 self.ready(*shard, *node, changes);
                 Ok(())
@@ -282,80 +278,6 @@ impl ClusterState {
             }
         };
         (changed.map_or_else(ClusterOutcome::NotChanged, |()| ClusterOutcome::Done), None)
-    }
-
-    fn join(
-        &mut self,
-        newcomer: &Newcomer,
-        nodes: &BTreeMap<NodeId, NodeDescription>,
-        changes: &mut Changes,
-    ) -> Result<NodeDescription, NotChanged> {
-        if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
-            return match self.standing(known.node) {
-                Standing::Removed => Err(NotChanged::WasRemoved(known.node)),
-                _ => Ok(known.clone()),
-            };
-        }
-        let is_in_use = |node: &&NodeDescription| {
-            let goes = matches!(self.standing(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
-            !goes && node.peer_address == newcomer.peer_address
-        };
-        if let Some(known) = nodes.values().find(is_in_use) {
-            return Err(NotChanged::AddressInUse(known.node));
-        }
-        if nodes.keys().filter(|node| self.standing(**node) != Standing::Removed).count() >= MEMBERS_MAX {
-            return Err(NotChanged::TooMany);
-        }
-        self.last_node = self.last_node.next();
-        changes.push(self.counters());
-        self.note_standing(self.last_node, Standing::Filling, changes);
-        Ok(NodeDescription {
-            node: self.last_node,
-            incarnation: newcomer.incarnation,
-            peer_address: newcomer.peer_address.clone(),
-            client_address: newcomer.client_address.clone(),
-            zone: newcomer.zone.clone(),
-            weight: newcomer.weight.max(1),
-        })
-    }
-
-    fn stand(
-        &mut self,
-        node: NodeId,
-        standing: Standing,
-        nodes: &BTreeMap<NodeId, NodeDescription>,
-        changes: &mut Changes,
-    ) -> Result<(), NotChanged> {
-        let present = self.standing(node);
-        if present == standing || (present.takes_replicas() && standing.takes_replicas()) {
-            return Ok(());
-        }
-        if !nodes.contains_key(&node) || present == Standing::Removed {
-            return Err(NotChanged::NoNode(node));
-        }
-        // An operator's command stands above what the cluster has noticed by itself.
-        if standing == Standing::Dead && !present.takes_replicas() {
-            return Ok(());
-        }
-        // The leader that proposed this may not have known of the operator's last command.
-        if standing == Standing::Removed && present != Standing::Leaving {
-            return Ok(());
-        }
-        if standing == Standing::Removed {
-            if self.rows.values().any(|row| row.names(node)) {
-                return Err(NotChanged::HoldsReplicas(node));
-            }
-            let gone: Vec<_> =
-                self.removed.iter().filter(|(_, at)| **at == node).map(|(replica, _)| *replica).collect();
-            for replica in gone {
-                self.removed.remove(&replica);
-                changes.push((key(KIND_REMOVED, replica.0), None));
-            }
-        }
-        // The node was emptied, or began to be.
-        let standing = if standing == Standing::Active { Standing::Filling } else { standing };
-        self.note_standing(node, standing, changes);
-        Ok(())
     }
 
     fn change_users(&mut self, command: &UserStoreCommand, changes: &mut Changes) -> Result<(), NotChanged> {
@@ -394,20 +316,6 @@ impl ClusterState {
         }
     }
 
-    fn note_standing(&mut self, node: NodeId, standing: Standing, changes: &mut Changes) {
-        let record = match standing {
-            Standing::Active => {
-                self.standings.remove(&node);
-                None
-            }
-            _ => {
-                self.standings.insert(node, standing);
-                Some(vec![standing as u8])
-            }
-        };
-        changes.push((key(KIND_STANDING, node.0), record));
-    }
-
     fn note_removed(&mut self, place: ReplicaPlace, changes: &mut Changes) {
         self.removed.insert(place.replica, place.node);
         let mut record = Vec::new();
@@ -422,12 +330,6 @@ impl ClusterState {
         put_varint(&mut record, self.last_shard.0);
         (key(KIND_COUNTERS, 0), Some(record))
     }
-}
-
-/// Whether a change of a node's standing takes a removal or a drain back.
-fn is_taken_back(before: Standing, after: Standing) -> bool {
-    use Standing::{Draining, Filling, Leaving};
-    matches!((before, after), (Leaving, Draining | Filling) | (Draining, Filling))
 }
 
 impl ClusterRow {

@@ -1,6 +1,6 @@
 //! Plans for the replicas of shards in the state of the cluster, and rows that follow their groups.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::{Changes, ClusterState};
 use crate::model::{
@@ -27,8 +27,7 @@ impl ClusterState {
         if row.row.epoch != epoch {
             return Err(NotChanged::Outdated);
         }
-        let is_once = wanted.iter().collect::<BTreeSet<_>>().len() == wanted.len();
-        if wanted.is_empty() || wanted.len() > REPLICAS_MAX / 2 || !is_once {
+        if wanted.is_empty() || wanted.len() > REPLICAS_MAX / 2 || !self.hosts.are_apart(wanted) {
             return Err(NotChanged::Impossible);
         }
         let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Changes, ClusterRow, ClusterState, KIND_REMOVED, KIND_ROW, KIND_SILENCE, KIND_SPLIT, RECOVERY_LEAP_OF_NODES,
-    RECOVERY_LEAP_OF_SHARDS, key,
+    Changes, ClusterRow, ClusterState, KIND_HOST, KIND_REMOVED, KIND_ROW, KIND_SILENCE, KIND_SPLIT,
+    RECOVERY_LEAP_OF_NODES, key,
 };
 use crate::model::{
     shard_map::{NodeDescription, ShardMap, Standing},
@@ -47,13 +47,20 @@ impl ClusterState {
                 self.note_standing(node, Standing::Filling, changes);
             }
         }
+        for member in std::mem::take(&mut self.hosts.0).into_keys() {
+            changes.push((key(KIND_HOST, member.0), None));
+        }
+        for (member, host) in &map.members.hosts.0 {
+            self.note_host(*member, *host, changes);
+        }
         let replicas = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.replica).max();
         let last_node = map.nodes.iter().map(|node| node.node).chain(nodes.keys().copied()).max();
         let last_node = self.last_node.max(last_node.unwrap_or_default());
         self.last_node = NodeId((last_node.0 / RECOVERY_LEAP_OF_NODES + 1) * RECOVERY_LEAP_OF_NODES);
         self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_LEAP);
         let last_shard = map.shards.last().map(|row| row.shard).unwrap_or_default().max(self.last_shard);
-        self.last_shard = ShardId(last_shard.0 + RECOVERY_LEAP_OF_SHARDS);
+        // Ids of shards begin those of their sessions, so they can't leap as far as other numbers.
+        self.last_shard = ShardId(last_shard.0 + map.members.level.shards_max() as u64);
         changes.push(self.counters());
         let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
         map.nodes.iter().filter(is_new).cloned().collect()

@@ -10,13 +10,11 @@
 //! Invariant: a split ends in this way only while no map has shown it as prepared. So no leader has proposed it.
 
 use super::{Changes, ClusterRow, ClusterState, KIND_SPLIT, key};
-use crate::{
-    membership::founding::SHARDS_MAX,
-    model::{
-        command::NotChanged,
-        shard_map::{Arc, ReplicaPlace, ShardRow, Split},
-        types::{Epoch, LogIndex, NodeId, Position, ShardId},
-    },
+use crate::model::{
+    command::NotChanged,
+    level::Level,
+    shard_map::{Arc, ReplicaPlace, ShardRow, Split},
+    types::{Epoch, LogIndex, NodeId, Position, ShardId},
 };
 
 impl ClusterState {
@@ -26,7 +24,13 @@ impl ClusterState {
     }
 
     /// Plans to split a shard in the middle.
-    pub(super) fn plan_split(&mut self, shard: ShardId, epoch: Epoch, changes: &mut Changes) -> Result<(), NotChanged> {
+    pub(super) fn plan_split(
+        &mut self,
+        shard: ShardId,
+        epoch: Epoch,
+        level: Level,
+        changes: &mut Changes,
+    ) -> Result<(), NotChanged> {
         let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
         // The child gets its replicas on the nodes of the row, so those must not change meanwhile.
         if self.is_splitting(shard) || plan.is_some() {
@@ -36,7 +40,7 @@ impl ClusterState {
             return Err(NotChanged::Outdated);
         }
         let arc = row.arc.filter(|arc| arc.first < arc.last).ok_or(NotChanged::Indivisible)?;
-        if self.rows.len() + self.splits.len() > SHARDS_MAX as usize {
+        if self.rows.len() + self.splits.len() > level.shards_max() {
             return Err(NotChanged::Indivisible);
         }
         let known = self.rows.keys().copied().chain(self.splits.values().map(|split| split.child));

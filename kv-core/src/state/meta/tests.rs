@@ -1,6 +1,7 @@
 //! The account is read back whole, and nothing that comes late or is wrong spoils it.
 
 use super::*;
+use crate::model::command::Newcomer;
 use crate::{
     membership::founding::tests::record,
     model::{
@@ -21,6 +22,7 @@ fn the_account_is_read_back_from_its_records() {
         client_address: "d:2".into(),
         zone: String::new(),
         weight: 1,
+        host: None,
     };
     let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
     let [one, two] = [1, 2].map(|node| place(map.shards[1].replica_on(NodeId(node)).unwrap().0, node));
@@ -105,6 +107,7 @@ fn a_node_that_was_kept_is_not_removed() {
         client_address: "d:2".into(),
         zone: String::new(),
         weight: 1,
+        host: None,
     };
     let ClusterOutcome::Joined(node) = user_store.apply(&ClusterCommand::Join(newcomer)) else { panic!() };
     // The leader has proposed the last one when the person changed his mind.

@@ -193,7 +193,8 @@ impl<D: LogDisk> Log<D> {
         if self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
             self.rotate()?;
         }
-        let oldest = self.oldest_needed();
+        // The first shard mostly shows that nothing has changed, which saves a walk over all of them for each block.
+        let oldest = if self.table.held_by(self.oldest).next().is_some() { self.oldest } else { self.oldest_needed() };
         let applied = self.table.apply(&batch.records, self.tail.segment);
         applied.map_err(|what| LogError::Refused(what.to_owned()))?;
         debug_assert!(oldest >= self.oldest, "no entry is needed from a segment that was recycled");

@@ -54,8 +54,10 @@ impl Parcel {
         forwarder: &Forwarder,
     ) -> Result<v1::result::Result, Error> {
         let (map, to) = (shared.view.known_map()?, self.to);
-        let is_third =
-            |node: &NodeId| ![to, shared.identity.node()].contains(node) && shared.peering.starts.is_answering(*node);
+        let is_third = |node: &NodeId| {
+            !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
+                && shared.peering.starts.is_answering(*node)
+        };
         // Older builds pass nothing on.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::GENERATIONS);
         let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());

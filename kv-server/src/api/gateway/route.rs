@@ -66,7 +66,6 @@ impl<'a> Route<'a> {
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
         let mut operation = operation_from_wire(Some(call.clone()))?;
-        // The rights are noted first, since another loop may change them at any time.
         let revoked = revoked_with(Outcome::Unknown, self.shared, caller);
         let charge = {
             let admission = Admission::new(&self.shared.security, caller);

@@ -1,4 +1,4 @@
-//! Liveness, readiness and metrics.
+//! Liveness, readiness and metrics, of all members of the host.
 //!
 //! Rendering metrics needs a report from the event loop, so it happens at most [`METRICS_PER_SECOND_MAX`] times a
 //! second; other requests get the last result. With thousands of shards the text takes longer than an election timeout,
@@ -6,6 +6,7 @@
 //! stream of the port, share the next one.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -18,11 +19,19 @@ use axum::{
     routing::get,
 };
 use bytes::Bytes;
-use kv_core::error::{Error, ErrorKind};
+use futures_util::future::try_join_all;
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::NodeId,
+};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 use super::census::Census;
-use crate::{shared::Shared, telemetry::status::Report};
+use crate::{
+    shared::Shared,
+    support::locks::lock,
+    telemetry::{metrics::Metrics, status::Report},
+};
 
 /// How often metrics are rendered in a second. Beyond it requests get the last result.
 const METRICS_PER_SECOND_MAX: u32 = 20;
@@ -34,14 +43,14 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router {
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last, census: Census::new() }))
+        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last, censuses: Default::default() }))
 }
 
 /// State of the request handlers.
 struct Pages {
     shared: Arc<Shared>,
     metrics: Arc<Mutex<RenderedMetrics>>,
-    census: Arc<Mutex<Census>>,
+    censuses: std::sync::Mutex<BTreeMap<NodeId, Arc<Mutex<Census>>>>,
 }
 
 /// The metrics as last rendered.
@@ -70,16 +79,30 @@ impl RenderedMetrics {
 }
 
 async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
-    match pages.shared.lifecycle.unready() {
+    match pages.shared.host_unready() {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }
 }
 
 async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
-    let (report, metrics) = (pages.shared.inbox.report(&pages.shared.stop), Arc::clone(&pages.shared.metrics));
-    let report = async { report.await.inspect(|report| Census::begin(&pages.census, &pages.shared, report)) };
-    match scrape(&pages.metrics, Instant::now(), report, move |report| metrics.render(report)).await {
+    let (first, pages) = (&pages.shared, &pages);
+    let members =
+        std::iter::once(Arc::clone(first)).chain(first.further_members().filter(|it| it.identity.node() != NodeId(0)));
+    let reports = try_join_all(members.map(|member| async move {
+        let report = member.inbox.report(&member.stop).await?;
+        Census::begin(
+            lock(&pages.censuses).entry(member.identity.node()).or_insert_with(Census::new),
+            &member,
+            &report,
+        );
+        Ok((member, report))
+    }));
+    let render = |reports: &Vec<(Arc<Shared>, Report)>| match &reports[..] {
+        [(only, report)] if !only.host.is_shared() => only.metrics.render(report),
+        all => Metrics::render_members(all.iter().map(|(it, report)| (it.identity.node(), &*it.metrics, report))),
+    };
+    match scrape(&pages.metrics, Instant::now(), reports, render).await {
         Ok(text) => {
             let headers = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
             (StatusCode::OK, headers, text).into_response()
@@ -89,11 +112,11 @@ async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
 }
 
 /// The text for a request that arrived at this time. `report` and `render` run only if the last text won't do.
-async fn scrape(
+async fn scrape<R: Send + 'static>(
     last: &Arc<Mutex<RenderedMetrics>>,
     arrived: Instant,
-    report: impl Future<Output = Result<Report, Error>>,
-    render: impl FnOnce(&Report) -> String + Send + 'static,
+    report: impl Future<Output = Result<R, Error>>,
+    render: impl FnOnce(&R) -> String + Send + 'static,
 ) -> Result<Bytes, Error> {
     let mut last = Arc::clone(last).lock_owned().await;
     let now = Instant::now();

@@ -1,9 +1,9 @@
-//! `kv-server serve` runs one node until a signal or a failure ends it.
+//! `kv-server serve` runs a host until a signal or a failure ends it.
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
 use kv_server::{
-    Config, Ending, Failure, Server, Trouble,
+    Config, Ending, Failure, Host, Server, Trouble,
     tls::{ClientCertificates, TlsMode},
 };
 use rustix::{
@@ -29,40 +29,23 @@ const WITH_USERS: &str = "TLS required, authentication on: peers need certificat
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
     let logger = logging::begin(keys.log_level())?;
-    let (stop_delay, config) = (keys.stop_delay(), keys.config()?);
+    let (stop_delay, members, config) = (keys.stop_delay(), keys.members(), keys.config()?);
     raise_file_limit();
-    let (members, join, protection) = (config.members.clone(), config.join.join(","), protection(&config));
-    let (serves_data, peers) = (config.http_data, config.peers.join(","));
-    let page_scheme = config.ui.then_some(if config.tls.is_some() { "https" } else { "http" });
-    let data = config.data.display().to_string();
+    if config.loops > 1 {
+        tracing::warn!("--loops has no effect; --members uses more cores");
+    }
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     let ending = runtime.block_on(async {
         // Signals are handled before the node starts, so that none is missed.
         let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
         let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
-        let server = Server::start(config)?;
-        logger.follow(&server);
-        let addresses = server.addresses();
-        print_line(cli::version());
-        match server.node() {
-            _ if !peers.is_empty() => print_line(format_args!("a node of the cluster at {peers}, data in {data}")),
-            Some(node) if join.is_empty() => {
-                print_line(format_args!("node {node} of {}, data in {data}", list(&members)))
-            }
-            Some(node) => print_line(format_args!("node {node}, data in {data}")),
-            None => print_line(format_args!("a new node, which joins its cluster through {join}, data in {data}")),
-        }
-        let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
-        let keys = if serves_data { "  with keys under /v1/" } else { "" };
-        print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
-        if let Some(scheme) = page_scheme {
- print_line(format_args!("page {scheme}://{http}/"));
-}
-        print_line(if server.has_users() { WITH_USERS } else { protection });
+        let host = Host::start(config.clone(), members)?;
+        logger.follow(host.first());
+        introduce(&host, &config);
         tokio::select! {
-            ending = until_ended(&server, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
-            never = supervisor::report_running(&server) => match never {},
+            ending = until_ended(&host, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
+            never = supervisor::report_running(&host) => match never {},
         }
     })?;
     match ending {
@@ -72,28 +55,53 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     }
 }
 
+/// Prints what runs, and where.
+fn introduce(host: &Host, config: &Config) {
+    let (first, data) = (host.first(), config.data.display());
+    let (addresses, join, peers) = (first.addresses(), config.join.join(","), config.peers.join(","));
+    print_line(cli::version());
+    match first.node() {
+        _ if !peers.is_empty() => print_line(format_args!("a node of the cluster at {peers}, data in {data}")),
+        Some(node) if join.is_empty() => {
+            print_line(format_args!("node {node} of {}, data in {data}", list(&config.members)))
+        }
+        Some(node) => print_line(format_args!("node {node}, data in {data}")),
+        None => print_line(format_args!("a new node, which joins its cluster through {join}, data in {data}")),
+    }
+    let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
+    let keys = if config.http_data { "  with keys under /v1/" } else { "" };
+    print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
+    for further in host.members().skip(1).map(Server::addresses) {
+        print_line(format_args!("clients {}  peers {}  of a further member", further.client, further.peer));
+    }
+    if config.ui {
+        print_line(format_args!("page {}://{http}/", if config.tls.is_some() { "https" } else { "http" }));
+    }
+    print_line(if first.has_users() { WITH_USERS } else { protection(config) });
+}
+
 /// The first signal shuts the node down after the delay, the second kills it.
-async fn until_ended(server: &Server, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
+async fn until_ended(host: &Host, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
     let (mut is_stopping, mut shutdown_at) = (false, None);
     loop {
         tokio::select! {
-            ending = server.ended() => return ending,
+            ending = host.ended() => return ending,
             () = sleep_until(shutdown_at.unwrap_or_else(Instant::now)), if shutdown_at.is_some() => {
-                server.shutdown();
+                host.members().for_each(Server::shutdown);
                 shutdown_at = None;
                 continue;
             }
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
             _ = hangup.recv() => {
-                reload(server);
+                host.members().for_each(reload);
                 continue;
             }
         }
         if is_stopping {
-            server.kill();
+            host.members().for_each(Server::kill);
         } else {
-            server.announce_shutdown();
+            host.members().for_each(Server::announce_shutdown);
             supervisor::report_stopping();
             shutdown_at = Some(Instant::now() + delay);
         }

@@ -2,18 +2,19 @@
 
 use std::{convert::Infallible, future::pending};
 
-use kv_server::Server;
+use futures_util::future::join_all;
+use kv_server::{Host, Server};
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-/// Reports the start, and then feeds the watchdog while the event loop takes turns.
+/// Reports the start, and then feeds the watchdog while all event loops take turns.
 ///
 /// The start is complete once the ports are open. Readiness needs other nodes, whose units may wait for this one.
-pub(crate) async fn report_running(server: &Server) -> Infallible {
+pub(crate) async fn report_running(host: &Host) -> Infallible {
     notify(NotifyState::Ready);
     let Some(timeout) = sd_notify::watchdog_enabled() else { return pending().await };
     loop {
-        if server.is_responsive().await {
+        if !join_all(host.members().map(Server::is_responsive)).await.contains(&false) {
             notify(NotifyState::Watchdog);
         }
         sleep(timeout / 4).await;

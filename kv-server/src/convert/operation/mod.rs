@@ -7,14 +7,13 @@
 mod tests;
 
 use kv_core::{
-    command::{Action, Condition, Previous, Transacted, Write},
+    command::{Action, Condition, Previous, Write},
     error::{Error, ErrorKind},
     io::{Answer, Consistency, Operation},
     ring::position,
     router::OperationKind,
-    scan::Found,
     totals::GROUP_BYTES,
-    types::{Durability, Entry, Key, Position, Revision, Ttl, UserId, Value},
+    types::{Durability, Key, Position, Revision, Ttl, UserId, Value},
 };
 use kv_proto::{
     convert::{
@@ -287,38 +286,6 @@ pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
     }
     if let Operation::Write { durability, .. } = operation {
         *durability = Some(Durability::Sync);
-    }
-}
-
-/// Bytes of the values in an answer that is not encoded yet, and whether it is that of a read, which may still be refused.
-pub(crate) fn values_in(answer: &Answer) -> (usize, bool) {
-    let value_bytes = |entry: &Entry| entry.value.as_bytes().len();
-    match answer {
-        Answer::Got { entry, .. } | Answer::GotTtl { entry, .. } => (entry.iter().map(value_bytes).sum(), true),
-        Answer::Page(page) => {
-            let groups = page.groups.iter().map(|(prefix, _)| prefix.len() + GROUP_BYTES);
-            (page.entries.iter().map(Found::bytes).chain(groups).sum(), true)
-        }
-        Answer::Written { previous: Previous::Entry(entry), .. } => (value_bytes(entry), false),
-        Answer::Transacted(transacted) => match &**transacted {
-            Transacted::Committed { revisions, reads, topic } => {
-                (reads.iter().flatten().flatten().map(value_bytes).sum(), revisions.is_empty() && topic.is_none())
-            }
-            Transacted::Aborted | Transacted::Unmet { .. } | Transacted::Refused(_) => (0, false),
-        },
-        Answer::Written { .. }
-        | Answer::Accepted { .. }
-        | Answer::Changes(_)
-        | Answer::Counted { .. }
-        | Answer::Awaited(_)
-        | Answer::Stepped(_)
-        | Answer::Backup(_)
-        | Answer::SessionOpened(_)
-        | Answer::Durable
-        | Answer::Lost
-        | Answer::Forgotten
-        | Answer::ClusterChanged(_)
-        | Answer::TransferBegun => (0, false),
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of single requests and answers.
 
-use kv_core::types::{LogIndex, ShardId, Term, Token};
+use kv_core::types::{Entry, LogIndex, ShardId, Term, Token};
 
 use super::*;
 

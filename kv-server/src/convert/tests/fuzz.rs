@@ -197,6 +197,7 @@ fn a_frame_of_nothing_but_small_items_costs_no_memory() {
 fn an_order() {
     let incarnation = Incarnation(7);
     let join = v1::JoinRequest {
+        host: 1,
         replaces: true,
         level: 3,
         incarnation: id_to_wire(incarnation.0),

@@ -34,7 +34,7 @@ use lru::LruCache;
 use self::{meters::Meters, readers::Readers, section_cache::SectionCache, stalls::Stalls};
 use super::{bytes_below, patiently, stored::StoredIndexes};
 use crate::{
-    support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit, open_files::open_files_max},
+    support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
 };
 
@@ -95,6 +95,8 @@ struct TreeFile {
     number: u64,
     /// Present once the path may name another file, or none.
     kept: OnceLock<Arc<File>>,
+    /// The offset of the last section that the event loop has read.
+    last_read: AtomicU64,
     used: Used,
     share: Arc<Share>,
 }
@@ -146,8 +148,8 @@ impl Drop for TreeFile {
 
 impl KeyIndex {
     /// Opens the index of a data directory. It has no trees yet.
-    pub(crate) fn open(directory: &Path, memory_bytes_max: u64, metrics: &Metrics) -> Self {
-        let limits = FileLimits { memory_bytes_max, open_max: open_files_max() / FILES_DIVISOR };
+    pub(crate) fn open(directory: &Path, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
+        let limits = FileLimits { memory_bytes_max, open_max: files_max / FILES_DIVISOR };
         let meters =
             Meters::new(|name, text| metrics.own_counter(name, text), |name, text| metrics.own_gauge(name, text));
         Self::new(directory, limits, meters)
@@ -233,7 +235,14 @@ impl FileTrees for KeyIndex {
         };
         share.count(used, u64::saturating_add);
         let number = share.next_number.fetch_add(1, Ordering::Relaxed);
-        let file = TreeFile { path: path.to_owned(), number, kept: OnceLock::new(), used, share };
+        let file = TreeFile {
+            path: path.to_owned(),
+            number,
+            kept: OnceLock::new(),
+            last_read: AtomicU64::new(u64::MAX),
+            used,
+            share,
+        };
         // If the file can't be opened now, the first read tries again and reports the cause.
         let _opened = patiently(|| file.open());
         self.set(tree, Some(old.with(file, index)?));

@@ -65,6 +65,10 @@ impl TreeFile {
             }
             let read = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
             stalls.note_read(began, began.elapsed(), extent.bytes);
+            // Consumers read their messages in order, so a section that is read twice in a row will be read again.
+            if self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset && !extent.is_one_record {
+                self.share.sections.put((self.number, extent.offset), read.clone()?);
+            }
             read
         });
         read.ok_or(NotRead::Cold { record_bytes: if extent.is_one_record { extent.bytes } else { 0 } })

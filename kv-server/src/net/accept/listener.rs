@@ -14,7 +14,6 @@ use std::{
 use prometheus::IntCounter;
 use tokio::{
     net::{TcpListener, TcpStream},
-    runtime::Handle,
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, sleep_until},
 };
@@ -37,7 +36,6 @@ use crate::{
     support::{
         clock,
         log_rate_limit::LogRateLimit,
-        open_files::open_files_max,
         stop::{Failure, Trouble},
     },
     telemetry::metrics::{Metrics, PortCounters},
@@ -65,28 +63,6 @@ pub(crate) struct PortListener {
     opener: Arc<Opener>,
     /// Present if the port speaks HTTP/2, whose frames are rate-limited.
     stalls: Option<Arc<StallDetector>>,
-    /// The loops that serve the connections; empty if the port's own loop does.
-    loops: Vec<Arc<Loop>>,
-}
-
-/// A loop that serves connections. Each of them holds a reference, so the number of references is the loop's load.
-pub(crate) struct Loop {
-    pub(crate) runtime: Handle,
-    stalls: Arc<StallDetector>,
-}
-
-impl Loop {
-    fn new(runtime: &Handle) -> Arc<Self> {
-        let stalls = Arc::new(StallDetector::new(clock::now()));
-        let own = Arc::clone(&stalls);
-        runtime.spawn(async move {
-            loop {
-                sleep(CHECK_INTERVAL).await;
-                own.look(clock::now());
-            }
-        });
-        Arc::new(Self { runtime: runtime.clone(), stalls })
-    }
 }
 
 impl PortListener {
@@ -98,10 +74,11 @@ impl PortListener {
         listener: StdListener,
         client_memory: &Arc<PortMemory>,
         client_connections_max: usize,
+        files_max: u64,
         tls: Option<Arc<NodeTls>>,
         metrics: &Metrics,
     ) -> io::Result<Self> {
-        let limits = port.limits(client_connections_max, usize::try_from(open_files_max()).unwrap_or(usize::MAX));
+        let limits = port.limits(client_connections_max, usize::try_from(files_max).unwrap_or(usize::MAX));
         let memory = match port {
             Port::Clients | Port::Http => Arc::clone(client_memory),
             Port::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
@@ -115,24 +92,7 @@ impl PortListener {
         tokio::spawn(watch(Arc::downgrade(&evictor), stalls.clone(), counts.evicted.clone()));
         let (errors, full) = (LogRateLimit::default(), LogRateLimit::default());
         let next_eviction = Instant::now();
-        Ok(Self {
-            listener,
-            permits,
-            evictor,
-            next_eviction,
-            errors,
-            full,
-            memory,
-            counts,
-            opener,
-            stalls,
-            loops: Vec::new(),
-        })
-    }
-
-    /// Gives each connection to the one of these loops that has the fewest.
-    pub(crate) fn on_loops(self, loops: &[Handle]) -> Self {
-        Self { loops: loops.iter().map(Loop::new).collect(), ..self }
+        Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, opener, stalls })
     }
 
     /// Its limit of connections.
@@ -140,13 +100,13 @@ impl PortListener {
         self.evictor.connections_max()
     }
 
-    /// Waits for the next connection. If it comes with a loop, its task must run there, and keep that reference.
-    pub(crate) async fn accept_next(&mut self) -> (Connection, SocketAddr, Option<Arc<Loop>>) {
+    /// Waits for the next connection.
+    pub(crate) async fn accept_next(&mut self) -> (Connection, SocketAddr) {
         loop {
             match self.listener.accept().await {
                 Ok((stream, from)) => {
-                    if let Some((connection, on)) = self.admit(stream, from).await {
-                        return (connection, from, on);
+                    if let Some(connection) = self.admit(stream, from).await {
+                        return (connection, from);
                     }
                 }
                 Err(error) => {
@@ -163,7 +123,7 @@ impl PortListener {
     }
 
     /// Accepts a new connection if there is room or an eviction makes some.
-    async fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<(Connection, Option<Arc<Loop>>)> {
+    async fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<Connection> {
         let Some(permit) = self.permit(from).await else {
             self.counts.refused.inc();
             if let Some(unsaid) = self.full.check() {
@@ -178,20 +138,12 @@ impl PortListener {
             tracing::debug!(%error, %from, "nodelay can't be set on a connection");
             return None;
         }
-        let on = self.loops.iter().min_by_key(|on| Arc::strong_count(on)).cloned();
-        let stream = match &on {
-            Some(on) => moved(stream, &on.runtime)
-                .inspect_err(|error| tracing::debug!(%error, %from, "a connection can't go to its loop"))
-                .ok()?,
-            None => stream,
-        };
         let state = ConnectionState::open(&self.memory, Some(from));
         state.set_permit(Some(permit));
         self.evictor.add(&state);
-        let stalls = self.stalls.as_ref().map(|own| Arc::clone(on.as_ref().map_or(own, |on| &on.stalls)));
         let rate_limiter =
-            stalls.map(|stalls| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone(), stalls));
-        Some((Connection::new(self.opener.socket(stream, &state), state, rate_limiter), on))
+            self.stalls.clone().map(|stalls| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone(), stalls));
+        Some(Connection::new(self.opener.socket(stream, &state), state, rate_limiter))
     }
 
     async fn permit(&mut self, from: SocketAddr) -> Option<OwnedSemaphorePermit> {
@@ -208,13 +160,6 @@ impl PortListener {
         let permit = Arc::clone(&self.permits).acquire_owned();
         tokio::time::timeout(EVICTION_WAIT, permit).await.ok()?.ok()
     }
-}
-
-/// Registers a socket with another loop, so that its events wake that loop alone.
-fn moved(stream: TcpStream, to: &Handle) -> io::Result<TcpStream> {
-    let stream = stream.into_std()?;
-    let _entered = to.enter();
-    TcpStream::from_std(stream)
 }
 
 /// Closes unused connections and watches for stalls of the process, until the port is closed.
@@ -240,8 +185,7 @@ impl axum::serve::Listener for PortListener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
-        let (connection, from, _) = self.accept_next().await;
-        (connection, from)
+        self.accept_next().await
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

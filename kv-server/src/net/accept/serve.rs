@@ -6,7 +6,7 @@
 use std::{convert::Infallible, io, sync::Arc};
 
 use futures_util::{StreamExt, future::BoxFuture, stream};
-use tokio::{runtime::Handle, sync::mpsc, time::sleep};
+use tokio::{sync::mpsc, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{service::Routes, transport::Server};
 use tower::layer::util::{Identity, Stack};
@@ -37,18 +37,18 @@ pub(crate) async fn serve(
     let routes = routes.prepare();
     let (open, mut all_gone) = mpsc::channel::<Infallible>(1);
     loop {
-        let (connection, _, on) = tokio::select! {
+        let (connection, _) = tokio::select! {
             biased;
             () = closing.cancelled() => break,
             accepted = listener.accept_next() => accepted,
         };
         let (server, routes, other) = (server.clone(), routes.clone(), other.clone());
         let (open, closing) = (open.clone(), closing.clone());
-        on.as_ref().map_or_else(Handle::current, |on| on.runtime.clone()).spawn(async move {
+        tokio::spawn(async move {
             if let Some(connection) = offer(other, connection, &closing).await {
                 serve_one(server, routes, connection, closing).await;
             }
-            drop((open, on));
+            drop(open);
         });
     }
     // No new connections are accepted while the others close.

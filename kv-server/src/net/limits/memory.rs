@@ -76,7 +76,7 @@ pub(crate) struct PortMemory {
     /// Connections whose reading is slowed down at the moment.
     throttled: AtomicUsize,
     connections: Mutex<Vec<Weak<dyn Consumer>>>,
-    /// Held while a consumer is chosen and closed, so that two loops don't close two where one is enough.
+    /// Held while a consumer is chosen and closed, so that two threads don't close two where one is enough.
     enforcing: Mutex<()>,
     closed: UnreadCounters,
     log_limit: LogRateLimit,

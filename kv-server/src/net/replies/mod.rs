@@ -1,9 +1,8 @@
 //! Results on their way from the event loop to a client. Each kind of caller has a bounded queue.
 //!
-//! A batch stream has a [`response_stream`], a watch a [`mailbox`], and single calls on other loops share the [`call_backlog`].
+//! A batch stream has a [`response_stream`], and a watch a [`mailbox`].
 //! A [`pending_charge`] bills and audits an operation once its result is known.
 
-pub(crate) mod call_backlog;
 pub(crate) mod mailbox;
 #[cfg(test)]
 mod memory_tests;

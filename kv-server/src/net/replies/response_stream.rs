@@ -20,11 +20,7 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-use super::{
-    call_backlog::{Untaken, too_many_long_answers},
-    mailbox,
-    pending_charge::PendingCharge,
-};
+use super::{mailbox, pending_charge::PendingCharge};
 use crate::{
     convert::answer_to_result,
     net::limits::{connection_state::ConnectionState, memory::StreamQueue},
@@ -36,7 +32,7 @@ use crate::{
 const STREAM_UNREAD_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Takes the result of a waiting call.
-pub(crate) type CallSender = oneshot::Sender<(Result<Answer, Error>, Option<Untaken>)>;
+pub(crate) type CallSender = oneshot::Sender<Result<Answer, Error>>;
 
 /// Where the result of a request goes.
 pub(crate) enum ReplyTo {
@@ -112,7 +108,8 @@ impl ResponseSender {
             let (bytes, connection) = (result.encoded_len(), &self.queue.connection);
             let unsent = waiting.range_bytes + waiting.bytes + connection.held_bytes();
             if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.range_bytes + bytes) {
-                result = answer_to_result(operation, Err(too_many_long_answers()));
+                let refusal = Error::overloaded("too many long values wait to be sent; ask again a little later", 50);
+                result = answer_to_result(operation, Err(refusal));
             } else {
                 waiting.range_bytes += bytes;
             }

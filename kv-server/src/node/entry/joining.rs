@@ -2,7 +2,7 @@
 //!
 //! 1. The data directory gets an incarnation, synced.
 //! 2. The node asks the configured addresses in turn, until one answers. The cluster gives the same id to the same
-//!    incarnation, however often it asks.
+//!    incarnation, however often it asks. A further member of a host asks the first one, so it needs no invitation.
 //! 3. The answer is stored, synced: first in which life of the cluster the node joins it, and the users, then all else. Only
 //!    then does the node greet others as a member.
 //!
@@ -13,9 +13,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     command::NotChanged,
-    error::ErrorKind,
+    error::{Error, ErrorKind},
     founding::{Admittance, JoinerFile},
     identity::ClusterIncarnation,
+    level::Level,
     shard_map::NodeDescription,
     users::Users,
 };
@@ -38,6 +39,8 @@ const ANSWER_WAIT: Duration = Duration::from_secs(15);
 const CALL_WAIT: Duration = Duration::from_secs(2);
 /// Pause before the next address is asked.
 const PAUSE: Duration = Duration::from_millis(500);
+/// The same after the refusal of a further member. Each request is an entry of the meta shard.
+const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
 /// The node's part, with the data directory that it writes to.
 pub(crate) struct Joining {
@@ -116,15 +119,20 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
     if has_peer_list {
         let _has_a_new_address = timeout(CALL_WAIT, taken_for_member.cancelled()).await;
     }
-    for address in addresses.iter().cycle() {
+    let first = shared.host.first();
+    for address in addresses.iter().take(if first.is_some() { 1 } else { usize::MAX }).cycle() {
         // Only calls that arrive here show that the address is this node's. One with a copy of a member's configuration
         // would otherwise replace that member at its next restart.
         let request = v1::JoinRequest { replaces: taken_for_member.is_cancelled(), ..request.clone() };
-        let answer = membership::send_join(shared, address, request, ANSWER_WAIT).await;
+        let answer = match &first {
+            Some(first) => join_host(first, request).await,
+            None => membership::send_join(shared, address, request, ANSWER_WAIT).await,
+        };
         let cluster_incarnation = answer.as_ref().map_or_else(
             |_| ClusterIncarnation::default(),
             |told| ClusterIncarnation { number: told.life, run: told.life_run },
         );
+        let is_refused = first.is_some() && answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Invalid);
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
         match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
             Ok(admittance) => match store_first(shared, cluster_incarnation, users).await {
@@ -140,7 +148,8 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
                               node instead, and each of its shards has a majority without it. Check --peer and `kv status`";
                 reasons.insert(address, reason.to_owned());
             }
-            Err(error) if error.kind() == ErrorKind::Invalid => {
+            // The end of a further member would stop those that serve.
+            Err(error) if error.kind() == ErrorKind::Invalid && first.is_none() => {
                 let sentence = format!("the cluster does not take this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
             }
@@ -157,8 +166,22 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
             shared.lifecycle.set_unready(Some(sentence.clone()));
             waiting = sentence;
         }
-        sleep(PAUSE).await;
+        sleep(if is_refused { REFUSED_PAUSE } else { PAUSE }).await;
     }
+}
+
+/// Has the first member of the host ask for a further one.
+async fn join_host(first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
+    let (map, host) = (first.view.known_map()?, first.identity.node());
+    // An older leader would overlook the host, and admit a machine of its own.
+    if map.map().members.level < Level::GENERATIONS {
+        let reason = "further members join once all nodes run this version, and no upgrade is held";
+        return Err(Error::not_applied(ErrorKind::NoQuorum, reason));
+    }
+    // A member of this host that had the address has lost its directory.
+    let mut members = map.map().members.hosts.members(host).into_iter().filter_map(|member| map.node(member));
+    let replaces = members.any(|member| member.peer_address == request.peer_address && !first.is_on_host(member.node));
+    membership::join(first, v1::JoinRequest { host: host.0, replaces, ..request }).await
 }
 
 /// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
@@ -166,7 +189,7 @@ async fn store_first(shared: &Shared, cluster_incarnation: ClusterIncarnation, u
     if !users.is_empty() {
         let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
         shared.security.enforce(Arc::clone(&users))?;
-        if !shared.security.users.store_now(users, &shared.clients).await? {
+        if !shared.security.users.store_now(users).await? {
             return Ok(false);
         }
     }

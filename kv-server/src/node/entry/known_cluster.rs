@@ -1,5 +1,7 @@
 //! What a data directory knows of its cluster.
 
+use std::path::Path;
+
 use kv_core::{
     founding::FoundingRecord,
     identity::{Refusal, load_map},
@@ -9,7 +11,7 @@ use kv_core::{
 
 use crate::{
     disk::{DataDirectory, RealFiles},
-    shared::identity::Cluster,
+    shared::{Shared, identity::Cluster},
     support::stop::{Failure, Trouble},
 };
 
@@ -46,6 +48,28 @@ impl Membership {
         Ok(Self { node, record, map, admitted: admitted_at })
     }
 
+    /// Checks that the node runs in the host that the cluster knows it in. Elsewhere it could share a machine with another
+    /// vote of its shards.
+    ///
+    /// # Errors
+    /// If its directory was moved, or that of the first member was emptied.
+    pub(crate) fn check_host(&self, shared: &Shared, directory: &Path) -> Result<(), Failure> {
+        let host = self.map.as_ref().map_or(self.node, |map| map.members.hosts.of(self.node));
+        let incarnation = self.map.as_ref().and_then(|map| map.node(host)).map(|first| first.incarnation);
+        let is_there = match shared.host.first() {
+            Some(first) => host != self.node && incarnation == Some(first.identity.incarnation()),
+            None => host == self.node,
+        };
+        let advice = if host == self.node {
+            "needs a machine of its own; move it there, and give it as --data"
+        } else {
+            "runs only with that host's whole directory as --data; put it back. If the first member's part is lost, replace the \
+             host, and keep this directory until `kv status` shows all shards whole"
+        };
+        let message = format!("{} is of node {} on host {host}, and {advice}", directory.display(), self.node);
+        if is_there { Ok(()) } else { Err(Failure::new(Trouble::DataDirectory, message)) }
+    }
+
     /// The part that the node's tasks share.
     pub(crate) fn cluster(&self) -> Cluster {
         Cluster { id: self.record.cluster_id(), record: self.record.clone(), admitted: self.admitted }
@@ -55,4 +79,10 @@ impl Membership {
 /// The end of a node that was removed from its cluster.
 pub(crate) fn removed(node: NodeId) -> Failure {
     Failure::new(Trouble::DataDirectory, Refusal::Removed { node }.to_string())
+}
+
+/// Whether a start has failed with [`removed`], for whichever node.
+pub(crate) fn is_removal(failure: &Failure) -> bool {
+    let words = |failure: &Failure| failure.message.replace(|letter: char| letter.is_ascii_digit(), "");
+    words(failure) == words(&removed(NodeId(0)))
 }

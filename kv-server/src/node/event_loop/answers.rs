@@ -14,10 +14,7 @@ use super::{
 };
 use crate::{
     convert::answer_to_wire,
-    net::replies::{
-        call_backlog::CallBacklog,
-        response_stream::{CallSender, ReplyTo, ResponseSender},
-    },
+    net::replies::response_stream::{CallSender, ReplyTo, ResponseSender},
     shared::{Shared, inbox::Inbox},
     support::stop::stopping,
     telemetry::{metrics::Metrics, vitals::Vitals},
@@ -34,18 +31,16 @@ pub(super) struct Answers {
     slow: SlowRequests,
     /// Streams with results that are not flushed yet.
     answered: Vec<Arc<ResponseSender>>,
-    /// Results of single calls. They leave after all other outputs, so that a caller on another loop sees the turn's map.
+    /// Results of single calls. They leave after all other outputs, so that another member of the host sees the turn's map.
     called: Vec<(CallSender, Result<Answer, Error>)>,
-    /// Present if other loops serve the clients.
-    call_backlog: Option<CallBacklog>,
 }
 
 impl Answers {
-    pub(super) fn new(shared: &Shared, call_backlog: Option<CallBacklog>) -> Self {
+    pub(super) fn new(shared: &Shared) -> Self {
         let (pending, slow, answered, called) = Default::default();
         let (inbox, metrics, vitals) =
             (Arc::clone(&shared.inbox), Arc::clone(&shared.metrics), Arc::clone(&shared.vitals));
-        Self { inbox, metrics, vitals, gap: 0, pending, slow, answered, called, call_backlog }
+        Self { inbox, metrics, vitals, gap: 0, pending, slow, answered, called }
     }
 
     /// Number of requests that wait for the core.
@@ -53,17 +48,11 @@ impl Answers {
         self.pending.len()
     }
 
-    /// Gives a request its id, and returns it for the core. Refuses a single call whose result would find no room.
-    pub(super) fn expect(&mut self, pending: Pending, mut request: Request, now: Time) -> Option<Request> {
-        if let (ReplyTo::Call(_), Some(backlog)) = (&pending.reply_to, &self.call_backlog)
-            && let Some(refusal) = backlog.refusal(&request.operation)
-        {
-            self.answer(pending, Err(refusal), now);
-            return None;
-        }
+    /// Gives a request its id, and returns it for the core.
+    pub(super) fn expect(&mut self, pending: Pending, mut request: Request) -> Request {
         self.gap = self.gap.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
         request.id = self.pending.add(pending);
-        Some(request)
+        request
     }
 
     /// Takes the core's result for a request.
@@ -87,10 +76,7 @@ impl Answers {
         }
         for (call, result) in self.called.drain(..) {
             // The receiver may have stopped waiting.
-            let _gone = call.send(match &self.call_backlog {
-                Some(backlog) => backlog.admit(result),
-                None => (result, None),
-            });
+            let _gone = call.send(result);
         }
     }
 

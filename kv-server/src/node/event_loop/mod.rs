@@ -36,7 +36,7 @@ use self::{answers::Answers, description::OwnDescription, pending_requests::Pend
 use crate::{
     convert::FromPeer,
     disk::KeyIndex,
-    net::replies::{call_backlog::CallBacklog, response_stream::ReplyTo},
+    net::replies::response_stream::ReplyTo,
     node::{
         entry::{
             Entry,
@@ -134,9 +134,7 @@ impl EventLoop {
     pub(crate) fn new(parts: EventLoopParts) -> Self {
         let EventLoopParts { shared, entry, node, open, batches, jobs, index, tick, description } = parts;
         let peers = Peers::start(&shared);
-        let has_client_loops = !shared.clients.loops().is_empty();
-        let call_backlog = has_client_loops.then(|| CallBacklog::new(shared.memory.settings.answer_bytes_max));
-        let answers = Answers::new(&shared, call_backlog);
+        let answers = Answers::new(&shared);
         let mut this = Self {
             shared,
             peers,
@@ -244,7 +242,11 @@ impl EventLoop {
             Event::Ask(reply_to, request, since) => self.ask(reply_to, request, since),
             Event::Late(reply_to, request, since) => {
                 let pending = Pending::new(reply_to, &request, since);
-                self.answers.answer(pending, Err(self.shared.inbox.overloaded()), self.now);
+                self.answers.answer(
+                    pending,
+                    Err(self.shared.inbox.late(request.deadline.micros_since(since))),
+                    self.now,
+                );
             }
             Event::Peer(from, FromPeer::Node(message)) => {
                 if self.node.is_some() {
@@ -273,8 +275,8 @@ impl EventLoop {
             self.answers.answer(pending, Err(self.shared.lifecycle.not_founded()), self.now);
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
             self.answers.answer(pending, Err(stopping()), self.now);
-        } else if let Some(request) = self.answers.expect(pending, request, self.now) {
-            self.inputs.push(Input::Request(request));
+        } else {
+            self.inputs.push(Input::Request(self.answers.expect(pending, request)));
         }
     }
 
@@ -318,7 +320,7 @@ impl EventLoop {
         if life.number > 0 {
             tracing::info!(%life, "the cluster was recovered by `kv-server recover`, and this node goes on from that");
         }
-        // A client's loop that sees the map needs the cluster's id.
+        // A further member that sees the map needs the cluster's id.
         self.shared.identity.set_cluster(cluster);
         self.take_map(node.map().clone());
         self.shared.lifecycle.set_unready(Some("the replicas load their state".to_owned()));

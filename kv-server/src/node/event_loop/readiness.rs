@@ -44,7 +44,8 @@ impl Readiness {
         }
         let awaits_others = now.micros_since(self.began) < ADDRESSES_MICROS;
         let shards = voting_shards(node);
-        let unready = match predecessor(node).filter(|_| shared.identity.has_peer_list && !self.has_been_ready) {
+        let replaces_unasked = shared.identity.has_peer_list || shared.host.first().is_some();
+        let unready = match predecessor(node).filter(|_| replaces_unasked && !self.has_been_ready) {
             Some(old) => Some(format!("the replicas of node {old}, which this node replaces, are being rebuilt")),
             None => self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others)),
         };
@@ -116,9 +117,9 @@ fn lagging_shard(node: &Node<KeyIndex>) -> Option<ShardId> {
 /// cause of what else is missing if the peers are up.
 fn why_uncalled(shared: &Shared, node: &Node<KeyIndex>, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
     let matters = if shards.is_empty() {
-        node.map().nodes.len() > 1
+        node.map().nodes.iter().any(|other| !node.map().members.hosts.shares(other.node, &[node.id()]))
     } else {
-        is_unready && shared.peering.starts.is_any_answering()
+        is_unready && shared.hears_another_host()
     };
     (matters && !shared.peering.contacts.was_called()).then(|| shared.view.not_called())
 }

@@ -21,7 +21,7 @@ use crate::{
     admin::membership,
     convert::{checked_map_from_wire, id_to_wire},
     shared::{Shared, inbox::Event},
-    support::stop::Trouble,
+    support::stop::{Failure, Trouble},
 };
 
 /// Pause between two looks at whether any peer answers. A node that finds none at two looks in a row asks.
@@ -61,7 +61,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             }
             // The cluster knows this data directory, and has removed its node.
             Err(error) if error.kind() == ErrorKind::Invalid => {
-                return shared.stop.fail(Trouble::DataDirectory, error.message().to_owned());
+                return shared.stop.retire(Failure::new(Trouble::DataDirectory, error.message()));
             }
             Err(error) => tracing::debug!(%contact, %error, "no known peer answers, nor does a configured address"),
         }
@@ -74,12 +74,12 @@ fn whom_to_trust(shared: &Shared) -> Option<NodeId> {
     let map = shared.view.known_map().ok()?;
     let own = shared.identity.node();
     let mut others = map.map().nodes.iter().filter(|node| node.node != own);
-    if shared.peering.starts.is_any_answering() || others.any(|node| !shared.peering.links.allows(own, node.node)) {
+    if shared.hears_another_host() || others.any(|node| !shared.peering.links.allows(own, node.node)) {
         return None;
     }
     meta_node(&map, own)
 }
 
 fn meta_node(map: &CheckedMap, own: NodeId) -> Option<NodeId> {
-    map.replicas_of(META_SHARD).map(|place| place.node).find(|node| *node != own)
+    map.replicas_of(META_SHARD).map(|place| place.node).find(|node| !map.map().members.hosts.shares(own, &[*node]))
 }

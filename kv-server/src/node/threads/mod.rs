@@ -2,6 +2,5 @@
 
 pub(crate) mod checkpoint_jobs;
 pub(crate) mod checkpoint_thread;
-pub(crate) mod client_loops;
 pub(crate) mod log_thread;
 mod pauses;

@@ -107,9 +107,9 @@ impl DirectoryStarts {
         lock(&self.answering).contains_key(&peer)
     }
 
-    /// Whether any peer answers on its main connection.
-    pub(crate) fn is_any_answering(&self) -> bool {
-        !lock(&self.answering).is_empty()
+    /// The peers that answer on their main connections.
+    pub(crate) fn answering(&self) -> Vec<NodeId> {
+        lock(&self.answering).keys().copied().collect()
     }
 
     /// Waits until another start of the peer is seen.
@@ -206,4 +206,24 @@ pub(crate) fn earlier_to_wire(earlier: Vec<Start>) -> Vec<v1::DirectoryStart> {
 pub(crate) fn introduction(number: u64, run: u64, earlier: &[v1::DirectoryStart]) -> Introduction {
     let earlier = earlier.iter().map(|start| Start { number: start.number, run: start.run }).collect();
     Introduction { start: Start { number, run }, earlier }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_grows_beyond_what_releases_read_only_in_a_larger_cluster() {
+        let directory = tempfile::tempdir().unwrap();
+        let (mut files, mut starts) = (RealFiles::at(directory.path()), Starts::default());
+        let met = Introduction { start: Start { number: u64::MAX / 2, run: 1 }, earlier: Vec::new() };
+        for (peers, bytes) in [(100, 8 << 10), (101, 64 << 10), (1_024, 64 << 10)] {
+            let mut peers = (0..peers).map(|peer| NodeId(u64::MAX - peer));
+            assert!(peers.clone().all(|peer| starts.meet(peer, &met, false).is_ok()));
+            starts.store(&mut files).unwrap();
+            let stored = Starts::load(&mut files).unwrap().unwrap();
+            assert!(peers.all(|peer| stored.known(peer) == Some(met.start)));
+            assert_eq!(directory.path().join("starts").metadata().unwrap().len(), bytes);
+        }
+    }
 }

@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::sleep};
 
 use crate::{
     net::limits::meter::{Meter, NodeClock},
-    shared::{clients::Clients, identity::NodeIdentity, small_files::SmallFiles},
+    shared::{identity::NodeIdentity, small_files::SmallFiles},
     support::{locks::lock, stop::Stop},
 };
 
@@ -86,25 +86,23 @@ impl KnownUsers {
     }
 
     /// Syncs a table that is enforced. False if the disk has no room.
-    pub(crate) async fn store_now(&self, users: Arc<Users>, clients: &Clients) -> Result<bool, DiskError> {
+    pub(crate) async fn store_now(&self, users: Arc<Users>) -> Result<bool, DiskError> {
         let version = users.version();
         let is_stored = self.files.write(move |files| store_users(files, &users)).await?;
         if is_stored {
-            // The table has woken the open calls of users who lose rights. They must have ended before it is confirmed.
-            clients.until_loops_ran().await;
             self.stored.send_replace(version);
         }
         Ok(is_stored)
     }
 
     /// Stores each new table for as long as the node runs.
-    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, clients: &Clients, stop: &Stop) {
+    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &Stop) {
         identity.until_founded().await;
         let mut tables = self.to_store.subscribe();
         loop {
             let newest = tables.borrow_and_update().clone().filter(|users| users.version() > *self.stored.borrow());
             match newest {
-                Some(users) => match self.store_now(users, clients).await {
+                Some(users) => match self.store_now(users).await {
                     Ok(true) => {}
                     Ok(false) => sleep(FULL_PAUSE).await,
                     Err(error) => return stop.failed(error.into()),

@@ -7,7 +7,10 @@ use std::{
     io::{self, Write},
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
+    sync::Mutex,
 };
+
+use crate::support::locks::lock;
 
 /// A file of this size becomes `FILE.1`.
 pub(super) const FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
@@ -52,6 +55,9 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn append(path: &Path, lines: &str) -> io::Result<()> {
+    // The members of a host share the file, and none may rotate or cut it during the write of another.
+    static WRITING: Mutex<()> = Mutex::new(());
+    let _writing = lock(&WRITING);
     if fs::metadata(path).is_ok_and(|found| found.len() >= FILE_BYTES_MAX) {
         rotate(&fs::canonicalize(path)?)?;
     }

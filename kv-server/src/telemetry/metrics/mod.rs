@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use kv_core::types::ShardId;
+use kv_core::types::{NodeId, ShardId};
 use kv_proto::v1::RefusalReason;
 use prometheus::{Gauge, Histogram, IntCounter, IntCounterVec};
 
@@ -292,6 +292,15 @@ impl Metrics {
 
     /// Renders all metrics in Prometheus' text format, with gauges from the report.
     pub(crate) fn render(&self, report: &Report) -> String {
+        self.refresh(report).text()
+    }
+
+    /// The same for the members of a host, each with its id and report.
+    pub(crate) fn render_members<'a>(members: impl Iterator<Item = (NodeId, &'a Self, &'a Report)>) -> String {
+        registry::text_of_members(members.map(|(node, metrics, report)| (node, metrics.refresh(report).gather())))
+    }
+
+    fn refresh(&self, report: &Report) -> &Registry {
         self.gauges.set(report);
         self.process.set();
         self.topics.set();
@@ -300,6 +309,6 @@ impl Metrics {
             self.refusals.marks_skipped.with_label_values(&[label(shard.shard)]);
             self.refusals.states_replaced.with_label_values(&[label(shard.shard)]);
         }
-        self.registry.text()
+        &self.registry
     }
 }

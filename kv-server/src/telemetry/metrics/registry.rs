@@ -2,8 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Mutex};
 
+use kv_core::types::NodeId;
 use prometheus::{
     Gauge, GaugeVec, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, Opts, TextEncoder,
+    proto::{LabelPair, MetricFamily},
 };
 
 use crate::support::locks::lock;
@@ -72,10 +74,14 @@ impl Registry {
         own.gauges.entry(name).or_insert_with(|| self.gauge(name, help)).clone()
     }
 
-    /// All metrics in Prometheus' text format, sorted by name and labels.
+    /// All metrics, sorted by name and labels.
+    pub(super) fn gather(&self) -> Vec<MetricFamily> {
+        self.families.gather()
+    }
+
+    /// The same in Prometheus' text format.
     pub(super) fn text(&self) -> String {
-        let text = TextEncoder::new().encode_to_string(&self.families.gather());
-        text.expect("a string takes all that is written, and families without samples are not gathered")
+        text(&self.gather())
     }
 
     fn add<M: prometheus::core::Collector + Clone + 'static>(&self, family: prometheus::Result<M>) -> M {
@@ -83,6 +89,29 @@ impl Registry {
         self.families.register(Box::new(family.clone())).expect(NAMED_ONCE);
         family
     }
+}
+
+/// The text for the members of a host. Each sample gets the label `member`, except those of the process, which stand once.
+pub(crate) fn text_of_members(members: impl Iterator<Item = (NodeId, Vec<MetricFamily>)>) -> String {
+    let mut all = BTreeMap::<String, MetricFamily>::new();
+    for (member, families) in members {
+        let mut label = LabelPair::default();
+        label.set_name("member".to_owned());
+        label.set_value(member.to_string());
+        for mut family in families {
+            let mut samples = if family.name().starts_with("process_") { Vec::new() } else { family.take_metric() };
+            for sample in &mut samples {
+                sample.set_label([sample.get_label(), std::slice::from_ref(&label)].concat());
+            }
+            all.entry(family.name().to_owned()).or_insert(family).mut_metric().extend(samples);
+        }
+    }
+    text(&Vec::from_iter(all.into_values()))
+}
+
+fn text(families: &[MetricFamily]) -> String {
+    let text = TextEncoder::new().encode_to_string(families);
+    text.expect("a string takes all that is written, and families without samples are not gathered")
 }
 
 /// Sets a counter to a total that is counted elsewhere.

@@ -24,11 +24,10 @@ use crate::support::start_cluster;
 /// The limit of every call and every wait. Only a test that fails comes near it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Three nodes with three shards. They differ in their key indexes and their numbers of loops.
+/// Three nodes with three shards.
 async fn cluster() -> (TestCluster, Client) {
     let cluster = start_cluster(3, 3, |config| {
         (config.settings.raise_ticks, config.settings.checkpoint_ticks) = (20, 20);
-        config.loops = config.node.0 as usize;
     })
     .await;
     let client = connect(&cluster).await;

@@ -2,7 +2,6 @@
 
 mod calls;
 mod files;
-mod loops;
 mod scans;
 mod support;
 mod topics;

@@ -20,7 +20,7 @@ fn writes(prefix: &str) -> Rights {
 }
 
 async fn start(nodes: u64) -> TestCluster {
-    TestCluster::start_secure_with(nodes, None, |config| (config.shards, config.loops) = (1, 2)).await.unwrap()
+    TestCluster::start_secure_with(nodes, None, |config| config.shards = 1).await.unwrap()
 }
 
 #[tokio::test]

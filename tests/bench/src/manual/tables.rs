@@ -2,7 +2,9 @@
 
 use crate::{
     kind::Kind,
-    results::{CPU, ERRORS, P50, P99, PER_SECOND, Results, Series, number, quantile},
+    results::{
+        CPU, ERRORS, GENERATOR_CORES, LAYOUTS, P50, P99, PARTNERS, PER_SECOND, Results, Series, number, quantile,
+    },
     workload::{self, Workload},
 };
 
@@ -67,7 +69,9 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "transactions" => pairs(results, TRANSACTIONS),
         "expiry" => pairs(results, &[EXPIRY_LOAD, EXPIRY].concat()),
         "failover" => failover(results),
-        "event loops" => event_loops(results),
+        "members" => members(results),
+        "layouts" => layouts(results),
+        "model" => model(results),
         "losses" => Ok(format!("{}\n{}", lost_workloads(results), lost_operations(results)?)),
         "commands" => Ok(format!(
             "```text\n{}```\n",
@@ -111,7 +115,7 @@ fn headline(results: &Results) -> Result<String, String> {
         ("synced puts per second, 256 outstanding", "put-256", Kind::RedisWait, PER_SECOND),
         ("CPU per put, µs", "put-256", Kind::RedisWait, CPU),
         ("one put at a time, p50 ms", "put-1", Kind::RedisWait, P50),
-        ("gets per second, 256 outstanding (Redis's are not linearizable)", "get-256", Kind::Redis, PER_SECOND),
+        ("gets per second, 256 outstanding (Valkey's are not linearizable)", "get-256", Kind::Redis, PER_SECOND),
     ] {
         let [kv, etcd, redis] = [Kind::Kv, Kind::Etcd, redis].map(|kind| cell(results, workload, kind, figure));
         text += &line(&[label, &kv?, &etcd?, &redis?]);
@@ -157,12 +161,38 @@ fn failover(results: &Results) -> Result<String, String> {
     Ok(format!("The next put is acknowledged **{} ms** after the kill; with etcd, {} ms.\n", kv?, etcd?))
 }
 
-fn event_loops(results: &Results) -> Result<String, String> {
-    let mut text = head(&["loops", "gets per second", "CPU µs", "puts per second", "CPU µs"]);
-    for loops in ["1", "2"] {
-        let [gets, get_cpu, puts, put_cpu] = [("get", PER_SECOND), ("get", CPU), ("put", PER_SECOND), ("put", CPU)]
-            .map(|(operation, figure)| cell(results, &format!("{operation}-loops-{loops}"), Kind::Kv, figure));
-        text += &line(&[loops, &gets?, &get_cpu?, &puts?, &put_cpu?]);
+fn members(results: &Results) -> Result<String, String> {
+    let mut text = head(&["operation", "members", "per second", "CPU µs", GENERATOR_CORES]);
+    for (operation, members) in [("get", "1"), ("get", "2"), ("put", "1"), ("put", "2")] {
+        let workload = format!("{operation}-members-{members}");
+        let [rate, cpu, generator] =
+            [PER_SECOND, CPU, GENERATOR_CORES].map(|figure| cell(results, &workload, Kind::Kv, figure));
+        text += &line(&[operation, members, &rate?, &cpu?, &generator?]);
+    }
+    Ok(text)
+}
+
+fn layouts(results: &Results) -> Result<String, String> {
+    let mut text = head(&["members", "partners of each", "puts per second", "CPU µs", "times that of three"]);
+    let cost = |name| median(results, name, Kind::Kv, CPU);
+    for (name, _) in LAYOUTS {
+        let [partners, rate, cpu] = [PARTNERS, PER_SECOND, CPU].map(|figure| cell(results, name, Kind::Kv, figure));
+        text += &line(&[name, &partners?, &rate?, &cpu?, &format!("{:.2}", cost(name)? / cost(LAYOUTS[0].0)?)]);
+    }
+    Ok(text)
+}
+
+/// The rates of hosts with four members, if each member spends one core at a measured cost.
+fn model(results: &Results) -> Result<String, String> {
+    let mut text = head(&["model", "by the CPU of", "10 hosts, per second", "100 hosts"]);
+    for (label, source, workload) in [
+        ("puts, 2 partners", LAYOUTS[2].0, LAYOUTS[2].0),
+        ("puts, more partners", LAYOUTS[3].0, LAYOUTS[3].0),
+        ("puts in small batches", "64 puts outstanding", "put-64"),
+        ("gets", "256 gets outstanding", "get-256"),
+    ] {
+        let of_a_host = 4e6 / median(results, workload, Kind::Kv, CPU)?;
+        text += &line(&[label, source, &rounded(10.0 * of_a_host), &rounded(100.0 * of_a_host)]);
     }
     Ok(text)
 }

@@ -89,7 +89,7 @@ pub fn html(rows: &[Row], about: &About<'_>) -> String {
     }
     body += &format!("<li>the disk alone: {}</li>\n</ul>\n", escaped(about.disk));
     body += "<p>Load and servers share the machine, which all systems meet alike. Only systems that promise the same stand \
-             in one plot; Redis is not linearizable in any of its settings. The echo keeps nothing and promises \
+             in one plot; Valkey is not linearizable in any of its settings. The echo keeps nothing and promises \
              nothing: it is what client, gRPC and sockets can do at most.</p>\n";
     body += &format!("<pre>{}</pre>\n", escaped(about.command));
     format!(
@@ -223,7 +223,7 @@ pub(crate) mod tests {
         for kind in [Kind::Kv, Kind::Etcd, Kind::Echo, Kind::Redis] {
             assert!(page.contains(&format!("class=\"{}\"></i>{}", class(kind), kind.name())), "{}", kind.name());
         }
-        assert!(!page.contains("etcd</i>Redis, synced") && page.contains("kv: &lt;1.0&gt;"));
+        assert!(!page.contains("etcd</i>Valkey, synced") && page.contains("kv: &lt;1.0&gt;"));
         assert!(!page.contains("http"), "nothing is fetched");
         assert!(!page.contains("NaN") && !page.contains("inf\""), "every place is a number");
         // There are two plots of throughput, one of CPU time, three of latencies, and no empty one.

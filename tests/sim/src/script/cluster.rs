@@ -139,6 +139,7 @@ impl Cluster {
             client_address: address(7101),
             zone: String::new(),
             weight: 1,
+            host: None,
         };
         let command = Box::new(ClusterCommand::Join(newcomer));
         let id = self.ask(through, META_SHARD, None, 5_000, Operation::ChangeCluster(command));

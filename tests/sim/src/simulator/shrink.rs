@@ -79,6 +79,7 @@ const SMALLER: &[(&str, &[u64])] = &[
     ("drift_ppm_max", &[0]),
     ("costs.install_micros_max", &[0]),
     ("members.older", &[0, 1]),
+    ("members.hosted", &[0, 1]),
     ("members.joins", &[0, 1]),
     ("members.splits", &[0, 1]),
     ("members.own_splits", &[0, 1]),

@@ -379,9 +379,10 @@ impl Founder {
         let members: Vec<Member> = settings.members.iter().map(member).collect();
         let all_can = self.can_place_by_zones() && self.heard.values().all(|other| other.bind);
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
+        let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;
         let record = FoundingRecord {
             members,
-            placement: if all_can && has_zones { Placement::ByZones } else { Placement::ByLoad },
+            placement: if all_can && (has_zones || has_groups) { Placement::ByZones } else { Placement::ByLoad },
             shards: settings.shards,
             replication: settings.replication,
             durability: settings.durability,

@@ -1,9 +1,8 @@
 //! The orders are carried out by the meta shard's own state, as if every group followed at once.
 
+mod hosts;
 mod inputs;
 mod zones;
-
-use std::collections::BTreeSet;
 
 use super::*;
 use crate::{
@@ -43,6 +42,13 @@ impl Cluster {
     }
 
     fn join_in(&mut self, zone: &str, weight: u32) -> NodeId {
+        match self.ask_to_join(zone, weight, None) {
+            ClusterOutcome::Joined(node) => node,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn ask_to_join(&mut self, zone: &str, weight: u32, host: Option<NodeId>) -> ClusterOutcome {
         let number = u128::from(self.map().version.0) + 10_000;
         let newcomer = Newcomer {
             incarnation: Incarnation(number),
@@ -50,11 +56,9 @@ impl Cluster {
             client_address: String::new(),
             zone: zone.to_owned(),
             weight,
+            host,
         };
-        match self.meta.apply(&ClusterCommand::Join(newcomer)) {
-            ClusterOutcome::Joined(node) => node,
-            other => panic!("{other:?}"),
-        }
+        self.meta.apply(&ClusterCommand::Join(newcomer))
     }
 
     fn stand(&mut self, node: u64, standing: Standing) {
@@ -65,18 +69,16 @@ impl Cluster {
         assert_eq!(self.meta.apply(order), ClusterOutcome::Done, "{order:?}");
     }
 
+    fn commands(&self) -> Vec<ClusterCommand> {
+        let (map, is_reached) = (&self.map(), |node: NodeId| !self.silent.contains(&node));
+        next_commands(&Situation { map, replication: self.replication, planner_input: &self.planner_input, is_reached })
+    }
+
     /// Carries out orders until there is none, and counts new replicas.
     fn settle(&mut self) {
         self.moved += self.meta.carry_out_plans();
         for _ in 0..1_000 {
-            let map = self.map();
-            let is_reached = |node: NodeId| !self.silent.contains(&node);
-            let commands = next_commands(&Situation {
-                map: &map,
-                replication: self.replication,
-                planner_input: &self.planner_input,
-                is_reached,
-            });
+            let (map, commands) = (self.map(), self.commands());
             if commands.is_empty() {
                 self.check();
                 return;

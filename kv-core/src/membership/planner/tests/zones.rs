@@ -10,7 +10,7 @@ use crate::{
 
 /// The most of these nodes in one zone, counted without the code under test.
 fn most_in_a_zone(map: &ShardMap, nodes: &[NodeId]) -> usize {
-    let zone = |node: &NodeId| &map.node(*node).unwrap().zone;
+    let zone = |node: &NodeId| &map.node(map.members.hosts.of(*node)).unwrap().zone;
     let beside = |node| {
         nodes.iter().filter(|other| *other == node || (!zone(node).is_empty() && zone(other) == zone(node))).count()
     };

@@ -24,7 +24,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome},
         types::{Epoch, NodeId, ShardId, Time},
     },
-    routing::router::{Destination, Remedy, Router, jittered},
+    routing::router::{Destination, Remedy, Router, Target, jittered},
 };
 
 /// Most attempts of one operation before it waits.
@@ -302,6 +302,14 @@ impl Attempt {
     }
 
     fn send(&mut self, router: &mut Router, now: Time, random: u64) -> Decision {
+        if let Destination::Position(position) = self.destination
+            && self.kind != OperationKind::ReadAnywhere
+            && self.sends_in_round == 0
+            && let Some(target) = router.first_choice(position)
+            && router.pause_micros(target.node, now) == 0
+        {
+            return self.send_to(target, router, now, random);
+        }
         let Some(row) = router.row(self.destination) else {
             router.map_wanted = true;
             return self.wait(0, now, random);
@@ -321,6 +329,16 @@ impl Attempt {
             let micros_min = if self.tried.is_empty() { due } else { 0 };
             return self.wait(micros_min, now, random);
         };
+        self.send_to(Target { shard, epoch, node }, router, now, random)
+    }
+
+    fn send_to(
+        &mut self,
+        Target { shard, epoch, node }: Target,
+        router: &mut Router,
+        now: Time,
+        random: u64,
+    ) -> Decision {
         if router.holds_back(node, now, random) {
             let what = format!("node {node} is overloaded, and is asked less for a while");
             self.problem = Some(Error::overloaded(what, NO_WAIT_MS));

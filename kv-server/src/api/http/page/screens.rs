@@ -103,29 +103,50 @@ impl Screen<'_> {
         }
     }
 
-    /// The nodes, those in trouble first.
+    /// The hosts, those in trouble first.
     fn nodes(&self) -> Vec<&Node> {
-        let mut nodes = Vec::from_iter(&self.view.layout().nodes);
+        let mut nodes = Vec::from_iter(&self.view.hosts);
         nodes.sort_by_key(|node| Reverse(condition(node).0));
         nodes
     }
 
-    /// The arcs that a node leads. The meta shard has none.
-    fn led_by(&self, node: &Node) -> usize {
-        self.view.layout().shards.iter().filter(|shard| shard.arc.is_some() && shard.leader == Some(node.node)).count()
+    fn further_members(&self, host: &Node) -> Vec<NodeId> {
+        self.view.layout().members_of(host.node).into_iter().skip(1).collect()
     }
 
-    /// The traffic of a node, and the p99 of its syncs.
+    /// The arcs that a node leads. The meta shard has none.
+    fn led_by(&self, node: &Node) -> usize {
+        let layout = self.view.layout();
+        let leaders = layout.shards.iter().filter(|shard| shard.arc.is_some()).filter_map(|shard| shard.leader);
+        leaders.filter(|leader| layout.host_of(*leader) == node.node).count()
+    }
+
+    /// The traffic of a host, and the worst p99 of its syncs.
     fn traffic_of(&self, node: &Node) -> Option<(Traffic, Option<f64>)> {
-        self.view.vitals.get(&node.node).map(|vitals| (Traffic::of([vitals]), quantile(&vitals.syncs, 0.99)))
+        let members = self.view.layout().members_of(node.node);
+        let all: Vec<_> = members.iter().filter_map(|member| self.view.vitals.get(member)).collect();
+        let syncs = all.iter().filter_map(|vitals| quantile(&vitals.syncs, 0.99)).reduce(f64::max);
+        (!all.is_empty()).then(|| (Traffic::of(all), syncs))
+    }
+
+    /// Members have the colour of their host.
+    fn colour(&self, node: &NodeId) -> String {
+        format!("n{}", self.view.layout().host_of(*node).0 % COLOURS)
+    }
+
+    fn replica_colour(&self, replica: &ReplicaStatus) -> String {
+        if is_sound(replica) { self.colour(&replica.node) } else { "lost".to_owned() }
     }
 
     /// The class and the sign of a link.
     fn link(&self, from: &Node, to: &Node) -> (&'static str, &'static str) {
         let mut broken = self.view.layout().broken_links.iter();
+        let is_on = |node: &NodeId, host: &Node| self.view.layout().host_of(*node) == host.node;
         match from.report {
             _ if from.node == to.node => ("none", ""),
-            Ok(_) if to.is_silent() || broken.any(|it| it.to == to.node && it.from.contains(&from.node)) => {
+            Ok(_)
+                if to.is_silent() || broken.any(|it| is_on(&it.to, to) && it.from.iter().any(|it| is_on(it, from))) =>
+            {
                 ("critical", "×")
             }
             Ok(_) if to.report.is_ok() => ("ok", "✓"),
@@ -139,7 +160,10 @@ impl Screen<'_> {
         let all = detail.layout.shards.iter().zip(&detail.status.shards).zip(&self.view.states);
         let mut rows: Vec<_> = all.map(|((shard, status), state)| (shard, status, *state)).collect();
         rows.retain(|(shard, ..)| {
-            Some(shard.shard.0) >= from && node.is_none_or(|node| shard.replicas.iter().any(|it| it.node.0 == node))
+            Some(shard.shard.0) >= from
+                && node.is_none_or(|node| {
+                    shard.replicas.iter().any(|it| it.node.0 == node || detail.layout.host_of(it.node).0 == node)
+                })
         });
         rows.sort_by_key(|(.., state)| from.is_none().then_some(Reverse(*state)));
         let further = rows.len().saturating_sub(SHARDS_MAX);
@@ -195,14 +219,6 @@ fn condition(node: &Node) -> (State, &'static str) {
 }
 
 // Templates pass their values by reference.
-
-fn colour(node: &NodeId) -> String {
-    format!("n{}", node.0 % COLOURS)
-}
-
-fn replica_colour(replica: &ReplicaStatus) -> String {
-    if is_sound(replica) { colour(&replica.node) } else { "lost".to_owned() }
-}
 
 /// The committed entries that the furthest replica lacks.
 fn lag(shard: &ShardStatus) -> u64 {

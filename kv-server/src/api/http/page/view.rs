@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use kv_client::{
     ReplicaStatus,
     admin::{
-        Layout,
+        Layout, Node,
         doctor::{Answer, Checkup, quantile},
         format::count,
     },
@@ -27,6 +27,7 @@ pub(super) struct View {
     pub(super) node: NodeId,
     pub(super) seconds: u64,
     pub(super) checkup: Checkup,
+    pub(super) hosts: Vec<Node>,
     pub(super) vitals: BTreeMap<NodeId, v1::Vitals>,
     /// The state of each shard of the layout. The meta shard is the first.
     pub(super) states: Vec<State>,
@@ -94,13 +95,13 @@ impl View {
                 shard.arc.as_ref()?,
                 *state,
                 shard.shard,
-                shard.leader.filter(|_| *state != State::Unserved),
+                shard.leader.filter(|_| *state != State::Unserved).map(|leader| layout.host_of(leader)),
             ))
         });
         let ring = pictures::ring(pieces.collect());
         let mut traffic = vec![Traffic::of(vitals.values())];
         traffic.extend(before.into_iter().flat_map(|before| &before.traffic).take(POINTS_MAX - 1));
-        Self { node, seconds: clock::seconds(), checkup, vitals, states, ring, traffic }
+        Self { node, seconds: clock::seconds(), hosts: layout.hosts(), checkup, vitals, states, ring, traffic }
     }
 
     pub(super) fn layout(&self) -> &Layout {

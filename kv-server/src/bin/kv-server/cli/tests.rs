@@ -102,13 +102,10 @@ fn missing_and_invalid_settings_are_reported() {
 }
 
 #[test]
-fn the_engine_and_the_loops_are_chosen() {
+fn the_engine_and_the_loops_are_still_accepted() {
     let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
     let chosen = |text| Some(config(text)).map(|config| (config.index_on_files, config.loops));
     assert_eq!((chosen(""), chosen("engine = 'files'\nloops = 3")), (Some((false, 1)), Some((true, 3))));
-    for loops in [0, 17] {
-        assert!(config(&format!("loops = {loops}")).check().unwrap_err().message.contains("1 to 16"));
-    }
 }
 
 /// Fuzz target for configuration files. The parser's tables and error texts can't be bounded tightly: a key of one

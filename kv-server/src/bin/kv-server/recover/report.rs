@@ -6,7 +6,7 @@ use kv_core::{
     recovery::{Left, Recovery},
     types::{META_SHARD, NodeId, ShardId},
 };
-use kv_server::recovery::LeftCluster;
+use kv_server::recovery::{LeftCluster, LeftNode};
 
 /// Tells what is left, what can be lost, and what can come back.
 pub(super) fn before(cluster: &LeftCluster) -> String {
@@ -113,8 +113,19 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
             nodes(&members)
         );
     }
+    let is_alone = |left: &&LeftNode<'_>| {
+        let was_further = left.path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"member-"));
+        was_further && cluster.recovery().map.members.hosts.of(left.node) == left.node
+    };
+    let moves = left.iter().filter(is_alone).map(|left| {
+        format!(
+            "{} has lost its first member: move it to a machine of its own before you wipe any disk.\n",
+            left.path.display()
+        )
+    });
+    let moves = moves.collect::<String>();
     format!(
-        "The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories:\n    \
+        "{moves}The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories:\n    \
          kv-server serve --join {address} --peer HOST:PORT --data DIR\nThe cluster makes its replicas there by itself; `kv node \
          list` shows how far it is.",
         nodes(&members)

@@ -304,6 +304,7 @@ fn map(random: &mut Rng) -> ShardMap {
             removed: places(random).into_iter().map(|place| (place.replica, place.node)).collect(),
             splits: BTreeMap::from([(ShardId(number_of(random)), split(random))]),
             awaits_acceptance: random.bool(),
+            hosts: kv_core::shard_map::Hosts(places(random).into_iter().map(|place| (place.node, NodeId(1))).collect()),
         };
     }
     map
@@ -319,6 +320,7 @@ fn cluster_command(random: &mut Rng) -> ClusterCommand {
             client_address: text(random),
             zone: text(random),
             weight: random.u32(..),
+            host: random.bool().then_some(node),
         }),
         2 => ClusterCommand::Stand { node, standing: Standing::ALL[random.usize(..Standing::ALL.len())] },
         3 => {

@@ -80,14 +80,14 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
 }
 
 /// Gives each key a value of the workload's size.
-async fn fill(system: &System, workload: &Workload, keys: u64) -> Result<(), String> {
+pub(crate) async fn fill(system: &System, workload: &Workload, keys: u64) -> Result<(), String> {
     let out = FILL_PUTS.min(FILL_BYTES / workload.value_bytes) as u32;
     let filled = kv_client::load::fill(&system.drivers(out).await?, &Plan { out, ..plan(workload, keys, 0) }).await;
     filled.map_err(|error| format!("{}: the keys could not be written: {error}", system.kind.name()))
 }
 
 /// A workload as a load. Each run has new keys of its own.
-fn plan(workload: &Workload, keys: u64, run: u32) -> Plan {
+pub(crate) fn plan(workload: &Workload, keys: u64, run: u32) -> Plan {
     let (prefix, choice) = match workload.is_new {
         true => (format!("new{run}/"), Choice::New),
         false => ("bench/".to_owned(), Choice::Uniform),
@@ -103,7 +103,7 @@ fn plan(workload: &Workload, keys: u64, run: u32) -> Plan {
     }
 }
 
-async fn measure(system: &System, drivers: Vec<Driver>, plan: Plan, secs: u64) -> Result<Cell, String> {
+pub(crate) async fn measure(system: &System, drivers: Vec<Driver>, plan: Plan, secs: u64) -> Result<Cell, String> {
     let load = Load::start(drivers, plan)?;
     tokio::time::sleep(WARM_UP).await;
     let before = Usage::of(&system.processes())?;

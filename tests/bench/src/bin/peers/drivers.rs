@@ -20,7 +20,7 @@ pub(crate) enum Driver {
     Redis {
         /// The connection.
         connection: MultiplexedConnection,
-        /// Puts wait until this number of replicas has the write. WAIT is in the same message.
+        /// Puts wait until this number of replicas has synced the write. `WAITAOF` is in the same message.
         replicas: u32,
     },
 }
@@ -84,8 +84,8 @@ async fn redis_put(
         return redis::cmd("SET").arg(key).arg(value.as_ref()).query_async(&mut connection).await;
     }
     let mut pipe = redis::pipe();
-    pipe.cmd("SET").arg(key).arg(value.as_ref()).ignore().cmd("WAIT").arg(replicas).arg(WAIT_MS);
-    let (reached,): (u32,) = pipe.query_async(&mut connection).await?;
+    pipe.cmd("SET").arg(key).arg(value.as_ref()).ignore().cmd("WAITAOF").arg(1).arg(replicas).arg(WAIT_MS);
+    let ((_, reached),): ((u32, u32),) = pipe.query_async(&mut connection).await?;
     match reached >= replicas {
         true => Ok(()),
         false => Err(redis::RedisError::from((redis::ErrorKind::Io, "too few replicas in time"))),

@@ -1,4 +1,4 @@
-//! `peers`: the same load on a cluster of kv, of etcd and of Redis, in turn, on this machine.
+//! `peers`: the same load on a cluster of kv, of etcd and of Valkey, in turn, on this machine.
 //!
 //! All clusters have three nodes with new directories on one disk and run at the same time. Only one has load at a
 //! time, in the order A B C A B C, so that other work of the machine affects all alike. A table contains only systems
@@ -7,12 +7,12 @@
 //! The tables also show two limits of the machine: an echo over the stream that kv's clients use, and a loop of
 //! fdatasyncs.
 //!
-//! With `--bounds` it measures scans, watches, transactions, expiry and failover instead: see [`bounds`]. With `--loops`
-//! it measures one node by the number of its event loops: see [`loops`]. With `--manual` it runs a fixed set of all
-//! three, and writes docs/benchmarks.md: see [`steps`]. With `--etcd` it is only the client of an etcd that runs: see
+//! With `--bounds` it measures scans, watches, transactions, expiry and failover instead: see [`bounds`]. With `--members`
+//! it measures one host, and with `--layouts` twelve members: see [`members`] and [`layouts`]. With `--manual` it runs a
+//! fixed set of all these, and writes docs/benchmarks.md: see [`steps`]. With `--etcd` it is only the client of an etcd that runs: see
 //! [`large`]. With `--topics` it measures a queue: see [`topics`].
 //!
-//! *Caveats*: the load and the servers share the machine. Redis can lose acknowledged writes, as its manual says, and
+//! *Caveats*: the load and the servers share the machine. Valkey can lose acknowledged writes, as its manual says, and
 //! is linearizable in none of its settings. State that a system keeps between repetitions (page cache, compaction)
 //! stays.
 
@@ -22,8 +22,9 @@ mod drivers;
 mod echo;
 mod etcd;
 mod large;
-mod loops;
+mod layouts;
 mod measure;
+mod members;
 mod options;
 mod report;
 mod steps;
@@ -67,8 +68,10 @@ fn main() -> ExitCode {
 async fn measure(args: &Args) -> Result<Vec<Series>, String> {
     if args.bounds.parts.is_some() {
         bounds::run(args).await
-    } else if !args.loops.is_empty() {
-        loops::run(args).await
+    } else if !args.members.is_empty() {
+        members::run(args).await
+    } else if args.layouts {
+        layouts::run(args).await
     } else {
         compare::run(args).await
     }

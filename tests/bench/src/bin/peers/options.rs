@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Parser, ValueEnum, value_parser};
 use kv_bench::kind::Kind;
 
-/// Runs the same load on kv, etcd and Redis.
+/// Runs the same load on kv, etcd and Valkey.
 #[derive(Debug, Parser)]
 #[command(name = "peers", version, about, args_override_self = true)]
 pub(crate) struct Args {
@@ -48,15 +48,18 @@ pub(crate) struct Args {
     /// Writes the plots of throughput and CPU to this directory, as SVG
     #[arg(long)]
     pub(crate) plots: Option<PathBuf>,
-    /// Measures one node with each of these numbers of event loops, joined by commas. Prints a table in Markdown
+    /// Measures one host with each of these numbers of members, joined by commas. Prints a table in Markdown
     #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
     #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds"])]
-    pub(crate) loops: Vec<u8>,
-    /// Measures a queue beside a stream of Redis, with backlogs of --keys messages and of ten times as many
-    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "loops", "manual"])]
+    pub(crate) members: Vec<usize>,
+    /// Measures puts on three members and on twelve. Prints a table in Markdown
+    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members"])]
+    pub(crate) layouts: bool,
+    /// Measures a queue beside a stream of Valkey, with backlogs of --keys messages and of ten times as many
+    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts", "manual"])]
     pub(crate) topics: bool,
     /// Runs the fixed set of measurements of docs/benchmarks.md, and rewrites its results, tables and plots
-    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "loops"])]
+    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts"])]
     pub(crate) manual: bool,
     /// With --manual: one run of a second on a few keys, to try the setup. Rewrites nothing
     #[arg(long, requires = "manual")]
@@ -66,7 +69,7 @@ pub(crate) struct Args {
     pub(crate) render: bool,
     /// Starts nothing, but gets --keys keys for --secs from these members of etcd, joined by commas. Prints JSON
     #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "loops", "manual"])]
+    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts", "manual"])]
     pub(crate) etcd: Vec<String>,
     /// With --etcd: writes each key once instead, with a value of 1 KiB, but stops after --secs
     #[arg(long, requires = "etcd")]

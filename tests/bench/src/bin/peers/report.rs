@@ -26,6 +26,11 @@ impl Cell {
         record.puts.latency.value_at_quantile(quantile).max(record.gets.latency.value_at_quantile(quantile))
     }
 
+    /// Its value for one of the [`FIGURES`].
+    pub(crate) fn figure(&self, name: &str) -> Option<f64> {
+        FIGURES.iter().position(|(known, _)| *known == name).map(|at| self.figures()[at])
+    }
+
     /// Its values, in the order of [`FIGURES`].
     fn figures(&self) -> Figures {
         let operations = self.window.operations().max(1) as f64;

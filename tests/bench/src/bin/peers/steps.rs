@@ -19,7 +19,7 @@ use crate::{measure, options::Args, systems};
 const UNFINISHED: &str = "target/benchmarks.jsonl";
 
 /// The arguments of `peers` for each step. Together they take about ten minutes.
-const STEPS: [&str; 12] = [
+const STEPS: [&str; 13] = [
     "--systems kv,kv-unary,etcd,redis-wait --workloads put-1,put-64,put-256 --repeat 3 --secs 2",
     "--systems kv,kv-lease,kv-unary,etcd,redis --workloads get-1,get-64,get-256 --repeat 3 --secs 1",
     "--systems kv-async,redis --workloads async-put-64 --repeat 3 --secs 2",
@@ -30,7 +30,8 @@ const STEPS: [&str; 12] = [
     "--bounds watch --repeat 1",
     "--bounds transactions --repeat 3 --secs 1",
     "--bounds expiry --deadlines 200000 --deadline-secs 10 --leases 8000 --lease-secs 10",
-    "--loops 1,2 --repeat 3 --secs 1",
+    "--members 1,2 --repeat 5 --secs 1",
+    "--layouts --repeat 5 --secs 2",
     "--bounds watchers --repeat 1",
 ];
 /// `--smoke` adds these to each step, and the second to those of `--bounds`. The last value of an option counts.

@@ -1,19 +1,19 @@
-//! Fills a new node. The meta shard's own state takes the planner's commands, and every group follows its plan at once. After
+//! Fills a new host. The meta shard's own state takes the planner's commands, and every group follows its plan at once. After
 //! each round a node takes the map, and tells its changes to a client.
 
 use std::time::{Duration, Instant};
 
 use kv_core::{
-    command::{ClusterCommand, Command},
+    command::{ClusterCommand, Command, Newcomer},
     planner::{PlannerInput, Situation, next_commands},
     router::Router,
-    shard_map::{CheckedMap, ShardMap, Standing},
+    shard_map::{CheckedMap, ShardMap, ShardRow},
     state::{ShardState, Tree, record::StateHeader},
-    types::{NodeId, ReplicaId, Term},
+    types::{Incarnation, NodeId, ReplicaId, Term},
 };
 use kv_sim::disk::MemoryStore;
 
-use crate::REPLICATION;
+use crate::{MEMBERS, REPLICATION, host_of, zone_of};
 
 /// Most bytes that changes may take for each row that is new or planned, and once more for the rest.
 const BYTES_PER_ROW_MAX: usize = 64;
@@ -49,20 +49,31 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Fills the last node of a map, and prints what that took.
+/// Has one more host join, and prints what its filling took.
 pub(crate) fn run(map: ShardMap) -> Result<(), String> {
-    let new = NodeId(map.nodes.len() as u64);
     let state = ShardState::from_header(StateHeader::default(), Vec::new(), Vec::new()).map_err(text)?;
     let mut meta = Meta(state, MemoryStore::default());
-    // A real join is refused beyond the limit of members. A node that was drained is filled in the same way.
-    let stand = |standing| ClusterCommand::Stand { node: new, standing };
-    let raise = ClusterCommand::Raise { level: map.members.level, map };
-    let mut map = meta.apply(vec![raise, stand(Standing::Draining), stand(Standing::Active)])?;
+    let join = |node: NodeId| {
+        ClusterCommand::Join(Newcomer {
+            incarnation: Incarnation(node.0.into()),
+            peer_address: format!("node-{node}:7201"),
+            client_address: format!("node-{node}:7101"),
+            zone: zone_of(node).to_string(),
+            weight: 1,
+            host: Some(host_of(node)).filter(|host| *host != node),
+        })
+    };
+    // Only joins make hosts. So the first node is the founder, with the rows of the whole cluster.
+    let (new, old) = (NodeId(map.nodes.len() as u64 + 1), (1..=map.nodes.len() as u64).map(NodeId));
+    let founded = ShardMap { nodes: map.nodes[..1].to_vec(), ..map };
+    meta.apply(vec![ClusterCommand::Raise { level: founded.members.level, map: founded }])?;
+    meta.apply(old.clone().skip(1).map(join).chain(old.map(|node| ClusterCommand::Filled { node })).collect())?;
+    let mut map = meta.apply((new.0..new.0 + MEMBERS).map(NodeId).map(join).collect())?;
     let (mut node, mut client) = (CheckedMap::new(map.clone()).map_err(text)?, Router::new());
     client.take_map(&map).map_err(text)?;
     let (mut rounds, mut moved, mut bytes_most, mut last_commands) = (0, 0, 0, 0);
     let (mut planning, mut taking) = (Duration::ZERO, Duration::ZERO);
-    while map.members.standing(new) == Standing::Filling {
+    while !map.members.standings.is_empty() {
         let began = Instant::now();
         let commands = next_commands(&Situation {
             map: &map,
@@ -90,32 +101,45 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
         }
         (rounds, bytes_most) = (rounds + 1, bytes_most.max(bytes));
         map = meta.follow(node.map())?;
+        check_spread(&map)?;
     }
-    let share = ((map.shards.len() - 1) * REPLICATION) as f64 / map.nodes.len() as f64;
-    println!(
-        "a join moves {moved} replicas, {:.3} of the node's share, and none between other nodes",
-        moved as f64 / share
-    );
     println!("a change of the map takes at most {bytes_most} bytes; the whole map has {}", map.encode().len());
     println!(
         "each of {rounds} rounds takes the planner {:.1?}, and a client {:.1?}",
         planning / rounds,
         taking / rounds
     );
-    if (share - 1.0..=1.05 * share).contains(&(moved as f64)) {
+    let share = ((map.shards.len() - 1) * REPLICATION) as f64 * MEMBERS as f64 / map.nodes.len() as f64;
+    println!(
+        "a host that joins gets {moved} replicas, {:.3} of its share; none moves between others, and no host or zone has a majority",
+        moved as f64 / share
+    );
+    if (share - MEMBERS as f64..=1.05 * share).contains(&(moved as f64)) {
         Ok(())
     } else {
         Err(format!("the share is {share:.1}"))
     }
 }
 
-/// The number of new replicas that the map plans. All must be on this node.
-fn moves_to(node: NodeId, map: &ShardMap) -> Result<usize, String> {
+/// Checks that each shard has one vote on a host, and a minority in a zone.
+fn check_spread(map: &ShardMap) -> Result<(), String> {
+    let is_crowded = |row: &&ShardRow| {
+        let nodes = row.nodes();
+        nodes.iter().any(|node| {
+            nodes.iter().filter(|other| host_of(**other) == host_of(*node)).count() > 1
+                || 2 * nodes.iter().filter(|other| zone_of(**other) == zone_of(*node)).count() >= nodes.len()
+        })
+    };
+    map.shards.iter().find(is_crowded).map_or(Ok(()), |row| Err(format!("too close together: {row:?}")))
+}
+
+/// The number of new replicas that the map plans. All must be on this host.
+fn moves_to(host: NodeId, map: &ShardMap) -> Result<usize, String> {
     let planned =
         map.members.plans.iter().flat_map(|(shard, plan)| plan.replicas.iter().map(move |place| (*shard, place)));
     let new: Vec<_> =
         planned.filter(|(shard, place)| map.row(*shard).is_none_or(|row| !row.replicas.contains(place))).collect();
-    match new.iter().find(|(_, place)| place.node != node) {
+    match new.iter().find(|(_, place)| host_of(place.node) != host) {
         Some((shard, place)) => Err(format!("a replica of shard {shard} moves to the old node {}", place.node)),
         None => Ok(new.len()),
     }

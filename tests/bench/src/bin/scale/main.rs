@@ -1,7 +1,7 @@
 //! The planner and the maps of a very large cluster, without data, disks or a network.
 //!
-//! A node joins ([`join`]), and the run fails if that moves too much or if a change of the map costs too many bytes. Then
-//! routing is timed ([`routing`]); no verdict depends on a time.
+//! A host joins ([`join`]). The run fails if that moves too much, gives a host or a zone too many votes, or if a change of
+//! the map costs too many bytes. Routing is timed ([`routing`]); no verdict depends on a time.
 
 mod join;
 mod routing;
@@ -12,42 +12,54 @@ use clap::Parser;
 use kv_core::{
     level::Level,
     ring,
-    shard_map::{Members, NodeDescription, ReplicaPlace, ShardMap, ShardRow},
+    shard_map::{Hosts, Members, NodeDescription, ReplicaPlace, ShardMap, ShardRow},
     types::{Epoch, Incarnation, MapVersion, NodeId, ReplicaId, ShardId},
 };
 
 const REPLICATION: usize = 3;
+const MEMBERS: u64 = 4;
+const ZONES: u64 = 3;
 
 /// Simulates a join in a very large cluster without data, and times routing.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Number of nodes, with the one that joins.
-    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(6..))]
-    nodes: u64,
+    /// Number of hosts, with the one that joins. Each has four members.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(7..=256))]
+    hosts: u64,
     /// Number of shards.
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
 }
 
 fn main() -> ExitCode {
-    let Arguments { nodes, shards } = Arguments::parse();
-    println!("{nodes} nodes, {shards} shards");
-    if let Err(what) = join::run(map(nodes, shards)) {
+    let Arguments { hosts, shards } = Arguments::parse();
+    println!("{hosts} hosts in {ZONES} zones, {} members, {shards} shards", hosts * MEMBERS);
+    routing::run(&[12, 4_096, shards].map(|shards| map(hosts - 1, shards)));
+    if let Err(what) = join::run(map(hosts - 1, shards)) {
         eprintln!("FAILED: {what}");
         return ExitCode::FAILURE;
     }
-    routing::run(&[12, 4_096, shards].map(|shards| map(nodes, shards)));
     ExitCode::SUCCESS
 }
 
-/// A cluster whose last node holds nothing yet. The replicas stand at random on the others.
-fn map(nodes: u64, shards: u32) -> ShardMap {
+/// The first member of a node's host.
+fn host_of(node: NodeId) -> NodeId {
+    NodeId(node.0 - (node.0 - 1) % MEMBERS)
+}
+
+fn zone_of(node: NodeId) -> u64 {
+    (node.0 - 1) / MEMBERS % ZONES
+}
+
+/// A cluster whose replicas stand at random within each zone.
+fn map(hosts: u64, shards: u32) -> ShardMap {
+    let nodes = hosts * MEMBERS;
     let node = |id: u64| NodeDescription {
         node: NodeId(id),
         incarnation: Incarnation(id.into()),
         peer_address: format!("node-{id}:7201"),
         client_address: format!("node-{id}:7101"),
-        zone: String::new(),
+        zone: zone_of(NodeId(id)).to_string(),
         weight: 1,
     };
     let (mut rng, mut replica) = (fastrand::Rng::with_seed(1), ReplicaId(0));
@@ -55,14 +67,16 @@ fn map(nodes: u64, shards: u32) -> ShardMap {
     let rows = (0..).zip(arcs).map(|(shard, arc)| {
         let mut row = ShardRow { shard: ShardId(shard), arc, epoch: Epoch(1), replicas: Vec::new() };
         while row.replicas.len() < arc.map_or(kv_core::placement::META_REPLICAS_MAX, |_| REPLICATION) {
-            let node = NodeId(rng.u64(1..nodes));
-            if row.replica_on(node).is_none() {
+            let node = NodeId(rng.u64(1..=nodes));
+            let is_apart = row.replicas.iter().all(|place| host_of(place.node) != host_of(node));
+            if is_apart && zone_of(node) == (shard + row.replicas.len() as u64) % ZONES {
                 replica = replica.next();
                 row.replicas.push(ReplicaPlace { replica, node });
             }
         }
         row
     });
-    let members = Members { level: Level::MEMBERS, ..Members::default() };
+    let further = (1..=nodes).map(NodeId).map(|node| (node, host_of(node))).filter(|(node, host)| node != host);
+    let members = Members { level: Level::NEWEST, hosts: Hosts(further.collect()), ..Members::default() };
     ShardMap { version: MapVersion(1), nodes: (1..=nodes).map(node).collect(), shards: rows.collect(), members }
 }

@@ -20,7 +20,7 @@ pub(crate) fn run(maps: &[ShardMap]) {
             let mut runs = [(); RUNS].map(|()| {
                 let began = Instant::now();
                 for key in keys.iter().cycle().take(ROUTES) {
-                    black_box(router.route(key));
+                    black_box(router.route(key).map(|target| (target, router.address(target.node))));
                 }
                 began.elapsed().as_nanos() / ROUTES as u128
             });

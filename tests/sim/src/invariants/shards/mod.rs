@@ -1,6 +1,7 @@
 //! Who owns an arc, and that moves and splits come to an end.
 
 pub mod base_sent_once;
+pub mod hosts_apart;
 pub mod map_is_state;
 pub mod moves_end;
 pub mod nothing_left_over;

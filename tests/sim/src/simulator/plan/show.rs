@@ -172,6 +172,9 @@ impl Plan {
                 members.older, members.upgrades, members.back_percent
             )?;
         }
+        if members.hosted > 0 {
+            writeln!(f, "  hosts: {} of the machines that join share the host of a founder", members.hosted)?;
+        }
         if members.users > 0.0 {
             writeln!(f, "  users: {:.0} changes a minute", members.users)?;
         }

@@ -8,7 +8,7 @@
 //! gets its `Mark` late, and the others get theirs at once, ahead of a `Finish` that is under way. If that shard's `Hold`
 //! was late too, the holds of the others end before its mark.
 //!
-//! *Never produced*: a fault of the store, and a restore. The client's tests have both.
+//! *Never produced*: a fault of the store, and a restore into running nodes. The client's tests have both.
 
 use std::collections::BTreeMap;
 

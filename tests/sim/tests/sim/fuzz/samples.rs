@@ -60,6 +60,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         client_address: "new:7101".to_owned(),
         zone: "z".to_owned(),
         weight: 2,
+        host: None,
     };
     let (node, shard) = (NodeId(4), ShardId(1));
     let cluster = [
@@ -186,6 +187,7 @@ pub(super) fn changed_map() -> ShardMap {
         removed: [(ReplicaId(80), NodeId(2))].into(),
         splits: [(ShardId(2), split())].into(),
         awaits_acceptance: true,
+        hosts: kv_core::shard_map::Hosts([(NodeId(5), NodeId(1))].into()),
     };
     map
 }

@@ -76,7 +76,7 @@ pub(crate) struct Options {
     /// An older kv-server, which all nodes run until the nemesis `upgrade` exchanges it.
     #[arg(long)]
     pub(crate) older: Option<PathBuf>,
-    /// Further flags of the server, separated by blanks, such as `--loops 2`.
+    /// Further flags of the server, separated by blanks, such as `--read-lease`.
     #[arg(long, default_value = "", allow_hyphen_values = true)]
     pub(crate) server_flags: String,
     /// The run's directory, which must not exist. By default a new one in the directory for temporary files.

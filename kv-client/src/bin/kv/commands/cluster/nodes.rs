@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     maintenance::{Named, can_stop},
-    notes::{lost_majorities, nodes_that, notes, under_way, version},
+    notes::{differs_from_host, lost_majorities, nodes_that, notes, under_way, version},
 };
 use crate::{
     input,
@@ -38,6 +38,9 @@ pub(crate) enum NodeCommand {
         /// Let it do so; a cluster that was upgraded from 0.1.0 waits for this once
         #[arg(long, requires = "plan")]
         accept: bool,
+        /// Show a row for each member of a host, and not their sum
+        #[arg(long, conflicts_with = "plan")]
+        members: bool,
     },
     /// Let new nodes on a host join a cluster with TLS, for an hour
     Invite {
@@ -94,12 +97,12 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
     let client = common.connect().await?;
     let admin = client.admin();
     match command {
-        NodeCommand::List { plan: true, accept } => plan(&admin, accept, output).await,
-        NodeCommand::List { .. } => {
+        NodeCommand::List { plan: true, accept, .. } => plan(&admin, accept, output).await,
+        NodeCommand::List { members, .. } => {
             let layout = admin.layout().await?;
             output.line(match output.format {
                 Format::Json => as_json(&layout).to_string(),
-                Format::Table | Format::Raw => as_table(&layout),
+                Format::Table | Format::Raw => as_table(&layout, members),
             })
         }
         NodeCommand::Invite { host: Some(host), standing: false, .. } => invite(&admin, &host, output).await,
@@ -254,7 +257,7 @@ fn ask(forecast: &Forecast) -> Result<(), Exit> {
     }
 }
 
-fn as_table(layout: &Layout) -> String {
+fn as_table(layout: &Layout, by_member: bool) -> String {
     let header = [
         "NODE",
         "CLIENTS",
@@ -269,8 +272,15 @@ fn as_table(layout: &Layout) -> String {
         "DISK FREE",
         "VERSION",
     ];
-    let mut text = table(header, layout.nodes.iter().map(row).collect());
-    for node in &layout.nodes {
+    let name = |node: &Node| match &layout.members_of(node.node)[1..] {
+        _ if node.host != node.node => format!("{} on {}", node.node, node.host),
+        further if by_member || further.is_empty() => node.node.to_string(),
+        further => format!("{} +{}", node.node, Vec::from_iter(further.iter().map(NodeId::to_string)).join(",")),
+    };
+    let mut nodes = if by_member { layout.nodes.clone() } else { layout.hosts() };
+    nodes.sort_by_key(|node| node.host);
+    let mut text = table(header, nodes.iter().map(|node| row(name(node), node)).collect());
+    for node in layout.nodes.iter().filter(|node| node.node == node.host || differs_from_host(layout, node)) {
         if let Err(reason) = &node.report {
             let heard = match node.is_heard {
                 Some(true) => "; other nodes hear it",
@@ -283,7 +293,7 @@ fn as_table(layout: &Layout) -> String {
     text + &under_way(layout)
 }
 
-fn row(node: &Node) -> [String; 12] {
+fn row(name: String, node: &Node) -> [String; 12] {
     let standing = (node.standing != Standing::Active).then(|| node.standing.name());
     let contact = match &node.report {
         Err(_) => "silent",
@@ -295,7 +305,7 @@ fn row(node: &Node) -> [String; 12] {
     let report = node.report.as_ref().ok();
     let of = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());
     [
-        node.node.to_string(),
+        name,
         node.client_address.clone(),
         node.peer_address.clone(),
         node.zone.clone(),
@@ -314,6 +324,7 @@ fn as_json(layout: &Layout) -> Value {
     let nodes = layout.nodes.iter().map(|node| {
         let mut object = json!({
             "node": node.node.0,
+            "host": node.host.0,
             "client_address": node.client_address,
             "peer_address": node.peer_address,
             "asked_at": node.asked_at,

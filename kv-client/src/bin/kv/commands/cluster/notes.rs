@@ -22,7 +22,11 @@ pub(crate) fn notes(layout: &Layout) -> Vec<String> {
     if let Some(lost) = lost_majorities(layout) {
         return std::iter::once(lost).chain(links).collect();
     }
-    let of_nodes = layout.nodes.iter().filter_map(|node| of_node(layout, node));
+    let hosts = layout.hosts();
+    let of_nodes = hosts
+        .iter()
+        .chain(layout.nodes.iter().filter(|node| differs_from_host(layout, node)))
+        .filter_map(|node| of_node(layout, node));
     let of_shards = [single_copies(layout), pairs(layout), crowded(layout)].into_iter().flatten();
     links.chain(upgrade(layout)).chain(of_shards).chain(of_nodes).collect()
 }
@@ -112,7 +116,7 @@ fn single_copies(layout: &Layout) -> Option<String> {
     let advice = match layout.replication {
         Some(1) if layout.setting("replication").is_some() => "; `kv config set replication 3` adds replicas",
         Some(1) => "; the cluster was founded with `--replication 1`",
-        _ if layout.nodes.len() < 3 => "; `kv-server serve --join` adds a node",
+        _ if layout.hosts().len() < 3 => "; `kv-server serve --join` adds a node",
         _ => "",
     };
     Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
@@ -131,13 +135,21 @@ fn crowded(layout: &Layout) -> Option<String> {
 
 fn pairs(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.planned_nodes().len() == 2)?;
-    let advice = if layout.nodes.len() < 3 { "; `kv-server serve --join` adds a node" } else { "" };
+    let advice = if layout.hosts().len() < 3 { "; `kv-server serve --join` adds a node" } else { "" };
     Some(format!("{shards} only two replicas, and both must run{advice}"))
+}
+
+/// Whether a further member is in a condition that the line of its host does not tell.
+pub(crate) fn differs_from_host(layout: &Layout, node: &Node) -> bool {
+    layout.node(node.host).is_some_and(|first| {
+        (node.report.is_err() && first.report.is_ok())
+            || (!node.standing.takes_replicas() && node.standing != first.standing)
+    })
 }
 
 fn of_node(layout: &Layout, node: &Node) -> Option<String> {
     let id = node.node;
-    let takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas()).count();
+    let takers = layout.active_hosts();
     let is_planned = layout.shards.iter().any(|shard| shard.planned_nodes().contains(&id));
     Some(match node.standing {
         Standing::Dead if node.is_silent() => {

@@ -114,9 +114,10 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
 
 /// The changes that `--settled` still waits for; `None` if there are none.
 fn unsettled(layout: &Layout) -> Option<String> {
-    // A single node has its share, whatever its standing.
-    let is_changing =
-        |standing| standing == Standing::Leaving || (standing == Standing::Filling && layout.nodes.len() > 1);
+    // A single host is filling until others come. It has settled once its members hold about equally much.
+    let share = layout.shards.len().saturating_sub(1) / layout.nodes.len().max(1);
+    let is_filled = layout.hosts().len() <= 1 && layout.nodes.iter().all(|node| node.replicas >= share);
+    let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
     // Without another node for it the replica of a dead node stays where it is. A person has ordered all others.
     let is_at_rest = |shard: &Shard| {
         let drains = shard.nodes().into_iter().any(|node| standing(layout, node) == Some(Standing::Draining));
@@ -155,8 +156,10 @@ fn as_table(detail: &ClusterDetail) -> String {
     // The meta shard comes last, because it holds no keys.
     let (meta, shards): (Vec<_>, Vec<_>) = status.shards.iter().partition(|shard| shard.shard == META);
     let rows = shards.iter().chain(&meta).map(|shard| shard_row(shard)).collect();
+    let hosts = detail.layout.hosts().len();
+    let hosts = if hosts < detail.layout.nodes.len() { format!(" on {hosts} hosts") } else { String::new() };
     format!(
-        "cluster {}  map {}  {} nodes  {} shards\n\n{}\n\n{}\n\n{}{}{}",
+        "cluster {}  map {}  {} nodes{hosts}  {} shards\n\n{}\n\n{}\n\n{}{}{}",
         status.cluster,
         status.map_version,
         status.nodes.len(),

@@ -90,7 +90,7 @@ fn without_a_map_it_waits_and_wants_one() {
     assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(10), 7)), Some(nodes()[0]));
     let target = router.route(&key()).unwrap();
     assert_eq!((target.node, target.shard), (nodes()[0], row().shard));
-    assert_eq!(target.address, format!("c{}", nodes()[0]));
+    assert_eq!(router.address(target.node).unwrap(), format!("c{}", nodes()[0]));
 }
 
 #[test]

@@ -185,12 +185,16 @@ pub(crate) struct Keys {
     /// Has no effect: sled, redb and files all mean the one engine [default: sled].
     #[arg(long, env = "KV_ENGINE")]
     engine: Option<String>,
-    /// Number of event loops, 1 to 16. The first runs the shards, and the others serve the connections of clients. More than
-    /// one helps where a loop keeps a core busy [default: 1].
+    /// Nodes that this process runs, 1 to 64: about one for four cores. They take consecutive ports for peers and clients,
+    /// and subdirectories, and divide the memory. A lower number removes none [default: 1].
+    #[arg(long, env = "KV_MEMBERS", value_parser = typed::number::<u16>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    members: Option<u16>,
+    /// Has no effect: --members uses more cores [default: 1].
     #[arg(long, env = "KV_LOOPS", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
-    /// Approximate memory that the node may use, in bytes. At its limits it refuses writes as overloaded. With less
+    /// Approximate memory that all members together may use, in bytes. At its limits it refuses writes as overloaded. With less
     /// than 1.5 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
     /// control group or the machine].
     #[arg(long, env = "KV_MEMORY_BYTES", value_parser = typed::number::<usize>)]
@@ -229,7 +233,7 @@ impl Keys {
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, ui, ui_write, traces, http_hosts, http_origins, watch_history_bytes,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes,
-            move_bytes_per_second, split_bytes, shards_per_node, engine, loops, memory_bytes, unread_bytes_max, connections_max)
+            move_bytes_per_second, split_bytes, shards_per_node, engine, members, loops, memory_bytes, unread_bytes_max, connections_max)
     }
 
     /// The keys with their texts, words and paths as they were meant.
@@ -263,6 +267,11 @@ impl Keys {
     /// The log level or filter.
     pub(crate) fn log_level(&self) -> &str {
         self.log_level.as_deref().unwrap_or("info")
+    }
+
+    /// The least number of members in this process.
+    pub(crate) fn members(&self) -> u16 {
+        self.members.unwrap_or(1)
     }
 
     /// The time from a signal to the shutdown.

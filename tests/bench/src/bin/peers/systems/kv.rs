@@ -2,18 +2,26 @@
 
 use std::{
     path::{Path, PathBuf},
+    process::Command,
     time::Duration,
 };
 
-use kv_client::{Client, Consistency, Durability, load::Kv};
+use kv_bench::results::Shape;
+use kv_client::{
+    Client, Consistency, Durability,
+    admin::{Layout, Standing},
+    load::Kv,
+};
 use kv_proto::v1::kv_client::KvClient;
-use kv_tests::harness::LocalCluster;
+use kv_tests::harness::{LocalCluster, Process, free_ports, until};
 use tonic::transport::Endpoint;
 
 use super::{Kind, NODES, System, UNARY_CONNECTIONS, version};
 use crate::drivers::Driver;
 
 pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
+/// Time for new members to get their shares.
+const SETTLE_WAIT: Duration = Duration::from_secs(180);
 
 /// The given server, or else the one in this program's directory.
 pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
@@ -41,6 +49,44 @@ pub(super) async fn start(
     let cluster = LocalCluster::start(Path::new(&server), place, nodes, &[settings, of_kind].concat()).await?;
     let addresses = (1..=nodes).map(|node| cluster.addresses(node).client.clone()).collect();
     Ok(System { kind, version, addresses, processes: cluster.into_processes() })
+}
+
+/// Starts the founders, has the others join, and waits until each member has its share and its leaderships.
+pub(super) async fn start_shaped(
+    server: Option<PathBuf>,
+    shape: Shape,
+    settings: &[&str],
+    place: &Path,
+) -> Result<(System, Layout), String> {
+    let members = shape.members.to_string();
+    let settings = [settings, &["--members", &members]].concat();
+    let mut system = start(Kind::Kv, shape.founders, server.clone(), &settings, place).await?;
+    let client =
+        Client::builder().endpoints(system.addresses.clone()).connect().await.map_err(|error| error.to_string())?;
+    let layout = async || client.admin().layout().await.map_err(|error| error.to_string());
+    let contact = layout().await?.nodes[0].peer_address.clone();
+    for joiner in 0..shape.joiners {
+        let [peer, client] = free_ports()?.map(|port| format!("127.0.0.1:{port}"));
+        let (mut command, data) = (Command::new(program(server.clone())?), place.join(format!("joiner-{joiner}")));
+        command
+            .args(["serve", "--join", &contact, "--peer", &peer, "--client", &client, "--data"])
+            .arg(&data)
+            .args(&settings);
+        system.processes.push(Process::spawn_logged(&mut command, &data.with_extension("log"))?);
+    }
+    let settled = until(SETTLE_WAIT, async || {
+        let layout = layout().await?;
+        let active = layout.nodes.iter().filter(|node| node.standing == Standing::Active).count();
+        let is_led =
+            layout.shards.iter().all(|shard| shard.plan.is_none() && shard.leader == Some(shard.replicas[0].node));
+        if is_led && active == system.processes.len() * shape.members {
+            Ok(layout)
+        } else {
+            Err(format!("{shape:?} does not settle"))
+        }
+    });
+    let layout = settled.await?;
+    Ok((system, layout))
 }
 
 /// One client for all callers, with one connection to each node.

@@ -14,8 +14,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_bench::kind::Kind;
-use kv_client::load::Target;
+use kv_bench::{kind::Kind, results::Shape};
+use kv_client::{admin::Layout, load::Target};
 use kv_tests::harness::{Process, until};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -44,7 +44,7 @@ impl System {
     /// Starts the system in this directory, and waits until a put succeeds. Only servers of kv get the settings.
     ///
     /// # Errors
-    /// If its program is missing (the message names the Debian package), or it does not serve in time.
+    /// If its program is missing (the message names the package), or it does not serve in time.
     pub(crate) async fn start(
         kind: Kind,
         server: Option<PathBuf>,
@@ -64,13 +64,18 @@ impl System {
         system.serving().await
     }
 
-    /// Starts one node of kv with replication 1, and waits until a put succeeds.
+    /// Starts a cluster of kv of any shape, and waits until it has settled.
     ///
     /// # Errors
-    /// If its program is missing, or it does not serve in time.
-    pub(crate) async fn start_alone(server: Option<PathBuf>, settings: &[&str], place: &Path) -> Result<Self, String> {
+    /// If its program is missing, or it does not settle in time.
+    pub(crate) async fn start_shaped(
+        server: Option<PathBuf>,
+        shape: Shape,
+        settings: &[&str],
+        place: &Path,
+    ) -> Result<(Self, Layout), String> {
         fs::create_dir_all(place).map_err(|error| format!("{}: {error}", place.display()))?;
-        kv::start(Kind::Kv, 1, server, &[&["--replication", "1"], settings].concat(), place).await?.serving().await
+        kv::start_shaped(server, shape, settings, place).await
     }
 
     async fn serving(self) -> Result<Self, String> {
@@ -149,7 +154,7 @@ pub(crate) fn versions(server: Option<PathBuf>) -> Result<[String; 3], String> {
     Ok([
         version(&kv::program(server)?, kv::PACKAGE)?,
         version("etcd", etcd::PACKAGE)?,
-        version("redis-server", redis::PACKAGE)?,
+        version("valkey-server", redis::PACKAGE)?,
     ])
 }
 

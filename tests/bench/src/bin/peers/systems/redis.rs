@@ -1,4 +1,4 @@
-//! Redis: a master and two replicas.
+//! Valkey: a master and two replicas.
 
 use std::{path::Path, process::Command};
 
@@ -7,19 +7,19 @@ use kv_tests::harness::{Process, free_ports};
 use super::{Kind, NODES, System, version};
 use crate::drivers::Driver;
 
-pub(super) const PACKAGE: &str = "the Debian package redis-server";
+pub(super) const PACKAGE: &str = "the package valkey-server of conda-forge";
 /// Number of connections whose pipelines callers share.
 pub(super) const SHARED_CONNECTIONS: usize = 8;
 
 /// Starts a master and its replicas.
 pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
-    let version = version("redis-server", PACKAGE)?;
+    let version = version("valkey-server", PACKAGE)?;
     let ports = free_ports::<NODES>()?;
     let mut processes = Vec::new();
     for (index, port) in ports.iter().enumerate() {
         let data = place.join(index.to_string());
         std::fs::create_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
-        let mut command = Command::new("redis-server");
+        let mut command = Command::new("valkey-server");
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"]).arg(&data);
         if kind == Kind::RedisWait {
             command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);

@@ -7,7 +7,7 @@ use kv_core::{
     types::{Entry, Key, Value},
 };
 
-use super::{BACKED_UP, Judged, demand, group_of, ledger::size_of_all};
+use super::{BACKED_UP, Judged, demand, group_of, ledger::size_of_all, restore::Restored};
 
 /// The keys of one partition. A record that is missing or does not decode is `None`.
 #[derive(Debug, Default)]
@@ -20,7 +20,8 @@ struct Found<'a> {
 /// Judges the entries of a backup.
 ///
 /// # Errors
-/// If a head names other messages than are there, or a group is unknown to its head or ahead of it.
+/// If a head names other messages than are there, or a group is unknown to its head or ahead of it. If a partition
+/// does not deliver its messages after a restore.
 pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
     let mut partitions = BTreeMap::<Partition, Found<'_>>::new();
     for (key, entry) in entries {
@@ -32,9 +33,14 @@ pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
             partitions.entry(partition).or_default().groups.push((name, Group::decode(entry.clone()).ok()));
         }
     }
-    partitions
-        .iter()
-        .try_for_each(|(partition, found)| demand(found.is_whole(), BACKED_UP, || format!("{partition:?}: {found:?}")))
+    for (partition, found) in &partitions {
+        demand(found.is_whole(), BACKED_UP, || format!("{partition:?}: {found:?}"))?;
+        let mut restored = Restored::new(partition, entries);
+        for (name, group) in found.groups.iter().filter_map(|(name, group)| Some((name, group.as_ref()?))) {
+            restored.consume(name, group, found.messages.keys().copied())?;
+        }
+    }
+    Ok(())
 }
 
 impl Found<'_> {

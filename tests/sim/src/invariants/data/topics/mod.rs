@@ -1,6 +1,6 @@
 //! The promises of topics (ours).
 //!
-//! The model plans commands by the core's own rules, so it would repeat their faults. This judge calls none of them. It
+//! The model plans commands by the core's own rules, so it would repeat their faults. This judge decides by none of them. It
 //! keeps a [`ledger`] of each partition's messages, and each group's [`deliveries`], from commands, results and changed
 //! keys. It shares only the names of keys and the decoders of records with the core.
 //!
@@ -12,6 +12,7 @@
 mod backup;
 mod deliveries;
 mod ledger;
+mod restore;
 #[cfg(test)]
 mod tests;
 
@@ -46,6 +47,8 @@ pub const NO_LATE_ACK: &str = "only the holder of a delivery settles it";
 pub const DELIVERED: &str = "in quiet, every message reaches each group and subscriber";
 /// Head, groups and messages of a partition fit together.
 pub const BACKED_UP: &str = "a backup has whole partitions";
+/// Its old deliveries are void, and each group gets the messages that it had not settled.
+pub const RESTORED: &str = "a restored partition delivers what it owes";
 
 /// The error has the property that does not hold, and the evidence.
 pub type Judged = Result<(), (&'static str, String)>;

@@ -23,6 +23,8 @@ pub struct Members {
     pub back_percent: u32,
     /// How many machines join.
     pub joins: u64,
+    /// How many of them are further members on the host of a founder, two for each host.
+    pub hosted: u64,
     /// How often in a simulated minute an operator asks for other replicas for a shard, on average.
     pub moves: f64,
     /// How often in a simulated minute an operator drains or removes a node, or takes it back, on average.
@@ -49,6 +51,7 @@ impl Default for Members {
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
+            hosted: 0,
             moves: 0.0,
             stands: 0.0,
             splits: 0,
@@ -80,6 +83,7 @@ impl Members {
             upgrades: if is_mixed { upgrades } else { 0.0 },
             back_percent: if is_mixed { back_percent } else { 0 },
             joins,
+            hosted: if Rng::with_seed(mix(seed, "has hosts")).u32(..3) == 0 { joins } else { 0 },
             moves: if others { moves } else { 0.0 },
             stands: if others && rng.bool() { stands } else { 0.0 },
             splits: if is_calm || splits > 3 { 0 } else { splits },
@@ -114,6 +118,12 @@ impl Plan {
     #[must_use]
     pub fn machines(&self) -> u64 {
         self.nodes + self.members.joins
+    }
+
+    /// The highest level by which founders choose the layout. The checks need that in advance, so it must not depend on
+    /// whether upgrades come first.
+    pub(crate) fn founders_level(&self) -> Level {
+        if self.members.older > 0 { Level::MEMBERS } else { self.members.newest() }
     }
 
     /// The highest number that a shard can get.

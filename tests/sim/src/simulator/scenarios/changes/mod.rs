@@ -2,7 +2,7 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`moves`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
+//! ([`hosts`], [`moves`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
 //! it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
@@ -10,6 +10,7 @@
 //!
 //! *Left out*: random faults at the same time, and changes of several shards at once. The ordinary runs have both.
 
+mod hosts;
 mod moves;
 mod replacements;
 mod rounds;
@@ -74,6 +75,7 @@ const SCENARIOS: &[Scenario] = &[
         rounds::little_memory,
         rounds::leader_goes_while_the_receiver_lags,
     ),
+    ("a host with three members is lost", hosts::three_members, hosts::host_is_lost),
 ];
 
 /// So many seeds in a row play each scenario once.

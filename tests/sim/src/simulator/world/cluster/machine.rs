@@ -179,8 +179,12 @@ pub fn founding_record(plan: &Plan) -> FoundingRecord {
             weight: 1,
         })
         .collect();
+    let has_groups = plan.founding.from_empty
+        && plan.founders_level() >= Level::GENERATIONS
+        && plan.replication > 1
+        && plan.nodes >= 2 * plan.replication;
     FoundingRecord {
-        placement: Default::default(),
+        placement: if has_groups { founding::Placement::ByZones } else { founding::Placement::ByLoad },
         members,
         shards: plan.shards as u32,
         replication: plan.replication as u32,

@@ -2,7 +2,8 @@
 //!
 //! Fault model. A *crash* is a loss of power. Writes that were not synced are lost, kept or torn sector by sector, as
 //! the simulated disk draws it, and a write under way is cut at any point. A *kill* ends the process only. A *pause*
-//! stops a node's threads, but not its clock. Crashed nodes start again by themselves, as under a supervisor.
+//! stops a node's threads, but not its clock. These three hit all members of a host.
+//! Crashed nodes start again by themselves, as under a supervisor.
 //!
 //! An [`Atlas`] bounds the damage: every shard keeps a majority of whole replicas. A node whose log is damaged may
 //! refuse to start, and then stays down. The key index may be lost or altered on any node at any time, since nothing
@@ -168,7 +169,7 @@ impl World {
         let number = self.injector.drawn;
         self.trace.mark(self.now, kind.node(node), || format!("fault {number}: {kind:?}"));
         match kind {
-            Kind::Crash => self.crash_for_a_while(node, false),
+            Kind::Crash => self.host_with(node).into_iter().for_each(|node| self.crash_for_a_while(node, false)),
             Kind::CrashInRecovery => self.crash_for_a_while(node, true),
             Kind::CrashAll => {
                 for node in 0..self.machines.len() {
@@ -176,13 +177,15 @@ impl World {
                 }
             }
             Kind::Kill => {
-                self.stop(node, false, "killed");
-                let after = self.restart_delay();
-                self.schedule_start(node, after);
+                for node in self.host_with(node) {
+                    self.stop(node, false, "killed");
+                    let after = self.restart_delay();
+                    self.schedule_start(node, after);
+                }
             }
             Kind::Pause => {
                 let lasts = self.injector.lasts();
-                self.machines[node].paused_until = self.now + lasts;
+                self.host_with(node).into_iter().for_each(|node| self.machines[node].paused_until = self.now + lasts);
             }
             Kind::Partition => self.partition(true),
             Kind::PartitionOneWay => self.partition(false),

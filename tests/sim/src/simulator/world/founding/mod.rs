@@ -152,7 +152,7 @@ impl Machine {
             settings: member.otherwise.as_ref().unwrap_or(&member.settings).clone(),
             zone: String::new(),
             weight: 1,
-            level: self.build,
+            level: self.build.min(plan.founders_level()),
             on_disk,
             entropy: member.rng.u128(..),
         };

@@ -97,7 +97,9 @@ impl World {
         let map = &self.membership.map;
         let running = map.nodes.iter().filter_map(|node| self.machines.get(node.node.0 as usize - 1)?.process.as_ref());
         let known: Vec<_> = running.clone().map(|process| *process.node.cluster_settings().of_cluster()).collect();
-        let takers = running.filter(|process| map.members.standing(process.node.id()).takes_replicas()).count();
+        let takers =
+            running.map(|process| process.node.id()).filter(|node| map.members.standing(*node).takes_replicas());
+        let takers = map.members.hosts.of_all(takers).len();
         let replicas: Vec<_> = map.shards.iter().skip(1).map(|row| row.replicas.len()).collect();
         settings_hold::check(&known, &replicas, takers)
     }

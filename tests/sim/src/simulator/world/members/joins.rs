@@ -21,6 +21,7 @@ use kv_core::{
 };
 
 use super::{MemberEvent, World, maps::client_address, operator::AdminOperation};
+use crate::simulator::plan::Plan;
 use crate::simulator::world::cluster::{
     machine::{IDENTITY, Machine},
     member::Newcomer,
@@ -36,6 +37,8 @@ pub(super) struct Joiner {
     incarnation: Incarnation,
     /// The address of the member that it wants to replace.
     pub(super) claims: Option<String>,
+    /// The founder whose host it shares.
+    host: Option<NodeId>,
     /// How often it has asked.
     asked: usize,
     /// The machine that it has become.
@@ -54,8 +57,10 @@ pub(crate) struct Welcome {
 }
 
 impl Joiner {
-    pub(super) fn new(rng: &mut Rng) -> Self {
-        Self { incarnation: Incarnation(rng.u128(..)), claims: None, asked: 0, node: None, was_removed: false }
+    pub(super) fn new(plan: &Plan, number: u64, rng: &mut Rng) -> Self {
+        let is_hosted = number < plan.members.hosted && plan.members.newest() >= Level::GENERATIONS;
+        let host = is_hosted.then(|| NodeId(1 + (plan.seed % plan.nodes + number / 2) % plan.nodes));
+        Self { incarnation: Incarnation(rng.u128(..)), claims: None, host, asked: 0, node: None, was_removed: false }
     }
 }
 
@@ -68,6 +73,19 @@ impl Machine {
 }
 
 impl World {
+    /// The host on which a node really runs.
+    pub(crate) fn host_of(&self, node: NodeId) -> NodeId {
+        let newcomer = self.machines.get(node.0 as usize - 1).and_then(|machine| machine.newcomer.as_ref());
+        let is_it = |joiner: &&Joiner| newcomer.is_some_and(|it| it.description.incarnation == joiner.incarnation);
+        self.membership.joiners.iter().find(is_it).and_then(|joiner| joiner.host).unwrap_or(node)
+    }
+
+    /// The machines that fail together with one, itself included.
+    pub(crate) fn host_with(&self, node: usize) -> Vec<usize> {
+        let host = |node: usize| self.host_of(NodeId(node as u64 + 1));
+        (0..self.machines.len()).filter(|other| host(*other) == host(node)).collect()
+    }
+
     /// Schedules all joins of the plan, in the first two thirds of the phase with faults.
     pub(super) fn schedule_joins(&mut self) {
         for joiner in 0..self.membership.joiners.len() {
@@ -88,6 +106,9 @@ impl World {
         if here.node.is_some() || here.was_removed {
             return;
         }
+        if here.host.is_some() && self.membership.map.members.level < Level::GENERATIONS {
+            return self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
+        }
         here.asked += 1;
         // It does not know its id yet, and stands where the last machine would.
         let (place, contact) = (self.plan.nodes as usize + joiner, here.asked % self.plan.nodes as usize);
@@ -97,6 +118,7 @@ impl World {
             client_address: client_address(NodeId(place as u64 + 1)),
             zone: String::new(),
             weight: 1,
+            host: here.host,
         };
         let operation = AdminOperation::new(ClusterCommand::Join(newcomer)).by_joiner(joiner);
         if let Fate::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
@@ -105,11 +127,12 @@ impl World {
         self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
     }
 
-    /// A machine that asks to join is refused for good if it was removed meanwhile.
+    /// A machine that asks to join is refused for good if it or its host was removed meanwhile.
     pub(super) fn join_refused(&mut self, joiner: usize, error: &Error) {
         let here = &mut self.membership.joiners[joiner];
-        here.was_removed |=
-            error.kind() == ErrorKind::Invalid && error.message().contains("was removed from the cluster");
+        let is_final =
+            ["was removed from the cluster", "has no node"].iter().any(|words| error.message().contains(words));
+        here.was_removed |= error.kind() == ErrorKind::Invalid && is_final;
     }
 
     /// Sends a machine its id and the map, from the node that has led the join.

@@ -88,7 +88,7 @@ impl Membership {
             map: ShardMap::default(),
             plans: BTreeMap::new(),
             contacts: Contacts::new(plan.machines() as usize),
-            joiners: (0..plan.members.joins).map(|_| Joiner::new(&mut joins_rng)).collect(),
+            joiners: (0..plan.members.joins).map(|number| Joiner::new(plan, number, &mut joins_rng)).collect(),
             operations: BTreeMap::new(),
             operations_rng: plan.stream("orders"),
             builds_rng: plan.stream("builds"),

@@ -30,7 +30,7 @@ use crate::simulator::world::{chance, cluster::network::Fate};
 
 /// The most replicas that the operator requests for a shard.
 const REPLICAS_MAX: usize = 5;
-/// The operator leaves at least so many nodes active, if there are as many.
+/// The operator leaves at least so many hosts active, if there are as many.
 const ACTIVE_MIN: usize = 3;
 
 /// An operation to the cluster.
@@ -194,7 +194,7 @@ impl World {
         let map = &self.membership.map;
         let node = map.nodes[rng.usize(..map.nodes.len())].node;
         let is_active = map.members.standing(node).takes_replicas();
-        let may_go = self.fit_nodes(map).len() > ACTIVE_MIN;
+        let may_go = map.members.hosts.of_all(self.fit_nodes(map)).len() > ACTIVE_MIN;
         let standing = match rng.u32(..3) {
             _ if !is_active => Standing::Active,
             _ if !may_go => return None,

@@ -16,6 +16,7 @@ use kv_judge::history::Name;
 use super::{Observer, World};
 use crate::{
     invariants::facts::{AppliedCommand, AppliedWrite, EntryMark, Fact, Place, ReplicaView, Role, hash_entry},
+    invariants::shards::hosts_apart,
     simulator::world::{clients::record, faults::states::repaired_state::Unheard},
 };
 
@@ -227,8 +228,11 @@ impl World {
         let next = change.filter(|_| !is_known).and_then(|change| groups.newest(shard)?.after(change).ok());
         if let Some(configuration) = next {
             self.trace.tell(self.now, || format!("GROUP of shard {shard} from {at} on: {configuration:?}"));
+            if let Err(what) = hosts_apart::check(&configuration, |node| self.host_of(node)) {
+                self.fail(hosts_apart::NAME, format!("shard {shard}: {what}"));
+            }
             let fact = Fact::Configured { shard, index: at, configuration };
-            groups.see(&fact);
+            self.observer.groups.see(&fact);
             facts.push(fact);
         }
     }

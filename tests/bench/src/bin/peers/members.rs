@@ -1,4 +1,4 @@
-//! `peers --loops`: the rate of one node with replication 1, for each number of event loops.
+//! `peers --members`: the rate of one host with replication 1, for each number of members.
 //!
 //! kv-client takes more CPU for an operation than a node does, so it can't fill a loop on a small machine. This generator
 //! sends messages that it has encoded before, and of the answers it only counts the results and looks for errors. Its CPU time
@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use kv_bench::{
     kind::Kind,
-    results::{CPU, PER_SECOND, Series, quantile},
+    results::{CPU, GENERATOR_CORES, PER_SECOND, Series, Shape, quantile},
 };
 use kv_core::ring;
 use kv_proto::{
@@ -36,7 +36,7 @@ use crate::{
     systems::{self, System},
 };
 
-/// Together they have more operations outstanding than one turn takes, so that no loop waits for another.
+/// Together they have more operations outstanding than one turn takes.
 const CONNECTIONS: usize = 8;
 /// Operations in a message, and most that a connection has outstanding.
 const BATCH_OPERATIONS: usize = 128;
@@ -90,7 +90,7 @@ impl Run {
     }
 }
 
-/// Runs gets and puts on a node for each number of loops, in turn, and prints a table in Markdown.
+/// Runs gets and puts on a host for each number of members, in turn, and prints a table in Markdown.
 ///
 /// # Errors
 /// If a node does not start, or an operation fails.
@@ -100,54 +100,59 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
     }
     let data = systems::data(args.data.clone())?;
     let (mut nodes, mut series) = (Vec::new(), Vec::new());
-    for (number, loops) in args.loops.iter().enumerate() {
-        nodes.push(start(args, *loops, &data.path().join(number.to_string())).await?);
+    for (number, members) in args.members.iter().enumerate() {
+        nodes.push(start(args, *members, &data.path().join(number.to_string())).await?);
     }
     println!(
-        "| operation | loops | per second | to the first row | CPU us an operation | cores of the node | of the generator |"
+        "| operation | members | per second | to the first row | CPU us an operation | cores of the node | of the generator |"
     );
     println!("|---|---|---|---|---|---|---|");
     for (name, is_put) in [("get", false), ("put", true)] {
         let mut runs: Vec<Vec<Run>> = nodes.iter().map(|_| Vec::new()).collect();
         for _ in 0..args.repeat {
             for ((node, map), runs) in nodes.iter().zip(&mut runs) {
-                runs.push(measure(node, messages(map, args.keys, is_put), args.secs).await?);
+                runs.push(measure(node, map, is_put, args).await?);
             }
         }
-        for (loops, own) in args.loops.iter().zip(&runs) {
+        for (members, own) in args.members.iter().zip(&runs) {
             let of = |figure: &dyn Fn(&Run) -> f64| median(own.iter().map(figure));
             println!(
-                "| {name} | {loops} | {:.0} | {:.2} | {:.2} | {:.2} | {:.2} |",
+                "| {name} | {members} | {:.0} | {:.2} | {:.2} | {:.2} | {:.2} |",
                 of(&|run| run.per_second),
                 median(own.iter().zip(&runs[0]).map(|(own, first)| own.per_second / first.per_second)),
                 of(&Run::cpu_micros),
                 of(&|run| run.cores[0]),
                 of(&|run| run.cores[1]),
             );
-            let workload = format!("{name}-loops-{loops}");
+            let workload = format!("{name}-members-{members}");
             series.push(Series::new(&workload, Kind::Kv, PER_SECOND, own.iter().map(|run| run.per_second)));
             series.push(Series::new(&workload, Kind::Kv, CPU, own.iter().map(Run::cpu_micros)));
+            series.push(Series::new(&workload, Kind::Kv, GENERATOR_CORES, own.iter().map(|run| run.cores[1])));
         }
     }
     Ok(series)
 }
 
-/// Starts a node and writes all keys.
-async fn start(args: &Args, loops: u8, place: &Path) -> Result<(System, v1::ShardMap), String> {
-    let node = System::start_alone(args.server.clone(), &["--loops", &loops.to_string()], place).await?;
-    let (requests, mut answers, map) = connect(&node.addresses[0]).await?;
-    for batch in messages(&map, args.keys, true) {
-        send(&requests, batch)?;
-        let mut answered = 0;
-        while answered < BATCH_OPERATIONS {
-            answered += receive(&mut answers).await?;
+/// Starts a host and writes all keys.
+async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1::ShardMap), String> {
+    let shape = Shape { founders: 1, joiners: 0, members };
+    let (host, _) = System::start_shaped(args.server.clone(), shape, &["--replication", "1"], place).await?;
+    let (.., map) = connect(&host.addresses[0]).await?;
+    for member in &map.nodes {
+        let (requests, mut answers, _) = connect(&member.client_address).await?;
+        for batch in messages(&map, member.node, args.keys, true) {
+            send(&requests, batch)?;
+            let mut answered = 0;
+            while answered < BATCH_OPERATIONS {
+                answered += receive(&mut answers).await?;
+            }
         }
     }
-    Ok((node, map))
+    Ok((host, map))
 }
 
-/// Full messages with one operation for each key, in a shuffled order.
-fn messages(map: &v1::ShardMap, keys: u64, is_put: bool) -> Vec<Bytes> {
+/// Full messages with one operation for each key of a member, in a shuffled order.
+fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Bytes> {
     let operation = |id: u64| {
         let key = Bytes::from(format!("{id:016}"));
         let position = ring::position(&key).0;
@@ -157,18 +162,23 @@ fn messages(map: &v1::ShardMap, keys: u64, is_put: bool) -> Vec<Bytes> {
         } else {
             Operation::Get(v1::GetRequest { key, ..Default::default() })
         };
-        v1::Op { id, shard: row.map_or(0, |row| row.shard), operation: Some(operation), ..Default::default() }
+        let shard = row.filter(|row| row.replicas[0].node == member)?.shard;
+        Some(v1::Op { id, shard, operation: Some(operation), ..Default::default() })
     };
-    let mut all: Vec<_> = (0..keys - keys % BATCH_OPERATIONS as u64).map(operation).collect();
+    let mut all: Vec<_> = (0..keys).filter_map(operation).collect();
     fastrand::Rng::with_seed(1).shuffle(&mut all);
-    all.chunks(BATCH_OPERATIONS).map(|ops| v1::BatchRequest { ops: ops.to_vec() }.encode_to_vec().into()).collect()
+    all.chunks_exact(BATCH_OPERATIONS)
+        .map(|ops| v1::BatchRequest { ops: ops.to_vec() }.encode_to_vec().into())
+        .collect()
 }
 
-async fn measure(node: &System, messages: Vec<Bytes>, secs: u64) -> Result<Run, String> {
-    let (messages, answered, mut load) = (Arc::new(messages), Arc::new(AtomicU64::new(0)), JoinSet::new());
-    for number in 0..CONNECTIONS {
-        let (requests, mut answers, _) = connect(&node.addresses[0]).await?;
-        let (messages, answered) = (Arc::clone(&messages), Arc::clone(&answered));
+async fn measure(node: &System, map: &v1::ShardMap, is_put: bool, args: &Args) -> Result<Run, String> {
+    let (answered, mut load) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let members: Vec<_> =
+        map.nodes.iter().map(|it| (&it.client_address, messages(map, it.node, args.keys, is_put))).collect();
+    for (number, (address, messages)) in members.iter().cycle().take(CONNECTIONS.max(members.len())).enumerate() {
+        let (requests, mut answers, _) = connect(address).await?;
+        let (messages, answered) = (messages.clone(), Arc::clone(&answered));
         load.spawn(async move {
             let mut outstanding = 0;
             for batch in messages.iter().cycle().skip(number * messages.len() / CONNECTIONS) {
@@ -189,7 +199,7 @@ async fn measure(node: &System, messages: Vec<Bytes>, secs: u64) -> Result<Run, 
     };
     sleep(WARM_UP).await;
     let (began, count, used) = read()?;
-    sleep(Duration::from_secs(secs)).await;
+    sleep(Duration::from_secs(args.secs)).await;
     let (ended, count_now, used_now) = read()?;
     if let Some(failed) = load.try_join_next() {
         failed.map_err(|error| error.to_string())??;

@@ -1,0 +1,64 @@
+//! The nodes of a layout by the machines that they run on.
+
+use std::collections::BTreeMap;
+
+use kv_core::types::NodeId;
+
+use super::layout::{Layout, Node, Standing};
+
+impl Layout {
+    /// One node for each host, ascending by id: its first member, with the sums of all its members and the worst of their
+    /// conditions. They share a disk, so the least free space counts.
+    #[must_use]
+    pub fn hosts(&self) -> Vec<Node> {
+        let mut hosts = BTreeMap::<NodeId, Node>::new();
+        for node in &self.nodes {
+            hosts.entry(node.host).and_modify(|host| host.add(node)).or_insert_with(|| node.clone());
+        }
+        hosts.into_values().collect()
+    }
+
+    /// The members that an id stands for: all of its host for a first member, and otherwise that one alone.
+    #[must_use]
+    pub fn members_of(&self, id: NodeId) -> Vec<NodeId> {
+        self.nodes.iter().filter(|node| node.node == id || node.host == id).map(|node| node.node).collect()
+    }
+
+    /// The host of a node.
+    #[must_use]
+    pub fn host_of(&self, node: NodeId) -> NodeId {
+        self.node(node).map_or(node, |node| node.host)
+    }
+
+    /// The number of hosts that take replicas.
+    #[must_use]
+    pub fn active_hosts(&self) -> usize {
+        self.nodes.iter().filter(|node| node.node == node.host && node.standing.takes_replicas()).count()
+    }
+
+    /// Whether one of `others` is on the host of a node.
+    pub(crate) fn shares_host(&self, node: &Node, others: &[NodeId]) -> bool {
+        others.iter().any(|other| self.host_of(*other) == node.host)
+    }
+}
+
+impl Node {
+    fn add(&mut self, member: &Self) {
+        self.weight = self.weight.saturating_add(member.weight);
+        self.replicas += member.replicas;
+        self.leads += member.leads;
+        self.data_bytes = self.data_bytes.map(|bytes| bytes.saturating_add(member.data_bytes.unwrap_or(0)));
+        self.room_bytes = self.room_bytes.into_iter().chain(member.room_bytes).min();
+        self.is_unreachable |= member.is_unreachable;
+        if (self.standing, member.standing) == (Standing::Active, Standing::Filling) {
+            self.standing = Standing::Filling;
+        }
+        if let Ok(all) = &mut self.report {
+            all.ready &= member.report.as_ref().is_ok_and(|report| report.ready);
+            if let Ok(report) = &member.report {
+                all.log_bytes = all.log_bytes.saturating_add(report.log_bytes);
+                all.disk_free_bytes = all.disk_free_bytes.min(report.disk_free_bytes);
+            }
+        }
+    }
+}

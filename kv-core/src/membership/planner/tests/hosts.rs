@@ -1,0 +1,158 @@
+//! Hosts with several members, and the number of partners.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::{
+    membership::founding::{Placement, tests::zoned},
+    model::{command::NotChanged, level::Level},
+};
+
+impl Cluster {
+    fn add_members(&mut self, host: NodeId, count: usize) {
+        (0..count).for_each(|_| assert!(matches!(self.ask_to_join("", 1, Some(host)), ClusterOutcome::Joined(_))));
+    }
+
+    /// Three hosts with 48 shards, and with so many members each.
+    fn of_three_hosts(members: usize) -> Self {
+        let mut cluster = Self::new(3, 48, 3);
+        (1..=3).for_each(|host| cluster.add_members(NodeId(host), members - 1));
+        cluster.settle();
+        cluster
+    }
+
+    /// The most partners of a node.
+    fn partners(&self) -> usize {
+        let map = self.map();
+        let of =
+            |node| map.shards[1..].iter().filter(move |row| row.replica_on(node).is_some()).flat_map(ShardRow::nodes);
+        map.nodes.iter().map(|node| BTreeSet::from_iter(of(node.node)).len()).max().unwrap() - 1
+    }
+
+    /// The numbers of replicas that occur among the nodes.
+    fn held(&self) -> BTreeSet<usize> {
+        self.map().nodes.iter().map(|node| self.replicas(node.node)).collect()
+    }
+}
+
+#[test]
+fn a_founding_makes_disjoint_triples() {
+    let plain = |nodes| FoundingRecord { placement: Placement::ByZones, ..record(nodes, 48, 3) };
+    for (record, partners) in
+        [(plain(12), 2), (plain(7), 3), (zoned("abccbaaabbcc", 48, 3), 2), (zoned("aaaabbbbc", 48, 3), 8)]
+    {
+        let mut cluster = Cluster::founded(&record);
+        cluster.settle();
+        assert_eq!((cluster.partners(), cluster.moved), (partners, 0), "{record:?}");
+    }
+    assert_eq!(Cluster::founded(&plain(12)).held(), [12].into());
+    let uneven = Cluster::founded(&zoned("aaccabb", 6, 3));
+    assert_eq!([1, 2, 5].map(|node| uneven.replicas(NodeId(node))), [2; 3], "balance comes before groups");
+}
+
+#[test]
+fn the_members_of_three_hosts_form_triples_whenever_they_come() {
+    let at_once = Cluster::of_three_hosts(4);
+    let mut in_turn = Cluster::of_three_hosts(1);
+    for host in 1..=3 {
+        in_turn.add_members(NodeId(host), 3);
+        in_turn.settle();
+    }
+    for cluster in [at_once, in_turn] {
+        assert_eq!((cluster.partners(), cluster.held(), cluster.moved), (2, [12].into(), 3 * 36));
+        assert!((1..=12).all(|node| cluster.preferred(NodeId(node)) == 4));
+        assert_eq!(cluster.map().shards[0].replicas.len(), 3, "the meta shard counts hosts");
+    }
+}
+
+#[test]
+fn a_single_host_spreads_its_only_copies() {
+    for replication in [1, 3] {
+        let mut cluster = Cluster::new(1, 12, replication);
+        cluster.add_members(NodeId(1), 2);
+        cluster.settle();
+        assert_eq!(cluster.held(), [4].into());
+    }
+}
+
+#[test]
+fn a_host_joins_drains_and_leaves_as_one() {
+    let mut cluster = Cluster { moved: 0, ..Cluster::of_three_hosts(4) };
+    let host = cluster.join(1);
+    cluster.add_members(host, 3);
+    cluster.settle();
+    assert_eq!((cluster.partners(), cluster.held(), cluster.moved), (3, [9].into(), 36));
+    cluster.stand(2, Standing::Draining);
+    cluster.add_members(NodeId(2), 1);
+    cluster.settle();
+    assert_eq!((cluster.partners(), cluster.held()), (2, [0, 12].into()));
+    cluster.stand(2, Standing::Leaving);
+    let early = ClusterCommand::Stand { node: NodeId(2), standing: Standing::Removed };
+    assert_eq!(cluster.meta.apply(&early), ClusterOutcome::NotChanged(NotChanged::HoldsReplicas(NodeId(2))));
+    cluster.settle();
+    assert_eq!((cluster.map().nodes.len(), cluster.map().members.hosts.0.len()), (12, 9));
+    assert_eq!(cluster.ask_to_join("", 1, Some(NodeId(2))), ClusterOutcome::NotChanged(NotChanged::NoNode(NodeId(2))));
+}
+
+#[test]
+fn a_further_member_leaves_alone() {
+    let mut cluster = Cluster::of_three_hosts(4);
+    cluster.stand(6, Standing::Leaving);
+    cluster.stand(1, Standing::Draining);
+    cluster.stand(1, Standing::Active);
+    cluster.settle();
+    assert_eq!((cluster.map().nodes.len(), cluster.held()), (11, [12, 16].into()));
+    cluster.stand(9, Standing::Leaving);
+    cluster.settle();
+    assert_eq!((cluster.map().nodes.len(), cluster.held()), (10, [12, 16].into()));
+}
+
+#[test]
+fn two_votes_on_a_host_are_refused_and_so_is_a_further_member_below_the_level() {
+    let mut cluster = Cluster::of_three_hosts(2);
+    let row = cluster.map().shards[1].clone();
+    let plan = ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: [1, 2, 4].map(NodeId).into() };
+    assert_eq!(cluster.meta.apply(&plan), ClusterOutcome::NotChanged(NotChanged::Impossible));
+    cluster.meta.level = Level::MEMBERS;
+    assert_eq!(cluster.ask_to_join("", 1, Some(NodeId(1))), ClusterOutcome::NotChanged(NotChanged::Level));
+}
+
+#[test]
+fn the_limit_of_members_rises_with_the_level() {
+    let mut cluster = Cluster::new(1, 1, 1);
+    for (level, members) in [(Level::MEMBERS, 100), (Level::GENERATIONS, 1_024)] {
+        cluster.meta.level = level;
+        while cluster.ask_to_join("", 1, None) != ClusterOutcome::NotChanged(NotChanged::TooMany) {}
+        assert_eq!(cluster.map().nodes.len(), members);
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    /// The meta shard refuses a plan with two votes on a host, and `settle` fails on a refusal.
+    #[test]
+    fn any_changes_of_hosts_end_with_each_shard_in_three_zones(
+        changes in prop::collection::vec((0_usize..4, any::<prop::sample::Index>(), any::<bool>()), 1..12),
+    ) {
+        let mut cluster = Cluster::founded(&zoned("abc", 24, 3));
+        for (kind, index, settles) in changes {
+            let map = cluster.map();
+            let node = index.get(&map.nodes).node;
+            match kind {
+                0 => _ = cluster.join_in(["a", "b", "c"][index.index(3)], 1),
+                2 if node.0 > 3 => cluster.stand(node.0, Standing::Draining),
+                3 if node.0 > 3 => cluster.stand(node.0, Standing::Leaving),
+                _ => cluster.add_members(map.members.hosts.of(node), 2),
+            }
+            // Otherwise the next change meets plans that are under way.
+            if settles { cluster.settle() } else { cluster.commands().iter().for_each(|order| cluster.plan(order)) }
+        }
+        cluster.settle();
+        let map = cluster.map();
+        for nodes in map.shards.iter().map(ShardRow::nodes) {
+            let zones = BTreeSet::from_iter(nodes.iter().map(|node| &map.node(map.members.hosts.of(*node)).unwrap().zone));
+            prop_assert!(zones.len() == 3 && nodes.iter().all(|node| map.members.standing(*node) == Standing::Active), "{:?}", map);
+        }
+    }
+}

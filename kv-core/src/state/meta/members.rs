@@ -1,0 +1,187 @@
+//! Admits nodes, and changes their standings.
+//!
+//! Invariant: the first member of a host is removed last, since its process runs the others.
+
+use std::collections::BTreeMap;
+
+use super::{Changes, ClusterState, KIND_HOST, KIND_REMOVED, KIND_STANDING, key};
+use crate::model::{
+    codec::put_varint,
+    command::{Newcomer, NotChanged},
+    level::Level,
+    shard_map::{NodeDescription, Standing},
+    types::{MapVersion, NodeId},
+};
+
+impl ClusterState {
+    pub(super) fn join(
+        &mut self,
+        newcomer: &Newcomer,
+        level: Level,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Result<NodeDescription, NotChanged> {
+        if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
+            return match self.standing(known.node) {
+                Standing::Removed => Err(NotChanged::WasRemoved(known.node)),
+                _ => Ok(known.clone()),
+            };
+        }
+        let is_in_use = |node: &&NodeDescription| {
+            let goes = matches!(self.standing(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
+            !goes && node.peer_address == newcomer.peer_address
+        };
+        if let Some(known) = nodes.values().find(is_in_use) {
+            return Err(NotChanged::AddressInUse(known.node));
+        }
+        if nodes.keys().filter(|node| self.standing(**node) != Standing::Removed).count() >= level.members_max() {
+            return Err(NotChanged::TooMany);
+        }
+        let standing = newcomer.host.map_or(Ok(Standing::Filling), |host| self.standing_on(host, level, nodes))?;
+        self.last_node = self.last_node.next();
+        changes.push(self.counters());
+        self.note_standing(self.last_node, standing, changes);
+        if let Some(host) = newcomer.host {
+            self.note_host(self.last_node, host, changes);
+            // Those that give replicas to the new member may give it all their leaderships, and need their share again.
+            self.refill(host, changes);
+        }
+        Ok(NodeDescription {
+            node: self.last_node,
+            incarnation: newcomer.incarnation,
+            peer_address: newcomer.peer_address.clone(),
+            client_address: newcomer.client_address.clone(),
+            zone: newcomer.zone.clone(),
+            weight: newcomer.weight.max(1),
+        })
+    }
+
+    /// Has the members of a host divide its replicas and leaderships anew.
+    fn refill(&mut self, host: NodeId, changes: &mut Changes) {
+        for member in self.hosts.members(host) {
+            if self.standing(member) == Standing::Active {
+                self.note_standing(member, Standing::Filling, changes);
+            }
+        }
+    }
+
+    /// The standing with which a further member of this host begins.
+    fn standing_on(
+        &self,
+        host: NodeId,
+        level: Level,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+    ) -> Result<Standing, NotChanged> {
+        match self.standing(host) {
+            _ if level < Level::GENERATIONS => Err(NotChanged::Level),
+            _ if !nodes.contains_key(&host) || self.hosts.of(host) != host => Err(NotChanged::NoNode(host)),
+            Standing::Removed => Err(NotChanged::NoNode(host)),
+            going @ (Standing::Draining | Standing::Leaving) => Ok(going),
+            Standing::Active | Standing::Filling | Standing::Dead => Ok(Standing::Filling),
+        }
+    }
+
+    /// Changes the standing of a node. An operator's command for a first member holds for its whole host.
+    pub(super) fn stand_all(
+        &mut self,
+        node: NodeId,
+        standing: Standing,
+        (level, version): (Level, MapVersion),
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Result<(), NotChanged> {
+        let host = self.hosts.of(node);
+        let (host_leaves, was_member) =
+            (self.standing(host) == Standing::Leaving, self.standing(node) != Standing::Removed);
+        let members = match standing {
+            Standing::Dead | Standing::Removed => vec![node],
+            // One member can't stay on a host that goes, so this takes the host's removal or drain back.
+            _ if is_taken_back(self.standing(host), standing) => self.hosts.members(host),
+            _ => self.hosts.members(node),
+        };
+        for member in members {
+            let before = self.standing(member);
+            // The removal of a single member outlasts a drain of its host.
+            if before == Standing::Leaving && member != node && !host_leaves {
+                continue;
+            }
+            self.stand(member, standing, nodes, changes)?;
+            if level >= Level::GENERATIONS && is_taken_back(before, self.standing(member)) {
+                self.withdraw_plans(member, version, nodes, changes);
+            }
+        }
+        if was_member && host != node && self.standing(node) == Standing::Removed {
+            self.refill(host, changes);
+        }
+        Ok(())
+    }
+
+    fn stand(
+        &mut self,
+        node: NodeId,
+        standing: Standing,
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) -> Result<(), NotChanged> {
+        let present = self.standing(node);
+        if present == standing || (present.takes_replicas() && standing.takes_replicas()) {
+            return Ok(());
+        }
+        if !nodes.contains_key(&node) || present == Standing::Removed {
+            return Err(NotChanged::NoNode(node));
+        }
+        // An operator's command stands above what the cluster has noticed by itself.
+        if standing == Standing::Dead && !present.takes_replicas() {
+            return Ok(());
+        }
+        // The leader that proposed this may not have known of the operator's last command.
+        if standing == Standing::Removed && present != Standing::Leaving {
+            return Ok(());
+        }
+        if standing == Standing::Removed {
+            if self.rows.values().any(|row| row.names(node)) || self.hosts.members(node).len() > 1 {
+                return Err(NotChanged::HoldsReplicas(node));
+            }
+            let gone: Vec<_> =
+                self.removed.iter().filter(|(_, at)| **at == node).map(|(replica, _)| *replica).collect();
+            for replica in gone {
+                self.removed.remove(&replica);
+                changes.push((key(KIND_REMOVED, replica.0), None));
+            }
+        }
+        // The node was emptied, or began to be.
+        let standing = if standing == Standing::Active { Standing::Filling } else { standing };
+        self.note_standing(node, standing, changes);
+        Ok(())
+    }
+
+    pub(super) fn note_standing(&mut self, node: NodeId, standing: Standing, changes: &mut Changes) {
+        let record = match standing {
+            Standing::Active => {
+                self.standings.remove(&node);
+                None
+            }
+            _ => {
+                self.standings.insert(node, standing);
+                Some(vec![standing as u8])
+            }
+        };
+        changes.push((key(KIND_STANDING, node.0), record));
+        if standing == Standing::Removed && self.hosts.0.remove(&node).is_some() {
+            changes.push((key(KIND_HOST, node.0), None));
+        }
+    }
+
+    pub(super) fn note_host(&mut self, member: NodeId, host: NodeId, changes: &mut Changes) {
+        self.hosts.0.insert(member, host);
+        let mut record = Vec::new();
+        put_varint(&mut record, host.0);
+        changes.push((key(KIND_HOST, member.0), Some(record)));
+    }
+}
+
+/// Whether a change of a node's standing takes a removal or a drain back.
+fn is_taken_back(before: Standing, after: Standing) -> bool {
+    use Standing::{Active, Draining, Filling, Leaving};
+    matches!((before, after), (Leaving, Draining | Filling | Active) | (Draining, Filling | Active))
+}

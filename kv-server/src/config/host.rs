@@ -1,0 +1,124 @@
+//! Derives the configuration of each member from that of its host.
+
+use std::{collections::BTreeMap, net::TcpListener};
+
+use kv_core::types::NodeId;
+
+use super::{
+    Config, Listeners,
+    memory_budget::{MEMORY_BYTES_LEAST, budget_bytes},
+};
+use crate::{
+    disk::{HOST_MEMBERS_MAX, member_directory, stored_members},
+    support::stop::{Failure, Trouble},
+};
+
+/// A member that is ready to start.
+pub(crate) struct BoundMember {
+    /// It counts from 1.
+    pub(crate) number: u16,
+    pub(crate) config: Config,
+    pub(crate) listeners: Listeners,
+}
+
+impl BoundMember {
+    fn new(number: u16, mut config: Config) -> Result<Self, Failure> {
+        let listeners = Listeners::bind(&config)?;
+        config.peer_address =
+            announced(config.own_address(), config.peer_listen.as_deref(), &listeners.peer).or(config.peer_address);
+        config.client_address =
+            announced(config.client_address.as_deref(), Some(&config.client_listen), &listeners.client)
+                .or(config.client_address);
+        Ok(Self { number, config, listeners })
+    }
+}
+
+/// Binds the ports of so many members, and of all others that have a directory: those may hold replicas.
+pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>, Failure> {
+    host.check()?;
+    if !(1..=HOST_MEMBERS_MAX).contains(&count) {
+        return Err(mistake(format!("{count} members can't work; it can be 1 to {HOST_MEMBERS_MAX}")));
+    }
+    let further: Vec<_> = (2..=count).chain(stored_members(&host.data).filter(|number| *number > count)).collect();
+    let first = divided(host, 1 + further.len())?;
+    let mut members = vec![BoundMember::new(1, first)?];
+    for number in further {
+        let bound = BoundMember::new(number, of_further(&members[0].config, number)?);
+        members.push(bound.map_err(|failure| Failure {
+            message: format!("member {number} takes the ports {} above the first: {failure}", number - 1),
+            ..failure
+        })?);
+    }
+    Ok(members)
+}
+
+/// Gives each member an equal part of the memory.
+fn divided(host: Config, count: usize) -> Result<Config, Failure> {
+    let bytes = host.memory_bytes.unwrap_or_else(|| budget_bytes(1));
+    if bytes / count < MEMORY_BYTES_LEAST {
+        return Err(mistake(format!(
+            "{count} members need {MEMORY_BYTES_LEAST} bytes of memory each, and the budget is {bytes}; raise --memory-bytes"
+        )));
+    }
+    Ok(Config { memory_bytes: Some(bytes / count), ..host })
+}
+
+/// A further member joins, and leaves the HTTP port to the first.
+fn of_further(first: &Config, number: u16) -> Result<Config, Failure> {
+    let shift = |address: &str| shifted(address, number - 1);
+    let own = first.own_address().unwrap_or_default();
+    Ok(Config {
+        node: NodeId(0),
+        members: BTreeMap::new(),
+        peers: Vec::new(),
+        join: [vec![own.to_owned()], first.contacts(), first.peers.clone()].concat(),
+        peer_address: Some(shift(own)?),
+        peer_listen: first.peer_listen.as_deref().map(shift).transpose()?,
+        client_listen: shift(&first.client_listen)?,
+        client_address: first.client_address.as_deref().map(shift).transpose()?,
+        http_listen: None,
+        http_data: false,
+        ui: false,
+        ui_write: false,
+        http_hosts: Vec::new(),
+        http_origins: Vec::new(),
+        data: member_directory(&first.data, number),
+        ..first.clone()
+    })
+}
+
+/// The address with a higher port. Port 0, which stands for any, stays.
+fn shifted(address: &str, by: u16) -> Result<String, Failure> {
+    let shifted = address.rsplit_once(':').and_then(|(host, port)| match port.parse::<u16>().ok()? {
+        0 => Some(address.to_owned()),
+        port => Some(format!("{host}:{}", port.checked_add(by)?)),
+    });
+    shifted
+        .ok_or_else(|| mistake(format!("`{address}` has no port {by} above it for a further member; give a lower one")))
+}
+
+/// The address for others with the port that the system has chosen; `None` unless it was to choose.
+fn announced(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
+    let chosen = listen?.ends_with(":0").then(|| listener.local_addr().ok())??;
+    Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))
+}
+
+fn mistake(message: String) -> Failure {
+    Failure::new(Trouble::Configuration, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_further_member_has_the_next_ports_and_a_part_of_the_memory() {
+        let mut host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
+        (host.client_listen, host.memory_bytes) = ("0.0.0.0:7101".to_owned(), Some(3 << 30));
+        let third = of_further(&divided(host.clone(), 3).unwrap(), 3).unwrap();
+        assert_eq!((third.own_address(), &*third.client_listen), (Some("[::1]:7203"), "0.0.0.0:7103"));
+        assert_eq!((third.check(), third.memory_bytes, third.data), (Ok(()), Some(1 << 30), "data/member-3".into()));
+        assert!(divided(host.clone(), 25).is_err() && shifted("a:65535", 1).is_err());
+        assert!([0, 65].into_iter().all(|count| bind_members(host.clone(), count).is_err()));
+    }
+}

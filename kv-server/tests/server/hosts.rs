@@ -1,0 +1,128 @@
+//! Hosts with several members.
+
+use std::{fs, time::Duration};
+
+use kv_client::{
+    Client, NodeId,
+    admin::{Layout, Standing},
+};
+use kv_server::{
+    Config, Ending, Host, Server, Trouble,
+    recovery::LeftCluster,
+    testing::{TestCluster, until},
+};
+
+use crate::support::{http_get_at, read_all, until_layout, write_all};
+
+const PATIENCE: Duration = Duration::from_secs(240);
+const HOST: NodeId = NodeId(3);
+
+/// Three nodes with TLS, users and some keys. The third has stopped, and is to go on as a host with this configuration.
+async fn cluster() -> (TestCluster, Client, Config) {
+    let mut last = None;
+    let start = TestCluster::start_secure_with(3, None, |config| {
+        (config.shards, config.settings.shards_per_node) = (6, 0);
+        last = Some(config.clone());
+    });
+    let mut cluster = start.await.unwrap();
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    write_all(&client, 0..30).await;
+    cluster.kill(HOST.0).unwrap();
+    (cluster, client, on_any_ports(last.unwrap()))
+}
+
+fn on_any_ports(config: Config) -> Config {
+    let any = "127.0.0.1:0".to_owned();
+    Config { peer_listen: Some(any.clone()), client_listen: any, memory_bytes: None, ..config }
+}
+
+/// Waits until a host has so many members, each with its share of six shards.
+async fn until_filled(client: &Client, host: NodeId, members: usize) -> Layout {
+    until_layout(&client.admin(), |layout| {
+        let own = layout.nodes.iter().filter(|node| node.host == host);
+        let is_filled = own
+            .clone()
+            .all(|node| node.report.is_ok() && node.standing == Standing::Active && node.replicas >= 6 / members);
+        is_filled && own.count() == members
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
+    let (mut cluster, client, config) = cluster().await;
+    let (admin, host) = (client.admin(), Host::start(config.clone(), 3).unwrap());
+    let layout = until_filled(&client, HOST, 3).await;
+    assert_eq!(Vec::from_iter(layout.hosts().iter().map(|host| host.replicas)), [7; 3]);
+    let further = layout.members_of(HOST)[1];
+    let refusal = admin.set_replicas(layout.shards[1].shard, [NodeId(1), HOST, further]).await.unwrap_err();
+    assert!(refusal.message().contains("one on each host"), "{refusal}");
+
+    cluster.kill(1).unwrap();
+    until(async || client.detailed_status().await.unwrap().shards_that_need(further).len() == 7).await;
+    cluster.restart(1).unwrap();
+
+    tokio::select! {
+        ending = host.ended() => panic!("the host has ended with its member: {ending:?}"),
+        () = async {
+            assert!(admin.remove([further]).wait(PATIENCE).await.unwrap().is_done());
+            until(async || host.members().count() == 2).await;
+            read_all(&client, 0..30).await;
+        } => {}
+    }
+    drop(host);
+    // The member that holds replicas starts unasked, and the removed one stays out.
+    let host = Host::start(config, 1).unwrap();
+    until(async || host.members().map(Server::unready).eq([None, None])).await;
+
+    cluster.join().await.unwrap();
+    assert!(admin.remove([HOST]).wait(PATIENCE).await.unwrap().is_done());
+    assert!(matches!(host.ended().await, Ending::Failed(failure) if failure.message.contains("removed")));
+    assert_eq!(admin.nodes().await.unwrap().len(), 3);
+    read_all(&client, 0..30).await;
+}
+
+#[tokio::test]
+async fn members_share_the_http_port_and_the_directory_and_end_together() {
+    let directory = tempfile::tempdir().unwrap();
+    let alone = Config::new(NodeId(1), [(NodeId(1), "127.0.0.1:1".to_owned())].into(), directory.path());
+    let config =
+        Config { shards: 6, replication: 1, http_listen: Some("127.0.0.1:0".to_owned()), ..on_any_ports(alone) };
+    let connect = async |host: &Host| {
+        let endpoints = [host.first().addresses().client.to_string()];
+        Client::builder().endpoints(endpoints).deadline(PATIENCE).connect().await.unwrap()
+    };
+    let host = Host::start(config.clone(), 2).unwrap();
+    let (client, http) = (connect(&host).await, host.first().addresses());
+    write_all(&client, 0..30).await;
+    until_filled(&client, NodeId(1), 2).await;
+    until(async || {
+        let text = http_get_at(http, "/metrics").await;
+        ["# TYPE kv_ready ", "kv_ready{member=\"1\"} 1", "kv_ready{member=\"2\"} 1"]
+            .iter()
+            .all(|line| text.matches(line).count() == 1)
+    })
+    .await;
+    let further = host.members().last().unwrap();
+    further.announce_shutdown();
+    assert!(http_get_at(http, "/ready").await.contains("member 2: the node stops"));
+    further.kill();
+    assert_eq!(host.ended().await, Ending::Kill);
+
+    let left = LeftCluster::read(&[directory.path().to_owned()], |_| {}).unwrap();
+    assert_eq!((left.nodes().count(), left.recovery().lost.len()), (2, 0));
+    left.carry_out().unwrap();
+    let host = Host::start(config.clone(), 2).unwrap();
+    read_all(&connect(&host).await, 0..30).await;
+    drop(host);
+
+    // Elsewhere the cluster would not know with which nodes the member fails.
+    let other = tempfile::tempdir().unwrap();
+    let moved = other.path().join("member-2");
+    fs::rename(directory.path().join("member-2"), &moved).unwrap();
+    let by_itself = on_any_ports(Config::joining(vec!["127.0.0.1:1".to_owned()], "127.0.0.1:2", moved));
+    for config in [by_itself, Config { data: other.path().to_owned(), ..config }] {
+        let failure = Host::start(config, 1).unwrap_err();
+        assert!(failure.trouble == Trouble::DataDirectory && failure.message.contains("on host 1"), "{failure}");
+    }
+}

@@ -1,0 +1,38 @@
+//! A host with several members.
+
+use kv_core::{
+    command::ClusterCommand,
+    io::Operation,
+    types::{META_SHARD, NodeId},
+};
+
+use super::stage::{Reached, SECOND, SHARD, Stage};
+use crate::simulator::{plan::Plan, world::World};
+
+pub(super) fn three_members(plan: &mut Plan) {
+    (plan.shards, plan.members.joins, plan.members.hosted) = (6, 2, 2);
+    (plan.settings.silence_ticks, plan.settings.shards_per_node) = (20, 0);
+}
+
+/// An operator tries to put a whole shard on the host. Then it fails, with three of eight nodes.
+pub(super) fn host_is_lost(stage: &mut Stage) -> Reached {
+    let holds = |world: &World, node: &usize| {
+        world.membership.map.shards.iter().any(|row| row.replica_on(NodeId(*node as u64 + 1)).is_some())
+    };
+    (0..2).for_each(|joiner| stage.world.ask_to_join(joiner));
+    stage.until("the members are filled", |world| {
+        [6, 7].iter().all(|node| holds(world, node)) && world.membership.map.members.standings.is_empty()
+    })?;
+    let host = stage.world.host_with(6);
+    let epoch = stage.world.membership.map.row(SHARD).ok_or("the shard is on the map")?.epoch;
+    let nodes = host.iter().map(|node| NodeId(*node as u64 + 1)).collect();
+    let leader = stage.world.leader_of(META_SHARD).ok_or("the meta shard has a leader")?;
+    let plan = ClusterCommand::Plan { shard: SHARD, epoch, nodes };
+    stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(plan)));
+    stage.pass(5 * SECOND);
+    host.iter().for_each(|node| stage.lose(*node));
+    if !stage.within(60 * SECOND, |world| !host.iter().any(|node| holds(world, node))) {
+        stage.world.fail("a lost host is repaired", format!("{:?}", stage.world.membership.map));
+    }
+    Ok(())
+}
