@@ -4,6 +4,8 @@ imagePullSecrets: []
 
 # At least 3. Before you lower it, remove the last nodes with `kv node remove`.
 replicas: 3
+# Members in each pod. Give each 1.5 to 2 CPUs, and 2Gi.
+members: 1
 # After the first start, the id from `kv status`. Emptied nodes then never found a new cluster.
 clusterId: ""
 clusterDomain: cluster.local

@@ -24,3 +24,7 @@ spec:
     - {name: client, port: 7101}
     - {name: peer, port: 7201}
     - {name: http, port: 7301}
+    {{- range untilStep 1 (int .Values.members) 1 }}
+    - {name: client-{{ add1 . }}, port: {{ add 7101 . }}}
+    - {name: peer-{{ add1 . }}, port: {{ add 7201 . }}}
+    {{- end }}

@@ -46,6 +46,7 @@ spec:
             - {name: KV_PEERS, value: {{ include "kv.founders" (dict "root" . "port" 7201) | quote }}}
             - {name: KV_PEER, value: "{{ $host }}:7201"}
             - {name: KV_CLIENT_ADDRESS, value: "{{ $host }}:7101"}
+            - {name: KV_MEMBERS, value: {{ quote .Values.members }}}
             - {name: KV_STOP_DELAY_MS, value: "{{ mul .Values.stop.delaySeconds 1000 }}"}
             - {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
             {{- with .Values.clusterId }}
