@@ -22,6 +22,7 @@ pub(crate) enum Driver {
         connection: MultiplexedConnection,
         /// Puts wait until this number of replicas has synced the write. `WAITAOF` is in the same message.
         replicas: u32,
+        is_alone: bool,
     },
 }
 
@@ -41,8 +42,8 @@ impl Target for Driver {
                 let answer = client.clone().put(request).await;
                 answer.map(|_| ()).map_err(|status| format!("{:?}", status.code()))
             }
-            Self::Redis { connection, replicas } => {
-                let put = redis_put(connection.clone(), *replicas, key, value).await;
+            Self::Redis { connection, replicas, is_alone } => {
+                let put = redis_put(connection.clone(), *replicas, *is_alone, key, value).await;
                 put.map_err(|error| error.category().to_owned())
             }
         }
@@ -77,6 +78,7 @@ const WAIT_MS: u32 = 5_000;
 async fn redis_put(
     mut connection: MultiplexedConnection,
     replicas: u32,
+    is_alone: bool,
     key: &str,
     value: &Bytes,
 ) -> Result<(), redis::RedisError> {
@@ -84,7 +86,12 @@ async fn redis_put(
         return redis::cmd("SET").arg(key).arg(value.as_ref()).query_async(&mut connection).await;
     }
     let mut pipe = redis::pipe();
-    pipe.cmd("SET").arg(key).arg(value.as_ref()).ignore().cmd("WAITAOF").arg(1).arg(replicas).arg(WAIT_MS);
+    pipe.cmd("SET").arg(key).arg(value.as_ref()).ignore();
+    if is_alone {
+        // A replica answers before it syncs, and then once a second. Without other callers, only a second question finds the sync.
+        pipe.cmd("WAIT").arg(replicas).arg(WAIT_MS).ignore();
+    }
+    pipe.cmd("WAITAOF").arg(1).arg(replicas).arg(WAIT_MS);
     let ((_, reached),): ((u32, u32),) = pipe.query_async(&mut connection).await?;
     match reached >= replicas {
         true => Ok(()),

@@ -18,7 +18,7 @@ use crate::{measure, options::Args, systems};
 /// The results of the running measurement. They stay here if it fails.
 const UNFINISHED: &str = "target/benchmarks.jsonl";
 
-/// The arguments of `peers` for each step. Together they take about ten minutes.
+/// The arguments of `peers` for each step. Together they take about fifteen minutes.
 const STEPS: [&str; 13] = [
     "--systems kv,kv-unary,etcd,redis-wait --workloads put-1,put-64,put-256 --repeat 3 --secs 2",
     "--systems kv,kv-lease,kv-unary,etcd,redis --workloads get-1,get-64,get-256 --repeat 3 --secs 1",

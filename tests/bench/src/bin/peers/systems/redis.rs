@@ -37,9 +37,12 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
 pub(super) async fn drivers(system: &System, connections: usize, replicas: u32) -> Result<Vec<Driver>, String> {
     let client = redis::Client::open(system.addresses[0].as_str()).map_err(|error| error.to_string())?;
     let mut drivers = Vec::new();
+    // The last put of a run can wait a second for a replica's report, which is longer than the default.
+    let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(std::time::Duration::from_secs(10)));
     for _ in 0..connections {
-        let connection = client.get_multiplexed_async_connection().await.map_err(|error| error.to_string())?;
-        drivers.push(Driver::Redis { connection, replicas });
+        let connection =
+            client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| error.to_string())?;
+        drivers.push(Driver::Redis { connection, replicas, is_alone: connections == 1 });
     }
     Ok(drivers)
 }
