@@ -15,7 +15,7 @@ pub(crate) mod view;
 use std::{panic::AssertUnwindSafe, sync::Arc};
 
 use futures_util::FutureExt;
-use kv_core::{cluster_settings::ClusterSettings, level::Level, types::NodeId};
+use kv_core::{cluster_settings::ClusterSettings, types::NodeId};
 use tokio::sync::watch;
 
 use self::{
@@ -104,12 +104,10 @@ impl Shared {
         self.host.started().skip(1).filter(|member| !member.stop.is_retired())
     }
 
-    /// Why this first member or a further one is not ready; `None` if all are. Until the cluster has the level for further
-    /// members, these don't count: they wait for the upgrade of other hosts, which waits for this one.
+    /// Why this first member or a further one is not ready; `None` if all are.
     pub(crate) fn host_unready(&self) -> Option<String> {
-        let has_level = self.view.map().is_some_and(|map| map.map().members.level >= Level::GENERATIONS);
-        let of_further = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready()?) {
-            (NodeId(0), reason) => has_level.then(|| format!("a new member: {reason}")),
+        let of_further = |it: Arc<Self>| match (it.identity.node(), it.lifecycle.unready_for_host()?) {
+            (NodeId(0), reason) => Some(format!("a new member: {reason}")),
             (member, reason) => Some(format!("member {member}: {reason}")),
         };
         let starts = || (!self.host.has_started()).then(|| "further members are starting".to_owned());

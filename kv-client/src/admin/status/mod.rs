@@ -144,6 +144,8 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
             && there.status.node == node.0
             && there.status.cluster == cluster.routing.cluster().0.to_be_bytes()[..]
         {
+            cluster.routing.node_failed_at(node, &address);
+            cluster.routing.node_answered_at(node, &announced);
             return (node, Asked { address: announced, answer: Ok(there), is_denied: false });
         }
         (node, Asked { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })

@@ -137,7 +137,10 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 && row.nodes().iter().any(gives)
         };
         let (((is_in_slice, _), ..), row, nodes) = best?;
-        (is_in_slice || !map.shards.iter().any(is_awaited)).then_some((row, nodes))
+        // Slices are uneven only until all their shards have split.
+        let splits_are_due =
+            !map.members.awaits_acceptance && map.shards.len() <= self.situation.planner_input.shards_min;
+        (is_in_slice || !(splits_are_due || map.shards.iter().any(is_awaited))).then_some((row, nodes))
     }
 
     /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold

@@ -18,7 +18,7 @@ use crate::model::{
 
 pub(super) struct Partners<'a> {
     map: &'a ShardMap,
-    /// The members of each host that take replicas, ascending.
+    /// The members of each host that take replicas, in the order of their ports: a replacement keeps the slice.
     members: BTreeMap<NodeId, Vec<NodeId>>,
     /// With all plans carried out, in both directions. A cluster at rest never needs them.
     pairs: OnceCell<BTreeSet<(NodeId, NodeId)>>,
@@ -28,6 +28,9 @@ impl<'a> Partners<'a> {
     pub(super) fn new(map: &'a ShardMap, active: &[NodeId]) -> Self {
         let mut members = BTreeMap::<_, Vec<_>>::new();
         active.iter().for_each(|node| members.entry(map.members.hosts.of(*node)).or_default().push(*node));
+        for (host, members) in &mut members {
+            members.sort_by_key(|node| (node != host, map.node(*node).map(|known| &known.peer_address)));
+        }
         Self { map, members, pairs: OnceCell::new() }
     }
 

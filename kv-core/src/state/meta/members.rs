@@ -91,8 +91,7 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
         let host = self.hosts.of(node);
-        let (host_leaves, was_member) =
-            (self.standing(host) == Standing::Leaving, self.standing(node) != Standing::Removed);
+        let (host_leaves, had) = (self.standing(host) == Standing::Leaving, self.standing(node));
         let members = match standing {
             Standing::Dead | Standing::Removed => vec![node],
             // One member can't stay on a host that goes, so this takes the host's removal or drain back.
@@ -110,7 +109,8 @@ impl ClusterState {
                 self.withdraw_plans(member, version, nodes, changes);
             }
         }
-        if was_member && host != node && self.standing(node) == Standing::Removed {
+        let has = self.standing(node);
+        if host != node && has != had && matches!(has, Standing::Draining | Standing::Removed) {
             self.refill(host, changes);
         }
         Ok(())

@@ -125,7 +125,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         // would otherwise replace that member at its next restart.
         let request = v1::JoinRequest { replaces: taken_for_member.is_cancelled(), ..request.clone() };
         let answer = match &first {
-            Some(first) => join_host(first, request).await,
+            Some(first) => join_host(shared, first, request).await,
             None => membership::send_join(shared, address, request, ANSWER_WAIT).await,
         };
         let cluster_incarnation = answer.as_ref().map_or_else(
@@ -171,10 +171,12 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
 }
 
 /// Has the first member of the host ask for a further one.
-async fn join_host(first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
+async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let (map, host) = (first.view.known_map()?, first.identity.node());
     // An older leader would overlook the host, and admit a machine of its own.
     if map.map().members.level < Level::GENERATIONS {
+        // The upgrade waits for this host to be ready, and at its end the members of all hosts join at once.
+        further.lifecycle.excuse();
         let reason = "further members join once all nodes run this version, and no upgrade is held";
         return Err(Error::not_applied(ErrorKind::NoQuorum, reason));
     }

@@ -66,6 +66,19 @@ fn the_members_of_three_hosts_form_triples_whenever_they_come() {
 }
 
 #[test]
+fn triples_outlast_the_splits_that_new_members_cause() {
+    let mut cluster = Cluster::new(3, 24, 3);
+    for row in &cluster.map().shards[1..=6] {
+        cluster.plan(&ClusterCommand::Split { shard: row.shard, epoch: row.epoch });
+        cluster.settle();
+    }
+    (cluster.planner_input.shards_min, cluster.planner_input.shards_max) = (48, 48);
+    (1..=3).for_each(|host| cluster.add_members(NodeId(host), 3));
+    cluster.settle();
+    assert_eq!((cluster.partners(), cluster.held()), (2, [12].into()));
+}
+
+#[test]
 fn a_single_host_spreads_its_only_copies() {
     for replication in [1, 3] {
         let mut cluster = Cluster::new(1, 12, replication);
@@ -102,9 +115,9 @@ fn a_further_member_leaves_alone() {
     cluster.stand(1, Standing::Active);
     cluster.settle();
     assert_eq!((cluster.map().nodes.len(), cluster.held()), (11, [12, 16].into()));
-    cluster.stand(9, Standing::Leaving);
+    cluster.stand(9, Standing::Draining);
     cluster.settle();
-    assert_eq!((cluster.map().nodes.len(), cluster.held()), (10, [12, 16].into()));
+    assert_eq!((cluster.map().nodes.len(), cluster.held()), (11, [0, 12, 16].into()));
 }
 
 #[test]
