@@ -107,7 +107,9 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     // Half of the runs with splits end soon after one is planned.
     let (mut now, mut end) = (0, world.plan.faults_micros);
     let after_a_split = rng.bool().then(|| rng.u64(..3_000_000));
-    while now < end {
+    // A random moment seldom has such logs, so half of the runs end as soon as there are some.
+    let awaits_divergence = world.plan.stream("recovery of diverged logs").bool();
+    while now < end && !(awaits_divergence && world.has_long_stale_log()) {
         now += 20_000;
         world.run_until(now);
         if let Some(after) = after_a_split.filter(|_| !world.membership.map.members.splits.is_empty()) {
@@ -140,6 +142,15 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
 }
 
 impl World {
+    /// Whether the longest log of a shard ends in an older term than another log of it.
+    fn has_long_stale_log(&self) -> bool {
+        self.shards().into_iter().any(|shard| {
+            let statuses = self.machines.iter().filter_map(|machine| machine.shard_status(shard));
+            let ends: Vec<_> = statuses.map(|status| (status.last_index, status.last_term)).collect();
+            ends.iter().max().is_some_and(|(_, longest)| ends.iter().any(|(_, term)| term > longest))
+        })
+    }
+
     /// The newest revision of each shard that a replica may have told a watch.
     fn newest_revisions(&self) -> BTreeMap<ShardId, Revision> {
         let newest = |shard| {
