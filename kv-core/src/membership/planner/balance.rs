@@ -52,7 +52,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             return;
         }
         for node in self.filling() {
-            if self.next_move(node, |_| true).is_none() {
+            // The splits would multiply what is left over when a host's members divide its few shards.
+            let awaits_splits = self.splits_are_due() && self.partners.on_host_of(node.node).len() > 1;
+            if !awaits_splits && self.next_move(node, |_| true).is_none() {
                 self.commands.push(ClusterCommand::Filled { node: node.node });
             }
         }
@@ -138,9 +140,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         };
         let (((is_in_slice, _), ..), row, nodes) = best?;
         // Slices are uneven only until all their shards have split.
-        let splits_are_due =
-            !map.members.awaits_acceptance && map.shards.len() <= self.situation.planner_input.shards_min;
-        (is_in_slice || !(splits_are_due || map.shards.iter().any(is_awaited))).then_some((row, nodes))
+        (is_in_slice || !(self.splits_are_due() || map.shards.iter().any(is_awaited))).then_some((row, nodes))
     }
 
     /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold

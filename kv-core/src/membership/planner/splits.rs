@@ -49,6 +49,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         }
     }
 
+    /// Whether there are too few shards for the nodes, and the cluster may change that.
+    pub(super) fn splits_are_due(&self) -> bool {
+        let map = self.situation.map;
+        !map.members.awaits_acceptance && map.shards.len() <= self.situation.planner_input.shards_min
+    }
+
     fn can_split(&self, row: &ShardRow) -> bool {
         let (members, half) = (&self.situation.map.members, self.situation.planner_input.bytes_of(row.shard) / 2);
         let is_fit = |node: NodeId| {

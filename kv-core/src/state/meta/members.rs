@@ -57,7 +57,7 @@ impl ClusterState {
     }
 
     /// Has the members of a host divide its replicas and leaderships anew.
-    fn refill(&mut self, host: NodeId, changes: &mut Changes) {
+    pub(super) fn refill(&mut self, host: NodeId, changes: &mut Changes) {
         for member in self.hosts.members(host) {
             if self.standing(member) == Standing::Active {
                 self.note_standing(member, Standing::Filling, changes);

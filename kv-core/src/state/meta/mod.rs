@@ -236,6 +236,12 @@ impl ClusterState {
             }
             ClusterCommand::UserStore(command) => self.change_users(command, changes),
             ClusterCommand::Accept => {
+                if self.awaits_acceptance {
+                    // The members of a host have so far divided only the shards of the founding.
+                    for host in self.hosts.of_all(self.hosts.0.keys().copied()) {
+                        self.refill(host, changes);
+                    }
+                }
                 self.await_acceptance(false, changes);
                 Ok(())
             }

@@ -79,6 +79,30 @@ fn triples_outlast_the_splits_that_new_members_cause() {
 }
 
 #[test]
+fn members_get_equal_shares_of_splits_that_had_to_wait() {
+    let held = [true, false].map(|awaits_acceptance| {
+        let mut map = record(3, 12, 3).layout();
+        map.members.awaits_acceptance = awaits_acceptance;
+        let mut cluster = Cluster { meta: TestCluster::new(&map), ..Cluster::new(3, 12, 3) };
+        (cluster.planner_input.shards_min, cluster.planner_input.shards_max) = (96, 96);
+        if !awaits_acceptance {
+            cluster.stand(3, Standing::Draining);
+        }
+        (1..=3).for_each(|host| cluster.add_members(NodeId(host), 7));
+        cluster.settle();
+        assert_eq!(cluster.map().shards.len(), 1 + 12);
+        if awaits_acceptance {
+            cluster.plan(&ClusterCommand::Accept)
+        } else {
+            cluster.stand(3, Standing::Active)
+        }
+        cluster.settle();
+        cluster.held()
+    });
+    assert_eq!(held, [[12].into(), [12].into()]);
+}
+
+#[test]
 fn a_single_host_spreads_its_only_copies() {
     for replication in [1, 3] {
         let mut cluster = Cluster::new(1, 12, replication);
