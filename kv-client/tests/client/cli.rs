@@ -10,6 +10,7 @@ use std::{
 };
 
 use fake::{Cluster, Plan, Stage};
+use kv_proto::v1;
 use serde_json::Value;
 
 /// Runs `kv` with these arguments and this standard input.
@@ -284,6 +285,22 @@ fn status_waits_for_moves_only_if_it_is_asked_to() {
 }
 
 #[test]
+fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
+    let mut cluster = Cluster::start(1);
+    cluster.raise();
+    cluster.store.lock().members.on_each_host = 2;
+    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert!(text(&vain.stderr).contains("node 1 runs members that have not joined"), "{vain:?}");
+    cluster.join(2);
+    let standings = [(1, v1::Standing::Filling), (2, v1::Standing::Draining)];
+    cluster.store.lock().map.hosts = vec![v1::HostMember { node: 2, host: 1 }];
+    cluster.store.lock().map.standings =
+        standings.map(|(node, standing)| v1::NodeStanding { node, standing: standing.into() }).into();
+    let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
+    assert_eq!(code(&settled), 0, "{settled:?}");
+}
+
+#[test]
 fn status_says_what_the_cluster_can_lose() {
     let status = |cluster: &Cluster| text(&kv(cluster, &["status"]).stdout);
     let alone = status(&Cluster::start(1));
@@ -345,7 +362,7 @@ fn a_split_that_is_ordered_twice_is_done_once() {
 #[test]
 fn a_node_that_its_peers_can_not_reach_is_named_with_address_and_reason() {
     let cluster = four();
-    let peer = kv_proto::v1::UnreachedPeer { node: 4, address: "wrong:1".into(), reason: "refused\u{1b}[2J".into() };
+    let peer = v1::UnreachedPeer { node: 4, address: "wrong:1".into(), reason: "refused\u{1b}[2J".into() };
     cluster.store.lock().members.unreached.push(peer);
     let sentence = "nodes 1, 2 and 3 can't reach node 4 at wrong:1: refused\\x1b[2J";
     let listed = text(&kv(&cluster, &["node", "list"]).stdout);

@@ -63,6 +63,8 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         settings: report.settings.as_ref().map(settings::to_wire).unwrap_or_default(),
         settings_version: settings.of_cluster().version(),
         vitals: Some(vitals(shared, &report)),
+        // While the host starts, at least one more is to come.
+        host_members: 1 + shared.further_members().count() as u32 + u32::from(!shared.host.has_started()),
     })
 }
 

@@ -32,7 +32,7 @@ impl<T> HostPlace<T> {
     }
 
     /// Whether one of the two has happened for each place.
-    pub(super) fn has_started(&self) -> bool {
+    pub(crate) fn has_started(&self) -> bool {
         self.members.iter().all(|member| member.get().is_some())
     }
 

@@ -889,6 +889,9 @@ pub struct StatusResponse {
     /// Not set by older builds.
     #[prost(message, optional, tag = "32")]
     pub vitals: ::core::option::Option<Vitals>,
+    /// The members that its process runs, with those that have not joined yet; 0 = absent: the build is older.
+    #[prost(uint32, tag = "33")]
+    pub host_members: u32,
 }
 /// A setting at one node.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -161,7 +161,8 @@ pub(super) fn detail(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId,
     for (node, told) in map.nodes.iter().filter_map(|node| Some((node, told.get(&node.node)?))) {
         let report = told.answer.as_ref().map_err(Clone::clone).map(|NodeAnswer { status, .. }| {
             let commit = Some(status.commit.clone()).filter(|commit| !commit.is_empty());
-            details.insert(node.node, NodeDetail { commit, caught_up: status.caught_up });
+            let host_members = (status.host_members > 0).then_some(status.host_members as usize);
+            details.insert(node.node, NodeDetail { commit, caught_up: status.caught_up, host_members });
             replicas.extend(status.shards.iter().map(|shard| ((ShardId(shard.shard), node.node), shard)));
             report(status)
         });

@@ -38,6 +38,8 @@ pub struct NodeDetail {
     pub commit: Option<String>,
     /// Whether all its replicas had applied all committed entries when it was asked; `None` if it does not report this.
     pub caught_up: Option<bool>,
+    /// The members that its process runs, with those that have not joined yet; `None` if it does not report this.
+    pub host_members: Option<usize>,
 }
 
 /// The state of a node.

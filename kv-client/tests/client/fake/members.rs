@@ -42,6 +42,8 @@ pub struct Members {
     pub unreached: Vec<v1::UnreachedPeer>,
     /// The last stage to which plans get.
     pub stage_max: Option<Stage>,
+    /// The number of members that each process says it runs.
+    pub on_each_host: u32,
     stages: BTreeMap<u64, Stage>,
     last_replica: u64,
 }

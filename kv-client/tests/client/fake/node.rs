@@ -234,6 +234,7 @@ impl Cluster for Service {
             map_version: store.map.version,
             log_bytes: 3 << 20,
             disk_free_bytes: 40 << 30,
+            host_members: store.members.on_each_host,
             replication: 3,
             founded_shards: 3,
             unreached: store.members.unreached.iter().filter(|peer| peer.node != self.id).cloned().collect(),

@@ -91,7 +91,7 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
 fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let layout = &detail.layout;
     if detail.is_caught_up() {
-        return unsettled(layout).filter(|_| settled);
+        return unjoined(detail).or_else(|| unsettled(layout)).filter(|_| settled);
     }
     let nodes = |ready: Option<bool>| {
         let such =
@@ -112,11 +112,22 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
     Some(parts.into_iter().flatten().chain(links).chain(layout.sentences()).collect::<Vec<_>>().join("; "))
 }
 
+/// The hosts with members that are about to join. None can while an older node or a hold keeps the level down.
+fn unjoined(detail: &ClusterDetail) -> Option<String> {
+    let layout = &detail.layout;
+    let can_join = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
+    let hosts = detail.nodes.iter().filter(|(id, node)| {
+        can_join && layout.host_of(**id) == **id && node.host_members > Some(layout.members_of(**id).len())
+    });
+    nodes_that(hosts.map(|(id, _)| *id), "runs", "run").map(|hosts| format!("{hosts} members that have not joined yet"))
+}
+
 /// The changes that `--settled` still waits for; `None` if there are none.
 fn unsettled(layout: &Layout) -> Option<String> {
     // A single host is filling until others come. It has settled once its members hold about equally much.
-    let share = layout.shards.len().saturating_sub(1) / layout.nodes.len().max(1);
-    let is_filled = layout.hosts().len() <= 1 && layout.nodes.iter().all(|node| node.replicas >= share);
+    let mut takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas());
+    let share = layout.shards.len().saturating_sub(1) / takers.clone().count().max(1);
+    let is_filled = layout.hosts().len() <= 1 && takers.all(|node| node.replicas >= share);
     let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
     // Without another node for it the replica of a dead node stays where it is. A person has ordered all others.
     let is_at_rest = |shard: &Shard| {
