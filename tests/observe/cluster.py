@@ -7,7 +7,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,10 +16,17 @@ PROGRAMS = Path(os.environ.get("KV_PROGRAMS", ROOT / "target/debug")).resolve()
 T = TypeVar("T")
 
 
-def free_addresses(count: int) -> list[str]:
+def free_addresses(count: int, ports: int = 1) -> list[str]:
+    """Each address is the first of so many consecutive free ports."""
+    found: list[str] = []
     with ExitStack() as stack:
-        sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
-        return [f"127.0.0.1:{bound.getsockname()[1]}" for bound in sockets]
+        while len(found) < count:
+            first = stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1]
+            with suppress(OSError):
+                for port in range(first + 1, first + ports):
+                    stack.enter_context(socket.create_server(("127.0.0.1", port)))
+                found.append(f"127.0.0.1:{first}")
+    return found
 
 
 def until(poll: Callable[[], T]) -> T:
@@ -31,23 +38,23 @@ def until(poll: Callable[[], T]) -> T:
 
 
 class Cluster(ExitStack):
-    """A ready cluster with a node for each zone. Leaving it ends its processes and deletes its data."""
+    """A ready cluster with a host for each zone. Leaving it ends its processes and deletes its data."""
 
-    def __init__(self, zones: Sequence[str], flags: str = "", secure: bool = False) -> None:
+    def __init__(self, zones: Sequence[str], flags: str = "", secure: bool = False, members: int = 1) -> None:
         super().__init__()
         with ExitStack() as failure:
             failure.push(self)
             self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="kv-observe-")))
-            addresses = free_addresses(3 * len(zones))
+            addresses = free_addresses(3 * len(zones), members)
             self.peers, self.clients, self.http = (dict(enumerate(addresses[at::3], 1)) for at in range(3))
-            self.zones, self.flags, self.scheme = zones, flags, "https" if secure else "http"
+            self.zones, self.flags, self.scheme = zones, f"{flags} --members {members}", "https" if secure else "http"
             self.endpoints = f"kv://{self.clients[1]}"
             if secure:
                 assert self.spawn(PROGRAMS / "kv-server", "certificates", ".", "--host", "127.0.0.1").wait() == 0
                 self.flags += " --tls-cert node-127.0.0.1.pem --tls-key node-127.0.0.1.key --tls-ca ca.pem"
                 self.endpoints += "?tls=ca.pem&cert=user-admin.pem&key=user-admin.key"
             self.nodes = {node: self.start(node) for node in self.peers}
-            self.kv("status", "--settled", "--wait", "5m")
+            assert len(self.kv("status", "--settled", "--wait", "5m")["nodes"]) == len(zones) * members
             if secure:
                 self.kv("auth", "enable")
             failure.pop_all()

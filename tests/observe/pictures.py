@@ -46,10 +46,11 @@ def main() -> None:
     parser.add_argument("--all", type=Path, metavar="DIR", help="wide and narrow, light and dark, healthy and broken")
     parser.add_argument("--cost", action="store_true")
     parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--members", type=int, default=1, help="of each node")
     parser.add_argument("--flags", default="", help="further flags of the nodes, such as '--shards 4096'")
     options = parser.parse_args()
     zones = [f"eu-west-1{'abc'[node % 3]}" for node in range(options.nodes)]
-    with Cluster(zones, f"--ui --http-data --ui-write {options.flags}") as cluster:
+    with Cluster(zones, f"--ui --http-data --ui-write {options.flags}", members=options.members) as cluster:
         if options.cost:
             cost(cluster)
             if not options.all:

@@ -12,7 +12,8 @@ import pytest
 from cluster import ROOT, Cluster, free_addresses, until
 
 
-def test_each_query_has_data_and_the_first_row_follows_an_outage() -> None:
+@pytest.mark.parametrize("members", [1, 2])
+def test_each_query_has_data_and_the_first_row_follows_an_outage(members: int) -> None:
     dashboard = json.loads((ROOT / "docs/grafana/kv.json").read_text())
     targets = {panel["title"]: panel.get("targets", []) for panel in dashboard["panels"]}
 
@@ -25,7 +26,7 @@ def test_each_query_has_data_and_the_first_row_follows_an_outage() -> None:
     def first_row() -> list[list[float]]:
         return [values(panel[0]["expr"], []) for panel in list(targets.values())[:4]]
 
-    with Cluster("abc") as cluster:
+    with Cluster("abc", "--shards-per-node 0", members=members) as cluster:
         [address] = free_addresses(1)
         job = {"job_name": "kv", "scrape_interval": "1s", "static_configs": [{"targets": list(cluster.http.values())}]}
         (cluster.directory / "p.yml").write_text(json.dumps({"scrape_configs": [job]}))
@@ -44,7 +45,7 @@ def test_each_query_has_data_and_the_first_row_follows_an_outage() -> None:
             assert found and all(map(math.isfinite, found)), target
         for variable in dashboard["templating"]["list"][1:]:
             query, label = variable["query"].removeprefix("label_values(")[:-1].rsplit(", ", 1)
-            assert len(values(query, [label])) == 3
+            assert len(values(query, [label])) == 3 * members
         cluster.kill(2, 3)
         # Without any leader the last node is not ready either.
         until(lambda: first_row() == [[3], [13], [0], [13]])

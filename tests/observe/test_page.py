@@ -64,6 +64,20 @@ def test_it_follows_lost_nodes_with_the_findings_of_the_doctor(page: Page) -> No
         expect(page.get_by_role("alert")).to_be_hidden()
 
 
+def test_a_host_has_one_row_and_fails_as_one(page: Page) -> None:
+    with Cluster("abc", "--ui --shards-per-node 0", members=2) as cluster:
+        page.goto(cluster.url(1))
+        expect(page.locator("h1")).to_have_text("Healthy")
+        expect(page.locator("path.n1, path.n2, path.n3")).to_have_count(12)
+        cluster.kill(2)
+        expect(page.locator("#findings")).to_contain_text("No answer from node 2")
+        expect(page.locator("path.n1, path.n3")).to_have_count(12)
+        visit(page, "nodes")
+        rows = page.locator("table").first.locator("tr:has(td)")
+        expect(rows).to_have_count(3)
+        expect(rows.get_by_text("2 members")).to_have_count(3)
+
+
 def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) -> None:
     def save(value: str) -> None:
         page.get_by_label("Value").fill(value)

@@ -13,7 +13,7 @@ VARIANTS = [
     "replicas=3",
     "tls.enabled=false,onePerMachine=false,backup.url=s3://bucket/kv,backup.envSecret=s3,backup.options={--keep,3}",
     "replicas=5,clusterId=1234,storage.className=fast,env[0].name=KV_AUDIT,env[0].value=writes,nodeSelector.disk=ssd,"
-    "imagePullSecrets[0].name=pull,tolerations[0].operator=Exists,podAnnotations.team=a,"
+    "imagePullSecrets[0].name=pull,tolerations[0].operator=Exists,podAnnotations.team=a,members=3,"
     "backup.url=/backup,backup.claim=b,backup.identitySecret=key,backup.restoreOptions=null",
 ]
 

@@ -110,8 +110,8 @@ impl Screen<'_> {
         nodes
     }
 
-    fn further_members(&self, host: &Node) -> Vec<NodeId> {
-        self.view.layout().members_of(host.node).into_iter().skip(1).collect()
+    fn members(&self, host: &Node) -> Vec<NodeId> {
+        self.view.layout().members_of(host.node)
     }
 
     /// The arcs that a node leads. The meta shard has none.
