@@ -74,7 +74,7 @@ impl Cluster {
             return reason;
         }
         format!(
-            "{reason}; node {node} announces this address, and if clients can't reach it there, set --client-address on that node"
+            "{reason}; if node {node} runs and clients can't reach it at this address, set --client-address on that node"
         )
         .into()
     }

@@ -1,6 +1,6 @@
 //! `topic`, `publish`, `subscribe` and `consume`, and increments in `txn`.
 
-use std::io::{Read, Write};
+use std::io::Write;
 
 use kv_client::VALUE_BYTES_MAX;
 use kv_server::testing::{self, TestCluster};
@@ -172,7 +172,7 @@ fn a_consumer_that_stops_gives_its_message_back_and_costs_it_no_attempt() {
 
     // The reader leaves in the middle of the second line.
     let (mut piped, mut read) = (cluster.command(&words(consume)).spawn().unwrap(), [0; 3]);
-    piped.stdout.take().unwrap().read_exact(&mut read).unwrap();
+    std::io::Read::read_exact(&mut piped.stdout.take().unwrap(), &mut read).unwrap();
     assert_eq!((&read, piped.wait().unwrap().code()), (b"a\nb", Some(1)));
     let last = json(&cluster.ok(&format!("{consume} --wait 0 -o json")));
     assert!(last["value"] == "b" && last["attempts"] == 1, "{last}");

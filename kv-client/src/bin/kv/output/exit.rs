@@ -128,7 +128,9 @@ fn advice(error: &Error) -> &'static str {
         ErrorKind::Overloaded => {
             "A node or this user is at its limit. Try again later, or send fewer operations at once."
         }
-        ErrorKind::DiskFull => "Free space on the node's disk, or delete keys: until then it takes no puts.",
+        ErrorKind::DiskFull => {
+            "Free space on the node's disk: until then it takes no puts. It takes deletes until half of its reserve is gone."
+        }
         ErrorKind::Timeout => {
             "Try again, or allow more time with --timeout. `kv status` shows whether a shard has no leader."
         }
@@ -143,7 +145,10 @@ fn advice(error: &Error) -> &'static str {
              'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
         }
         ErrorKind::Unsupported => "Upgrade these nodes first.",
-        ErrorKind::WrongCluster => "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS).",
+        ErrorKind::WrongCluster => {
+            "Name the nodes of one cluster in --endpoints (or KV_ENDPOINTS). If the cluster was founded anew, change \
+             `?cluster=` there, or run `kv context add` again."
+        }
         ErrorKind::Corrupt => {
             "A replica is out of service, and no other served in time. `kv status` shows which, and why; ask again once a \
              majority of the shard's replicas serves."

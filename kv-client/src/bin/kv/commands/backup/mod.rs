@@ -5,14 +5,14 @@ mod session;
 
 use std::{num::NonZeroUsize, path::PathBuf};
 
-use kv_client::console::counted;
+use kv_client::{admin::format::size, console::counted};
 use serde_json::{Value, json};
 
 use self::session::{Session, StoreTimeout, URLS, stopped};
 use crate::{
     backup::{At, BYTES_PER_SECOND_DEFAULT, Backup, BackupOptions, Error, Store, Taken},
     options::Common,
-    output::{Format, Output, bytes, exit::Exit, table},
+    output::{Format, Output, exit::Exit, table},
 };
 
 /// The exit code of a backup that is whole, and so must not be taken again at once.
@@ -93,8 +93,8 @@ async fn take(common: &Common, command: BackupCommand, output: &Output) -> Resul
         output.line(format!(
             "OK  {}: {}, {} of it sent{older}",
             name(&backup),
-            bytes(backup.stored_bytes),
-            bytes(sent_bytes)
+            size(backup.stored_bytes),
+            size(sent_bytes)
         ))?;
     }
     let state = "The backup is whole, but older ones or their files are not removed. The next backup tries that again.";
@@ -105,7 +105,7 @@ async fn list(store: &Store, output: &Output) -> Result<(), Exit> {
     let listed = store.list().await.map_err(stopped(""))?;
     let rows = listed.iter().flatten().map(|backup| {
         let encrypted = if backup.is_encrypted { "yes" } else { "no" }.to_owned();
-        let [data, stored] = [backup.data_bytes, backup.stored_bytes].map(bytes);
+        let [data, stored] = [backup.data_bytes, backup.stored_bytes].map(size);
         [time(backup), backup.id.clone(), data, stored, encrypted, backup.cluster.to_string()]
     });
     match output.format {

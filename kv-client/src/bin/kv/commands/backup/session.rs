@@ -4,13 +4,14 @@ use std::{io::Read, path::Path, pin::pin, time::Duration};
 
 use futures_util::FutureExt;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use kv_client::admin::format::size;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     backup::{Error, Progress, Store, StoreOptions},
     input,
     options::typed,
-    output::{bytes, exit::Exit},
+    output::exit::Exit,
 };
 
 pub(super) const URLS: &str = "\
@@ -67,7 +68,7 @@ impl Session {
             bar.set_position(done_bytes);
             if bar.is_hidden() && told.elapsed() >= LINE_EVERY {
                 told = Instant::now();
-                eprintln!("{doing}: {} of {}", bytes(done_bytes), bytes(total_bytes));
+                eprintln!("{doing}: {} of {}", size(done_bytes), size(total_bytes));
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use bytes::Bytes;
-use kv_client::{Client, Consistency, Totals, console::options::Range};
+use kv_client::{Client, Consistency, Totals, admin::format::size, console::options::Range};
 use serde_json::json;
 
 use crate::{
@@ -57,7 +57,7 @@ fn row((prefix, totals): (&Bytes, &Totals)) -> [String; 7] {
         None => ["-"; 3].map(str::to_owned),
     };
     let prefix = if prefix.is_empty() { "\"\"".to_owned() } else { shown(prefix) };
-    let size = output::bytes(totals.key_bytes.saturating_add(totals.value_bytes));
+    let size = size(totals.key_bytes.saturating_add(totals.value_bytes));
     [prefix, totals.keys.to_string(), size, totals.counters.to_string(), sum, min, max]
 }
 

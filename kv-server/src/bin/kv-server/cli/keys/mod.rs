@@ -185,7 +185,7 @@ pub(crate) struct Keys {
     /// Has no effect: sled, redb and files all mean the one engine [default: sled].
     #[arg(long, env = "KV_ENGINE")]
     engine: Option<String>,
-    /// Nodes that this process runs, 1 to 64: about one for four cores. They take consecutive ports for peers and clients,
+    /// Nodes that this process runs, 1 to 64: about one for two cores. They take consecutive ports for peers and clients,
     /// and subdirectories, and divide the memory. A lower number removes none [default: 1].
     #[arg(long, env = "KV_MEMBERS", value_parser = typed::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
@@ -195,7 +195,7 @@ pub(crate) struct Keys {
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
     /// Approximate memory that all members together may use, in bytes. At its limits it refuses writes as overloaded. With less
-    /// than 1.5 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
+    /// than 2 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
     /// control group or the machine].
     #[arg(long, env = "KV_MEMORY_BYTES", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]

@@ -11,6 +11,7 @@ use std::{
 use futures_util::StreamExt;
 use kv_client::{
     Error, ErrorKind, Outcome, Revision,
+    admin::format::size,
     blobs::{Blob, Bucket, GRACE_DEFAULT},
 };
 use kv_core::codec::hex;
@@ -19,7 +20,7 @@ use serde_json::{Value, json};
 use self::files::{Sink, Source};
 use crate::{
     options::{Common, typed},
-    output::{Format, Output, bytes, exit::Exit, json_line, progress, shown},
+    output::{Format, Output, exit::Exit, json_line, progress, shown},
 };
 
 /// `ls` writes at most so many lines at once.
@@ -160,7 +161,7 @@ async fn put(bucket: Bucket, name: &str, source: Source, condition: Option<u64>,
         put = put.if_revision(Revision(revision));
     }
     let blob = put.await.map_err(not_written)?;
-    report(output, &format!("{} at revision {}", bytes(blob.size), blob.revision), &as_json(&blob), blob.revision.0)
+    report(output, &format!("{} at revision {}", size(blob.size), blob.revision), &as_json(&blob), blob.revision.0)
 }
 
 async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path) -> Result<(), Exit> {
@@ -182,7 +183,7 @@ async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path
 
 async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit> {
     let row =
-        |[modified, size, revision, name]: [&str; 4]| format!("{modified:20}  {size:>8}  {revision:>8}  {name}\n");
+        |[modified, size, revision, name]: [&str; 4]| format!("{modified:20}  {size:>10}  {revision:>8}  {name}\n");
     let mut header = (output.format == Format::Table).then(|| row(["MODIFIED", "SIZE", "REVISION", "NAME"]));
     // No request is under way between two parts, so a slow reader lets no deadline pass.
     let mut parts = bucket.list(prefix).chunks(LINES_AT_ONCE);
@@ -192,13 +193,8 @@ async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit>
             let blob = blob?;
             match output.format {
                 Format::Table => text.extend(
-                    row([
-                        &modified(&blob),
-                        &bytes(blob.size),
-                        &blob.revision.to_string(),
-                        &shown(blob.name.as_bytes()),
-                    ])
-                    .bytes(),
+                    row([&modified(&blob), &size(blob.size), &blob.revision.to_string(), &shown(blob.name.as_bytes())])
+                        .bytes(),
                 ),
                 Format::Json => json_line(&mut text, &as_json(&blob)),
                 Format::Raw => {
