@@ -293,7 +293,13 @@ impl World {
     /// anew elsewhere.
     pub(crate) fn give_last_operations(&mut self) {
         let Some(leader) = self.leader_of(META_SHARD) else { return };
-        let is_down = |node: &NodeId| self.machines[node.0 as usize - 1].refused.is_some();
+        let founders = &self.machines[..self.plan.nodes as usize];
+        // A founder with a wiped disk knows only the other founders. If none of them is left to refuse it, it waits for ever.
+        let none_is_left = founders
+            .iter()
+            .all(|founder| founder.refused.is_some() || founder.on_disk().is_none_or(|file| file.record.is_none()));
+        let is_stranded = |node: &NodeId| self.plan.founding.from_empty && none_is_left && node.0 <= self.plan.nodes;
+        let is_down = |node: &NodeId| self.machines[node.0 as usize - 1].refused.is_some() || is_stranded(node);
         let map = &self.membership.map;
         let stays = |node: &NodeId| !matches!(map.members.standing(*node), Standing::Leaving | Standing::Removed);
         let down: Vec<NodeId> =
