@@ -44,7 +44,7 @@ pub fn matches(pattern: &str, host: &str) -> bool {
     host.strip_prefix(before).and_then(|rest| rest.strip_suffix(after)).is_some_and(|any| !any.contains(['.', ':']))
 }
 
-#[cfg(feature = "node")]
+#[cfg(feature = "files")]
 impl Policy {
     /// The policy after a change; `None` if it would have too many invitations.
     pub(crate) fn after(&self, change: &PolicyChange) -> Option<Self> {
