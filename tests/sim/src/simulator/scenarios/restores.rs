@@ -213,8 +213,11 @@ impl World {
             if !self.machines[node].shard_status(shard).is_some_and(|status| status.live) {
                 continue;
             }
+            // The shard may split meanwhile.
+            let replica =
+                |world: &Self| Some((node, world.shards().into_iter().find(|shard| world.has_key(node, *shard))?));
             for place in [&survivor.place, &ahead] {
-                let answer = self.ask_patiently(|_| Some((node, shard)), |_| changes_after(Some(place)));
+                let answer = self.ask_patiently(replica, |_| changes_after(Some(place)));
                 if let Some(Answer::Changes(Some(changes))) = answer {
                     self.fail(NAME, format!("node {} lets a watch at {place:?} go on with {changes:?}", node + 1));
                 }
@@ -222,14 +225,15 @@ impl World {
         }
     }
 
+    /// Whether the client's key is in the arc of a replica.
+    fn has_key(&self, node: usize, shard: ShardId) -> bool {
+        let arc = self.machines[node].shard_status(shard).and_then(|status| status.arc);
+        arc.is_some_and(|arc| arc.contains(ring::position(KEY.as_bytes())))
+    }
+
     fn ask_leader(&mut self, operation: impl Fn(u64) -> Operation) -> Option<Answer> {
         let leader = |world: &Self| {
-            let owns = |shard: &ShardId| {
-                world
-                    .leader_of(*shard)
-                    .and_then(|leader| world.machines[leader].shard_status(*shard)?.arc)
-                    .is_some_and(|arc| arc.contains(ring::position(KEY.as_bytes())))
-            };
+            let owns = |shard: &ShardId| world.leader_of(*shard).is_some_and(|leader| world.has_key(leader, *shard));
             let shard = world.shards().into_iter().find(owns)?;
             Some((world.leader_of(shard)?, shard))
         };
