@@ -31,8 +31,6 @@ pub const RARE: &[Point] = &[
     Point::MapConfirmedByTwo,
     Point::MergeAbandoned,
     Point::OfferWhileInstalling,
-    Point::PieceElsewhere,
-    Point::RecordNotAdopted,
     Point::RefusedForLogFiles,
     Point::SegmentHalfMade,
     Point::SegmentOpenedAtStart,
@@ -46,7 +44,11 @@ pub const RARE: &[Point] = &[
 pub const ELSEWHERE: &[(Point, Elsewhere)] = &[
     (Point::CameTooLate, Elsewhere::Test("kv-core/src/node/tests/clock.rs")),
     (Point::CommandsCut, Elsewhere::Test("kv-core/src/node/tests/cut.rs")),
+    // A replica puts the pieces in order before the checkpoint thread gets them.
+    (Point::PieceElsewhere, Elsewhere::Test("tests/sim/tests/sim/checkpoint/install.rs")),
     (Point::ProposedTooMuch, Elsewhere::Script("refusal_too_much_undecided")),
+    // A disk must be replaced while the record is synced, which takes no time in a run.
+    (Point::RecordNotAdopted, Elsewhere::Script("founding_a_record_for_a_lost_disk")),
     (Point::RefusedForArc, Elsewhere::Script("refusal_stale_epoch_and_wrong_arc")),
     (Point::RefusedForEpoch, Elsewhere::Script("refusal_stale_epoch_and_wrong_arc")),
     (Point::SessionFull, Elsewhere::Script("session_has_a_bound_of_open_writes")),

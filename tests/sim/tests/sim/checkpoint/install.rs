@@ -4,6 +4,7 @@ use kv_core::{
     checkpoint::job::{CheckpointEvent, CheckpointJob, Manifest},
     configuration::Configuration,
     log::record::Install,
+    points::{self, Point},
     types::LogIndex,
 };
 
@@ -354,11 +355,13 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
         }
     };
     let first = piece(&mut sender, STREAM, 0, 0);
+    let _before = points::take();
     assert_eq!(write(&mut receiver, 0, 0, first.clone()), first.len() as u64);
     assert_eq!(write(&mut receiver, 0, 0, first.clone()), first.len() as u64, "a piece that came twice is not written");
     let second = piece(&mut sender, STREAM, 1, 0);
     assert_eq!(write(&mut receiver, 1, 7, second.slice(7..)), 0, "nor one that leaves a gap");
     assert_eq!(write(&mut receiver, 1, 0, second.slice(..9)), 9);
+    assert_eq!(points::take().of(Point::PieceElsewhere), 2);
     assert!(matches!(
         gather(&mut sender, &mut receiver, &manifest, |file, _| assert_ne!(file, 0)),
         Gathered::Verified(7)
