@@ -76,16 +76,19 @@ pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done
     false
 }
 
-/// Waits until no change is under way, and the hosts are exactly the processes that run.
+/// Waits until no change is under way, the hosts are exactly the processes that run, and all their members have joined.
 pub(crate) async fn settle(world: &World) -> Result<(), String> {
     let mut change = Change::new(world);
     let ids: BTreeSet<_> = world.nodes().into_iter().map(|node| world.cluster.borrow().id(node)).collect();
-    let aim = format!("the nodes {ids:?} are the members, and no change is under way");
+    let aim = format!("the nodes {ids:?} are the hosts, all their members have joined, and no change is under way");
     loop {
         let layout = change.look(&aim).await?;
         if BTreeSet::from_iter(layout.nodes.iter().map(|node| node.host.0)) == ids
             && layout.nodes.iter().all(|node| node.standing == Standing::Active)
             && layout.shards.iter().all(|shard| shard.reason.is_none())
+            && world.detail().await?.nodes.iter().all(|(id, node)| {
+                node.host_members.is_none_or(|running| running == layout.members_of(layout.host_of(*id)).len())
+            })
         {
             return Ok(());
         }
