@@ -1,4 +1,4 @@
-//! Writes the tables and plots of docs/benchmarks.md, and the figures of the README, from the saved results.
+//! Writes the tables and plots of docs/benchmarks.md and docs/scaling.md, and the figures of the README, from the saved results.
 //!
 //! `peers --manual` measures and saves [`RESULTS`]. This module reads nothing else, so `peers --render` can change the
 //! look of a table without a new measurement.
@@ -19,7 +19,7 @@ use crate::{
 /// The raw results of the last complete measurement. Like all paths here, it starts at the root of the repository.
 pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
 /// The pages that have tables, each between `<!-- measured: NAME -->` and `<!-- end -->`.
-const PAGES: [&str; 2] = ["docs/benchmarks.md", "README.md"];
+const PAGES: [&str; 3] = ["docs/benchmarks.md", "docs/scaling.md", "README.md"];
 /// The plots that the manual shows, in docs/benchmarks.
 const PLOTS: [&str; 3] = ["puts.svg", "gets.svg", "cpu.svg"];
 
