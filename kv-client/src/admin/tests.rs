@@ -195,3 +195,31 @@ fn a_repair_says_which_node_its_planner_can_not_reach() {
     let reason = Group { leader: Some(NodeId(1)), leading: None }.reason(&seen.shards[0], &seen).unwrap();
     assert_eq!(reason.to_string(), "waits: nodes 1 and 2 can't reach node 4 at d:1: refused");
 }
+
+#[test]
+fn the_plan_names_the_moves_that_wait_for_acceptance() {
+    let member = Node { host: NodeId(1), ..node(5, "a", 0) };
+    let nodes = vec![node(1, "a", 1), node(2, "a", 1), node(3, "b", 1), node(4, "c", 0), member];
+    let outlook = Some(super::Outlook::default());
+    let mut seen = Layout { level: 3, awaits_acceptance: true, outlook, ..layout(nodes, vec![shard(1, &[1, 2, 3])]) };
+    let members = "the members of node 1 get equal shares again, which may move replicas and leaderships";
+    assert_eq!(seen.plan().unwrap()[1..], [members, "shard 1: a replica moves to another zone"]);
+    (seen.awaits_acceptance, seen.shards) = (false, vec![shard(1, &[1, 3, 4])]);
+    assert_eq!(seen.plan().unwrap()[1..], ["no change is due now"]);
+}
+
+#[test]
+fn splits_that_wait_name_the_nodes_that_hold_them_up() {
+    let (nodes, shards) = ((1..=5).map(|id| node(id, "", 2)), (0..2).map(|id| shard(id, &[1, 2, 3, 4])));
+    let outlook = Some(super::Outlook { shards_min: 4, ..Default::default() });
+    let mut seen = Layout { outlook, ..layout(nodes.collect(), shards.collect()) };
+    seen.nodes[0].room_bytes = Some(51);
+    seen.nodes[1].room_bytes = Some(50);
+    seen.nodes[2].standing = Standing::Draining;
+    seen.nodes[3].is_heard = Some(false);
+    seen.nodes[4].is_heard = Some(false);
+    let waits = ["2, which lacks room", "3, which is draining", "4, which is silent"];
+    assert_eq!(seen.plan().unwrap()[2..], waits.map(|node| format!("splits wait for node {node}")));
+    seen.outlook = Some(super::Outlook::default());
+    assert_eq!(seen.plan().unwrap()[1..], ["no change is due now"]);
+}

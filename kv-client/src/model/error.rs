@@ -19,7 +19,7 @@ pub enum ErrorKind {
     Unavailable,
     /// Wait for [`Error::retry_after`] and try again. A queue is full, in this client or at the node.
     Overloaded,
-    /// Free space on the node, or delete keys. Until then it accepts no puts.
+    /// Free space on the node. Until then it accepts no puts, and deletes only while half of its reserve is left.
     DiskFull,
     /// Try again, or set a longer deadline. The deadline passed before the call was complete.
     Timeout,

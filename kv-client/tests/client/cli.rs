@@ -289,8 +289,12 @@ fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
     let mut cluster = Cluster::start(1);
     cluster.raise();
     cluster.store.lock().members.on_each_host = 2;
-    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert!(text(&vain.stderr).contains("node 1 runs members that have not joined"), "{vain:?}");
+    // A hold of the newest level keeps no member out.
+    for holds_level in [true, false] {
+        cluster.store.lock().members.holds_level = holds_level;
+        let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+        assert!(text(&vain.stderr).contains("node 1 runs members that have not joined"), "{vain:?}");
+    }
     cluster.join(2);
     let standings = [(1, v1::Standing::Filling), (2, v1::Standing::Draining)];
     cluster.store.lock().map.hosts = vec![v1::HostMember { node: 2, host: 1 }];
@@ -298,6 +302,16 @@ fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
         standings.map(|(node, standing)| v1::NodeStanding { node, standing: standing.into() }).into();
     let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
     assert_eq!(code(&settled), 0, "{settled:?}");
+}
+
+#[test]
+fn a_single_host_has_not_settled_between_two_splits() {
+    let cluster = Cluster::start(1);
+    cluster.raise();
+    cluster.store.lock().map.standings = vec![v1::NodeStanding { node: 1, standing: v1::Standing::Filling.into() }];
+    cluster.store.lock().members.outlook = Some(v1::Outlook { shards_min: 24, ..Default::default() });
+    let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
+    assert!(code(&vain) != 0 && text(&vain.stderr).contains("shards into 24"), "{vain:?}");
 }
 
 #[test]

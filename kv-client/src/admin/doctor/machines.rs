@@ -21,7 +21,8 @@ const FILES_MIN: u64 = 4_096;
 
 fn full_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.disk_full.then_some(()))?;
-    let advice = "Enlarge the disk, or delete keys. Never delete files of the data directory.";
+    let advice =
+        "Enlarge the disk, or delete keys while half of its reserve is left. Never delete files of the data directory.";
     Some(Finding::critical("disk-full", format!("The disk is full on {nodes}, so puts are refused there"), advice))
 }
 

@@ -59,7 +59,7 @@ impl<'a> Group<'a> {
                 Some(wanted) if planned.len() < wanted && layout.active_hosts() >= wanted => {
                     Some(unplanned(shard, layout))
                 }
-                _ => layout.is_spread_due(shard).then(|| unplanned(shard, layout)),
+                _ => (!layout.awaits_acceptance && layout.is_spread_due(shard)).then(|| unplanned(shard, layout)),
             };
         }
         if self.leader.is_none() {

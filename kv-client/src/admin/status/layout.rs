@@ -15,7 +15,7 @@ use super::{
     settings::Setting,
 };
 use crate::{
-    admin::format::{node_names, shard_names, size},
+    admin::format::node_names,
     model::error::{Error, ErrorKind, Result},
 };
 
@@ -309,62 +309,6 @@ impl Layout {
             let last = self.shards.last().map_or(0, |shard| shard.shard.0);
             invalid(format!("there is no shard {shard}; the last one is {last}, and `kv shard list` shows them all"))
         })
-    }
-
-    /// The rules by which the cluster changes by itself, and the changes that are due by them, a sentence each. `None`
-    /// without an [`outlook`](Self::outlook).
-    #[must_use]
-    pub fn plan(&self) -> Option<Vec<String>> {
-        let outlook = self.outlook.as_ref()?;
-        let mut plan = vec![match self.setting("repair-paused") {
-            Some("true") => "no silent node is replaced while repairs are paused".to_owned(),
-            _ => format!("a node that is silent for {} minutes of an hour is replaced", outlook.repair_minutes),
-        }];
-        plan.extend(outlook.split_bytes.map(|bytes| format!("a shard of more than {} is split", size(bytes))));
-        let due = self.due();
-        plan.extend(due.is_empty().then(|| "no change is due now".to_owned()));
-        Some([plan, due].concat())
-    }
-
-    /// Sentences about the things that wait and are no step of a shard.
-    fn pending(&self) -> Vec<String> {
-        let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling(node)).collect();
-        pending.extend(self.due());
-        if self.awaits_acceptance {
-            pending.push(
-                "no node is replaced and no shard is split without an order yet: see `kv node list --plan`".to_owned(),
-            );
-        }
-        pending
-    }
-
-    /// The reason why a node that is being filled gets nothing.
-    fn filling(&self, node: &Node) -> Option<String> {
-        if node.standing != Standing::Filling {
-            return None;
-        }
-        let lacking: Vec<_> =
-            self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.names(node.node)).collect();
-        let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_room_for(shard));
-        is_full.then(|| format!("node {} waits: too little disk is free for a further replica", node.node))
-    }
-
-    fn due(&self) -> Vec<String> {
-        let Some(outlook) = &self.outlook else { return Vec::new() };
-        let mut due: Vec<_> =
-            self.nodes.iter().filter_map(|node| outlook.silence(node.node, node.standing.takes_replicas())).collect();
-        if let Some(bytes) = outlook.split_bytes.filter(|_| !outlook.oversized.is_empty()) {
-            due.push(format!(
-                "{}: past the {} at which shards are split",
-                shard_names(&outlook.oversized),
-                size(bytes)
-            ));
-        }
-        let shards = self.shards.len().saturating_sub(1) as u64;
-        if shards < outlook.shards_min {
-            due.push(format!("the cluster has grown, and splits its {shards} shards into {}", outlook.shards_min));
-        }
-        due
     }
 }
 

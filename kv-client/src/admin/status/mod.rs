@@ -3,6 +3,7 @@
 mod assemble;
 pub(super) mod broken_links;
 pub(super) mod diagnosis;
+mod due;
 mod hosts;
 pub(super) mod layout;
 pub(super) mod outlook;

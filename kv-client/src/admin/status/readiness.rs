@@ -67,10 +67,10 @@ impl Layout {
         Zones::new(self.nodes.iter().map(|node| (node.node, node.zone.as_str())))
     }
 
-    /// Whether the cluster is about to move a replica of the shard to another zone.
+    /// Whether the cluster will move a replica of the shard to another zone, once it may act by itself.
     pub(crate) fn is_spread_due(&self, shard: &Shard) -> bool {
         let voters = shard.nodes();
-        if self.level < Level::GENERATIONS.0 || self.awaits_acceptance || self.crowding(&voters) <= 1 {
+        if self.level < Level::GENERATIONS.0 || self.crowding(&voters) <= 1 {
             return false;
         }
         let is_fit =

@@ -44,6 +44,10 @@ pub struct Members {
     pub stage_max: Option<Stage>,
     /// The number of members that each process says it runs.
     pub on_each_host: u32,
+    /// Whether an operator holds the level.
+    pub holds_level: bool,
+    /// The changes that the cluster says it will make.
+    pub outlook: Option<v1::Outlook>,
     stages: BTreeMap<u64, Stage>,
     last_replica: u64,
 }

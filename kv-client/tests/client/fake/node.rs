@@ -235,6 +235,8 @@ impl Cluster for Service {
             log_bytes: 3 << 20,
             disk_free_bytes: 40 << 30,
             host_members: store.members.on_each_host,
+            holds_level: store.members.holds_level,
+            outlook: store.members.outlook.clone(),
             replication: 3,
             founded_shards: 3,
             unreached: store.members.unreached.iter().filter(|peer| peer.node != self.id).cloned().collect(),

@@ -6,6 +6,7 @@ use kv_client::{
     ClusterDetail, NodeDetail, NodeId, NodeStatus, ReplicaStatus, Role, ShardStatus,
     admin::{Layout, Node, Reason, Shard, Standing},
 };
+use kv_core::level::Level;
 use serde_json::{Value, json};
 
 use super::notes::{META, nodes_that, notes, shards_have, tolerance, under_way, version};
@@ -115,7 +116,8 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
 /// The hosts with members that are about to join. None can while an older node or a hold keeps the level down.
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
-    let can_join = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
+    let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
+    let can_join = layout.level >= Level::GENERATIONS.0 || level_rises;
     let hosts = detail.nodes.iter().filter(|(id, node)| {
         can_join && layout.host_of(**id) == **id && node.host_members > Some(layout.members_of(**id).len())
     });
@@ -124,10 +126,13 @@ fn unjoined(detail: &ClusterDetail) -> Option<String> {
 
 /// The changes that `--settled` still waits for; `None` if there are none.
 fn unsettled(layout: &Layout) -> Option<String> {
-    // A single host is filling until others come. It has settled once its members hold about equally much.
+    // A single host is filling until others come. It has settled once it has split, and its members hold about equally much.
     let mut takers = layout.nodes.iter().filter(|node| node.standing.takes_replicas());
-    let share = layout.shards.len().saturating_sub(1) / takers.clone().count().max(1);
-    let is_filled = layout.hosts().len() <= 1 && takers.all(|node| node.replicas >= share);
+    let shards = layout.shards.len().saturating_sub(1);
+    let has_split =
+        layout.awaits_acceptance || layout.outlook.as_ref().is_none_or(|outlook| shards as u64 >= outlook.shards_min);
+    let share = shards / takers.clone().count().max(1);
+    let is_filled = layout.hosts().len() <= 1 && has_split && takers.all(|node| node.replicas >= share);
     let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
     // Without another node for it the replica of a dead node stays where it is. A person has ordered all others.
     let is_at_rest = |shard: &Shard| {

@@ -1,0 +1,106 @@
+//! Sentences about the changes that a cluster is about to make by itself, and about what they wait for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::types::{META_SHARD, ShardId};
+
+use super::layout::{Layout, Node, Standing};
+use crate::admin::format::{node_names, shard_names, size};
+
+impl Layout {
+    /// The rules by which the cluster changes by itself, and the changes that are due by them, a sentence each. `None`
+    /// without an [`outlook`](Self::outlook).
+    #[must_use]
+    pub fn plan(&self) -> Option<Vec<String>> {
+        let outlook = self.outlook.as_ref()?;
+        let mut plan = vec![match self.setting("repair-paused") {
+            Some("true") => "no silent node is replaced while repairs are paused".to_owned(),
+            _ => format!("a node that is silent for {} minutes of an hour is replaced", outlook.repair_minutes),
+        }];
+        plan.extend(outlook.split_bytes.map(|bytes| format!("a shard of more than {} is split", size(bytes))));
+        let mut due = self.due();
+        if self.awaits_acceptance {
+            due.extend(self.moves_after_acceptance());
+        }
+        plan.extend(due.is_empty().then(|| "no change is due now".to_owned()));
+        Some([plan, due].concat())
+    }
+
+    /// Sentences about the things that wait and are no step of a shard.
+    pub(super) fn pending(&self) -> Vec<String> {
+        let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling(node)).collect();
+        pending.extend(self.due());
+        if self.awaits_acceptance {
+            pending.push(
+                "no node is replaced and no shard is split without an order yet: see `kv node list --plan`".to_owned(),
+            );
+        }
+        pending
+    }
+
+    /// The reason why a node that is being filled gets nothing.
+    fn filling(&self, node: &Node) -> Option<String> {
+        if node.standing != Standing::Filling {
+            return None;
+        }
+        let lacking: Vec<_> =
+            self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.names(node.node)).collect();
+        let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_room_for(shard));
+        is_full.then(|| format!("node {} waits: too little disk is free for a further replica", node.node))
+    }
+
+    fn due(&self) -> Vec<String> {
+        let Some(outlook) = &self.outlook else { return Vec::new() };
+        let mut due: Vec<_> =
+            self.nodes.iter().filter_map(|node| outlook.silence(node.node, node.standing.takes_replicas())).collect();
+        if let Some(bytes) = outlook.split_bytes.filter(|_| !outlook.oversized.is_empty()) {
+            due.push(format!(
+                "{}: past the {} at which shards are split",
+                shard_names(&outlook.oversized),
+                size(bytes)
+            ));
+        }
+        let shards = self.shards.len().saturating_sub(1) as u64;
+        if shards < outlook.shards_min {
+            due.push(format!("the cluster has grown, and splits its {shards} shards into {}", outlook.shards_min));
+        }
+        due.extend(self.obstacles_to_splits(|shard| shards < outlook.shards_min || outlook.oversized.contains(&shard)));
+        due
+    }
+
+    /// The nodes that hold up the splits of these shards, a sentence each.
+    fn obstacles_to_splits(&self, is_due: impl Fn(ShardId) -> bool) -> impl Iterator<Item = String> {
+        let mut obstacles = BTreeMap::new();
+        for shard in self.shards.iter().filter(|shard| shard.shard != META_SHARD && is_due(shard.shard)) {
+            for node in shard.replicas.iter().filter_map(|replica| self.node(replica.node)) {
+                if !node.standing.takes_replicas() {
+                    obstacles.insert(node.node, ("is", node.standing.name()));
+                } else if node.is_silent() {
+                    obstacles.insert(node.node, ("is", "silent"));
+                } else if node.room_bytes.is_some_and(|room| room <= shard.data_bytes.unwrap_or(0) / 2) {
+                    obstacles.insert(node.node, ("lacks", "room"));
+                }
+            }
+        }
+        obstacles.into_iter().map(|(node, (verb, what))| format!("splits wait for node {node}, which {verb} {what}"))
+    }
+
+    /// The moves that begin when a person accepts the plan, a sentence for each cause.
+    fn moves_after_acceptance(&self) -> Vec<String> {
+        let mut moves = Vec::new();
+        let hosts: BTreeSet<_> =
+            self.nodes.iter().filter(|node| node.host != node.node).map(|node| node.host).collect();
+        if !hosts.is_empty() {
+            let hosts = node_names(&Vec::from_iter(hosts));
+            moves.push(format!(
+                "the members of {hosts} get equal shares again, which may move replicas and leaderships"
+            ));
+        }
+        let crowded: Vec<_> =
+            self.shards.iter().filter(|shard| self.is_spread_due(shard)).map(|shard| shard.shard).collect();
+        if !crowded.is_empty() {
+            moves.push(format!("{}: a replica moves to another zone", shard_names(&crowded)));
+        }
+        moves
+    }
+}
