@@ -197,6 +197,7 @@ impl World {
         left.truncate(rng.usize(1..=most));
         left.sort_unstable();
         self.give_up_joining(|node| !left.contains(&node));
+        self.leave_lost_hosts(|node| !left.contains(&node));
         for node in (0..self.machines.len()).filter(|node| !left.contains(node)) {
             self.machines[node].refused = Some("it is lost".to_owned());
         }

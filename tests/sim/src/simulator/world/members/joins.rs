@@ -187,6 +187,13 @@ impl World {
         }
     }
 
+    /// Gives each member whose first one is lost a machine of its own, as the report of a recovery demands.
+    pub(crate) fn leave_lost_hosts(&mut self, is_lost: impl Fn(usize) -> bool) {
+        for joiner in &mut self.membership.joiners {
+            joiner.host.take_if(|host| is_lost(host.0 as usize - 1));
+        }
+    }
+
     /// Describes a machine that still waits to join.
     pub(crate) fn still_joining(&self) -> Option<String> {
         let is_waiting = |joiner: &Joiner| joiner.node.is_none() && !joiner.was_removed;
