@@ -25,6 +25,8 @@ fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
 #[test]
 fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SEEDS_FOR_ALL, limits::run);
+    // The leader crashes before its followers have applied its note of the time.
+    assert_eq!(limits::run(1_798_492_309, Trace::new(None)).failure, None);
 }
 
 #[test]

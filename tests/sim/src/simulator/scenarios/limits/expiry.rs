@@ -81,19 +81,35 @@ pub(crate) fn hand_over(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
+/// Lets time pass, and returns for how much of it an entry that no replica had applied waited for a leader. Replicas count from
+/// when they apply a time, so the shard loses that much.
+fn pass_with_loss(stage: &mut Stage, micros: u64) -> u64 {
+    const STEP_MICROS: u64 = 10_000;
+    let mut lost = 0;
+    for _ in 0..micros / STEP_MICROS {
+        stage.pass(STEP_MICROS);
+        let statuses = || stage.world.machines.iter().filter_map(|machine| machine.shard_status(SHARD));
+        let waits = statuses().map(|status| status.applied).max() < statuses().map(|status| status.last_index).max();
+        if waits && stage.world.leader_of(SHARD).is_none() {
+            lost += STEP_MICROS;
+        }
+    }
+    lost
+}
+
 /// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
-/// throughout, and no time is lost. Every second leader is back before the others miss it.
+/// throughout, and no restart loses time. Every second leader is back before the others miss it.
 pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
-    let due = write_lasting(stage)?;
+    let mut due = write_lasting(stage)?;
     for round in 0..6 {
-        stage.pass(2 * SECOND);
+        due += pass_with_loss(stage, 2 * SECOND);
         stage.until("the shard has a leader", |world| world.leader_of(SHARD).is_some())?;
         let leader = leader(stage)?;
         for step in 1..=3 {
             let node = (leader + step) % 3;
             stage.world.stop(node, true, "loses power");
             stage.world.schedule_start(node, if step == 3 && round % 2 == 0 { SECOND } else { SECOND / 100 });
-            stage.pass(3 * SECOND / 2);
+            due += pass_with_loss(stage, 3 * SECOND / 2);
         }
     }
     judge_gone_at(stage, due + SECOND);
