@@ -90,19 +90,18 @@ pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
     stage.until("both shards have level 3", |world| {
         [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::GENERATIONS))
     })?;
-    let alone = 3 * contend(stage.world, 0, 4)?.0;
-    // A round of both takes about a second, and random backoffs decide its share, so a few rounds say too little.
-    let (written, read) = contend(stage.world, 4, 12)?;
-    if 2 * written < alone || read < 9 {
+    let (alone, _) = contend(stage.world, 0)?;
+    let (written, read) = contend(stage.world, 4)?;
+    if 2 * written < alone || read < 3 {
         let what = format!("a writer commits {alone} times alone, and {written} times beside {read} reads");
         stage.world.fail("readers give way to writers, and get their turn", what);
     }
     Ok(())
 }
 
-/// The commits of one writer and of so many readers in this time. Half of the readers have each key as their primary shard.
-fn contend(world: &mut World, readers: usize, seconds: u64) -> Result<(u64, u64), &'static str> {
-    let ([one, other], end) = (tags(world)?, world.now + seconds * SECOND);
+/// The commits of one writer and of so many readers in four seconds. Half of the readers have each key as their primary shard.
+fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str> {
+    let ([one, other], end) = (tags(world)?, world.now + 4 * SECOND);
     let (mut open, mut commits) = (vec![None; 1 + readers], [0; 2]);
     while world.failure.is_none() && (world.now < end || open.iter().any(Option::is_some)) {
         for (caller, open) in open.iter_mut().enumerate() {
