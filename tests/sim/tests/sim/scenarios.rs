@@ -27,6 +27,8 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SEEDS_FOR_ALL, limits::run);
     // The leader crashes before its followers have applied its note of the time.
     assert_eq!(limits::run(1_798_492_309, Trace::new(None)).failure, None);
+    // A writer meets readers in two shards in turn, and pauses after each collision.
+    assert_eq!(limits::run(1_798_492_320, Trace::new(None)).failure, None);
 }
 
 #[test]

@@ -12,10 +12,12 @@ use crate::model::types::{Key, Time};
 
 /// Writers get a key once they have been held up for so long. A single collision costs readers nothing.
 const PATIENCE_MICROS: u64 = 50_000;
-/// Collisions that are further apart do not add up.
-const FORGET_MICROS: u64 = 200_000;
-/// Writers have a key for so long.
-const RESERVED_MICROS: u64 = 750_000;
+/// Collisions that are further apart do not add up. An aborted writer pauses for up to 250 ms, and its next attempt may
+/// collide in another shard.
+const FORGET_MICROS: u64 = 500_000;
+/// Writers have a key for so long. One that writes in two shards spends nearly half of it in pauses until it has both
+/// keys. A coordinator lets its readers wait no longer than this.
+const RESERVED_MICROS: u64 = 1_000_000;
 /// Most keys of one shard. Further ones are not noted until the ends of others make room.
 const KEYS_MAX: usize = 1_024;
 
