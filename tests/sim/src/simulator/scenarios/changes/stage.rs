@@ -71,7 +71,7 @@ impl<'a> Stage<'a> {
     }
 
     /// The same for a limited time; false if the condition did not come to hold.
-    pub(super) fn within(&mut self, micros: u64, has_come: impl Fn(&World) -> bool) -> bool {
+    pub(crate) fn within(&mut self, micros: u64, has_come: impl Fn(&World) -> bool) -> bool {
         let limit = self.world.now + micros;
         while self.world.failure.is_none() && self.world.now < limit {
             if has_come(self.world) {
@@ -241,6 +241,6 @@ pub(super) fn writes(world: &World, node: usize, is_such: impl Fn(&Record) -> bo
 }
 
 /// Whether a node's log is about to write such an entry of [`SHARD`].
-pub(super) fn writes_entry(world: &World, node: usize, is_such: impl Fn(&LogEntry) -> bool) -> bool {
+pub(crate) fn writes_entry(world: &World, node: usize, is_such: impl Fn(&LogEntry) -> bool) -> bool {
     writes(world, node, |record| matches!(record, Record::Entry { shard: SHARD, entry } if is_such(entry)))
 }

@@ -1,19 +1,20 @@
 //! How late keys go. Nothing else is written meanwhile, so no other entry brings the shard's time.
 
-use std::collections::BTreeMap;
+use std::{cell::Cell, collections::BTreeMap};
 
 use kv_core::{
-    command::{Action, Lifetime, Mutation, Transaction},
+    command::{Action, Command, Lifetime, Mutation, Transaction, decode_batch},
     io::Operation,
     level::Level,
+    log::record::LogEntry,
     range::KeyRange,
-    types::{NodeId, Ttl, Value},
+    types::{LogIndex, NodeId, Ttl, Value},
     watch::EventKind,
 };
 
 use super::steps::{leader, until_answered, write};
 use crate::simulator::{
-    scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+    scenarios::changes::stage::{Reached, SECOND, SHARD, Stage, writes_entry},
     world::data::key,
 };
 
@@ -81,15 +82,22 @@ pub(crate) fn hand_over(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-/// Lets time pass, and returns for how much of it an entry that no replica had applied waited for a leader. Replicas count from
-/// when they apply a time, so the shard loses that much.
-fn pass_with_loss(stage: &mut Stage, micros: u64) -> u64 {
+/// Lets time pass, and returns for how much of it a time that no replica had applied waited for a leader. Replicas count from
+/// when they apply a time, so the shard loses that much. `timed` follows the newest entry with a time.
+fn pass_with_loss(stage: &mut Stage, micros: u64, timed: &Cell<LogIndex>) -> u64 {
     const STEP_MICROS: u64 = 10_000;
+    let note = |entry: &LogEntry| {
+        if decode_batch(&entry.data).is_ok_and(|commands| matches!(commands.first(), Some(Command::Time(_)))) {
+            timed.set(timed.get().max(entry.index));
+        }
+        false
+    };
     let mut lost = 0;
     for _ in 0..micros / STEP_MICROS {
-        stage.pass(STEP_MICROS);
+        stage.within(STEP_MICROS, |world| (0..world.machines.len()).any(|node| writes_entry(world, node, note)));
         let statuses = || stage.world.machines.iter().filter_map(|machine| machine.shard_status(SHARD));
-        let waits = statuses().map(|status| status.applied).max() < statuses().map(|status| status.last_index).max();
+        let waits = statuses().all(|status| status.applied < timed.get())
+            && statuses().any(|status| status.last_index >= timed.get());
         if waits && stage.world.leader_of(SHARD).is_none() {
             lost += STEP_MICROS;
         }
@@ -100,16 +108,16 @@ fn pass_with_loss(stage: &mut Stage, micros: u64) -> u64 {
 /// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
 /// throughout, and no restart loses time. Every second leader is back before the others miss it.
 pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
-    let mut due = write_lasting(stage)?;
+    let (mut due, timed) = (write_lasting(stage)?, Cell::default());
     for round in 0..6 {
-        due += pass_with_loss(stage, 2 * SECOND);
+        due += pass_with_loss(stage, 2 * SECOND, &timed);
         stage.until("the shard has a leader", |world| world.leader_of(SHARD).is_some())?;
         let leader = leader(stage)?;
         for step in 1..=3 {
             let node = (leader + step) % 3;
             stage.world.stop(node, true, "loses power");
             stage.world.schedule_start(node, if step == 3 && round % 2 == 0 { SECOND } else { SECOND / 100 });
-            due += pass_with_loss(stage, 3 * SECOND / 2);
+            due += pass_with_loss(stage, 3 * SECOND / 2, &timed);
         }
     }
     judge_gone_at(stage, due + SECOND);
