@@ -86,7 +86,9 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
         if BTreeSet::from_iter(layout.nodes.iter().map(|node| node.host.0)) == ids
             && layout.nodes.iter().all(|node| node.standing == Standing::Active)
             && layout.shards.iter().all(|shard| shard.reason.is_none())
-            && world.detail().await?.nodes.iter().all(|(id, node)| {
+            && let answered = world.detail().await?.nodes
+            && ids.iter().all(|id| answered.contains_key(&NodeId(*id)))
+            && answered.iter().all(|(id, node)| {
                 node.host_members.is_none_or(|running| running == layout.members_of(layout.host_of(*id)).len())
             })
         {
