@@ -223,3 +223,14 @@ fn splits_that_wait_name_the_nodes_that_hold_them_up() {
     seen.outlook = Some(super::Outlook::default());
     assert_eq!(seen.plan().unwrap()[1..], ["no change is due now"]);
 }
+
+#[test]
+fn a_node_whose_shards_are_halved_already_holds_up_no_split() {
+    let quarter = 1 << 62;
+    let arcs = [(1, 0..=quarter - 1), (2, quarter..=2 * quarter - 1), (3, 2 * quarter..=u64::MAX)];
+    let shards = arcs.map(|(id, arc)| Shard { arc: Some(arc), ..shard(id, &[id]) });
+    let nodes = (1..=3).map(|id| Node { room_bytes: Some(0), ..node(id, "", 1) });
+    let outlook = Some(super::Outlook { shards_min: 4, ..Default::default() });
+    let seen = Layout { outlook, ..layout(nodes.collect(), shards.into()) };
+    assert_eq!(seen.plan().unwrap()[2..], ["splits wait for node 3, which lacks room"]);
+}

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::types::{META_SHARD, ShardId};
+use kv_core::types::META_SHARD;
 
-use super::layout::{Layout, Node, Standing};
+use super::layout::{Layout, Node, Shard, Standing};
 use crate::admin::format::{node_names, shard_names, size};
 
 impl Layout {
@@ -64,14 +64,18 @@ impl Layout {
         if shards < outlook.shards_min {
             due.push(format!("the cluster has grown, and splits its {shards} shards into {}", outlook.shards_min));
         }
-        due.extend(self.obstacles_to_splits(|shard| shards < outlook.shards_min || outlook.oversized.contains(&shard)));
+        // A cluster that grows splits its widest shards first. Widths differ by factors of two, and by rounding.
+        let width = |shard: &Shard| shard.arc.as_ref().map_or(0, |arc| arc.end().saturating_sub(*arc.start()));
+        let widest = self.shards.iter().map(width).max().unwrap_or(0);
+        let is_needed = |shard: &Shard| shards < outlook.shards_min && width(shard) / 3 >= widest / 4;
+        due.extend(self.obstacles_to_splits(|shard| is_needed(shard) || outlook.oversized.contains(&shard.shard)));
         due
     }
 
     /// The nodes that hold up the splits of these shards, a sentence each.
-    fn obstacles_to_splits(&self, is_due: impl Fn(ShardId) -> bool) -> impl Iterator<Item = String> {
+    fn obstacles_to_splits(&self, is_due: impl Fn(&Shard) -> bool) -> impl Iterator<Item = String> {
         let mut obstacles = BTreeMap::new();
-        for shard in self.shards.iter().filter(|shard| shard.shard != META_SHARD && is_due(shard.shard)) {
+        for shard in self.shards.iter().filter(|shard| shard.shard != META_SHARD && is_due(shard)) {
             for node in shard.replicas.iter().filter_map(|replica| self.node(replica.node)) {
                 if !node.standing.takes_replicas() {
                     obstacles.insert(node.node, ("is", node.standing.name()));
