@@ -68,8 +68,8 @@ fn clusters_that_lost_a_majority_go_on() {
 #[test]
 fn a_restore_does_no_harm_to_clients_that_live_on() {
     // In seed 94 a replica of an idle shard installs a snapshot with a dropped half, and must still merge it away.
-    // In the last the shard splits while its replicas are asked.
-    let restored = (1..=18).chain([94, 1_798_483_497]).filter_map(|seed| {
+    // In the next the shard splits while its replicas are asked. The last draws as many watches as may wait.
+    let restored = (1..=18).chain([94, 1_798_483_497, 1_798_506_381]).filter_map(|seed| {
         restores::run(seed, || Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })

@@ -85,10 +85,17 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     recovered(seed, 0, trace).map(|(_, told)| told)
 }
 
+/// The plan of a seed, with room at each shard for the watch of a client that outlives a restore.
+pub(super) fn draw_plan(seed: u64) -> Plan {
+    let mut plan = Plan::draw(seed, Options::default());
+    plan.settings.waiting_requests_max = plan.settings.waiting_requests_max.max(plan.data.watches + 1);
+    plan
+}
+
 /// The same, with the cluster if any node was left. Each `future` recovers the same disks, an hour later than the one before
 /// and with other random numbers.
 pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, Told), String> {
-    let mut plan = Plan::draw(seed, Options::default());
+    let mut plan = draw_plan(seed);
     let mut rng = plan.stream("recovery");
     plan.faults_micros = rng.u64(2_000_000..=30_000_000);
     // A state that was altered on purpose is no reference.

@@ -25,11 +25,7 @@ use kv_core::{
 };
 
 use super::recovery;
-use crate::simulator::{
-    plan::{Options, Plan},
-    report::trace::Trace,
-    world::World,
-};
+use crate::simulator::{report::trace::Trace, world::World};
 
 /// The property.
 const NAME: &str = "a restore does no harm to clients that live on";
@@ -111,7 +107,7 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
 
 /// A cluster that has had faults and is healthy again; `None` if it has no generations, because a founder never came back.
 fn copied(seed: u64, trace: Trace) -> Option<World> {
-    let mut plan = Plan::draw(seed, Options::default());
+    let mut plan = recovery::draw_plan(seed);
     plan.faults_micros = plan.faults_micros.min(8_000_000);
     let mut world = World::new(plan, trace);
     world.run_until(world.plan.faults_micros);
