@@ -7,7 +7,7 @@
 //! Invariant: the caller hears only the decision of the primary shard. A coordinator may give up, but never declares an
 //! abort itself, because another one may have the same transaction.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -45,6 +45,10 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 const KEY_BYTES: usize = 512;
 /// The pause after an abort is up to so many ticks.
 const PAUSE_TICKS_MAX: u64 = 4;
+/// So many pausing transactions of one primary shard, each aborted more than once, back off together.
+const JOINT_BACKOFF_FROM: usize = 3;
+/// They then retry at one in so many ticks.
+const JOINT_BACKOFF_TICKS: u64 = 3;
 /// The replica has so many microseconds to open a session of the node's own.
 const OPENING_MICROS: u64 = 5_000_000;
 
@@ -56,6 +60,8 @@ pub(super) struct Transactions {
     bytes: usize,
     sessions: OwnSessions,
     readers: Readers,
+    /// The primary shards in which a retry has ended without an abort since the last tick.
+    progressing: BTreeSet<ShardId>,
 }
 
 struct OpenTransaction {
@@ -252,13 +258,15 @@ impl Transactions {
                 Err(Error::unknown(kind, "the transaction's session is no longer known").with_outcome(outcome))
             }
         };
+        let retry = self.open.get(&number).filter(|open| open.aborts > 0 && result.is_ok());
+        self.progressing.extend(retry.map(|open| open.shard));
         self.end(number, result, cx.outputs);
     }
 
     /// Lets an aborted transaction begin again later. Transactions that have met each other wait for different times,
     /// or they would meet again for ever.
     fn pause<S>(&mut self, number: u64, cx: &mut Context<'_, S>) {
-        let random = xxh3_64(&cx.unique.next_number().to_le_bytes());
+        let random = random(cx);
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {
             return self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
         };
@@ -269,6 +277,20 @@ impl Transactions {
         open.aborts += 1;
         let ticks = 1 + random % (1 + open.aborts).min(PAUSE_TICKS_MAX);
         self.set_phase(number, Phase::Pausing(ticks));
+    }
+
+    /// The primary shards whose repeated retries all skip this tick.
+    ///
+    /// Of retries with one primary shard, the first gets its locks. Those with different ones can all abort, and a pause
+    /// has only a few lengths: with many callers, each tick would have both kinds. So they back off by shard, which
+    /// needs no agreement between coordinators. A shard whose retries get through keeps going.
+    fn backing_off<S>(&mut self, cx: &mut Context<'_, S>) -> BTreeSet<ShardId> {
+        let (progressing, mut pausing) = (std::mem::take(&mut self.progressing), BTreeMap::new());
+        for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::Pausing(_))) {
+            *pausing.entry(open.shard).or_insert(0) += 1;
+        }
+        pausing.retain(|shard, count| *count >= JOINT_BACKOFF_FROM && !progressing.contains(shard));
+        pausing.into_keys().filter(|_| !random(cx).is_multiple_of(JOINT_BACKOFF_TICKS)).collect()
     }
 
     /// Changes a transaction's phase. An attempt that ends by this gives back its bytes, its turns and its sequence.
@@ -299,7 +321,7 @@ impl Transactions {
         cx: &mut Context<'_, S>,
     ) {
         debug_assert_eq!(self.open.values().map(OpenTransaction::bytes).sum::<usize>(), self.bytes, "bytes add up");
-        let mut beginning = Vec::new();
+        let (mut beginning, backing_off) = (Vec::new(), self.backing_off(cx));
         for (number, open) in &mut self.open {
             let is_late = open.deadline <= cx.now;
             match &mut open.phase {
@@ -315,6 +337,7 @@ impl Transactions {
                     }
                 }
                 Phase::Pausing(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
+                Phase::Pausing(_) if open.aborts > 1 && !is_late && backing_off.contains(&open.shard) => {}
                 Phase::Pausing(_) => beginning.push(*number),
                 Phase::Opening | Phase::Yielding if is_late => beginning.push(*number),
                 Phase::Attempting(_) | Phase::Opening | Phase::Yielding => {}
@@ -342,4 +365,8 @@ fn timed_out(outcome: Outcome) -> Error {
         }
     };
     Error::unknown(ErrorKind::Timeout, message).with_outcome(outcome)
+}
+
+fn random<S>(cx: &mut Context<'_, S>) -> u64 {
+    xxh3_64(&cx.unique.next_number().to_le_bytes())
 }

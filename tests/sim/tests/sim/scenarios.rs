@@ -29,6 +29,9 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
     assert_eq!(limits::run(1_798_492_309, Trace::new(None)).failure, None);
     // A writer meets readers in two shards in turn, and pauses after each collision.
     assert_eq!(limits::run(1_798_492_320, Trace::new(None)).failure, None);
+    // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
+    assert_eq!(limits::run(28, Trace::new(None)).failure, None);
+    assert_eq!(limits::run(38, Trace::new(None)).failure, None);
 }
 
 #[test]

@@ -18,26 +18,29 @@ use crate::simulator::{
     },
 };
 
-const CALLERS: usize = 8;
 const OTHER_SHARD: ShardId = ShardId(2);
 
 pub(crate) fn two_shards(plan: &mut Plan) {
     plan.shards = 2;
 }
 
-/// Callers without a session write the same two keys again and again, half of them with each key as the primary shard. One node
-/// coordinates all, so their tries stay in step unless they wait for different times. Some must commit in each second.
+/// Callers without a session write, or only read, the same two keys again and again, half of them with each key as the primary
+/// shard. One node coordinates all, or two do. Their tries stay in step unless they wait for different times. Some must commit in
+/// each second.
 pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
-    let node = leader(stage)?;
-    if let Some(other) = stage.world.leader_of(OTHER_SHARD).filter(|other| *other != node) {
-        stage.world.ask_for_transfer(other, OTHER_SHARD, NodeId(node as u64 + 1));
+    let mut rng = stage.world.plan.stream("callers");
+    let (callers, writes, node) = ([8, 32][rng.usize(..2)], rng.u32(..3) > 0, leader(stage)?);
+    let nodes = [node, (node + rng.usize(..2)) % 3];
+    if let Some(other) = stage.world.leader_of(OTHER_SHARD).filter(|other| *other != nodes[1]) {
+        stage.world.ask_for_transfer(other, OTHER_SHARD, NodeId(nodes[1] as u64 + 1));
     }
-    stage.until("one node leads both shards", |world| world.leader_of(OTHER_SHARD) == Some(node))?;
+    stage.until("the chosen nodes lead the shards", |world| world.leader_of(OTHER_SHARD) == Some(nodes[1]))?;
     stage.pass(SECOND / 10);
     let world = &mut *stage.world;
     let [one, other] = tags(world)?;
     let orders = [[one, other], [other, one]];
-    let mut calls: Vec<_> = (0..CALLERS).map(|caller| send(world, node, orders[caller % 2], true)).collect();
+    let call = |world: &mut World, caller: usize| send(world, nodes[caller % 2], orders[caller % 2], writes);
+    let mut calls: Vec<_> = (0..callers).map(|caller| call(world, caller)).collect();
     for second in 0..4 {
         let commits = world.data.commits;
         for _ in 0..1_000 {
@@ -46,7 +49,7 @@ pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
                 if let Some(result) = world.take_answer(open.0) {
                     world.take_effects();
                     world.spread_answered(&open.1, &result);
-                    *open = send(world, node, orders[caller % 2], true);
+                    *open = call(world, caller);
                 }
             }
         }
