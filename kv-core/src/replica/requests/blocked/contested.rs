@@ -12,7 +12,7 @@ use crate::model::types::{Key, Time};
 
 /// Writers get a key once they have been held up for so long. A single collision costs readers nothing.
 const PATIENCE_MICROS: u64 = 50_000;
-/// Collisions that are further apart do not add up. An aborted writer pauses for up to 250 ms, and its next attempt may
+/// Collisions that are further apart do not add up. A lone writer pauses for up to 250 ms, and its next attempt may
 /// collide in another shard.
 const FORGET_MICROS: u64 = 500_000;
 /// Writers have a key for so long. One that writes in two shards spends nearly half of it in pauses until it has both
