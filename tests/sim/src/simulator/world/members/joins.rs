@@ -169,7 +169,10 @@ impl World {
         machine.newcomer = Some(Newcomer { description, map: Some(map) });
         self.counts.joined += 1;
         self.trace.mark(self.now, Some(node), || "joins".to_owned());
-        self.schedule_start(node, 0);
+        // It starts when it comes back.
+        if !self.is_away(node) {
+            self.schedule_start(node, 0);
+        }
     }
 
     /// A machine that has lost what it was told asks again, unless it does so already.
