@@ -68,6 +68,10 @@ impl World {
             machine.on_disk().is_some_and(|file| file.record.is_none() && file.lowest.is_some() && file.lowest == own)
         };
         let lowest_is_named = node == 0 && is_named;
+        // The only founder would start as its own only member.
+        if lowest_is_named && self.plan.nodes == 1 {
+            return;
+        }
         let left_out =
             (1..self.plan.nodes as usize).filter(|other| lowest_is_named && is_left_out(&self.machines[*other]));
         let left_out: Vec<usize> = left_out.collect();
