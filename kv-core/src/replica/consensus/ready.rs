@@ -39,6 +39,8 @@
 //! - **The answer to a heartbeat**, and that to a round of reads ([`crate::turn::rounds`]). They grant nothing, and a
 //!   slow disk must not look like a dead follower.
 //! - **A new commit index.** A replica that forgets it learns it again. It starts no block, and goes with the next one.
+//!   Only that of the end of a joint configuration starts one. Replicas that all forgot it would need a majority of the
+//!   old voters again, and could never elect the leader that would tell them.
 //!
 //! One exception: a leader says nothing before its *term* is synced. Usually its vote was synced before it requested
 //! others. But a single voter elects itself at once. It might forget that in a crash, lead again in the same term, and
@@ -59,14 +61,19 @@
 
 use std::collections::VecDeque;
 
-use raft::{Ready, StateRole, eraftpb::MessageType};
+use raft::{
+    Ready, StateRole,
+    eraftpb::{EntryType, MessageType},
+};
 
 use super::{
     Consensus,
     convert::{entry_from_raft, hard_state_from_raft, message_from_raft, message_to_raft},
+    members::change_of,
 };
 use crate::{
     model::{
+        configuration::ConfigurationStep,
         level::Level,
         types::{BatchNumber, Digest, LogIndex, Term},
     },
@@ -237,7 +244,6 @@ impl Consensus {
     /// needs no sync is kept for the next block.
     fn records_of(&mut self, ready: &mut Ready) -> (Vec<Record>, Option<Install>) {
         let shard = self.shard;
-        let must_sync = ready.must_sync();
         let mut records = Vec::new();
         let install = (!ready.snapshot().is_empty()).then(|| self.install_of(ready));
         records.extend(install.clone().map(|install| Record::Install { shard, install }));
@@ -246,6 +252,7 @@ impl Consensus {
             self.raft.mut_store().set_hard_state(hard_state);
             self.unwritten = Some(hard_state);
         }
+        let must_sync = ready.must_sync() || (self.unwritten.is_some() && Self::leaves_joint(ready));
         let entries = ready.take_entries();
         debug_assert!(
             entries.first().is_none_or(|first| first.index > self.handed_out.0),
@@ -260,6 +267,15 @@ impl Consensus {
         }
         debug_assert_eq!(must_sync, !records.is_empty(), "a Ready starts a block only if it needs a sync");
         (records, install)
+    }
+
+    /// Whether a Ready hands out the end of a joint configuration.
+    fn leaves_joint(ready: &Ready) -> bool {
+        let changes = ready.committed_entries().iter().filter(|entry| entry.entry_type != EntryType::EntryNormal);
+        changes
+            .map(entry_from_raft)
+            .filter_map(|entry| change_of(&entry.context, entry.kind))
+            .any(|change| change.step == ConfigurationStep::Leave)
     }
 
     /// The snapshot that raft accepted takes the place of the log in memory.
