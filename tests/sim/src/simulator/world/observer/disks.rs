@@ -78,7 +78,9 @@ impl World {
         for (shard, found) in &recovered.shards {
             let last_index = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
             let place = place_of(node, *shard, found.replica);
-            if untold.contains(shard) || (self.plan.nodes == 1 && !is_back.contains(shard)) {
+            // In a group that has grown, entries beyond those told are old ones, whose overwriting the crash has undone.
+            let has_grown = self.observer.groups.newest(*shard).is_some_and(|group| group.nodes.len() > 1);
+            if untold.contains(shard) || (self.plan.nodes == 1 && !has_grown && !is_back.contains(shard)) {
                 // A write that the crash cut short may be complete on the disk, though its records were never reported.
                 if self.observer.logged(node, *shard).0 != found.replica {
                     let (replica, boundary) = (found.replica, found.boundary.clone());
