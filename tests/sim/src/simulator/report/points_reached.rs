@@ -40,14 +40,14 @@ pub const RARE: &[Point] = &[
     Point::TimeoutWhileInstalling,
 ];
 
-/// Points that no run reaches, each with the script or test that does.
+/// Points that hardly any run reaches, each with the script or test that does.
 pub const ELSEWHERE: &[(Point, Elsewhere)] = &[
     (Point::CameTooLate, Elsewhere::Test("kv-core/src/node/tests/clock.rs")),
     (Point::CommandsCut, Elsewhere::Test("kv-core/src/node/tests/cut.rs")),
     // A replica puts the pieces in order before the checkpoint thread gets them.
     (Point::PieceElsewhere, Elsewhere::Test("tests/sim/tests/sim/checkpoint/install.rs")),
     (Point::ProposedTooMuch, Elsewhere::Script("refusal_too_much_undecided")),
-    // A disk must be replaced while the record is synced, which takes no time in a run.
+    // One run in 10,000 comes here: too few for a campaign to be sure of it.
     (Point::RecordNotAdopted, Elsewhere::Script("founding_a_record_for_a_lost_disk")),
     (Point::RefusedForArc, Elsewhere::Script("refusal_stale_epoch_and_wrong_arc")),
     (Point::RefusedForEpoch, Elsewhere::Script("refusal_stale_epoch_and_wrong_arc")),
