@@ -46,9 +46,9 @@ const KEY_BYTES: usize = 512;
 /// The pause after an abort is up to so many ticks.
 const PAUSE_TICKS_MAX: u64 = 4;
 /// So many pausing transactions of one primary shard, each aborted more than once, back off together.
-const JOINT_BACKOFF_FROM: usize = 3;
+const SHARD_BACKOFF_FROM: usize = 3;
 /// They then retry at one in so many ticks.
-const JOINT_BACKOFF_TICKS: u64 = 3;
+const SHARD_BACKOFF_TICKS: u64 = 3;
 /// The replica has so many microseconds to open a session of the node's own.
 const OPENING_MICROS: u64 = 5_000_000;
 
@@ -289,8 +289,8 @@ impl Transactions {
         for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::Pausing(_))) {
             *pausing.entry(open.shard).or_insert(0) += 1;
         }
-        pausing.retain(|shard, count| *count >= JOINT_BACKOFF_FROM && !progressing.contains(shard));
-        pausing.into_keys().filter(|_| !random(cx).is_multiple_of(JOINT_BACKOFF_TICKS)).collect()
+        pausing.retain(|shard, count| *count >= SHARD_BACKOFF_FROM && !progressing.contains(shard));
+        pausing.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
     /// Changes a transaction's phase. An attempt that ends by this gives back its bytes, its turns and its sequence.

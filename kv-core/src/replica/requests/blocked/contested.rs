@@ -16,7 +16,7 @@ const PATIENCE_MICROS: u64 = 50_000;
 /// collide in another shard.
 const FORGET_MICROS: u64 = 500_000;
 /// Writers have a key for so long. One that writes in two shards spends nearly half of it in pauses until it has both
-/// keys. A coordinator lets its readers wait no longer than this.
+/// keys. It must not exceed `CLOSED_MICROS_MAX` of the coordinator, or readers would retry too early.
 const RESERVED_MICROS: u64 = 1_000_000;
 /// Most keys of one shard. Further ones are not noted until the ends of others make room.
 const KEYS_MAX: usize = 1_024;
