@@ -46,7 +46,7 @@ mod worker;
 pub use self::{
     chain::newest_footers,
     format::file_reader::FileSource,
-    offline::{begin_anew, newest_whole},
+    offline::{Verified, begin_anew, remove_damaged, verify_checkpoints},
     worker::Worker,
 };
 pub use crate::checkpoint::step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, StepReport};

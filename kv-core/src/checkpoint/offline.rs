@@ -18,16 +18,25 @@ use crate::{
     },
 };
 
-/// The newest checkpoint of which all files are whole, and from which the replica's log goes on; `None` if there is
-/// none. Changes nothing. All files are read, and `read` is told after each part how many bytes it had.
+/// The checkpoints of a replica from which its log goes on.
+#[derive(Debug)]
+pub struct Verified {
+    /// The newest of which all files are whole.
+    pub whole: Option<Footer>,
+    /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
+    pub damaged: Vec<String>,
+}
+
+/// Reads a replica's checkpoints, the newest first, until one is whole. Changes nothing. `read` is told after each part
+/// how many bytes it had.
 ///
 /// # Errors
 /// If directories can't be read. A file that can't be read counts as damaged.
-pub fn newest_whole<F: FileDisk>(
+pub fn verify_checkpoints<F: FileDisk>(
     files: &mut F,
     recovered: &RecoveredShard,
     read: &mut impl FnMut(usize),
-) -> Result<Option<Footer>, DiskError> {
+) -> Result<Verified, DiskError> {
     let replica = recovered.replica;
     let newest_set = sets(&files.list(&directory(replica))?).last().copied();
     let mut places: Vec<String> = newest_set.into_iter().map(|set| set_directory(replica, set)).collect();
@@ -45,9 +54,32 @@ pub fn newest_whole<F: FileDisk>(
     }
     found.retain(|(chain, _)| chain.footer.header.index >= recovered.boundary.index);
     found.sort_by_key(|(chain, _)| std::cmp::Reverse(chain.footer.header.index));
-    let mut whole =
-        found.into_iter().filter(|(chain, place)| is_whole(files, place, &chain.names(), &chain.footer, read));
-    Ok(whole.next().map(|(chain, _)| chain.footer))
+    // A checkpoint above the log's end shows that synced entries are lost. The files must go on showing that.
+    let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);
+    let log_replaces_all = found.iter().all(|(chain, _)| chain.footer.header.index <= last);
+    let mut damaged = Vec::new();
+    for (chain, place) in found {
+        let names = chain.names();
+        if is_whole(files, &place, &names, &chain.footer, read) {
+            return Ok(Verified { whole: Some(chain.footer), damaged });
+        }
+        damaged.extend(names.last().filter(|_| log_replaces_all).map(|name| format!("{place}/{name}")));
+    }
+    Ok(Verified { whole: None, damaged })
+}
+
+/// Removes the [damaged](Verified::damaged) checkpoints of a replica. A start would trust their stored indexes, and
+/// might compact the log that can replace them before anything reads the damaged part.
+///
+/// # Errors
+/// If the disk fails.
+pub fn remove_damaged<F: FileDisk>(files: &mut F, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
+    paths.iter().try_for_each(|path| files.remove(path))?;
+    // Also without paths: a recovery that was killed may have removed files and not synced that.
+    match sets(&files.list(&directory(replica))?).last() {
+        Some(set) => files.sync_directory(&set_directory(replica, *set)),
+        None => Ok(()),
+    }
 }
 
 /// Whether all files can be read and add up to the digest.

@@ -56,6 +56,8 @@ pub struct Remains {
     pub recovered: Recovered,
     /// The newest checkpoint of each replica of which all files are whole.
     pub checkpoints: BTreeMap<ReplicaId, Footer>,
+    /// The [damaged checkpoints](crate::checkpoint::Verified::damaged) of each replica.
+    pub damaged: BTreeMap<ReplicaId, Vec<String>>,
     /// The starts that the directory knows.
     pub starts: Starts,
 }

@@ -1,18 +1,20 @@
 //! The steps of a recovery on the disks of the nodes that are left.
 //!
 //! 1. Every directory is marked with the new incarnation, and as one that is being recovered: no node starts from it.
-//! 2. The kept replicas get their last entries, in every directory.
+//! 2. The kept replicas lose their damaged checkpoints and get their last entries, in every directory.
 //! 3. All other replicas get tombstones, and shards of which nothing is left begin anew.
 //! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
 //!
 //! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
 //! removed, and nothing is removed anywhere before all that is kept is synced.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::{Recovery, Remains, arcs::commands_on_arcs};
 use crate::{
-    checkpoint::{begin_anew, newest_whole},
+    checkpoint::{begin_anew, remove_damaged, verify_checkpoints},
     membership::{
         founding::IdentityError,
         identity::{ClusterIncarnation, Starts, store_map},
@@ -26,7 +28,7 @@ use crate::{
         disk::{DiskError, FileDisk, LogDisk},
         log::{
             Log, LogError, LogSettings,
-            record::{LogBatch, Record, RecoveredShard},
+            record::{LogBatch, Record},
         },
         users_file::{load_users, store_users},
     },
@@ -90,12 +92,14 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
         (entry.data, entry.context) = (commands_on_arcs(entry), Bytes::copy_from_slice(&entry.context));
     }
-    let mut whole = |shard: &RecoveredShard| newest_whole(&mut disks.checkpoints, shard, &mut read);
-    let found = recovered.shards.values().map(|shard| Ok((shard.replica, whole(shard)?)));
-    let found = found.collect::<Result<Vec<_>, DiskError>>()?;
-    let checkpoints = found.into_iter().filter_map(|(replica, footer)| Some((replica, footer?))).collect();
+    let (mut checkpoints, mut damaged) = (BTreeMap::new(), BTreeMap::new());
+    for shard in recovered.shards.values() {
+        let verified = verify_checkpoints(&mut disks.checkpoints, shard, &mut read)?;
+        checkpoints.extend(verified.whole.map(|footer| (shard.replica, footer)));
+        damaged.insert(shard.replica, verified.damaged);
+    }
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-    Ok(Remains { node: disks.node, recovered, checkpoints, starts })
+    Ok(Remains { node: disks.node, recovered, checkpoints, damaged, starts })
 }
 
 /// Carries a recovery out. `incarnation` is the new incarnation of the cluster.
@@ -119,6 +123,11 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
     let mut kept = Vec::new();
     for (remains, disks, starts) in begun {
         let Disks { files, mut checkpoints, log, .. } = disks;
+        for replica in recovery.shards.iter().map(|shard| shard.place.replica) {
+            if let Some(paths) = remains.damaged.get(&replica) {
+                remove_damaged(&mut checkpoints, replica, paths)?;
+            }
+        }
         for (replica, header) in recovery.first_states(remains.node) {
             begin_anew(&mut checkpoints, replica, header)?;
         }

@@ -29,7 +29,7 @@ fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> Remains {
     let recovered = Recovered { shards: BTreeMap::from([(SHARD, shard)]), ..Recovered::default() };
     let mut starts = Starts::default();
     starts.begin(node);
-    Remains { node: NodeId(node), recovered, checkpoints: BTreeMap::new(), starts }
+    Remains { node: NodeId(node), recovered, checkpoints: BTreeMap::new(), damaged: BTreeMap::new(), starts }
 }
 
 fn kept(recovery: &Recovery) -> &ShardRecovery {

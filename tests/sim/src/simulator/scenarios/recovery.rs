@@ -272,8 +272,11 @@ impl World {
         }
         left.iter().for_each(|node| self.machines[*node].disk.kill());
         let mut recovery = first_recovery.expect("there was an attempt");
-        // Shards of which nothing was left may have begun on another node after an interruption.
         let now = self.read_all_remains(left, &settings)?;
+        if let Some(damaged) = now.iter().flat_map(|remains| remains.damaged.values().flatten()).next() {
+            return Err(format!("a kept replica starts from whole files does not hold: it has {damaged:?}"));
+        }
+        // Shards of which nothing was left may have begun on another node after an interruption.
         for shard in recovery.shards.iter_mut().filter(|shard| shard.left == Left::Nothing) {
             let here = now.iter().find_map(|remains| {
                 let replica = remains.recovered.shards.get(&shard.shard)?.replica;
