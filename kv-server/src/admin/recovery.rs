@@ -12,7 +12,7 @@ use kv_core::{
     log::LogSettings,
     recovery::{Recovery, RecoveryError, Remains, carry_out, read_remains},
     shard_map::Standing,
-    types::{ClusterId, NodeId},
+    types::{ClusterId, NodeId, ShardId},
 };
 
 use crate::{
@@ -115,6 +115,14 @@ impl LeftCluster {
             written: left.written,
             peer_address: peer_address(left.node),
         })
+    }
+
+    /// The shards of which a node has a checkpoint with damaged records, ascending.
+    #[must_use]
+    pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
+        let Some(left) = self.remains.iter().find(|left| left.node == node) else { return Vec::new() };
+        let is_damaged = |replica| left.damaged.get(&replica).is_some_and(|paths| !paths.is_empty());
+        left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
 
     /// Whether an earlier recovery has begun to change a directory and did not end. It had decided what is lost.

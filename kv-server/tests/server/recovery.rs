@@ -1,16 +1,17 @@
 //! A cluster that lost a majority of its nodes for good goes on from the directory that is left.
 
 use std::{
+    fs,
     path::Path,
     process::{Command, Output, Stdio},
     time::Duration,
 };
 
 use kv_proto::v1::{self, cluster_client::ClusterClient};
-use kv_server::{Ending, Trouble};
+use kv_server::{Ending, Trouble, testing::until};
 use tokio::time::{sleep, timeout};
 
-use crate::support::start_cluster;
+use crate::support::{data_files, start_cluster};
 
 const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Much longer than any step takes, even on a busy machine.
@@ -86,4 +87,30 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
     .expect("all shards have three replicas in time");
     cluster.kill(2).unwrap();
     assert_eq!(client.get("after").await.unwrap().unwrap().value, "3");
+}
+
+#[tokio::test]
+async fn a_damaged_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() {
+    let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let value = vec![7; 20_000];
+    cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
+    until(async || !data_files(&cluster, 1).is_empty()).await;
+    cluster.kill(1).unwrap();
+    let (left, damaged) = (cluster.data(1), data_files(&cluster, 1));
+    for path in &damaged {
+        let mut bytes = fs::read(path).unwrap();
+        bytes[10_000] ^= 1;
+        fs::write(path, bytes).unwrap();
+    }
+
+    says(
+        &recover(&[&left], &[]),
+        0,
+        &["Shard 1: node 1 has checkpoints that can't be read", "all acknowledged writes"],
+    );
+    assert!(damaged.iter().all(|path| path.exists()));
+    says(&recover(&[&left], &["--apply"]), 0, &["The cluster goes on with node 1"]);
+    assert!(damaged.iter().all(|path| !path.exists()));
+    cluster.restart(1).unwrap();
+    assert_eq!(cluster.client().await.unwrap().get("key").await.unwrap().unwrap().value, value);
 }

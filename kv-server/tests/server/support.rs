@@ -1,5 +1,10 @@
 //! What the tests of all topics need: a cluster, its metrics and layout, and some keys.
 
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
 use kv_client::{
     Client,
     admin::{Admin, Layout},
@@ -78,4 +83,17 @@ pub(crate) async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
         let entry = client.get(format!("key-{key}")).await.unwrap();
         assert_eq!(entry.unwrap().value, format!("value-{key}"));
     }
+}
+
+/// All files below a directory.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+/// The complete checkpoint files of a node that have more than the cluster's own records.
+pub(crate) fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
+    let mut all = files(&cluster.data(node).join("checkpoints"));
+    all.retain(|path| path.extension().is_none() && path.metadata().is_ok_and(|data| data.len() > 10_000));
+    all
 }

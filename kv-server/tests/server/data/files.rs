@@ -3,30 +3,17 @@
 use std::{
     fs::{self, File},
     os::unix::fs::FileExt,
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use bytes::Bytes;
 use kv_client::Client;
-use kv_server::testing::{TestCluster, until};
+use kv_server::testing::until;
 
 use crate::{
     data::support::{cluster, fill},
-    support::metric,
+    support::{data_files, metric},
 };
-
-/// All files below a directory.
-fn files(directory: &Path) -> Vec<PathBuf> {
-    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
-}
-
-/// The complete checkpoint files of a node that have more than the cluster's own records.
-fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
-    let mut all = files(&cluster.data(node).join("checkpoints"));
-    all.retain(|path| path.extension().is_none() && path.metadata().is_ok_and(|data| data.len() > 10_000));
-    all
-}
 
 async fn read_all(client: &Client, keys: &[Bytes], value_bytes: usize) {
     for key in keys {

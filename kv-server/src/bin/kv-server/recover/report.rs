@@ -25,6 +25,16 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
                 .to_owned(),
         );
     }
+    for LeftNode { node, .. } in cluster.nodes() {
+        let shards = cluster.damaged_shards(node);
+        if !shards.is_empty() {
+            lines.push(format!(
+                "{}: node {node} has checkpoints that can't be read, which the recovery deletes. Check its disk. What follows \
+                 does not count on them.",
+                names(&shards)
+            ));
+        }
+    }
     lines.append(&mut sentences(cluster.recovery()));
     lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
     lines.join("\n")
