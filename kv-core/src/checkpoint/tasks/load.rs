@@ -387,6 +387,11 @@ impl LoadTask {
                 cx.files.remove(&format!("{root}/{set}/{name}"))?;
             }
         }
+        // A damaged file must not come back after a power cut: the next start would trust its stored index. A load
+        // without files has not synced yet what a killed process removed.
+        if self.set > 0 && (!self.reasons.is_empty() || self.chain.files.is_empty()) {
+            cx.files.sync_directory(&self.directory())?;
+        }
         Ok(())
     }
 

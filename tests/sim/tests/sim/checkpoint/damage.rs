@@ -95,6 +95,20 @@ fn files_that_are_lost_or_exchanged_are_found() {
 }
 
 #[test]
+fn a_power_cut_does_not_bring_back_a_damaged_file_that_a_load_has_deleted() {
+    let (history, disk) = small();
+    let newest = disk.paths().into_iter().find(|path| path.ends_with("delta-31")).unwrap();
+    disk.flip_bit(&newest, 200);
+    for seed in 0..20 {
+        let mut bench = Bench::on(disk.fork(), MemoryStore::default());
+        let loaded = bench.load(LogIndex(1), None, None);
+        assert_eq!(bench.check(&history, loaded), history.index(2));
+        bench.disk.crash(&mut fastrand::Rng::with_seed(seed));
+        assert!(!bench.disk.paths().contains(&newest), "seed {seed}");
+    }
+}
+
+#[test]
 fn an_older_checkpoint_is_loaded_if_it_is_still_of_use() {
     let (history, disk) = small();
     let newest = disk.paths().into_iter().find(|path| path.ends_with("delta-31")).unwrap();
