@@ -23,7 +23,8 @@ use crate::{
 pub struct Verified {
     /// The newest of which all files are whole.
     pub whole: Option<Footer>,
-    /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
+    /// The path of the newest file of each damaged checkpoint that a start would prefer to it. Empty if a
+    /// checkpoint lies above the log's end.
     pub damaged: Vec<String>,
 }
 
@@ -31,7 +32,7 @@ pub struct Verified {
 /// how many bytes it had.
 ///
 /// # Errors
-/// If directories can't be read. A file that can't be read counts as damaged.
+/// If directories can't be read. A file whose end can't be read is ignored, with those that build on it.
 pub fn verify_checkpoints<F: FileDisk>(
     files: &mut F,
     recovered: &RecoveredShard,

@@ -117,7 +117,7 @@ impl LeftCluster {
         })
     }
 
-    /// The shards of which a node has a checkpoint with damaged records, ascending.
+    /// The shards of which a node has [damaged checkpoints](kv_core::checkpoint::Verified::damaged), ascending.
     #[must_use]
     pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
         let Some(left) = self.remains.iter().find(|left| left.node == node) else { return Vec::new() };

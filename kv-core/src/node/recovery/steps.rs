@@ -6,7 +6,7 @@
 //! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
 //!
 //! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
-//! removed, and nothing is removed anywhere before all that is kept is synced.
+//! removed, and no replica is removed anywhere before all that is kept is synced.
 
 use std::collections::BTreeMap;
 
