@@ -41,7 +41,7 @@ use crate::{
     simulator::{
         plan::{Members, Options, Plan},
         report::trace::Trace,
-        world::{World, cluster::machine::IDENTITY},
+        world::{World, cluster::machine::IDENTITY, faults::disks::rot::ANY_REPLICA},
     },
 };
 
@@ -131,6 +131,13 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     let left = world.lose_nodes(&mut rng);
     if left.is_empty() {
         return Ok((None, Told::default()));
+    }
+    // A running node soon repairs rot, so a recovery would hardly ever meet any.
+    if world.plan.stream("recovery of rotten files").u32(..3) == 0 {
+        for node in &left {
+            let what = world.damage_file(*node, ANY_REPLICA, false);
+            world.trace.tell(world.now, || format!("rot on node {}: {what:?}", node + 1));
+        }
     }
     let mut told = Told::default();
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
