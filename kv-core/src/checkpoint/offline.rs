@@ -23,9 +23,10 @@ use crate::{
 pub struct Verified {
     /// The newest of which all files are whole.
     pub whole: Option<Footer>,
-    /// The path of the newest file of each damaged checkpoint that a start would prefer to it. Empty if a
-    /// checkpoint lies above the log's end.
+    /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
     pub damaged: Vec<String>,
+    /// Whether a checkpoint lies above the log's end. Then the disk has lost synced entries.
+    pub is_log_truncated: bool,
 }
 
 /// Reads a replica's checkpoints, the newest first, until one is whole. Changes nothing. `read` is told after each part
@@ -55,18 +56,17 @@ pub fn verify_checkpoints<F: FileDisk>(
     }
     found.retain(|(chain, _)| chain.footer.header.index >= recovered.boundary.index);
     found.sort_by_key(|(chain, _)| std::cmp::Reverse(chain.footer.header.index));
-    // A checkpoint above the log's end shows that synced entries are lost. The files must go on showing that.
     let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);
-    let log_replaces_all = found.iter().all(|(chain, _)| chain.footer.header.index <= last);
+    let is_log_truncated = found.iter().any(|(chain, _)| chain.footer.header.index > last);
     let mut damaged = Vec::new();
     for (chain, place) in found {
         let names = chain.names();
         if is_whole(files, &place, &names, &chain.footer, read) {
-            return Ok(Verified { whole: Some(chain.footer), damaged });
+            return Ok(Verified { whole: Some(chain.footer), damaged, is_log_truncated });
         }
-        damaged.extend(names.last().filter(|_| log_replaces_all).map(|name| format!("{place}/{name}")));
+        damaged.extend(names.last().map(|name| format!("{place}/{name}")));
     }
-    Ok(Verified { whole: None, damaged })
+    Ok(Verified { whole: None, damaged, is_log_truncated })
 }
 
 /// Removes the [damaged](Verified::damaged) checkpoints of a replica. A start would trust their stored indexes, and

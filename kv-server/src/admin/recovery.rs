@@ -125,6 +125,12 @@ impl LeftCluster {
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
 
+    /// The shards of which a node has [truncated logs](kv_core::checkpoint::Verified::is_log_truncated), ascending.
+    #[must_use]
+    pub fn truncated_shards(&self, node: NodeId) -> Vec<ShardId> {
+        self.remains.iter().filter(|left| left.node == node).flat_map(|left| &left.truncated).copied().collect()
+    }
+
     /// Whether an earlier recovery has begun to change a directory and did not end. It had decided what is lost.
     #[must_use]
     pub fn was_interrupted(&self) -> bool {

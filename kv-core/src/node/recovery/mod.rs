@@ -10,7 +10,7 @@
 //! log are committed now, among them writes whose callers were told that they did not happen.
 //!
 //! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has
-//! all that was committed. Older copies of directories don't count for that.
+//! all that was committed. Older copies of directories and truncated logs don't count for that.
 //!
 //! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
 
@@ -58,6 +58,8 @@ pub struct Remains {
     pub checkpoints: BTreeMap<ReplicaId, Footer>,
     /// The [damaged checkpoints](crate::checkpoint::Verified::damaged) of each replica.
     pub damaged: BTreeMap<ReplicaId, Vec<String>>,
+    /// The shards whose [logs are truncated](crate::checkpoint::Verified::is_log_truncated).
+    pub truncated: BTreeSet<ShardId>,
     /// The starts that the directory knows.
     pub starts: Starts,
 }
@@ -120,6 +122,8 @@ struct Candidate<'a> {
     configuration: Configuration,
     /// Term and index of its last entry.
     last: (Term, LogIndex),
+    /// Whether another shard shows that the node's log, which all its shards share, has lost synced entries.
+    may_lack_entries: bool,
     /// `None` in the meta shard.
     extent: Option<Extent>,
 }
@@ -332,7 +336,8 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
         row.is_some_and(|row| row.replica_on(node) == Some(replica))
     };
     let candidate = |left: &'a Remains| {
-        let recovered = left.recovered.shards.get(&shard)?;
+        // The entries of the recovery would lie below the checkpoint of a truncated log, and never be applied.
+        let recovered = left.recovered.shards.get(&shard).filter(|_| !left.truncated.contains(&shard))?;
         let place = ReplicaPlace { replica: recovered.replica, node: left.node };
         let begins_at = recovered.boundary.index;
         let header = left.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
@@ -346,6 +351,7 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
             recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
+            may_lack_entries: !left.truncated.is_empty(),
             extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
     };
@@ -372,9 +378,9 @@ fn is_older_copy(left: &Remains, remains: &[Remains]) -> bool {
 fn left_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
     let committed = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
     let undecided = best.last.1.0.saturating_sub(committed.0);
-    let has_all = |place: ReplicaPlace| !copies.contains(&place.node);
+    let has_all = |candidate: &Candidate<'_>| !copies.contains(&candidate.place.node) && !candidate.may_lack_entries;
     let is_left = |replica: ReplicaId| {
-        candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate.place))
+        candidates.iter().any(|candidate| candidate.place.replica == replica && has_all(candidate))
     };
     // The shard that had the rest of the arc may have taken writes.
     let takes_back = arc.map(|arc| arc.last) > best.extent.as_ref().map(|extent| extent.arc.last);

@@ -8,7 +8,7 @@
 //! After an interruption a new recovery from the same directories comes to the same replicas: nothing that is kept is
 //! removed, and no replica is removed anywhere before all that is kept is synced.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -92,14 +92,15 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
         (entry.data, entry.context) = (commands_on_arcs(entry), Bytes::copy_from_slice(&entry.context));
     }
-    let (mut checkpoints, mut damaged) = (BTreeMap::new(), BTreeMap::new());
-    for shard in recovered.shards.values() {
+    let (mut checkpoints, mut damaged, mut truncated) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+    for (id, shard) in &recovered.shards {
         let verified = verify_checkpoints(&mut disks.checkpoints, shard, &mut read)?;
         checkpoints.extend(verified.whole.map(|footer| (shard.replica, footer)));
         damaged.insert(shard.replica, verified.damaged);
+        truncated.extend(verified.is_log_truncated.then_some(*id));
     }
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-    Ok(Remains { node: disks.node, recovered, checkpoints, damaged, starts })
+    Ok(Remains { node: disks.node, recovered, checkpoints, damaged, truncated, starts })
 }
 
 /// Carries a recovery out. `incarnation` is the new incarnation of the cluster.

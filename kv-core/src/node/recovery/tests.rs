@@ -29,7 +29,8 @@ fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> Remains {
     let recovered = Recovered { shards: BTreeMap::from([(SHARD, shard)]), ..Recovered::default() };
     let mut starts = Starts::default();
     starts.begin(node);
-    Remains { node: NodeId(node), recovered, checkpoints: BTreeMap::new(), damaged: BTreeMap::new(), starts }
+    let (checkpoints, damaged, truncated) = Default::default();
+    Remains { node: NodeId(node), recovered, checkpoints, damaged, truncated, starts }
 }
 
 fn kept(recovery: &Recovery) -> &ShardRecovery {
@@ -60,6 +61,29 @@ fn an_older_copy_does_not_count_for_the_majority() {
     let recovery = Recovery::plan(&record, None, &[one, other]).at(NO_CLOCK);
     assert_eq!(recovery.copies, [NodeId(1)]);
     assert!(matches!(kept(&recovery).left, Left::UpTo { voters_left: 1, .. }), "{:?}", kept(&recovery));
+}
+
+#[test]
+fn a_truncated_log_counts_as_lost() {
+    let record = record(3, 1, 3);
+    let truncated = Remains { truncated: [SHARD].into(), ..left(&record, 1, 3, 9) };
+    let all = [truncated, left(&record, 2, 3, 5), left(&record, 3, 3, 4)];
+    for (directories, node, left) in [
+        (1, 1, Left::Nothing),
+        (2, 2, Left::UpTo { last: LogIndex(5), undecided: 3, voters_left: 1, voters: 3 }),
+        (3, 2, Left::Everything { undecided: 3 }),
+    ] {
+        let recovery = Recovery::plan(&record, None, &all[..directories]);
+        assert_eq!((kept(&recovery).place.node, &kept(&recovery).left), (NodeId(node), &left));
+    }
+}
+
+#[test]
+fn a_log_that_is_truncated_in_another_shard_does_not_count_for_the_majority() {
+    let record = record(3, 1, 3);
+    let truncated = Remains { truncated: [META_SHARD].into(), ..left(&record, 1, 3, 9) };
+    let recovery = Recovery::plan(&record, None, &[truncated, left(&record, 2, 3, 5)]);
+    assert_eq!(kept(&recovery).left, Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 });
 }
 
 #[test]

@@ -34,6 +34,15 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
                 names(&shards)
             ));
         }
+        let shards = cluster.truncated_shards(node);
+        if !shards.is_empty() {
+            lines.push(format!(
+                "{}: the log of node {node} ends before its checkpoint. Its disk has lost synced writes, or the directory was \
+                 copied while the node ran. The recovery deletes these replicas, and counts the node for no majority. If you \
+                 have a better copy, pass it instead.",
+                names(&shards)
+            ));
+        }
     }
     lines.append(&mut sentences(cluster.recovery()));
     lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
