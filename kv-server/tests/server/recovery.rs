@@ -2,16 +2,20 @@
 
 use std::{
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Command, Output, Stdio},
     time::Duration,
 };
 
+use kv_client::Client;
 use kv_proto::v1::{self, cluster_client::ClusterClient};
-use kv_server::{Ending, Trouble, testing::until};
+use kv_server::{
+    Ending, Trouble,
+    testing::{TestCluster, until},
+};
 use tokio::time::{sleep, timeout};
 
-use crate::support::{data_files, start_cluster};
+use crate::support::{copy, data_files, start_cluster};
 
 const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Much longer than any step takes, even on a busy machine.
@@ -27,6 +31,20 @@ fn says(ran: &Output, code: i32, all: &[&str]) {
     let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
     assert_eq!(ran.status.code(), Some(code), "{said}");
     all.iter().for_each(|part| assert!(said.contains(part), "`{part}` is not in: {said}"));
+}
+
+/// Copies a directory of the only node while it is stopped. The result stops the node, and puts the copy back.
+async fn set_aside(cluster: &mut TestCluster, directory: PathBuf) -> impl FnOnce(&mut TestCluster) + use<> {
+    let aside = tempfile::tempdir().unwrap();
+    cluster.kill(1).unwrap();
+    copy(&directory, aside.path());
+    cluster.restart(1).unwrap();
+    cluster.ready().await.unwrap();
+    move |cluster| {
+        cluster.kill(1).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
+        copy(aside.path(), &directory);
+    }
 }
 
 #[tokio::test]
@@ -113,4 +131,41 @@ async fn a_damaged_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() 
     assert!(damaged.iter().all(|path| !path.exists()));
     cluster.restart(1).unwrap();
     assert_eq!(cluster.client().await.unwrap().get("key").await.unwrap().unwrap().value, value);
+}
+
+#[tokio::test]
+async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
+    let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let left = cluster.data(1);
+    let put_back = set_aside(&mut cluster, left.join("log")).await;
+    cluster.client().await.unwrap().put("key", vec![7; 20_000]).await.unwrap();
+    until(async || !data_files(&cluster, 1).is_empty()).await;
+    put_back(&mut cluster);
+    says(&recover(&[&left], &[]), 0, &["the log of node 1 ends before its checkpoint", "lost everything"]);
+    says(&recover(&[&left], &["--apply"]), 2, &["Nothing was changed", "--empty-shards"]);
+}
+
+#[tokio::test]
+async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    let keys: Vec<_> = (0..20).map(|number| format!("key-{number}")).collect();
+    let put_all = async |value: &'static str| {
+        for key in &keys {
+            client.put(key, value).await.unwrap();
+        }
+    };
+    put_all("kept").await;
+    let left = cluster.data(1);
+    let put_back = set_aside(&mut cluster, left.clone()).await;
+    let shard = client.admin().layout().await.unwrap().shards.last().unwrap().shard;
+    client.admin().split(shard).wait(PATIENCE).await.unwrap();
+    put_all("lost").await;
+    put_back(&mut cluster);
+    says(&recover(&[&left], &["--apply"]), 0, &["The cluster goes on with node 1"]);
+    cluster.restart(1).unwrap();
+    for key in &keys {
+        assert_eq!(client.get(key).await.unwrap().unwrap().value, "kept");
+    }
+    put_all("new").await;
 }

@@ -97,3 +97,14 @@ pub(crate) fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
     all.retain(|path| path.extension().is_none() && path.metadata().is_ok_and(|data| data.len() > 10_000));
     all
 }
+
+/// Copies a directory with all below it.
+pub(crate) fn copy(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        match entry.file_type().unwrap().is_dir() {
+            true => copy(&entry.path(), &to.join(entry.file_name())),
+            false => drop(fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
+        }
+    }
+}

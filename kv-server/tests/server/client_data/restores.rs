@@ -6,19 +6,12 @@ use kv_client::{Client, Consistency, ErrorKind, Outcome, Transaction};
 use kv_server::testing::TestCluster;
 use tempfile::TempDir;
 
-use crate::client_data::{PATIENCE, cluster, connect, one_node, put_all, soon};
+use crate::{
+    client_data::{PATIENCE, cluster, connect, one_node, put_all, soon},
+    support::copy,
+};
 
 const HOUR: Duration = Duration::from_secs(3_600);
-
-fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &to.join(entry.file_name())),
-            false => drop(fs::copy(entry.path(), to.join(entry.file_name())).unwrap()),
-        }
-    }
-}
 
 async fn while_stopped(cluster: &mut TestCluster, work: impl FnOnce(&Path)) {
     let nodes: Vec<_> = cluster.nodes().collect();

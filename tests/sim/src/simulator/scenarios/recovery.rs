@@ -146,6 +146,9 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     let (recovery, remains) = world.recover(&left, leap, &mut rng, &mut told)?;
     world.membership.users.recovered(&left);
     world.data.forget();
+    // The recovery may have undone a split that a client knows. A real client has lost all its streams by now, so it
+    // gets the map when it connects again, whether or not its router wants one.
+    world.plan.clients.pushes = true;
     world.begin_incarnation(&recovery, &remains, &mut told)?;
     world.settle();
     places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
@@ -238,6 +241,9 @@ impl World {
     ) -> Result<(Recovery, Vec<Remains>), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let first = self.read_all_remains(left, &settings)?;
+        if let Some(Remains { node, truncated, .. }) = first.iter().find(|remains| !remains.truncated.is_empty()) {
+            return Err(format!("a log reaches its checkpoints does not hold: node {node}, shards {truncated:?}"));
+        }
         let mut first_recovery = None;
         for attempt in 1.. {
             let remains = self.read_all_remains(left, &settings)?;
