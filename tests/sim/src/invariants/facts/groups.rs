@@ -25,8 +25,14 @@ impl Groups {
     /// The groups of a cluster that is founded with this layout.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
-        let founded = layout.shards.iter().map(|row| (row.shard, vec![(FOUNDED, founding::configuration(row))]));
-        Self { shards: founded.collect() }
+        Self::beginning_at(layout, |_| FOUNDED)
+    }
+
+    /// Groups that have the replicas of a map, each from an index on.
+    #[must_use]
+    pub fn beginning_at(map: &ShardMap, index: impl Fn(ShardId) -> LogIndex) -> Self {
+        let groups = map.shards.iter().map(|row| (row.shard, vec![(index(row.shard), founding::configuration(row))]));
+        Self { shards: groups.collect() }
     }
 
     /// Takes a change from a fact.

@@ -257,12 +257,14 @@ impl Observer {
     /// The cluster goes on after a loss of committed entries, with one replica of each shard. Replicas are compared with this
     /// model from now on.
     pub(crate) fn begin_incarnation(&mut self, map: &ShardMap, model: Model) {
-        self.groups = Groups::new(map);
+        // The map has the result of all changes in the kept logs, so these must not count again.
+        let last = |shard| LogIndex(model.next(shard).0 - 1);
+        self.groups = Groups::beginning_at(map, last);
         self.changes.clear();
         self.replicas.fill(Known::default());
         self.logged.fill((ReplicaId(0), ReplicaId(0)));
         self.untold.iter_mut().for_each(Vec::clear);
-        self.committed = (0..self.shards as u64).map(|shard| LogIndex(model.next(ShardId(shard)).0 - 1)).collect();
+        self.committed = (0..self.shards as u64).map(ShardId).map(last).collect();
         self.checkers.judge_after_loss(model);
     }
 
