@@ -142,7 +142,18 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
     until(async || !data_files(&cluster, 1).is_empty()).await;
     put_back(&mut cluster);
     says(&recover(&[&left], &[]), 0, &["the log of node 1 ends before its checkpoint", "lost everything"]);
-    says(&recover(&[&left], &["--apply"]), 2, &["Nothing was changed", "--empty-shards"]);
+    let refused = recover(&[&left], &["--apply"]);
+    says(&refused, 2, &["Nothing was changed", "--empty-shards"]);
+
+    // The meta shard may have a newer checkpoint too.
+    let advice = String::from_utf8(refused.stderr).unwrap();
+    let count = advice.split_whitespace().skip_while(|word| *word != "--empty-shards").nth(1).unwrap();
+    says(&recover(&[&left], &["--apply", "--empty-shards", count]), 0, &["The cluster goes on with node 1"]);
+    cluster.restart(1).unwrap();
+    cluster.ready().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    assert_eq!(client.get("key").await.unwrap(), None);
+    client.put("key", "new").await.unwrap();
 }
 
 #[tokio::test]
