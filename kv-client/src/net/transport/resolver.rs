@@ -2,6 +2,9 @@
 //!
 //! The system's resolver may take longer than a connection is given: glibc waits 5 s for each dead name server. So a lookup
 //! runs on a thread of its own and goes on when its caller gives up, and the last answer serves while the next one is late.
+//!
+//! Invariant: a name loses its addresses only when a name server says that it has none. Any other failure of a lookup says
+//! nothing about the name, so the last answer goes on serving.
 
 use std::{
     collections::BTreeMap,
@@ -26,6 +29,15 @@ const NEWER_WAIT: Duration = Duration::from_millis(200);
 /// How long it waits for the first answer.
 const FIRST_WAIT: Duration = Duration::from_secs(30);
 
+/// How glibc and musl say that a name has no address. The standard library passes on only these words, not the code. macOS
+/// has the same words for a missing name and a missing network, so there a name keeps its addresses until it gets others.
+const NO_SUCH_NAME: [&str; 4] = [
+    "Name or service not known",
+    "No address associated with hostname",
+    "Name does not resolve",
+    "Name has no usable address",
+];
+
 /// The names of this process.
 static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect())));
 
@@ -34,10 +46,30 @@ type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 #[derive(Default)]
 struct Name {
-    /// The last answer, and when it came.
+    /// The answer that serves, and when the last lookup ended.
     last: Option<(Answer, Instant)>,
     /// At most one lookup runs for a name.
     is_looked_up: bool,
+}
+
+impl Name {
+    /// Takes the result of the lookup that was running.
+    fn end_lookup(&mut self, host: &str, result: io::Result<Vec<SocketAddr>>) {
+        let answer = match (result, self.last.take()) {
+            (Ok(addresses), _) => Ok(addresses),
+            (Err(error), Some((Ok(known), _))) if !is_no_such_name(&error) => {
+                tracing::debug!(host, %error, "a lookup has failed; the last addresses stay in use");
+                Ok(known)
+            }
+            (Err(error), _) => Err(format!("the name {host} can't be resolved: {error}")),
+        };
+        *self = Self { last: Some((answer, Instant::now())), is_looked_up: false };
+    }
+}
+
+fn is_no_such_name(error: &io::Error) -> bool {
+    let message = error.to_string();
+    NO_SUCH_NAME.iter().any(|words| message.ends_with(words))
 }
 
 struct Resolver {
@@ -49,7 +81,7 @@ struct Resolver {
 /// Waits until the host of `host:port` has addresses. Call it before a time limit for connecting begins.
 ///
 /// # Errors
-/// If the resolver does not know the name, or does not answer within 30 s.
+/// If the resolver does not know the name, or has never answered for it and does not within 30 s.
 pub async fn resolve(address: &str) -> Result<(), NotConnected> {
     let host = host_of(address);
     // An IPv6 address may have a scope, which no resolver is asked for.
@@ -95,10 +127,7 @@ impl Resolver {
         });
         let answered = {
             let (name, host) = (name.clone(), host.to_owned());
-            move |answer: io::Result<Vec<SocketAddr>>| {
-                let answer = answer.map_err(|error| format!("the name {host} can't be resolved: {error}"));
-                name.send_replace(Name { last: Some((answer, Instant::now())), is_looked_up: false });
-            }
+            move |result| name.send_modify(|name| name.end_lookup(&host, result))
         };
         if is_due {
             let (lookup, host, tell) = (Arc::clone(&self.lookup), host.to_owned(), answered.clone());
@@ -158,10 +187,38 @@ mod tests {
         assert_eq!(resolver.addresses("a", Duration::ZERO).await, Ok(at(1)));
         answers.send(Ok(at(2))).unwrap();
         assert_eq!(resolver.addresses("a", FIRST_WAIT).await, Ok(at(2)), "only one lookup ran at a time");
-        age(&resolver);
-        answers.send(Err(io::Error::other("it is gone"))).unwrap();
-        let gone = resolver.addresses("a", FIRST_WAIT).await;
-        assert_eq!(gone, Err("the name a can't be resolved: it is gone".to_owned()));
+    }
+
+    /// The answer that serves after one more lookup, which ends with this result.
+    async fn after_lookup(
+        resolver: &Resolver,
+        answers: &mpsc::Sender<io::Result<Vec<SocketAddr>>>,
+        result: Result<Vec<SocketAddr>, &str>,
+    ) -> Answer {
+        let mut name = resolver.look_up("a");
+        answers.send(result.map_err(io::Error::other)).unwrap();
+        let answer = name.wait_for(|name| !name.is_looked_up).await.unwrap().last.clone().unwrap().0;
+        age(resolver);
+        answer
+    }
+
+    #[tokio::test]
+    async fn a_name_keeps_its_addresses_until_a_name_server_says_otherwise() {
+        let (resolver, answers) = resolver();
+        let after = async |result| after_lookup(&resolver, &answers, result).await;
+        let silence = "failed to lookup address information: Temporary failure in name resolution";
+        let denial = "failed to lookup address information: Name or service not known";
+        let unresolved = |cause| Err(format!("the name a can't be resolved: {cause}"));
+
+        assert_eq!(after(Err(silence)).await, unresolved(silence));
+        assert_eq!(after(Ok(at(1))).await, Ok(at(1)));
+        for failure in [silence, silence, "Too many open files (os error 24)"] {
+            assert_eq!(after(Err(failure)).await, Ok(at(1)), "{failure}");
+        }
+
+        assert_eq!(after(Ok(at(2))).await, Ok(at(2)));
+        assert_eq!(after(Err(denial)).await, unresolved(denial));
+        assert_eq!(after(Err(silence)).await, unresolved(silence));
     }
 
     #[test]
