@@ -1,4 +1,4 @@
-//! Reads what people write: text files, however an editor has saved them, and [times](duration()).
+//! Reads what people write: text files, however an editor has saved them, [times](duration()) and [sizes](size()).
 //!
 //! Windows tools write UTF-16 (`>` of PowerShell), put a byte-order mark before UTF-8, and end lines with CR LF. Very
 //! old tools end them with CR alone. All of these decode to the same text. Other encodings can't be recognized from
@@ -6,11 +6,13 @@
 
 mod decoder;
 mod duration;
+mod size;
 
 use self::decoder::Unit;
 pub use self::{
     decoder::Decoder,
     duration::{duration, loose_duration},
+    size::{NotSize, exact_size, size, size_as},
 };
 
 /// Bytes for people: escaped if they contain anything unprintable.

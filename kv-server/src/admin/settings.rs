@@ -1,5 +1,6 @@
 //! Reads and writes the names and values of the cluster's settings as people do.
 
+use kv_client::text::{NotSize, exact_size, size};
 use kv_core::{
     cluster_settings::{ClusterSettings, LOG_LEVELS, Setting},
     error::Error,
@@ -10,7 +11,6 @@ use kv_proto::v1;
 
 /// No name or value is longer, and no error quotes more.
 const TEXT_CHARS_MAX: usize = 64;
-const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
 /// Pairs of off and on.
 const SWITCHES: [&str; 8] = ["false", "true", "no", "yes", "off", "on", "0", "1"];
 
@@ -41,43 +41,48 @@ fn position<'a>(text: &str, words: &[&'a str]) -> Result<usize, &'a str> {
 }
 
 fn value(setting: Setting, text: &str) -> Result<u64, String> {
-    let nearest = |value: &str| format!("the nearest value is `{value}`");
-    let (digits, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
-    let number = || digits.trim().replace('_', "").parse::<u64>().ok();
     let read = match setting {
         Setting::LogLevel => {
             let known = position(text, &LOG_LEVELS).map_err(|like| if text == "trace" { "debug" } else { like });
-            known.map_err(|like| format!("{}, of {}", nearest(like), LOG_LEVELS.join(", ")))? as u64
+            known.map_err(|like| format!("{}, of {}", advise(like), LOG_LEVELS.join(", ")))? as u64
         }
-        Setting::RepairPaused => position(text, &SWITCHES).map_err(nearest)? as u64 % 2,
-        Setting::MoveBytesPerSecond | Setting::SplitBytes => {
-            let power = UNITS.iter().position(|known| unit.is_empty() || unit.starts_with(&known[..1].to_lowercase()));
-            let (number, power) = number().zip(power).ok_or("write a whole number with a unit, such as `64MiB`")?;
-            let bytes = number.checked_mul(1 << (10 * power)).ok_or("`0` stands for no limit")?;
-            // The least size is no good advice for a unit that was forgotten.
-            if unit.is_empty() && setting.nearest(bytes) != bytes {
-                return Err(format!("add a unit, as in `{number}MiB` or `{number}GiB`"));
-            }
-            if !unit.is_empty() && !unit.eq_ignore_ascii_case(UNITS[power]) {
-                return Err(nearest(&shown(setting, setting.nearest(bytes))));
-            }
-            bytes
-        }
-        _ => number().filter(|_| unit.is_empty()).ok_or("write a whole number without a unit, such as `3`")?,
+        Setting::RepairPaused => position(text, &SWITCHES).map_err(advise)? as u64 % 2,
+        Setting::MoveBytesPerSecond | Setting::SplitBytes => bytes(setting, text)?,
+        // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
+        _ => text.replace('_', "").parse().map_err(|_| "write a whole number without a unit, such as `3`")?,
     };
-    if setting.nearest(read) == read { Ok(read) } else { Err(nearest(&shown(setting, setting.nearest(read)))) }
+    if setting.nearest(read) == read { Ok(read) } else { Err(advise_nearest(setting, read)) }
+}
+
+/// Reads the value of a setting that is a size.
+fn bytes(setting: Setting, text: &str) -> Result<u64, String> {
+    let has_unit = text.contains(char::is_alphabetic);
+    match size(text) {
+        // The least size is no good advice for a unit that was forgotten.
+        Ok(bytes) if !has_unit && setting.nearest(bytes) != bytes => {
+            Err(format!("add a unit, as in `{bytes}MiB` or `{bytes}GiB`"))
+        }
+        Ok(bytes) => Ok(bytes),
+        Err(NotSize::OtherUnit { nearest }) => Err(advise_nearest(setting, nearest)),
+        Err(NotSize::TooGreat) => Err("`0` stands for no limit".to_owned()),
+        Err(why @ NotSize::Malformed) => Err(why.to_string()),
+    }
+}
+
+fn advise_nearest(setting: Setting, wanted: u64) -> String {
+    advise(&shown(setting, setting.nearest(wanted)))
+}
+
+fn advise(value: &str) -> String {
+    format!("the nearest value is `{value}`")
 }
 
 /// A value, in a form that is read back exactly.
 pub(crate) fn shown(setting: Setting, value: u64) -> String {
-    let power = (value.trailing_zeros() as usize / 10).min(UNITS.len() - 1);
     match setting {
         Setting::LogLevel => LOG_LEVELS[setting.nearest(value) as usize].to_owned(),
         Setting::RepairPaused => (value != 0).to_string(),
-        Setting::MoveBytesPerSecond | Setting::SplitBytes if value > 0 => {
-            format!("{}{}", value >> (10 * power), UNITS[power])
-        }
+        Setting::MoveBytesPerSecond | Setting::SplitBytes => exact_size(value),
         _ => value.to_string(),
     }
 }

@@ -98,13 +98,10 @@ pub fn number_limit<T: FromStr + Default + PartialOrd>(text: &str) -> Result<Lim
     or_none(text, |text| positive(text).ok_or_else(|| "write a whole number from 1, as in 1000".to_owned()))
 }
 
-/// Reads a size, or `none`. `MB` and `M` are refused, since people mean two things by them.
+/// Reads a size from 1, or `none`.
 pub fn size_limit(text: &str) -> Result<Limit<u64>, String> {
     or_none(text, |text| {
-        let (digits, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-        let is_unit = |known: &&str| unit.is_empty() || unit.eq_ignore_ascii_case(known);
-        let power = ["B", "KiB", "MiB", "GiB", "TiB"].iter().position(is_unit);
-        let bytes = power.and_then(|power| positive::<u64>(digits)?.checked_mul(1 << (10 * power)));
+        let bytes = crate::text::size(text).ok().filter(|bytes| *bytes > 0);
         bytes.ok_or_else(|| "write a whole number from 1 with B, KiB, MiB, GiB or TiB, as in 64MiB".to_owned())
     })
 }

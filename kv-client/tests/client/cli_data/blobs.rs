@@ -18,6 +18,7 @@ fn files_and_pipes_go_in_and_out() {
     assert!(fs::read(&copy).unwrap() == bytes && cluster.kv("blob get b/dir/x").bytes == bytes);
     assert_eq!(fs::metadata(&copy).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(cluster.kv("blob get b/dir/x --range 524287-524289").bytes, bytes[524_287..=524_289]);
+    assert_eq!(cluster.kv("blob get b/dir/x --range 1KiB-2KiB").bytes, bytes[1_024..=2_048]);
     cluster.run(&words("blob put b/\x1b[2J -"), b"piped").ok();
     assert_eq!(cluster.ok("blob get b/\x1b[2J --range 1-"), "iped");
     assert_eq!(cluster.ok("blob ls b"), "\x1b[2J\t5\ndir/x\t1200000\n");

@@ -1,9 +1,9 @@
-//! Ids and times as people type them: `2`, `n2` and `node 2` are one node; `90`, `90s` and `1m30s` one time.
+//! Ids, times and sizes as people type them: `2`, `n2` and `node 2` are one node; `90`, `90s` and `1m30s` one time.
 
-use std::{ffi::OsString, time::Duration};
+use std::{ffi::OsString, ops::RangeInclusive, time::Duration};
 
-pub(crate) use kv_client::text::loose_duration as duration;
-use kv_client::{NodeId, ShardId};
+pub(crate) use kv_client::text::{loose_duration as duration, size};
+use kv_client::{NodeId, ShardId, text::exact_size};
 
 /// The words before a number, and the first letters that may stand for them.
 const NODE: [&str; 3] = ["nodes", "node", "n"];
@@ -85,6 +85,17 @@ pub(crate) fn waiting_time(text: &str) -> Result<Duration, String> {
         return Err("M stands for months; write m for minutes, as in 10m".to_owned());
     }
     duration(text)
+}
+
+/// A parser for a size within these bounds.
+pub(crate) fn size_within(bounds: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
+    move |text| {
+        let bytes = size(text).map_err(|why| why.to_string())?;
+        u32::try_from(bytes).ok().filter(|bytes| bounds.contains(bytes)).ok_or_else(|| {
+            let [least, most] = [bounds.start(), bounds.end()].map(|bound| exact_size((*bound).into()));
+            format!("write a size from {least} to {most}")
+        })
+    }
 }
 
 #[cfg(test)]

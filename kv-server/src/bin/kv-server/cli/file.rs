@@ -37,7 +37,7 @@ pub(super) fn parse(text: &str) -> Result<Keys, String> {
 }
 
 /// The error message, with its line. It names characters that look like a space or a quote but are none, since nobody
-/// would see them.
+/// would see them, and says that a size needs quotes.
 fn describe(text: &str, error: &toml::de::Error) -> String {
     let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
     let begin = before.rfind('\n').map_or(0, |end| end + 1);
@@ -48,6 +48,12 @@ fn describe(text: &str, error: &toml::de::Error) -> String {
             "; the line has the character U+{:04X}, as copied text does: type a plain space or quote",
             u32::from(one)
         )
+    });
+    let hint = hint.or_else(|| {
+        let (_, value) = line.split_once('=')?;
+        let value = value.split('#').next()?.trim();
+        let is_bare_size = value.ends_with(['B', 'b']) && kv_client::text::size(value).is_ok();
+        is_bare_size.then(|| format!("; a size with a unit needs quotes: \"{value}\""))
     });
     format!("{}{}", error.to_string().trim_end(), hint.unwrap_or_default())
 }

@@ -61,6 +61,33 @@ fn data_over_http_and_the_history_of_watches_are_set_by_flags_or_keys() {
 }
 
 #[test]
+fn every_size_takes_a_unit_as_a_flag_and_as_a_key() {
+    let command = Cli::command();
+    let flags = command.find_subcommand("serve").unwrap().get_arguments().filter_map(clap::Arg::get_long);
+    let sizes: Vec<_> = flags.filter(|flag| flag.contains("bytes")).collect();
+    assert!(sizes.len() >= 6, "{sizes:?}");
+
+    for flag in sizes {
+        let key = flag.replace('-', "_");
+        let of_flag = |value| format!("{:?}", serve(&[&format!("--{flag}"), value]).keys().unwrap());
+        let of_key = |value| parse_file(&format!("{key} = {value}")).map(|keys| format!("{keys:?}"));
+        let plain = of_flag("536870912");
+        assert!(plain.contains(&format!("{key}: Some(536870912)")), "{plain}");
+
+        for value in ["512MiB", "'512 mib'\r"] {
+            assert_eq!(of_flag(value), plain);
+        }
+        for value in ["'512MiB'", "536_870_912", "'536870912'", "'0x2000_0000'"] {
+            assert_eq!(of_key(value).as_ref(), Ok(&plain), "{value}");
+        }
+        for (value, advice) in [("'512MB'", "`512MiB`"), ("512MiB", "needs quotes"), ("-1", "whole number")] {
+            let error = of_key(value).unwrap_err();
+            assert!(error.contains(advice), "{error}");
+        }
+    }
+}
+
+#[test]
 fn a_node_that_joins_needs_neither_an_id_nor_a_cluster() {
     let join = ["--join", "a:1, b:2", "--peer", "c:3", "--client", "c:4", "--data", "d"];
     let config = serve(&join).keys().unwrap().config().unwrap();

@@ -1,5 +1,6 @@
 //! Reads the values of a configuration file as leniently as those of flags.
 
+use kv_client::text::NotSize;
 use serde::{
     Deserialize, Deserializer,
     de::{DeserializeOwned, Error},
@@ -13,13 +14,26 @@ use super::typed;
 pub(super) fn optionally_quoted<'de, D: Deserializer<'de>, T: DeserializeOwned>(
     deserializer: D,
 ) -> Result<Option<T>, D::Error> {
-    let value = Value::deserialize(deserializer)?;
-    let unquoted = value.as_str().and_then(|text| typed::text(text).to_ascii_lowercase().parse().ok());
-    let value = match unquoted {
-        Some(unquoted @ Value::Integer(_)) => unquoted,
-        _ => value,
-    };
+    let value = unquoted(Value::deserialize(deserializer)?);
     value.try_into().map(Some).map_err(|error: toml::de::Error| D::Error::custom(error.message()))
+}
+
+/// Accepts the same numbers, or a size with a unit.
+pub(super) fn size<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let read = match unquoted(Value::deserialize(deserializer)?) {
+        Value::Integer(bytes) => typed::size(&bytes.to_string()),
+        Value::String(text) => typed::size(&text),
+        _ => Err(NotSize::Malformed),
+    };
+    read.map(Some).map_err(D::Error::custom)
+}
+
+/// The number, if the value is one in quotes; otherwise the value.
+fn unquoted(value: Value) -> Value {
+    match value.as_str().and_then(|text| typed::text(text).to_ascii_lowercase().parse().ok()) {
+        Some(number @ Value::Integer(_)) => number,
+        _ => value,
+    }
 }
 
 /// Accepts a boolean, or what a flag would take for one.

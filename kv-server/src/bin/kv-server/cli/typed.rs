@@ -5,6 +5,8 @@
 
 use std::{num::ParseIntError, path::PathBuf, str::FromStr};
 
+use kv_client::text::{NotSize, size_as};
+
 /// Characters without a width: soft hyphen, spaces and joiners, marks of direction, and the byte-order mark.
 const INVISIBLE: [char; 8] =
     ['\u{ad}', '\u{200b}', '\u{200c}', '\u{200d}', '\u{200e}', '\u{200f}', '\u{2060}', '\u{feff}'];
@@ -30,6 +32,11 @@ pub(super) fn word(typed: &str) -> String {
 /// A whole number. `_` may part its digits, as in the file. A comma or a point could be a decimal one, and is refused.
 pub(super) fn number<T: FromStr<Err = ParseIntError>>(typed: &str) -> Result<T, String> {
     text(typed).replace('_', "").parse().map_err(|error| format!("{error}; write a whole number without a unit"))
+}
+
+/// A size in bytes, with or without a unit.
+pub(super) fn size<T: TryFrom<u64>>(typed: &str) -> Result<T, NotSize> {
+    size_as(&text(typed))
 }
 
 /// A switch.

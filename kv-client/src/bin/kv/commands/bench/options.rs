@@ -25,8 +25,8 @@ pub(crate) struct Options {
     /// Number of different keys
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
-    /// Length of each key in bytes
-    #[arg(long, default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=4_096))]
+    /// Length of each key, in bytes or as in 1KiB
+    #[arg(long, default_value_t = 16, value_name = "SIZE", value_parser = typed::size_within(1..=4_096))]
     pub(crate) key_bytes: u32,
     /// Prefix of the keys
     #[arg(long, default_value = "bench/")]
@@ -34,8 +34,8 @@ pub(crate) struct Options {
     /// How keys are chosen: uniform, zipf or zipf=SKEW (0.99 if not given), or new: each put on a key not used before
     #[arg(long, default_value = "uniform", value_parser = choice)]
     pub(crate) distribution: Choice,
-    /// Size of each value in bytes
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
+    /// Size of each value, in bytes or as in 64KiB
+    #[arg(long, default_value_t = 100, value_name = "SIZE", value_parser = typed::size_within(0..=1_048_576))]
     pub(crate) value_bytes: u32,
     /// Connections to each node, over which the callers are spread
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_024))]
@@ -218,6 +218,13 @@ mod tests {
     }
 
     #[test]
+    fn sizes_take_a_unit() {
+        let (_, options) = parsed("--key-bytes 1KiB --value-bytes 1MiB").unwrap();
+        assert_eq!(options.key_bytes, 1 << 10);
+        assert_eq!(options.value_bytes, 1 << 20);
+    }
+
+    #[test]
     fn a_mix_adds_up() {
         let put_percent = |text: &str| text.parse().map(|mix: Mix| mix.put_percent);
         assert_eq!((put_percent("put"), put_percent("get"), put_percent("get=80,put=20")), (Ok(100), Ok(0), Ok(20)));
@@ -239,6 +246,10 @@ mod tests {
             "--count 5 --repeat 2",
             "--out 0",
             "--keys 0",
+            "--key-bytes 0",
+            "--key-bytes 5KiB",
+            "--value-bytes 1025KiB",
+            "--value-bytes 4GiB",
         ] {
             assert!(parsed(wrong).is_err(), "{wrong}");
         }

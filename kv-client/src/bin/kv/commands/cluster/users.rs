@@ -64,8 +64,8 @@ pub(crate) enum UserCommand {
         /// Operations in a second
         #[arg(long, group = "limit", value_name = "NUMBER")]
         operations: Option<u32>,
-        /// Bytes of keys and values in a second
-        #[arg(long, group = "limit", value_name = "NUMBER")]
+        /// Bytes of keys and values in a second, as in 10MiB
+        #[arg(long, group = "limit", value_name = "SIZE", value_parser = typed::size_within(0..=u32::MAX))]
         bytes: Option<u32>,
         /// Open connections; a client needs up to two
         #[arg(long, group = "limit", value_name = "NUMBER")]

@@ -163,19 +163,18 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_CHECKPOINT_TICKS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
-    /// Free disk space in bytes below which puts are refused; deletes are refused below half of it [default:
-    /// 268435456].
-    #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_parser = typed::number::<u64>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    /// Free disk space below which puts are refused; deletes are refused below half of it [default: 256MiB].
+    #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
-    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 33554432].
-    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_parser = typed::number::<u64>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB].
+    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = typed::size::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,
-    /// A shard with more bytes of keys and values is split; 0 for never [default: 4294967296]. Should be the same on all
+    /// A shard with more bytes of keys and values is split; 0 for never [default: 4GiB]. Should be the same on all
     /// nodes.
-    #[arg(long, env = "KV_SPLIT_BYTES", value_parser = typed::number::<u64>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    #[arg(long, env = "KV_SPLIT_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::size")]
     split_bytes: Option<u64>,
     /// A cluster with more nodes than at its founding splits shards until it has so many for each node; 0 for never
     /// [default: 4]. Should be the same on all nodes.
@@ -194,21 +193,21 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_LOOPS", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
-    /// Approximate memory that all members together may use, in bytes. At its limits it refuses writes as overloaded. With less
+    /// Approximate memory that all members together may use, as in 512MiB. At its limits it refuses writes as overloaded. With less
     /// than 2 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
     /// control group or the machine].
-    #[arg(long, env = "KV_MEMORY_BYTES", value_parser = typed::number::<usize>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = typed::size::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::size")]
     memory_bytes: Option<usize>,
-    /// Memory for responses that clients have not read, in bytes. Above it the client with the most unread bytes loses
-    /// its stream and has to open a new one [default: 268435456, or less with little memory].
-    #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_parser = typed::number::<usize>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    /// Memory for responses that clients have not read. Above it the client with the most unread bytes loses
+    /// its stream and has to open a new one [default: 256MiB, or less with little memory].
+    #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_name = "SIZE", value_parser = typed::size::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::size")]
     unread_bytes_max: Option<usize>,
-    /// Memory for recent changes, in bytes. A watch that falls further behind reads all its keys again [default:
-    /// 67108864, or less with little memory].
-    #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_parser = typed::number::<usize>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    /// Memory for recent changes. A watch that falls further behind reads all its keys again [default:
+    /// 64MiB, or less with little memory].
+    #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_name = "SIZE", value_parser = typed::size::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::size")]
     watch_history_bytes: Option<usize>,
     /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
     /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].

@@ -53,7 +53,7 @@ pub(crate) enum BlobCommand {
         /// The file, which is replaced once all bytes have come; or - for standard output
         #[arg(default_value = "-")]
         file: PathBuf,
-        /// Only these bytes, counted from 0 and with both ends: 0-99, or 100- for the rest
+        /// Only these bytes, counted from 0 and with both ends: 0-99, or 512MiB- for the rest
         #[arg(long, value_name = "FIRST-LAST", value_parser = range)]
         range: Option<RangeInclusive<u64>>,
     },
@@ -109,12 +109,12 @@ fn blob(text: &str) -> Result<Place, &'static str> {
 
 fn range(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
     let read = |(first, last): (&str, &str)| {
-        Some(first.parse().ok()?..=if last.is_empty() { u64::MAX } else { last.parse().ok()? })
+        Some(typed::size(first).ok()?..=if last.is_empty() { u64::MAX } else { typed::size(last).ok()? })
     };
     text.split_once('-')
         .and_then(read)
         .filter(|range| !range.is_empty())
-        .ok_or("write the first byte and the last, as in 0-99, or 100- for the rest")
+        .ok_or("write the first byte and the last, as in 0-99, or 512MiB- for the rest")
 }
 
 /// Runs a command on blobs.
