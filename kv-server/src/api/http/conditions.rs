@@ -74,6 +74,23 @@ impl Condition {
     }
 }
 
+/// Checks the condition of a request for something that has no ETag, such as a topic or a listing.
+///
+/// `needs_absence` says that the request creates its target, and fails if that exists. All other requests need a target
+/// that exists. So `*` asks for nothing new in one of the two headers, and passes there.
+pub(super) fn check_untagged(headers: &HeaderMap, needs_absence: bool) -> Result<(), Error> {
+    let is_any = |name| headers.get_all(name).iter().map(|line| line.as_bytes().trim_ascii() == b"*");
+    if !is_any(header::IF_MATCH).all(|is_any| is_any && !needs_absence) {
+        return Err(Error::invalid("only a single key has an ETag, so If-Match can't be checked here; leave it out"));
+    }
+
+    // No tag matches a target that has none, so If-None-Match with tags always holds.
+    if is_any(header::IF_NONE_MATCH).any(|is_any| is_any && !needs_absence) {
+        return Err(Error::invalid("If-None-Match: * is for a single key or a new topic; leave it out"));
+    }
+    Ok(())
+}
+
 fn revision(tag: &str) -> Option<u64> {
     let digits = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')?;
     digits.parse().ok().filter(|revision: &u64| revision.to_string() == digits)

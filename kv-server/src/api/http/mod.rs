@@ -140,9 +140,11 @@ impl Api {
         let call = Call { gateway: &self.gateway, caller: Caller::of(&head.extensions), head, query };
         let (path, method) = (head.uri.path(), &head.method);
         if let Some(page) = self.page.as_ref().filter(|_| path == PAGE_EVENTS) {
+            conditions::check_untagged(&head.headers, false)?;
             return page.events(call);
         }
         if let Some(route) = topics::route(path) {
+            conditions::check_untagged(&head.headers, method == Method::PUT)?;
             // In a box, or each request for a key would be as large as these.
             return Box::pin(topics::answer(call, route, body)).await;
         }
@@ -155,6 +157,9 @@ impl Api {
                 return Err(Problem::refused(StatusCode::NOT_FOUND, paths));
             }
         };
+        if key.is_none() {
+            conditions::check_untagged(&head.headers, false)?;
+        }
         match (key, method) {
             (Some(key), &Method::PUT) => keys::put(call, key, body).await,
             (_, &Method::GET | &Method::DELETE | &Method::PATCH) if !body.is_empty() => {

@@ -45,6 +45,37 @@ async fn post(caller: &Caller, rest: &str, body: &str) -> Value {
 }
 
 #[tokio::test]
+async fn a_condition_that_can_not_be_checked_is_refused_and_changes_nothing() {
+    let (cluster, caller) = start(1).await;
+    client_of(&cluster).await;
+    let if_absent = caller.with("if-none-match: *");
+    let if_present = caller.with("if-match: *");
+    if_present.ask("PUT /v1/topics/t?timeout=60").await.refused(400, "If-Match");
+    if_absent.ask("PUT /v1/topics/t?groups=g&timeout=60").await.expect(201);
+    if_absent.ask("PUT /v1/topics/t?timeout=60").await.refused(409, "exists already");
+
+    for request in [
+        "DELETE /v1/topics/t",
+        "POST /v1/topics/t",
+        "POST /v1/topics/t/claim?group=g",
+        "POST /v1/topics/t/ack?group=g",
+        "GET /v1/topics/t",
+        "GET /v1/topics/t/events",
+        "GET /v1/topics",
+        "GET /v1/keys",
+        "GET /v1/watch",
+    ] {
+        caller.with("if-match: \"7\"").ask(request).await.refused(400, "If-Match");
+        if_absent.ask(request).await.refused(400, "If-None-Match");
+    }
+
+    let state = caller.with("if-none-match: \"7\"").ask("GET /v1/topics/t?timeout=60").await.expect(200).json();
+    assert_eq!(state["messages"], 0);
+    if_present.ask("DELETE /v1/topics/t?timeout=60").await.expect(204);
+    if_present.ask("DELETE /v1/topics/t?timeout=60").await.expect(404);
+}
+
+#[tokio::test]
 async fn messages_are_published_followed_claimed_and_acknowledged() {
     let (cluster, caller) = start(1).await;
     client_of(&cluster).await;
