@@ -53,7 +53,9 @@ async fn only_known_names_and_origins_are_served() {
     }
     let app = caller.with(&format!("origin: {APP}")).with("sec-fetch-site: cross-site");
     let preflight = app.with("access-control-request-method: PUT").ask("OPTIONS /v1/keys/k").await.expect(204);
-    assert!(preflight.header("access-control-allow-headers").unwrap().contains("if-match"));
+    for header in ["if-match", "traceparent", "tracestate"] {
+        assert!(preflight.header("access-control-allow-headers").unwrap().contains(header), "{header}");
+    }
     let read = app.ask("GET /v1/keys/k").await.expect(200);
     assert!(read.header("access-control-expose-headers").unwrap().contains("etag"));
     for reply in [preflight, read, app.ask("GET /v1/keys?no").await.expect(400), app.ask("GET /v1/watch").await] {
