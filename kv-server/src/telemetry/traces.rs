@@ -17,7 +17,7 @@ use axum::{
 };
 use kv_core::{error::Error, types::NodeId};
 use opentelemetry::{
-    Context, KeyValue,
+    Context, Key, KeyValue,
     propagation::TextMapPropagator,
     trace::{SpanKind, Status, TraceContextExt, Tracer, TracerProvider},
 };
@@ -25,6 +25,7 @@ use opentelemetry_otlp::{SpanExporter, WithExportConfig};
 use opentelemetry_sdk::{
     Resource,
     propagation::TraceContextPropagator,
+    resource::{EnvResourceDetector, ResourceDetector},
     trace::{SdkTracer, SdkTracerProvider},
 };
 use tonic::metadata::MetadataMap;
@@ -50,7 +51,8 @@ impl Traces {
     pub(crate) fn start(url: &str) -> std::io::Result<Arc<Self>> {
         let exporter =
             SpanExporter::builder().with_tonic().with_endpoint(url).build().map_err(std::io::Error::other)?;
-        let resource = Resource::builder().with_service_name("kv").build();
+        let name = service_name(std::env::var("OTEL_SERVICE_NAME").ok(), &EnvResourceDetector::new().detect());
+        let resource = Resource::builder().with_service_name(name).build();
         let provider = SdkTracerProvider::builder().with_resource(resource).with_batch_exporter(exporter).build();
         Ok(Arc::new(Self { provider, begun: Mutex::default() }))
     }
@@ -82,6 +84,13 @@ impl Traces {
             tracing::warn!(%error, "the last spans have not reached the collector");
         }
     }
+}
+
+/// The name of the service, in OpenTelemetry's order: its own variable, then `OTEL_RESOURCE_ATTRIBUTES`, then the default.
+fn service_name(variable: Option<String>, attributes: &Resource) -> String {
+    let attribute = attributes.get(&Key::from_static_str("service.name")).map(|name| name.to_string());
+    let mut given = variable.into_iter().chain(attribute);
+    given.find(|name| !name.is_empty()).unwrap_or_else(|| "kv".to_owned())
 }
 
 /// A place in a trace.
@@ -129,4 +138,19 @@ pub(crate) async fn span<T>(
     }
     own.span().end();
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_service_is_called_kv_unless_a_variable_names_it() {
+        let unnamed = Resource::builder_empty().build();
+        let named = Resource::builder_empty().with_service_name("attribute").build();
+        assert_eq!(service_name(None, &unnamed), "kv");
+        assert_eq!(service_name(Some(String::new()), &unnamed), "kv");
+        assert_eq!(service_name(None, &named), "attribute");
+        assert_eq!(service_name(Some("variable".to_owned()), &named), "variable");
+    }
 }
