@@ -64,7 +64,10 @@ impl<S: StateStore> Node<S> {
             Input::DiskFree { bytes } => outputs.extend(pressure.note_disk_free(bytes, settings).map(Output::Notice)),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
-            Input::Claim(by) => self.claims.claimed(&by, &mut self.peers, &mut self.replicas, self.surroundings.view()),
+            Input::Claim(by) => {
+                let is_paused = self.setting_sync.is_repair_paused();
+                self.claims.claimed(&by, is_paused, &mut self.peers, &mut self.replicas, self.surroundings.view());
+            }
             Input::HoldLevel(is_held) => self.levels.hold(is_held),
             Input::HandOver => {
                 pressure.stop();

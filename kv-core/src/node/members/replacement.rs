@@ -4,7 +4,7 @@
 //! an operator would, and admits the node under a new id.
 //!
 //! Invariant: the leader replaces no member that it hears, and none of whose shards it hears less than a majority. The
-//! old disk may be all that can bring such a shard back.
+//! old disk may be all that can bring such a shard back. While repairs are paused, it replaces none.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +47,16 @@ impl Claims {
         dead.map_or(Ok(()), |member| Err(Error::invalid(NotChanged::AddressInUse(member).to_string())))
     }
 
-    pub(crate) fn claimed(&mut self, by: &Newcomer, peers: &mut Peers, replicas: &mut Replicas, view: NodeView<'_>) {
+    /// Notes a claim, and has the member removed once that is safe. A claim during a pause of repairs is noted too, so that
+    /// [`Self::check_join`] keeps the node out.
+    pub(crate) fn claimed(
+        &mut self,
+        by: &Newcomer,
+        is_paused: bool,
+        peers: &mut Peers,
+        replicas: &mut Replicas,
+        view: NodeView<'_>,
+    ) {
         let map = view.map.map();
         if !meta::is_led_here(replicas) || map.nodes.iter().any(|node| node.incarnation == by.incarnation) {
             return;
@@ -65,7 +74,8 @@ impl Claims {
             let members = map.members.hosts.members(node);
             let is_held = |row: &&ShardRow| row.replicas.iter().any(|place| members.contains(&place.node));
             let can_be_rebuilt = map.shards.iter().filter(is_held).all(survives);
-            if has_lasted && members.iter().all(|member| may_be_lost(*member, peers)) && can_be_rebuilt {
+            let is_lost = has_lasted && members.iter().all(|member| may_be_lost(*member, peers));
+            if is_lost && !is_paused && can_be_rebuilt {
                 let removal = ClusterCommand::Stand { node, standing: Standing::Leaving };
                 if view.level() >= Level::MEMBERS {
                     meta::propose(removal, replicas);

@@ -54,6 +54,11 @@ impl SettingSync {
         (self.value(Setting::RepairPaused) == 0).then(|| self.value(Setting::RepairMinutes) as u32)
     }
 
+    /// Whether no node may be replaced without a person.
+    pub(crate) fn is_repair_paused(&self) -> bool {
+        self.dead_minutes().is_none()
+    }
+
     /// Takes the settings that a replica of the meta shard here has applied.
     pub(in crate::node) fn follow_meta(&mut self, replicas: &Replicas, settings: &mut Settings) {
         if let Some(state) = replicas.state(META_SHARD) {

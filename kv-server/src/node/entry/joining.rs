@@ -145,7 +145,8 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
             },
             Err(error) if has_peer_list && NotChanged::is_address_in_use(error.message()) => {
                 let reason = "a member has this address; the cluster replaces it once it is silent, its peers reach this \
-                              node instead, and each of its shards has a majority without it. Check --peer and `kv status`";
+                              node instead, each of its shards has a majority without it, and `repair-paused` is off. Check \
+                              --peer and `kv status`";
                 reasons.insert(address, reason.to_owned());
             }
             // The end of a further member would stop those that serve.

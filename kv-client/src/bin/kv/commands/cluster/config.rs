@@ -18,7 +18,7 @@ Settings:
   split-bytes            Size at which a shard is split, for good, such as 4GiB; 0 for never
   shards-per-node        A cluster that has grown splits up to so many; 0 for never
   repair-minutes         Silent minutes within an hour after which a node is replaced: 1 to 60
-  repair-paused          true: no silent node is replaced
+  repair-paused          true: no silent node is replaced, not even by an empty node at its address
   log-level              error, warn, info or debug";
 
 /// The subcommands of `config`.

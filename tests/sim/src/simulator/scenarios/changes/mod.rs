@@ -76,6 +76,7 @@ const SCENARIOS: &[Scenario] = &[
         rounds::leader_goes_while_the_receiver_lags,
     ),
     ("a host with three members is lost", hosts::three_members, hosts::host_is_lost),
+    ("an empty node comes while repairs are paused", replacements::spares, replacements::paused),
 ];
 
 /// So many seeds in a row play each scenario once.

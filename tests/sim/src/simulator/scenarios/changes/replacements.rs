@@ -1,11 +1,15 @@
 //! Empty nodes that ask to replace the member at their address.
 
 use kv_core::{
+    cluster_settings::Setting,
     shard_map::Standing,
     types::{META_SHARD, NodeId},
 };
 
-use super::stage::{Reached, SECOND, SHARD, Stage};
+use super::{
+    settings::set,
+    stage::{Reached, SECOND, SHARD, Stage},
+};
 use crate::simulator::{plan::Plan, world::World};
 
 pub(super) fn spares(plan: &mut Plan) {
@@ -51,6 +55,18 @@ pub(super) fn no_majority(stage: &mut Stage) -> Reached {
     claim(stage, 0, lost);
     keeps(stage, lost, 15, "no member is replaced whose shard has no majority");
     stage.world.network.heal();
+    until_replaced(stage, lost)
+}
+
+/// The replacement waits until repairs go on.
+pub(super) fn paused(stage: &mut Stage) -> Reached {
+    set(stage, Setting::RepairPaused, Some(1))?;
+    let lost = stage.nodes(SHARD)[1];
+    stage.lose(lost);
+    claim(stage, 0, lost);
+    keeps(stage, lost, 15, "no member is replaced while repairs are paused");
+
+    set(stage, Setting::RepairPaused, None)?;
     until_replaced(stage, lost)
 }
 
