@@ -105,7 +105,9 @@ impl Peer for PeerService {
         }
         policy::read_invitations(&self.shared, request.get_ref()).await.map_err(|error| error_to_status(&error))?;
         access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
-        let cluster = self.shared.identity.cluster_id().to_string();
+        let Some(cluster) = self.shared.identity.cluster().map(|cluster| cluster.id.to_string()) else {
+            return Err(error_to_status(&self.shared.lifecycle.not_founded()));
+        };
         if request.metadata().get(CLUSTER).is_some_and(|theirs| theirs.as_bytes() != cluster.as_bytes()) {
             let error = Error::not_applied(ErrorKind::WrongCluster, format!("this node belongs to cluster {cluster}"));
             return Err(error_to_status(&error));

@@ -42,6 +42,9 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// The same after the refusal of a further member. Each request is an entry of the meta shard.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
+/// The beginning of the reason why a node that joins is not ready. It refuses all requests with that reason.
+const WAITING: &str = "waiting to join the cluster";
+
 /// The node's part, with the data directory that it writes to.
 pub(crate) struct Joining {
     directory: DataDirectory,
@@ -158,16 +161,25 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
                 let advice = "--join needs the address for peers, which `kv node list` shows under PEERS";
                 reasons.insert(address, format!("{UNKNOWN_CALL} ({advice})"));
             }
-            Err(error) => drop(reasons.insert(address, error.message().to_owned())),
+            Err(error) => drop(reasons.insert(address, without_quoted_reasons(error.message()))),
         }
         let list: Vec<_> = reasons.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
-        let sentence = format!("waiting to join the cluster; {}", list.join("; "));
+        let sentence = format!("{WAITING}; {}", list.join("; "));
         if sentence != waiting {
             tracing::info!(reason = %sentence, "the node has not joined yet");
             shared.lifecycle.set_unready(Some(sentence.clone()));
             waiting = sentence;
         }
         sleep(if is_refused { REFUSED_PAUSE } else { PAUSE }).await;
+    }
+}
+
+/// A refusal without the reasons of another node that waits to join. Those quote this node's reasons, so both would grow with
+/// each request. They also come behind the words of a member that has passed the request on.
+fn without_quoted_reasons(refusal: &str) -> String {
+    match refusal.split_once(WAITING) {
+        Some((before, _)) => format!("{before}it has an empty data directory, and waits to join too"),
+        None => refusal.to_owned(),
     }
 }
 

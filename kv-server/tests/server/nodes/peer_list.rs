@@ -82,6 +82,21 @@ async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_found
 }
 
 #[tokio::test]
+async fn two_emptied_nodes_name_the_cause_and_do_not_quote_each_other() {
+    let (mut hosts, client) = Hosts::founded(3).await;
+    hosts.cluster_id = Some(client.status().await.unwrap().cluster);
+    (0..2).for_each(|host| hosts.wipe(host));
+    (0..2).for_each(|host| hosts.start(host).unwrap());
+
+    for host in 0..2 {
+        hosts.waits_with(host, "waits to join too").await;
+        hosts.waits_with(host, "kv-server recover").await;
+        let reason = hosts.servers[host].as_ref().unwrap().unready().unwrap();
+        assert_eq!(reason.matches("waiting to join").count(), 1, "{reason}");
+    }
+}
+
+#[tokio::test]
 async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() {
     let (mut hosts, client) = Hosts::founded(3).await;
     hosts.start_as(3, 2).unwrap();
