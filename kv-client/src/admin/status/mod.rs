@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, time::SystemTime};
 
 use futures_util::future::{join, join_all};
 use kv_core::{
-    shard_map::ShardMap,
+    shard_map::{NodeDescription, ShardMap},
     types::{ClusterId, NodeId, Revision, ShardId},
 };
 use kv_proto::{
@@ -121,12 +121,29 @@ pub(super) async fn answers_of_all(cluster: &Cluster) -> Result<(ShardMap, BTree
         }
         map = map_from_wire(newer);
     }
+
+    // Only now, since the newer map may have come from such a node.
+    for node in &map.nodes {
+        if let Some(told) = told.get_mut(&node.node)
+            && told.answer.as_ref().is_ok_and(|answer| !is_from(node, &answer.status))
+        {
+            told.answer = Err("another node has its address".to_owned());
+        }
+    }
+
     match told.values().find(|told| told.is_denied).map(|told| &told.answer) {
         Some(Err(reason)) if told.values().all(|told| told.answer.is_err()) => {
             Err(Error::not_applied(ErrorKind::Denied, reason.clone()))
         }
         _ => Ok((map, told)),
     }
+}
+
+/// Whether a status is that of this member. An empty node that replaces the member answers at the same address, at first even
+/// under the same id.
+fn is_from(member: &NodeDescription, status: &v1::StatusResponse) -> bool {
+    let are_known = member.incarnation.0 != 0 && !status.incarnation.is_empty();
+    status.node == member.node.0 && (!are_known || status.incarnation == member.incarnation.0.to_be_bytes()[..])
 }
 
 /// Asks the nodes of a map that were not asked yet, or did not answer at another address than their present one.
@@ -139,7 +156,7 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
         let answer = ask(&address, &cluster.dialer).await;
         let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
         // It may have moved. Only operations on keys would find that out, and a monitor sends none.
-        if answer.is_err()
+        if !answer.as_ref().is_ok_and(|answer| answer.status.node == node.0)
             && let Some(announced) = map.node(node).map(|node| node.client_address.clone()).filter(|it| *it != address)
             && let Ok(there) = ask(&announced, &cluster.dialer).await
             && there.status.node == node.0

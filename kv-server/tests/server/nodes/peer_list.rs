@@ -82,6 +82,26 @@ async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_found
 }
 
 #[tokio::test]
+async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_address() {
+    let (mut hosts, client) = Hosts::founded(3).await;
+    let admin = client.admin();
+    let old = hosts.servers[0].as_ref().unwrap().node().unwrap();
+
+    // The pause keeps the replacement at its first step.
+    until(async || admin.set("repair-paused", "true").await.is_ok()).await;
+    hosts.wipe(0);
+    hosts.start(0).unwrap();
+    hosts.waits_with(0, "`repair-paused`").await;
+    let layout = admin.layout().await.unwrap();
+    assert_eq!(layout.node(old).unwrap().report.as_ref().unwrap_err(), "another node has its address");
+    assert_eq!(layout.broken_links, []);
+
+    until(async || admin.unset("repair-paused").await.is_ok()).await;
+    hosts.ready().await;
+    assert_eq!(hosts.servers[0].as_ref().unwrap().node(), Some(NodeId(4)));
+}
+
+#[tokio::test]
 async fn two_emptied_nodes_name_the_cause_and_do_not_quote_each_other() {
     let (mut hosts, client) = Hosts::founded(3).await;
     hosts.cluster_id = Some(client.status().await.unwrap().cluster);
