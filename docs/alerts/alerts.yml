@@ -23,6 +23,14 @@ groups:
         annotations:
           summary: "Nobody leads shard {{ $labels.shard }}"
           action: "Bring back the nodes that are down, and check the network between the others: a majority of the shard's replicas must reach each other."
+      # The nodes stay ready meanwhile, so that the restore reaches them behind a load balancer.
+      - alert: KvClosedByRestore
+        expr: max by (job) (kv_restore_closed_shards) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "A restore keeps the cluster closed, and no key is served"
+          action: "If `kv restore` still runs, wait for it. Otherwise run the same command again, or `kv restore --cancel`."
       - alert: KvNoFailureTolerated
         expr: max by (job) (kv_cluster_node_failures_tolerated) == 0
         for: 10m

@@ -124,3 +124,18 @@ tests:
         eval_time: 26h5m
         exp_samples:
           - { labels: '{alertname="KvNoBackup"}', value: 1 }
+  # A restore that was interrupted, and is cancelled after ten minutes. The leader changes meanwhile.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_ready{job="kv",instance="a:7301"}', values: '1x15' }
+      - { series: 'kv_restore_closed_shards{job="kv",instance="a:7301"}', values: '13x3 0x11' }
+      - { series: 'kv_restore_closed_shards{job="kv",instance="b:7301"}', values: '0x3 13x6 0x4' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname)
+        eval_time: 4m
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname)
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{alertname="KvClosedByRestore"}', value: 1 }
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname)
+        eval_time: 12m

@@ -84,6 +84,8 @@ pub struct ShardStatus {
     pub confirmed: Option<LogIndex>,
     /// Whether replicas hold different states and no majority agrees on one: this replica answers no client.
     pub disputed: bool,
+    /// The id of the backup whose restore keeps the shard closed; `None` if none does, or while the state is loaded.
+    pub restoring: Option<u64>,
     /// The digest of the newest checkpoint that was made or proven here.
     pub digest: Option<Digest>,
     /// Requests that wait for this replica.
@@ -209,6 +211,7 @@ impl Replica {
         let consensus = &self.consensus;
         let store = consensus.log();
         let state = self.state();
+        let restore = state.map(|state| state.header().notes.restore);
         ShardStatus {
             shard: self.shard(),
             replica: self.id(),
@@ -244,6 +247,7 @@ impl Replica {
             checkpoint: self.machine.checkpoint_index(),
             confirmed: self.confirmed_index(),
             disputed: self.machine.is_disputed(),
+            restoring: restore.filter(|restore| restore.is_running()).map(|restore| restore.backup),
             digest: self.machine.digest(),
             waiting: self.requests.len(),
             followers: consensus.follower_statuses(),

@@ -148,5 +148,6 @@ fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
             .collect(),
         trouble: trouble(shard),
         data_bytes: Some(shard.data_bytes),
+        restoring: shard.restoring,
     }
 }

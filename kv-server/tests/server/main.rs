@@ -3,6 +3,7 @@
 
 mod attackers;
 mod client_data;
+mod closed;
 mod cluster;
 mod command_line;
 mod connections;

@@ -1152,6 +1152,9 @@ pub struct ShardStatus {
     /// Bytes of the keys and values in its newest checkpoint. Not set by older builds.
     #[prost(uint64, optional, tag = "16")]
     pub data_bytes: ::core::option::Option<u64>,
+    /// The id of the backup whose restore keeps the shard closed. Not set if none does, or by older builds.
+    #[prost(uint64, optional, tag = "17")]
+    pub restoring: ::core::option::Option<u64>,
 }
 /// The progress of a follower, as its leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -71,9 +71,12 @@ impl Layout {
         let founding = founded.max_by_key(|status| status.settings_version);
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
         let (seconds, restore) = (notes.backup_seconds, restore_from_wire(notes.restore));
+        // After a recovery a shard may be closed although the meta shard knows of no restore. Older nodes tell only of that one.
+        let restoring = restore.is_running().then_some(restore.backup);
+        let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leading?.restoring));
         let mut layout = Self {
             last_backup: UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0),
-            restoring: restore.is_running().then(|| format!("{:016x}", restore.backup)),
+            restoring: restoring.map(|backup| format!("{backup:016x}")),
             replication: founding.map(|status| status.replication as usize),
             founded_shards: founding.map(|status| status.founded_shards),
             settings: Setting::all(&answers),

@@ -12,7 +12,7 @@ use crate::{support::clock, telemetry::status::Report};
 
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-const OF_NODE: [Row<Report>; 20] = [
+const OF_NODE: [Row<Report>; 21] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
     ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
@@ -49,6 +49,9 @@ const OF_NODE: [Row<Report>; 20] = [
             last.map_or(0.0, |seconds| clock::seconds().saturating_sub(seconds).max(1) as f64)
         },
     ),
+    ("kv_restore_closed_shards", "Shards that this node leads, and that a restore keeps closed.", |report| {
+        report.shards().iter().filter(|shard| shard.role == Role::Leader && shard.restoring.is_some()).count() as f64
+    }),
     ("kv_cluster_shards", "Shards on the map, with the meta shard.", |report| report.map_shards as f64),
     ("kv_cluster_zones", "Zones that the nodes name.", |report| report.tolerance.zones as f64),
     ("kv_cluster_shards_missing_replicas", "Shards with fewer live replicas than they should have.", |report| {

@@ -43,6 +43,7 @@ fn leader() -> ShardStatus {
         checkpoint: None,
         confirmed: None,
         disputed: false,
+        restoring: None,
         digest: None,
         waiting: 0,
         followers: vec![follower(2, 90), follower(5, 0)],

@@ -74,6 +74,7 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
     new.nodes.kill(1).unwrap();
     new.nodes.restart(1).unwrap();
     until(|| new.kv("status").out.contains("no key is served until backup"));
+    new.kv("status --wait 0").fails(6, "the cluster was still closed");
     assert!(new.kv("doctor").out.contains("is restored [restore]"));
     for line in ["get key-1", "get key-2 --consistency stale", "put key-3 early", "export"] {
         until(|| {
@@ -120,7 +121,9 @@ fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
     let cluster = Cluster::start();
     (0..2).for_each(|progress| note_restore(&cluster, 1, RestoreProgress { number: 1, backup: 7, progress }));
     until(|| cluster.kv("export --timeout 300ms").err.contains("kv restore --cancel"));
+    cluster.kv("status --wait 0").fails(6, "kv restore --cancel");
     assert!(cluster.ok("restore --cancel").contains("is cancelled"));
+    cluster.ok("status --wait 1m");
     cluster.fill(100, 10);
 }
 

@@ -85,6 +85,7 @@ impl View {
         let states =
             layout.shards.iter().zip(&checkup.detail.status.shards).map(|(shard, status)| match shard.reason {
                 _ if !layout.is_served(shard) => State::Unserved,
+                _ if layout.restoring.is_some() && shard.arc.is_some() => State::Unserved,
                 _ if !status.replicas.iter().all(is_sound) => State::Degraded,
                 Some(_) => State::Changing,
                 None => State::Whole,

@@ -18,7 +18,8 @@ use crate::{
 /// Shows the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// Wait at most this long for every shard to have a leader and every node that is needed to be ready and to have caught up
+    /// Wait at most this long for every shard to have a leader and every node that is needed to be ready and to have caught up,
+    /// and for a restore to end
     #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
     pub(crate) wait: Option<Duration>,
     /// Also wait until no replica is moved and no shard is split any more, and the preferred leaders lead
@@ -29,8 +30,8 @@ pub(crate) struct Status {
 /// Time between two requests, with `--wait`.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Shows the cluster. With `--wait`, waits until every shard has a leader and all nodes have caught up, or until the
-/// time is up.
+/// Shows the cluster. With `--wait`, waits until every shard has a leader, all nodes have caught up and no restore keeps the
+/// cluster closed, or until the time is up.
 pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Result<(), Exit> {
     let mut display = wanted.wait.map(|_| Display::new("waiting"));
     let detail = look(common, &wanted, display.as_mut()).await;
@@ -50,6 +51,7 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
         && let Some(awaited) = awaited(&detail, wanted.settled)
     {
         let lacks = match (status.is_whole(), detail.is_caught_up()) {
+            _ if detail.layout.restoring.is_some() => "the cluster was still closed",
             (_, true) => "the cluster had not settled",
             (false, false) => "not every node was ready",
             (true, false) => "not every node had caught up",
@@ -91,6 +93,9 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
 /// The things that `--wait` still waits for; `None` if it is done.
 fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let layout = &detail.layout;
+    if let Some(closed) = closed(layout) {
+        return Some(closed);
+    }
     if detail.is_caught_up() {
         return unjoined(detail).or_else(|| unsettled(layout)).filter(|_| settled);
     }
@@ -194,12 +199,16 @@ fn backups(layout: &Layout) -> String {
         let age = humantime::format_duration(Duration::from_secs(time.elapsed().unwrap_or_default().as_secs()));
         format!("\nthe last backup is of {}, {age} ago", humantime::format_rfc3339_seconds(time))
     });
-    let restoring = layout.restoring.as_ref().map(|id| {
-        format!(
-            "\nno key is served until backup {id} is restored; if that was interrupted, run the same `kv restore` again"
-        )
-    });
-    last.into_iter().chain(restoring).collect()
+    last.into_iter().chain(closed(layout).map(|closed| format!("\n{closed}"))).collect()
+}
+
+/// The sentence about a restore that keeps the cluster closed, if one does.
+fn closed(layout: &Layout) -> Option<String> {
+    let id = layout.restoring.as_ref()?;
+    Some(format!(
+        "no key is served until backup {id} is restored; if that was interrupted, run the same `kv restore` again, or `kv \
+         restore --cancel`"
+    ))
 }
 
 fn shard_name(shard: &ShardStatus) -> String {
