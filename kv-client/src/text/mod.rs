@@ -8,6 +8,8 @@ mod decoder;
 mod duration;
 mod size;
 
+use std::path::Path;
+
 use self::decoder::Unit;
 pub use self::{
     decoder::Decoder,
@@ -22,6 +24,32 @@ pub fn shown(bytes: &[u8]) -> String {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),
     }
+}
+
+/// The name of a file for people, escaped like [`shown`]. With `Path::display` a terminal would obey its control characters.
+#[must_use]
+pub fn shown_path(path: impl AsRef<Path>) -> String {
+    shown(path.as_ref().as_os_str().as_encoded_bytes())
+}
+
+/// A message with all control characters escaped but line feeds and tabs. Errors of libraries quote names as they are.
+#[must_use]
+pub fn shown_lines(message: &str) -> String {
+    let mut lines = String::with_capacity(message.len());
+    for character in message.chars() {
+        if character.is_control() && !matches!(character, '\n' | '\t') {
+            lines += &shown(character.to_string().as_bytes());
+        } else {
+            lines.push(character);
+        }
+    }
+    lines
+}
+
+/// Whether an argument of this process has a control character. clap would quote it as it is, between its own colours.
+#[must_use]
+pub fn arguments_have_controls() -> bool {
+    std::env::args_os().any(|argument| argument.to_string_lossy().contains(char::is_control))
 }
 
 /// The error for bytes that are neither UTF-8 nor UTF-16.
@@ -72,6 +100,11 @@ mod tests {
             assert_eq!(decode(&utf16(text, u16::to_be_bytes)).as_deref(), Ok(CLEAN), "{text:?}");
         }
         assert_eq!(decode(b"").as_deref(), Ok(""));
+    }
+
+    #[test]
+    fn a_message_keeps_its_lines_and_no_other_control_character() {
+        assert_eq!(shown_lines("Zürich\x1b[2J\r\u{9b}\n\tnext"), "Zürich\\x1b[2J\\r\\xc2\\x9b\n\tnext");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::{
     time::SystemTime,
 };
 
+use kv_client::text::shown_path;
 use kv_core::{
     identity::ClusterIncarnation,
     leap::Leap,
@@ -87,7 +88,7 @@ impl LeftCluster {
         let map = directories.iter().filter_map(|(_, left)| left.map.as_ref()).max_by_key(|map| map.version);
         let is_removed = |node: NodeId| map.is_some_and(|map| map.members.standing(node) == Standing::Removed);
         if let Some((path, removed)) = directories.iter().find(|(_, left)| is_removed(left.node)) {
-            let (path, node) = (path.display(), removed.node);
+            let (path, node) = (shown_path(path), removed.node);
             let message = format!(
                 "{path} is of node {node}, which the cluster had removed; leave it out, or move it out of its host"
             );
@@ -176,10 +177,10 @@ fn leap() -> Result<Leap, Failure> {
 
 /// Checks that a directory is of the same cluster as the others, and of another node.
 fn belong_together(known: &[(PathBuf, OfflineDirectory)], path: &Path, new: &OfflineDirectory) -> Result<(), Failure> {
-    let path = path.display();
+    let path = shown_path(path);
     let refused = |message: String| Err(Failure::new(Trouble::DataDirectory, message));
     for (other, left) in known {
-        let other = other.display();
+        let other = shown_path(other);
         if left.record != new.record {
             return refused(format!("{other} and {path} are of different clusters"));
         }
@@ -193,7 +194,7 @@ fn belong_together(known: &[(PathBuf, OfflineDirectory)], path: &Path, new: &Off
 
 /// Why a directory can't be read.
 fn failure(error: RecoveryError, path: &Path) -> Failure {
-    let message = format!("{}: {error}", path.display());
+    let message = format!("{}: {error}", shown_path(path));
     match error {
         RecoveryError::Disk(error) => error.into(),
         RecoveryError::Log(error) => match Failure::from(error) {

@@ -19,6 +19,7 @@ use std::{
     time::Duration,
 };
 
+use kv_client::text::shown_path;
 use kv_core::{
     error::Error,
     types::NodeId,
@@ -58,7 +59,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
     }
     let mut stream = at_socket(data, |path| net::UnixStream::connect(path)).map_err(|error| {
         let advice = "the node must run with authentication on, and this command as its user";
-        Failure::new(Trouble::DataDirectory, format!("{}: {error}; {advice}", data.join(SOCKET).display()))
+        Failure::new(Trouble::DataDirectory, format!("{}: {error}; {advice}", shown_path(data.join(SOCKET))))
     })?;
     let mut ask = || -> io::Result<Answer> {
         stream.set_read_timeout(Some(2 * CALL_WAIT))?;

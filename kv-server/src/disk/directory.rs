@@ -23,6 +23,7 @@ use std::{
     sync::Arc,
 };
 
+use kv_client::text::shown_path;
 use kv_core::{
     disk::{DiskError, FileDisk},
     founding::{DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity},
@@ -138,7 +139,7 @@ impl DataDirectory {
             return Err(DirectoryError::Damaged(format!(
                 "{} has an identity but no log: what this node had acknowledged is gone; if the directory `log` was \
                  moved away, put it back as it was",
-                path.display()
+                shown_path(path)
             )));
         }
         Ok(Self { path: path.to_owned(), identity, joiner, lock: DirectoryLock { _file: Arc::new(lock) } })
@@ -277,7 +278,7 @@ pub(super) fn lock(path: &Path) -> Result<File, DirectoryError> {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DirectoryError::InUse(format!(
             "another process uses this data directory ({} is locked); stop it, or give this node a directory of its own",
-            path.display()
+            shown_path(path)
         ))),
         Err(TryLockError::Error(error)) => Err(disk_error("lock", &path, &error).into()),
     }
@@ -285,7 +286,7 @@ pub(super) fn lock(path: &Path) -> Result<File, DirectoryError> {
 
 /// Checks that no recovery and no copy stands in the way of a start.
 fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), DirectoryError> {
-    let path = path.display();
+    let path = shown_path(path);
     if starts.is_recovering() {
         return Err(DirectoryError::Foreign(format!(
             "a recovery of the cluster that has begun to change {path} did not end; run `kv-server recover` again, with \
@@ -310,7 +311,7 @@ fn load_starts(path: &Path) -> Result<Option<Starts>, DirectoryError> {
 pub(crate) fn unusable_starts(path: &Path, error: IdentityError) -> DirectoryError {
     match error {
         IdentityError::Disk(error) => DirectoryError::Disk(error),
-        _ => DirectoryError::Damaged(format!("{} is damaged", path.join(STARTS_PATH).display())),
+        _ => DirectoryError::Damaged(format!("{} is damaged", shown_path(path.join(STARTS_PATH)))),
     }
 }
 
@@ -319,15 +320,15 @@ pub(super) fn unusable(path: &Path, error: IdentityError) -> DirectoryError {
     match error {
         IdentityError::Disk(error) => DirectoryError::Disk(error),
         IdentityError::Damaged => {
-            DirectoryError::Damaged(format!("{} is damaged. Nothing was changed", file.display()))
+            DirectoryError::Damaged(format!("{} is damaged. Nothing was changed", shown_path(file)))
         }
         IdentityError::UnknownFormat { format } => DirectoryError::UnknownFormat(format!(
             "{} is of data format {format}, and this version knows only formats up to {DATA_FORMAT}; run the version that wrote it",
-            file.display()
+            shown_path(file)
         )),
         IdentityError::OtherNode { owner } => DirectoryError::Foreign(format!(
             "{} is the data directory of node {owner}; start it with --node {owner}, or give this node a directory of its own",
-            path.display()
+            shown_path(path)
         )),
     }
 }

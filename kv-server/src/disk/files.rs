@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use kv_client::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
 
 use super::{disk_error, open, read_directory, sync_directory};
@@ -60,7 +61,7 @@ impl RealFiles {
         if relative.components().all(|component| matches!(component, Component::Normal(_))) {
             Ok(self.root.join(relative))
         } else {
-            Err(DiskError::new(DiskErrorKind::Io, format!("{} is not a path below the root", relative.display())))
+            Err(DiskError::new(DiskErrorKind::Io, format!("{} is not a path below the root", shown_path(relative))))
         }
     }
 

@@ -23,6 +23,7 @@ use std::{
     time::Duration,
 };
 
+use kv_client::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind};
 use rustix::io::Errno;
 
@@ -60,7 +61,7 @@ fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
         _ if error.raw_os_error() == Some(EIO) => "; look at the system's log, the disk may fail",
         _ => "",
     };
-    DiskError::new(kind, format!("could not {what} {}: {error}{hint}", path.display()))
+    DiskError::new(kind, format!("could not {what} {}: {error}{hint}", shown_path(path)))
 }
 
 /// Returned for a failing device, with this number on every Unix.

@@ -2,6 +2,7 @@
 
 use std::{fs, io, path::Path, sync::Arc, time::SystemTime};
 
+use kv_client::text::shown_path;
 use kv_core::{
     founding::{Admittance, FoundingRecord, IDENTITY_PATH, StoredIdentity},
     identity::load_map,
@@ -38,7 +39,7 @@ impl OfflineDirectory {
     /// # Errors
     /// If it is in use, is not that of a member of a cluster, is damaged, has an unknown format, or can't be read.
     pub(crate) fn open(path: &Path) -> Result<Self, DirectoryError> {
-        let not_usable = |what: &str| DirectoryError::Foreign(format!("{} {what}", path.display()));
+        let not_usable = |what: &str| DirectoryError::Foreign(format!("{} {what}", shown_path(path)));
         for needed in [IDENTITY_PATH, "log"] {
             if !path.join(needed).exists() {
                 return Err(not_usable(&format!("is no data directory of a node: it has no `{needed}`")));

@@ -4,6 +4,7 @@
 //! away unnoticed. The exception is a further member that an operator has removed.
 
 use futures_util::future::join_all;
+use kv_client::text::shown_path;
 
 use super::{entry::known_cluster::is_removal, server::Server};
 use crate::{
@@ -29,7 +30,7 @@ impl Host {
         let bound = bind_members(config, members)?;
         let (places, mut members) = (HostPlace::first_of(bound.len()), Vec::new());
         for (index, BoundMember { number, config, listeners }) in bound.into_iter().enumerate() {
-            let directory = config.data.display().to_string();
+            let directory = shown_path(&config.data);
             match Server::start_in(places.at(index), config, listeners) {
                 Ok(member) => members.push(member),
                 Err(failure) if number > 1 && is_removal(&failure) => {

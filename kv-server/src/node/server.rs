@@ -15,7 +15,10 @@ use std::{
 };
 
 use futures_util::{Stream, StreamExt};
-use kv_client::transport::{host_of, names};
+use kv_client::{
+    text::shown_path,
+    transport::{host_of, names},
+};
 use kv_core::{
     checkpoint::newest_footers,
     cluster_settings::{LOG_LEVELS, Setting},
@@ -309,7 +312,7 @@ fn protect(config: &Config, directory: &DataDirectory, security: &Security) -> R
     let Some(log) = &config.audit_log else { return Ok(None) };
     security.audit.open(log).map(Some).map_err(|error| {
         let file = log.file.clone().unwrap_or_default();
-        Failure::new(Trouble::Configuration, format!("the audit log {} can't be used: {error}", file.display()))
+        Failure::new(Trouble::Configuration, format!("the audit log {} can't be used: {error}", shown_path(file)))
     })
 }
 
@@ -342,7 +345,7 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
     }
     check_level(config, &directory)?;
     let stored = directory.identity().and_then(|identity| identity.record.as_ref()).map(|record| record.cluster_id());
-    let path = directory.path().display();
+    let path = shown_path(directory.path());
     let refuse = |message| Err(Failure::new(Trouble::DataDirectory, message));
     match (config.cluster_id, stored) {
         (Some(wanted), Some(stored)) if wanted != stored => {
@@ -364,7 +367,7 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
 /// A node that plays an older build refuses the directory of one that joined, as that build does.
 fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure> {
     if config.settings.level < Level::MEMBERS && directory.joiner().is_some() {
-        let message = format!("{} is of data format {DATA_FORMAT}", directory.path().display());
+        let message = format!("{} is of data format {DATA_FORMAT}", shown_path(directory.path()));
         return Err(DirectoryError::UnknownFormat(message).into());
     }
     Ok(())
@@ -380,7 +383,7 @@ fn open_log(directory: &DataDirectory, config: &Config) -> Result<(Log<RealLog>,
             OpenLogError::WithoutIdentity { .. } => directory.path().to_owned(),
         };
         let failure = Failure::from(error);
-        Failure { message: format!("{}: {failure}", place.display()), ..failure }
+        Failure { message: format!("{}: {failure}", shown_path(place)), ..failure }
     })
 }
 

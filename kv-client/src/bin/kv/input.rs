@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-use kv_client::VALUE_BYTES_MAX;
+use kv_client::{VALUE_BYTES_MAX, text::shown_path};
 
 use crate::output::{exit::Exit, shown};
 
@@ -57,7 +57,7 @@ pub(crate) fn value(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Vec
         (Some(dash), _) if dash == "-" => read(&mut io::stdin().lock(), "standard input"),
         (Some(value), _) => Ok(value.as_bytes().to_vec()),
         (None, Some(path)) => {
-            let name = path.display().to_string();
+            let name = shown_path(path);
             let mut file = File::open(path).map_err(|error| Exit::Usage(format!("{name}: {error}")))?;
             read(&mut file, &name)
         }

@@ -14,6 +14,7 @@ mod options;
 mod output;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
+use kv_client::text::arguments_have_controls;
 
 use args::{Args, Command};
 use commands::{
@@ -31,6 +32,9 @@ fn main() -> std::process::ExitCode {
     {
         Ok(matches) => matches,
         Err(error) if context::shows_token(&error.to_string()) => return context::token_as_argument().report(),
+        Err(error) if error.use_stderr() && arguments_have_controls() => {
+            return Exit::Usage(error.to_string().trim_end().to_owned()).report();
+        }
         Err(error) => error.exit(),
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

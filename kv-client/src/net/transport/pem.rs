@@ -13,7 +13,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 
-use crate::text;
+use crate::text::{self, shown_path};
 
 /// A longer file is refused. All public authorities together take about 200 KiB.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -43,7 +43,7 @@ impl Pem {
     /// # Errors
     /// If it can't be read, or is too long.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let (name, mut bytes) = (path.display().to_string(), Vec::new());
+        let (name, mut bytes) = (shown_path(path), Vec::new());
         // The second form is the first in Base64, as stores of secrets have it.
         if name.contains("-----BEGIN") || name.contains("LS0tLS1CRUdJT") {
             return Err("a certificate or a key is given as text; give the name of its file".to_owned());

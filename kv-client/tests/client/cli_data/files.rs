@@ -11,6 +11,34 @@ fn line(key: &str, value: impl std::fmt::Display) -> String {
 }
 
 #[test]
+fn the_name_of_a_file_is_escaped_in_errors() {
+    let mut cluster = Cluster::start();
+    let directory = tempfile::tempdir().unwrap();
+    let path = format!("{}/a\x1b[2J", directory.path().to_str().unwrap());
+    let is_escaped = |cluster: &Cluster, line: &str| {
+        let said = cluster.kv(&line.replace("PATH", &path)).err;
+        assert!(said.contains(r"a\x1b[2J"), "{line}: {said}");
+        assert!(!said.contains('\x1b'), "{line}: {said}");
+    };
+    for line in [
+        "put k --file PATH",
+        "import PATH",
+        "txn PATH",
+        "blob put b/x PATH",
+        "backup list PATH",
+        "restore PATH",
+        "get k --endpoints 127.0.0.1:1?tls=PATH",
+    ] {
+        is_escaped(&cluster, line);
+    }
+
+    fs::write(&path, "no contexts").unwrap();
+    cluster.variables.push(("KV_CONTEXTS", path.clone()));
+    is_escaped(&cluster, "context list");
+    cluster.kv("import a b\rc").fails(2, r"b\rc");
+}
+
+#[test]
 fn an_export_is_imported_to_the_byte() {
     let cluster = Cluster::start();
     cluster.run(&[b"put", b"a\xff", b"-"], b"\0\xfe").ok();

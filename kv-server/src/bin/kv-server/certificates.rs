@@ -3,6 +3,7 @@
 use std::{path::PathBuf, process::ExitCode};
 
 use clap::Args;
+use kv_client::text::shown_path;
 use kv_server::{
     Failure, Trouble,
     tls::{Authority, Issued},
@@ -55,7 +56,7 @@ fn list(owner: &str, issued: &Issued) {
     let until = humantime::format_rfc3339_seconds(issued.expires).to_string();
     print_line(format_args!(
         "{} and {}: {owner}, until {until:.10}",
-        issued.certificate.display(),
-        issued.key.display()
+        shown_path(&issued.certificate),
+        shown_path(&issued.key)
     ));
 }

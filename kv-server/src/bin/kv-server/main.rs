@@ -23,6 +23,7 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser};
+use kv_client::text::{arguments_have_controls, shown_lines};
 use kv_server::{Failure, Trouble};
 
 use crate::cli::{Cli, Command};
@@ -30,6 +31,10 @@ use crate::cli::{Cli, Command};
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
+        Err(error) if error.use_stderr() && arguments_have_controls() => {
+            eprintln!("{}", shown_lines(tokens::without_tokens(error).to_string().trim_end()));
+            return ExitCode::from(Trouble::Configuration.exit_code());
+        }
         Err(error) => tokens::without_tokens(error).exit(),
     };
     let _last = match output::begin() {

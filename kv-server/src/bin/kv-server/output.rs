@@ -24,6 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use kv_client::text::shown_lines;
 use kv_server::Server;
 use tokio::sync::Notify;
 
@@ -89,9 +90,9 @@ pub(crate) fn print_line(line: impl Display) {
     STDOUT.push(format!("{line}\n").as_bytes(), PRINTED_BYTES_MAX);
 }
 
-/// Prints a line to stderr that is not part of the log. It shows no token.
+/// Prints a line to stderr that is not part of the log. It shows no token, and nothing that a terminal would obey.
 pub(crate) fn print_error(line: impl Display) {
-    STDERR.push(&tokens::hidden(format!("{line}\n").as_bytes()), PRINTED_BYTES_MAX);
+    STDERR.push(&tokens::hidden(shown_lines(&format!("{line}\n")).as_bytes()), PRINTED_BYTES_MAX);
 }
 
 /// Waits until all output so far is written or lost.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, process::ExitCode, time::Duration};
 
+use kv_client::text::shown_path;
 use kv_server::{
     Config, Ending, Failure, Host, Server, Trouble,
     tls::{ClientCertificates, TlsMode},
@@ -57,7 +58,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 
 /// Prints what runs, and where.
 fn introduce(host: &Host, config: &Config) {
-    let (first, data) = (host.first(), config.data.display());
+    let (first, data) = (host.first(), shown_path(&config.data));
     let (addresses, join, peers) = (first.addresses(), config.join.join(","), config.peers.join(","));
     print_line(cli::version());
     match first.node() {

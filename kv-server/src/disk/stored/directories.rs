@@ -5,6 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use kv_client::text::shown_path;
+
 const PREFIX: &str = "sled-indexes-";
 
 pub(super) fn newest_generation(root: &Path) -> u64 {
@@ -38,7 +40,7 @@ pub(super) fn remove_all(root: &Path, kept: &Path) {
         if path != kept && is_directory {
             empty(&path);
             if let Err(error) = fs::remove_dir_all(&path) {
-                tracing::warn!(%error, path = %path.display(), "an old key index can't be removed");
+                tracing::warn!(%error, path = %shown_path(&path), "an old key index can't be removed");
             }
         }
     }

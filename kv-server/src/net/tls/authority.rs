@@ -10,7 +10,7 @@ use std::{
     time::SystemTime,
 };
 
-use kv_client::transport::pem::Pem;
+use kv_client::{text::shown_path, transport::pem::Pem};
 use kv_core::users::{NAME_BYTES_MAX, is_name};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -67,7 +67,7 @@ impl Authority {
         if let Some(data) =
             whole.ancestors().find(|above| ["log", "checkpoints"].iter().all(|part| above.join(part).is_dir()))
         {
-            let data = data.display();
+            let data = shown_path(data);
             return Err(mistake(format!("{data} is a node's data directory; keep the authority's key somewhere else")));
         }
         let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
@@ -232,7 +232,7 @@ fn store(
     match stored {
         Ok(()) => Ok(issued),
         Err(error) => {
-            Err(Failure::new(Trouble::Disk, format!("{} can't be written: {error}", issued.certificate.display())))
+            Err(Failure::new(Trouble::Disk, format!("{} can't be written: {error}", shown_path(&issued.certificate))))
         }
     }
 }

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use kv_client::transport::names;
+use kv_client::{text::shown_path, transport::names};
 use prometheus::Gauge;
 use tokio::{task::spawn_blocking, time::sleep};
 
@@ -100,11 +100,11 @@ impl NodeTls {
         own_days.set(self.days_left());
         authority_days.set(first);
         if warns && own < WARNING_DAYS {
-            let file = self.config.certificate.display();
+            let file = shown_path(&self.config.certificate);
             tracing::warn!(days_left = own.floor(), %file, "the node's certificate expires; renew it");
         }
         for (authority, days) in authorities().filter(|(_, days)| warns && *days < WARNING_DAYS) {
-            let (authority, file) = (&authority.name, self.config.authorities.display());
+            let (authority, file) = (&authority.name, shown_path(&self.config.authorities));
             tracing::warn!(
                 days_left = days.floor(), ?authority, %file,
                 "an authority's certificate expires; replace the authority, or drop it if it is no longer used"
@@ -124,7 +124,7 @@ impl NodeTls {
         if let Some(host) = self.client_host.get().filter(|host| !names(&keys.own, host)) {
             return Err(format!(
                 "{} does not name {host}, so clients would refuse it",
-                self.config.certificate.display()
+                shown_path(&self.config.certificate)
             ));
         }
         *lock(&self.keys) = keys;

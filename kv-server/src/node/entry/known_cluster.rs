@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use kv_client::text::shown_path;
 use kv_core::{
     founding::FoundingRecord,
     identity::{Refusal, load_map},
@@ -66,7 +67,7 @@ impl Membership {
             "runs only with that host's whole directory as --data; put it back. If the first member's part is lost, replace the \
              host, and keep this directory until `kv status` shows all shards whole"
         };
-        let message = format!("{} is of node {} on host {host}, and {advice}", directory.display(), self.node);
+        let message = format!("{} is of node {} on host {host}, and {advice}", shown_path(directory), self.node);
         if is_there { Ok(()) } else { Err(Failure::new(Trouble::DataDirectory, message)) }
     }
 

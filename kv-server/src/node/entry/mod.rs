@@ -10,6 +10,7 @@ pub(crate) mod known_cluster;
 
 use std::sync::Arc;
 
+use kv_client::text::shown_path;
 use kv_core::{
     founding::{Admittance, FoundingMessage},
     shard_map::NodeDescription,
@@ -46,7 +47,7 @@ impl Entry {
         shared: &Arc<Shared>,
         own: &NodeDescription,
     ) -> Result<Self, Failure> {
-        let path = directory.path().display().to_string();
+        let path = shown_path(directory.path());
         let wrong = |what: &str| Err(Failure::new(Trouble::DataDirectory, format!("{path} {what}")));
         let joins = !config.join.is_empty();
         match (directory.identity(), directory.joiner()) {

@@ -2,6 +2,7 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use kv_client::text::shown_path;
 use kv_core::io::Input;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -30,7 +31,7 @@ pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, 
             }
             Err(error) => {
                 if std::mem::take(&mut is_told) {
-                    tracing::warn!(%error, path = %data.display(), "the free space can't be determined");
+                    tracing::warn!(%error, path = %shown_path(&data), "the free space can't be determined");
                 }
             }
         }

@@ -30,6 +30,31 @@ fn refused(arguments: &[&str], code: i32, says: &str) {
 }
 
 #[test]
+fn the_name_of_a_file_is_escaped_in_errors() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("a\x1b[2J\nb");
+    fs::write(&file, "").unwrap();
+    let below_file = file.join("below");
+    let path = below_file.to_str().unwrap();
+
+    let serve = "serve --node 1 --cluster 1=127.0.0.1:1 --peer-listen 127.0.0.1:0 --client 127.0.0.1:0";
+    for line in [
+        "serve --config PATH".to_owned(),
+        format!("{serve} --data PATH"),
+        format!("{serve} --data PATH --tls-cert PATH --tls-key PATH --tls-ca PATH"),
+        "recover PATH".to_owned(),
+        "new-administrator --data PATH".to_owned(),
+        "certificates PATH --host localhost".to_owned(),
+    ] {
+        let arguments: Vec<_> = line.split(' ').map(|word| if word == "PATH" { path } else { word }).collect();
+        let said = String::from_utf8(run(&arguments).stderr).unwrap();
+        assert!(said.contains(r"a\x1b[2J\nb"), "{line}: {said}");
+        assert!(!said.contains('\x1b'), "{line}: {said}");
+    }
+    refused(&["serve", "a\rb"], 2, r"a\rb");
+}
+
+#[test]
 fn configuration_errors_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use kv_client::{Error, ErrorKind, Outcome};
+use kv_client::{Error, ErrorKind, Outcome, text::shown_lines};
 
 /// Advice for a new token that nobody has got.
 pub(crate) const LOST_TOKEN: &str =
@@ -46,32 +46,36 @@ impl Exit {
 
     /// Writes the message to standard error and returns the exit code.
     pub(crate) fn report(&self) -> ExitCode {
-        match self {
+        if let Some(message) = self.message() {
+            eprintln!("kv: {}", shown_lines(&message));
+        }
+        ExitCode::from(self.code())
+    }
+
+    fn message(&self) -> Option<String> {
+        Some(match self {
             Self::Failure(message)
             | Self::Usage(message)
             | Self::NotReady { message, .. }
-            | Self::Status(_, Some(message)) => {
-                eprintln!("kv: {message}")
-            }
-            Self::NotFound => eprintln!("kv: the key is absent"),
-            Self::Error(error) => eprintln!("kv: {error}\n    {}", advice(error)),
+            | Self::Status(_, Some(message)) => message.clone(),
+            Self::NotFound => "the key is absent".to_owned(),
+            Self::Error(error) => format!("{error}\n    {}", advice(error)),
             // The usual advice on these two is about a single write.
             Self::Stopped(error, state)
                 if error.outcome() == Outcome::Unknown || error.kind() == ErrorKind::Conflict =>
             {
-                eprintln!("kv: {error}\n    {state}");
+                format!("{error}\n    {state}")
             }
-            Self::Stopped(error, state) => eprintln!("kv: {error}\n    {}\n    {state}", advice(error)),
+            Self::Stopped(error, state) => format!("{error}\n    {}\n    {state}", advice(error)),
             Self::Users(error) if error.outcome() == Outcome::Unknown => {
-                eprintln!("kv: {error}\n    `kv audit` shows whether it did. {LOST_TOKEN}");
+                format!("{error}\n    `kv audit` shows whether it did. {LOST_TOKEN}")
             }
             Self::Order(error) | Self::Users(error) => match advice_on_order(error) {
-                None => eprintln!("kv: {error}"),
-                Some(advice) => eprintln!("kv: {error}\n    {advice}"),
+                None => error.to_string(),
+                Some(advice) => format!("{error}\n    {advice}"),
             },
-            Self::OutputClosed | Self::Status(_, None) => {}
-        }
-        ExitCode::from(self.code())
+            Self::OutputClosed | Self::Status(_, None) => return None,
+        })
     }
 
     fn code(&self) -> u8 {

@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use clap::Args;
+use kv_client::text::shown_path;
 use kv_server::Failure;
 
 use super::keys::{Keys, mistake};
 
 /// Reads a file.
 pub(super) fn read(path: &Path) -> Result<Keys, Failure> {
-    let named = |message: String| mistake(format!("{}: {message}", path.display()));
+    let named = |message: String| mistake(format!("{}: {message}", shown_path(path)));
     let bytes = std::fs::read(path).map_err(|error| named(format!("can't be read: {error}")))?;
     parse_bytes(&bytes).map_err(named)
 }

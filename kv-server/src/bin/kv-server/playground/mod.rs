@@ -11,6 +11,7 @@ mod topics;
 
 use std::{process::ExitCode, sync::mpsc as blocking, thread, time::Instant};
 
+use kv_client::text::shown_path;
 use kv_server::{Config, Failure, Trouble, testing::TestCluster};
 use rustyline::{DefaultEditor, ExternalPrinter, error::ReadlineError};
 use tokio::{
@@ -69,7 +70,7 @@ async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8
     print_line(format_args!(
         "{} nodes, {shards} shards, data in {}{}, ready in {:.1} s",
         arguments.nodes,
-        session.cluster.directory().display(),
+        shown_path(session.cluster.directory()),
         if keeps_data { "" } else { " (removed at the end; keep it with --data DIR)" },
         began.elapsed().as_secs_f64()
     ));

@@ -13,6 +13,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
+use kv_client::text::shown_path;
 use kv_core::{recovery::Left, types::NodeId, users::USERS_PATH};
 use kv_server::{
     Failure, Trouble,
@@ -52,7 +53,7 @@ fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
     let cluster = LeftCluster::read(directories, |reading: Reading<'_>| {
         if let Some(bar) = &bar {
             bar.set_length(reading.all);
-            bar.set_message(reading.path.display().to_string());
+            bar.set_message(shown_path(&reading.path));
             bar.set_position(reading.done);
         }
     });

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use kv_client::text::shown_path;
 use kv_core::{
     recovery::{Left, Recovery},
     types::{META_SHARD, NodeId, ShardId},
@@ -14,7 +15,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         .nodes()
         .map(|left| {
             let written = humantime::format_rfc3339_seconds(left.written);
-            format!("node {}: {}, its log was last written at {written}", left.node, left.path.display())
+            format!("node {}: {}, its log was last written at {written}", left.node, shown_path(&left.path))
         })
         .collect();
     lines.push(String::new());
@@ -139,7 +140,7 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
     let moves = left.iter().filter(is_alone).map(|left| {
         format!(
             "{} has lost its first member: move it to a machine of its own before you wipe any disk.\n",
-            left.path.display()
+            shown_path(&left.path)
         )
     });
     let moves = moves.collect::<String>();
@@ -205,7 +206,11 @@ fn and(parts: &[String]) -> String {
 
 /// A path as a shell takes it.
 pub(super) fn argument(path: &Path) -> String {
-    let text = path.display().to_string();
+    let text = shown_path(path);
+    if path.as_os_str() != text.as_str() {
+        // In these quotes a shell turns the escapes back into bytes.
+        return format!("$'{text}'");
+    }
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/._-+=:,@%".contains(&byte);
     if text.bytes().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
@@ -256,6 +261,7 @@ mod tests {
     #[test]
     fn paths_are_written_as_a_shell_takes_them() {
         assert_eq!(argument(Path::new("data/2")), "data/2");
+        assert_eq!(argument(Path::new("it's\x1b\n")), r"$'it\'s\x1b\n'");
         assert_eq!(argument(Path::new("my data's")), r"'my data'\''s'");
         assert_eq!(names(&[ShardId(1), ShardId(2), ShardId(4)]), "Shards 1-2 and 4");
     }

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text;
+use kv_client::text::{self, shown_path};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
 
@@ -66,7 +66,7 @@ impl Contexts {
         let Some((path, found)) = path().and_then(|path| fs::metadata(&path).ok().map(|found| (path, found))) else {
             return Ok(Self::default());
         };
-        let refused = |cause: &str| Exit::Usage(format!("{}: {cause}", path.display()));
+        let refused = |cause: &str| Exit::Usage(format!("{}: {cause}", shown_path(&path)));
         if !found.is_file() || found.len() > FILE_BYTES_MAX {
             return Err(refused("this is no file of at most 1 MiB"));
         }
@@ -83,7 +83,7 @@ impl Contexts {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeMap::new()),
             Err(error) => Err(error.to_string()),
         };
-        contexts.clusters = clusters.map_err(|cause| Exit::Usage(format!("{}: {cause}", beside.display())))?;
+        contexts.clusters = clusters.map_err(|cause| Exit::Usage(format!("{}: {cause}", shown_path(&beside))))?;
         Ok(contexts)
     }
 
@@ -101,7 +101,7 @@ impl Contexts {
     pub(super) fn change(change: impl FnOnce(&mut Self) -> Result<(), Exit>) -> Result<(), Exit> {
         let path = path()
             .ok_or_else(|| Exit::Usage("HOME is not set; name the file of contexts in KV_CONTEXTS".to_owned()))?;
-        let failed = |error: io::Error| Exit::Failure(format!("{}: {error}", path.display()));
+        let failed = |error: io::Error| Exit::Failure(format!("{}: {error}", shown_path(&path)));
         // A link stays a link.
         let real = fs::canonicalize(&path).or_else(|_| std::path::absolute(&path)).map_err(failed)?;
         let directory = real.parent().ok_or_else(|| failed(ErrorKind::IsADirectory.into()))?;

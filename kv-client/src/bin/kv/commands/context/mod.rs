@@ -10,7 +10,10 @@ mod file;
 use std::io::{self, BufRead, IsTerminal, Read};
 
 use clap::{ArgMatches, Subcommand, parser::ValueSource};
-use kv_client::{Client, ClientBuilder, TOKEN_VARIABLE, text};
+use kv_client::{
+    Client, ClientBuilder, TOKEN_VARIABLE,
+    text::{self, shown_path},
+};
 use percent_encoding::percent_decode_str;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
@@ -93,7 +96,7 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
             let path = file::path().unwrap_or_default();
             return Err(Exit::Usage(format!(
                 "this would drop the context's token; edit {}, or remove the context first",
-                path.display()
+                shown_path(path)
             )));
         }
         if all.contexts.is_empty() {
@@ -103,7 +106,7 @@ fn add(name: &str, address: &str, token: Option<String>) -> Result<(), Exit> {
         all.contexts.insert(name.to_owned(), Context { endpoints: absolute(address), token });
         Ok(())
     })?;
-    eprintln!("context {} is saved in {}", shown(name.as_bytes()), file::path().unwrap_or_default().display());
+    eprintln!("context {} is saved in {}", shown(name.as_bytes()), shown_path(file::path().unwrap_or_default()));
     Ok(())
 }
 

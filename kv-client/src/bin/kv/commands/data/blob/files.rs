@@ -11,7 +11,7 @@ use std::{
 };
 
 use futures_util::{Stream, stream};
-use kv_client::{Bytes, blobs::PIECE_BYTES};
+use kv_client::{Bytes, blobs::PIECE_BYTES, text::shown_path};
 use tempfile::TempPath;
 use tokio::task::spawn_blocking;
 
@@ -34,7 +34,7 @@ impl Source {
                 metadata => Ok(Self { file, size: metadata.is_file().then_some(metadata.len()) }),
             }
         };
-        open().map_err(|error: io::Error| Exit::Usage(format!("{} can't be read: {error}", name(path))))
+        open().map_err(|error: io::Error| Exit::Usage(format!("{} can't be read: {error}", shown_path(path))))
     }
 
     /// The bytes in whole pieces, which the client need not copy.
@@ -114,14 +114,10 @@ fn is_standard(path: &Path) -> bool {
     path.as_os_str() == "-"
 }
 
-fn name(path: &Path) -> String {
-    shown(path.as_os_str().as_encoded_bytes())
-}
-
 fn not_written(path: &Path, error: &io::Error) -> Exit {
     match error.kind() {
         io::ErrorKind::BrokenPipe => Exit::OutputClosed,
         _ if is_standard(path) => Exit::Failure(format!("standard output: {error}")),
-        _ => Exit::Failure(format!("{} can't be written: {error}", name(path))),
+        _ => Exit::Failure(format!("{} can't be written: {error}", shown_path(path))),
     }
 }
