@@ -40,6 +40,11 @@ pub(crate) mod status;
 mod tests;
 mod users;
 
+#[doc(hidden)] // For the server.
+pub use self::status::{
+    broken_links::{NOT_HEARD_OF, STILL_JOINING},
+    layout::ADDRESS_TAKEN,
+};
 pub use self::{
     handle::Admin,
     members::{

@@ -2,6 +2,7 @@
 
 use std::{fmt::Display, sync::Arc, time::Duration};
 
+use kv_client::admin::STILL_JOINING;
 use kv_core::{
     error::{Error, ErrorKind},
     identity::{self, Admission, ClusterIncarnation, Greeted, Hello, Identity, Introduction, Refusal, Start},
@@ -227,7 +228,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     }
     if shared.identity.node() == NodeId(0) {
         // The others may have heard of this node before the answer to its request has arrived.
-        return Err(refusal(v1::RefusalReason::Unspecified, "the node is still joining the cluster".to_owned()));
+        return Err(refusal(v1::RefusalReason::Unspecified, STILL_JOINING.to_owned()));
     }
     let own = shared.identity.cluster();
     let map = shared.view.map();

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use kv_client::admin::NOT_HEARD_OF;
 use kv_core::{
     founding::{FoundingMessage, FoundingRefusal},
     identity::{self, Refusal, RefusalKind},
@@ -42,7 +43,7 @@ impl Refusals {
         let told_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
         if kind != told_kind {
-            return "it has not heard of this node yet".to_owned();
+            return NOT_HEARD_OF.to_owned();
         }
         let mut told = lock(&self.told);
         match told.refused(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {

@@ -12,7 +12,7 @@ use crate::{
     admin::{
         format::{count, shard_names},
         status::{
-            layout::{Node, Shard, Standing},
+            layout::{ADDRESS_TAKEN, Node, Shard, Standing},
             reason::{Reason, sentences},
         },
     },
@@ -50,7 +50,10 @@ fn silent_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let is_needed = |node: &Node| node.replicas > 0 || node.standing != Standing::Draining;
     let (nodes, (is_silent, reason)) = evidence
         .nodes_with(|node| Some((node.is_silent(), node.report.as_ref().err().filter(|_| is_needed(node))?)))?;
-    let advice = if is_silent {
+    let advice = if reason == ADDRESS_TAKEN {
+        "An empty node with `--peers` replaces the member by itself, unless repairs are paused. Otherwise bring the member's \
+         data directory back, or run `kv node remove NODE`."
+    } else if is_silent {
         "Check process, machine and network. For a node that is lost for good, add another and run `kv node remove NODE`."
     } else {
         "Peers still get answers. Check the load, and the network from here."

@@ -49,7 +49,7 @@ impl Layout {
                 report,
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: is_heard(node.node, groups.values()),
-                is_unreachable: is_unreachable(node.node, &answers),
+                is_unreachable: is_unreachable(node.node, map, &answers),
                 unready_reason: answer
                     .map(|answer| shown(answer.status.unready_reason.as_bytes()))
                     .filter(|reason| !reason.is_empty()),
@@ -81,7 +81,7 @@ impl Layout {
             founded_shards: founding.map(|status| status.founded_shards),
             settings: Setting::all(&answers),
             tolerance: Tolerance::default(),
-            broken_links: BrokenLink::all(&answers),
+            broken_links: BrokenLink::all(map, &answers),
             awaits_acceptance: map.members.awaits_acceptance,
             outlook: leader.and_then(|leader| leader.status.outlook.as_ref()).map(Outlook::new),
             map_version: map.version,

@@ -19,6 +19,9 @@ use crate::{
     model::error::{Error, ErrorKind, Result},
 };
 
+/// The reason why a member has no report if another node answers in its place.
+pub const ADDRESS_TAKEN: &str = "another node has its address";
+
 /// The level from which on the members of a cluster can change.
 const LEVEL_OF_MEMBERS: u32 = 2;
 
@@ -141,6 +144,12 @@ impl Node {
     #[must_use]
     pub fn is_silent(&self) -> bool {
         self.report.is_err() && self.is_heard != Some(true)
+    }
+
+    /// Whether another node answers in its place, as an empty one does that is about to replace it.
+    #[must_use]
+    pub fn is_address_taken(&self) -> bool {
+        self.report.as_ref().is_err_and(|reason| reason == ADDRESS_TAKEN)
     }
 
     /// Whether its disk has room for a replica of the shard, as far as that is known. The meta shard goes to any node.

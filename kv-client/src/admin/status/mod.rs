@@ -27,7 +27,7 @@ use kv_proto::{
 use tokio::time::timeout;
 
 use self::{
-    layout::Layout,
+    layout::{ADDRESS_TAKEN, Layout},
     report::{
         Asked, ClusterStatus, Followed, NodeAnswer, NodeDetail, NodeStatus, ReplicaReport, ReplicaStatus, Role,
         ShardStatus, report,
@@ -127,7 +127,7 @@ pub(super) async fn answers_of_all(cluster: &Cluster) -> Result<(ShardMap, BTree
         if let Some(told) = told.get_mut(&node.node)
             && told.answer.as_ref().is_ok_and(|answer| !is_from(node, &answer.status))
         {
-            told.answer = Err("another node has its address".to_owned());
+            told.answer = Err(ADDRESS_TAKEN.to_owned());
         }
     }
 

@@ -49,7 +49,10 @@ impl Readiness {
             Some(old) => Some(format!("the replicas of node {old}, which this node replaces, are being rebuilt")),
             None => self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others)),
         };
-        let uncalled = why_uncalled(shared, node, &shards, unready.is_some());
+        // Peers that took this node for the member that it replaces have shown that its address is right.
+        let is_address_proven =
+            unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
+        let uncalled = why_uncalled(shared, node, &shards, unready.is_some()).filter(|_| !is_address_proven);
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.why_refused());
         let stood_aside = std::mem::replace(&mut self.stands_aside, uncertified.is_some());
         shared.lifecycle.set_unready(uncertified.or(uncalled).or(unready));

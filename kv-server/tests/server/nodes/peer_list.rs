@@ -93,7 +93,7 @@ async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_addres
     hosts.start(0).unwrap();
     hosts.waits_with(0, "`repair-paused`").await;
     let layout = admin.layout().await.unwrap();
-    assert_eq!(layout.node(old).unwrap().report.as_ref().unwrap_err(), "another node has its address");
+    assert!(layout.node(old).unwrap().is_address_taken());
     assert_eq!(layout.broken_links, []);
 
     until(async || admin.unset("repair-paused").await.is_ok()).await;

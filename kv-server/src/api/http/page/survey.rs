@@ -13,7 +13,7 @@ use futures_util::{
     FutureExt,
     future::{self, BoxFuture, join_all},
 };
-use kv_client::admin::doctor::Answer;
+use kv_client::admin::{ADDRESS_TAKEN, doctor::Answer};
 use kv_core::{
     shard_map::{CheckedMap, NodeDescription},
     types::NodeId,
@@ -128,7 +128,7 @@ async fn ask(
     let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
     match client.status(v1::StatusRequest {}).await.map(tonic::Response::into_inner) {
         Ok(status) if status.incarnation == id_to_wire(node.incarnation.0) => Ok(status),
-        Ok(_) => Err("another node has its address".to_owned()),
+        Ok(_) => Err(ADDRESS_TAKEN.to_owned()),
         Err(refusal) if refusal.code() == Code::Unimplemented => Err(TOO_OLD.to_owned()),
         Err(refusal) => Err(refusal.message().to_owned()),
     }

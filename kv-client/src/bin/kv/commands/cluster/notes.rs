@@ -167,6 +167,10 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
         Standing::Draining if node.replicas == 0 => {
             format!("node {id} is drained; `kv node drain {id} --cancel` gives it its share back")
         }
+        Standing::Active | Standing::Filling if node.is_address_taken() => format!(
+            "another node has the address of node {id}. An empty one with `--peers` replaces node {id} by itself, unless \
+             repairs are paused"
+        ),
         Standing::Active | Standing::Filling if node.is_silent() => {
             let has_room = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
             let first = if has_room { "" } else { "add a node with `kv-server serve --join`, and " };
