@@ -9,6 +9,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ROOT / "target/packages"
+# Settings as release 0.1.2 has shipped them.
+RELEASED = ROOT / "tests/packages/released"
 IMAGE = "localhost/kv"
 
 
