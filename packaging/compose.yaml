@@ -9,6 +9,7 @@ x-node: &node
     KV_INSECURE: "true"
     KV_MEMORY_BYTES: "536870912"
   read_only: true
+  tmpfs: ["/tmp:mode=1777"]
   cap_drop: [ALL]
   restart: unless-stopped
   stop_grace_period: 15s

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from shell import background, documented, run, succeeds, until
+from shell import IMAGE, PACKAGES, background, documented, run, succeeds, until
 
 SOCKET = Path("/run/podman.sock")
 COMPOSE = f"DOCKER_HOST=unix://{SOCKET} docker-compose"
@@ -14,6 +14,12 @@ def up() -> None:
         run(command.replace("docker compose", COMPOSE).replace("docker build", "podman build"))
 
 
+def test_any_user_of_the_image_can_write_to_tmp() -> None:
+    run(f"podman build -t {IMAGE} {PACKAGES}/image")
+    assert run(f"stat -c %a $(podman image mount {IMAGE})/tmp") == "1777"
+    run(f"podman run --rm --network none --user 1234 {IMAGE} kv man /tmp/man")
+
+
 def test_three_containers_serve_the_host_and_keep_their_data() -> None:
     compose = f"{COMPOSE} -f packaging/compose.yaml"
     with background(f"podman system service --time 0 unix://{SOCKET}"):
@@ -21,6 +27,7 @@ def test_three_containers_serve_the_host_and_keep_their_data() -> None:
         up()
         assert run("stat -c %u /proc/$(podman inspect -f '{{.State.Pid}}' kv-kv1-1)") == "65532"
         run("podman healthcheck run kv-kv1-1")
+        run("podman exec kv-kv1-1 kv man /tmp/man")
         # The host can't resolve the names of the nodes, and these keys have leaders on all of them.
         run(f"for key in $(seq 20); do {KV} put key/$key value; done")
 
