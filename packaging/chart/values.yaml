@@ -9,6 +9,8 @@ members: 1
 # After the first start, the id from `kv status`. Emptied nodes then never found a new cluster.
 clusterId: ""
 clusterDomain: cluster.local
+# true listens on IPv6 as well as IPv4. The machines' kernels must have IPv6.
+ipv6: false
 
 # Secrets with ca.crt, tls.crt and tls.key.
 tls:
@@ -20,6 +22,8 @@ tls:
   adminSecret: kv-admin
   # A user with the right --backup.
   backupSecret: kv-backup
+  # For podMonitor: a user with the right --monitor.
+  metricsSecret: kv-metrics
 
 # Kubernetes allows no change of these after the installation.
 storage:
@@ -46,11 +50,28 @@ nodeSelector: {}
 tolerations: []
 podAnnotations: {}
 
+# The account of all pods. Without `create` and `name` they have the default of the namespace. None needs a role in Kubernetes.
+serviceAccount:
+  create: false
+  # With `create`, by default RELEASE.
+  name: ""
+  annotations: {}
+
+# Lets the Prometheus Operator scrape the nodes, as the job RELEASE.
+podMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects monitors.
+  labels: {}
+  # As in 15s. By default that of your Prometheus.
+  interval: ""
+
 backup:
-  # Switches the CronJob on: an object store, or a directory under /backup.
+  # Switches the CronJob on: an object store, or a directory under /backup, which needs `claim`.
   url: ""
-  schedule: "0 2 * * *"
-  options: [--keep, "7"]
+  # As for cron. By default every hour if `options` has --keep-hourly, and otherwise at 02:00.
+  schedule: ""
+  # Options of `kv backup`. Your list replaces this one, so repeat what to keep. An image of 0.1.2 knows only --keep.
+  options: [--keep-hourly, "24", --keep-daily, "7", --keep-weekly, "4", --keep-monthly, "3"]
   # Options of `kv restore`, for jobs from the CronJob RELEASE-restore.
   restoreOptions: []
   # With --encrypt-to: a secret with the file backup.key. Only jobs that verify or restore mount it.
@@ -59,6 +80,13 @@ backup:
   envSecret: ""
   # A PersistentVolumeClaim to mount at /backup.
   claim: ""
+  # An account for the jobs alone, so that the nodes get no access to the object store.
+  serviceAccount:
+    create: false
+    # With `create`, by default RELEASE-backup.
+    name: ""
+    annotations: {}
+  podLabels: {}
   resources:
     requests: {cpu: 100m, memory: 512Mi}
     limits: {memory: 512Mi}

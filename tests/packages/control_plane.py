@@ -29,6 +29,7 @@ def api_server() -> Iterator[None]:
         "kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 --advertise-address 10.78.0.1"
         " --cert-dir api --token-auth-file tokens.csv --service-account-issuer test"
         " --service-account-key-file accounts.key --service-account-signing-key-file accounts.key"
+        " --service-cluster-ip-range 10.79.0.0/24,fd79::/112"
         " --disable-admission-plugins TaintNodesByCondition --feature-gates PodTopologyLabelsAdmission=true"
     )
     direct = "kubectl --server https://127.0.0.1:6443 --certificate-authority api/apiserver.crt --token test"

@@ -18,6 +18,7 @@ from control_plane import CORE, Json, api
 from shell import attempt, background, run
 
 GATEWAY = "10.78.0.1"
+IPV6_PREFIX = "fd78::"
 NETWORK = f"--network pods --dns {GATEWAY} --dns-search cluster.local --dns-opt ndots:5"
 # The kubelet's probes neither show nor check a certificate.
 UNCHECKED = ssl._create_unverified_context()
@@ -26,12 +27,13 @@ UNCHECKED = ssl._create_unverified_context()
 class Pod:
     """A pod of one container, with an address that no other pod has had."""
 
-    def __init__(self, pod: Json, number: int) -> None:
+    def __init__(self, pod: Json, number: int, ipv6: bool) -> None:
         self.metadata, self.spec = pod["metadata"], pod["spec"]
         (self.container,) = self.spec["containers"]
         self.name: str = self.metadata["name"]
         self.number = number
-        self.address = f"10.78.0.{number}"
+        self.ipv6 = ipv6
+        self.address = f"{IPV6_PREFIX}{number}" if ipv6 else f"10.78.0.{number}"
         self.deleted = Event()
         self.ready = False
         # For the tests to judge.
@@ -50,7 +52,8 @@ class Pod:
                 values[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda name: values[name[1]], entry["value"])
         return values
 
-    def volume(self, name: str) -> Path:
+    def volume(self, mount: Json) -> Path:
+        name = mount["name"]
         (volume,) = (volume for volume in self.spec["volumes"] if volume["name"] == name)
         if secret := volume.get("secret"):
             path = Path(f"secrets/{self.number}/{name}")
@@ -58,10 +61,17 @@ class Pod:
             for file, text in api(f"{CORE}/secrets/{secret['secretName']}")["data"].items():
                 (path / file).write_bytes(base64.b64decode(text))
                 (path / file).chmod(secret["defaultMode"])
+        elif "emptyDir" in volume:
+            path = Path(f"empty/{self.number}/{name}")
+            path.mkdir(parents=True)
+            path.chmod(0o2777)
         else:
             claim = api(f"{CORE}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
             path = Path(claim["spec"]["volumeName"])
             path.chmod(0o2775)
+        if "subPath" in mount:
+            run(f"mkdir -p {path}/{mount['subPath']}; chmod --reference {path} {path}/{mount['subPath']}")
+            path /= mount["subPath"]
         run(f"chgrp -R {self.spec['securityContext']['fsGroup']} {path}")
         return path.resolve()
 
@@ -70,10 +80,11 @@ class Pod:
         words = [f"--env={name}={value}" for name, value in self.environment().items()]
         for mount in self.container["volumeMounts"]:
             mode = "ro" if mount.get("readOnly") else "rw"
-            words += ["--volume", f"{self.volume(mount['name'])}:{mount['mountPath']}:{mode}"]
+            words += ["--volume", f"{self.volume(mount)}:{mount['mountPath']}:{mode}"]
         words += [self.container["image"], *self.container["command"]]
+        address = f"--ip6 {self.address}" if self.ipv6 else f"--ip {self.address}"
         run(
-            f"podman create --name {self.name} {NETWORK} --ip {self.address} --memory {memory}"
+            f"podman create --name {self.name} {NETWORK} {address} --memory {memory}"
             f" --read-only --read-only-tmpfs=false --cap-drop all --security-opt no-new-privileges {shlex.join(words)}"
         )
 
@@ -81,15 +92,21 @@ class Pod:
         probe = self.container[f"{kind}Probe"]
         get = probe["httpGet"]
         (port,) = (port["containerPort"] for port in self.container["ports"] if port["name"] == get["port"])
-        url = f"{get['scheme']}://{self.address}:{port}{get['path']}"
+        host = f"[{self.address}]" if self.ipv6 else self.address
+        url = f"{get['scheme']}://{host}:{port}{get['path']}"
         try:
             urlopen(url, timeout=probe["timeoutSeconds"], context=UNCHECKED).close()
         except OSError:
             return False
         return True
 
-    def report(self, ready: bool, phase: str = "Running") -> None:
-        status = {"phase": phase, "podIP": self.address, "conditions": [{"type": "Ready", "status": str(ready)}]}
+    def report(self, ready: bool, exit_code: int | None = None) -> None:
+        conditions = [{"type": "Ready", "status": str(ready)}]
+        status: Json = {"phase": "Running", "podIP": self.address, "conditions": conditions}
+        if exit_code is not None:
+            ended = {"terminated": {"exitCode": exit_code}}
+            status["phase"] = "Failed" if exit_code else "Succeeded"
+            status["containerStatuses"] = [{"name": self.container["name"], "state": ended}]
         api(f"{CORE}/pods/{self.name}/status", "PATCH", {"status": status})
         self.ready = ready
 
@@ -124,7 +141,7 @@ class Pod:
         while not self.deleted.wait(10 * len(self.exit_codes)):
             with background(f"podman start --attach {self.name} &>> {self.name}.log") as process:
                 if self.spec["restartPolicy"] == "Never":
-                    self.report(ready=False, phase="Failed" if process.wait(300) else "Succeeded")
+                    self.report(ready=False, exit_code=process.wait(300))
                     return
                 self.watch(process)
                 if ending.is_set():
@@ -149,7 +166,7 @@ def dns_records() -> str:
     return "".join(lines)
 
 
-def supervise(pods: list[Pod], ending: Event) -> None:
+def supervise(pods: list[Pod], ending: Event, ipv6: bool) -> None:
     lives: dict[str, tuple[Pod, Future[None]]] = {}
     names = Path("names").resolve()
     dnsmasq = f"dnsmasq --no-daemon -C /dev/null --no-resolv --no-hosts --local=/#/ --addn-hosts {names}"
@@ -161,7 +178,7 @@ def supervise(pods: list[Pod], ending: Event) -> None:
                 for found in api(f"{CORE}/pods?fieldSelector=spec.nodeName!=")["items"]:
                     uid = found["metadata"]["uid"]
                     if uid not in lives:
-                        pods.append(Pod(found, 100 + len(pods)))
+                        pods.append(Pod(found, 100 + len(pods), ipv6))
                         lives[uid] = pods[-1], threads.submit(pods[-1].live, ending)
                     if "deletionTimestamp" in found["metadata"]:
                         lives[uid][0].deleted.set()
@@ -176,13 +193,19 @@ def supervise(pods: list[Pod], ending: Event) -> None:
 
 
 @contextmanager
-def kubelet() -> Iterator[list[Pod]]:
-    """Yields the growing list of all pods that have run. Raises their failures when the block ends."""
-    run(f"podman network create --internal --disable-dns --subnet 10.78.0.0/24 --gateway {GATEWAY} pods")
+def kubelet(ipv6: bool = False) -> Iterator[list[Pod]]:
+    """Yields the growing list of all pods that have run. Raises their failures when the block ends.
+
+    With `ipv6`, names and probes lead only to IPv6 addresses. Pods still ask the name server by IPv4.
+    """
+    subnets = f"--subnet 10.78.0.0/24 --gateway {GATEWAY}"
+    if ipv6:
+        subnets += f" --subnet {IPV6_PREFIX}/64 --gateway {IPV6_PREFIX}1"
+    run(f"podman network create --internal --disable-dns {subnets} pods")
     pods: list[Pod] = []
     ending = Event()
     with ThreadPoolExecutor() as threads:
-        supervisor = threads.submit(supervise, pods, ending)
+        supervisor = threads.submit(supervise, pods, ending, ipv6)
         try:
             yield pods
         finally:

@@ -1,9 +1,14 @@
 """The Helm chart: its variants before an API server, and the life of a cluster by the commands of the manual."""
 
+import base64
 import json
 import re
+import socket
+import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
 
 from control_plane import CORE, Json, api, api_server, control_plane
 from kubelet import NETWORK, Pod, kubelet
@@ -15,6 +20,8 @@ VARIANTS = [
     "replicas=5,clusterId=1234,storage.className=fast,env[0].name=KV_AUDIT,env[0].value=writes,nodeSelector.disk=ssd,"
     "imagePullSecrets[0].name=pull,tolerations[0].operator=Exists,podAnnotations.team=a,members=3,"
     "backup.url=/backup,backup.claim=b,backup.identitySecret=key,backup.restoreOptions=null",
+    "ipv6=true,serviceAccount.create=true,backup.url=gs://bucket,backup.podLabels.identity=true,"
+    "backup.serviceAccount.create=true,backup.serviceAccount.annotations.role=1,env[0].name=KV_WEIGHT,env[0].value=2",
 ]
 
 
@@ -26,14 +33,16 @@ def test_helm_and_the_api_server_accept_each_variant() -> None:
             run(f"helm lint --strict {chart}")
             manifests = run(f"helm template other {chart}")
             run(validate, manifests)
+            run(validate, run(f"helm template {'k' * 52} {chart}"))
         assert "unknown field" in attempt(validate, manifests.replace("preStop", "beforeStop")).stderr
         assert "PodSecurity" in attempt(validate, manifests.replace("[ALL]", "[]")).stderr
     assert "set image" in attempt("helm template packaging/chart").stderr
     assert "at least 3" in attempt("helm template packaging/chart --set image=kv,replicas=2").stderr
 
 
-def follow(heading: str, cluster: str = "") -> None:
+def follow(heading: str, cluster: str = "", values: str = "") -> None:
     for _, command in documented(heading):
+        command = command.replace("image=$IMAGE", f"image=$IMAGE{values}")
         # These two commands need a real kubelet.
         command = command.replace("kubectl logs -f", "kubectl wait --for condition=complete --timeout 1m")
         run(f"IMAGE={IMAGE} ID={cluster}; " + re.sub(r"kubectl exec (\S+) --", r"podman exec \1", command))
@@ -109,17 +118,92 @@ def grow_and_shrink(pods: list[Pod]) -> None:
     assert len(pods) == count + 2, "scaling has restarted a pod"
 
 
+def claim_backups() -> None:
+    spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+    api(f"{CORE}/persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": spec})
+
+
 def test_jobs_bring_deleted_keys_back() -> None:
     run(f"podman build -t {IMAGE} {PACKAGES}/image")
     with control_plane(), kubelet():
         follow("Install the chart")
         kv("put hello world")
-        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
-        api(f"{CORE}/persistentvolumeclaims", "POST", {"metadata": {"name": "backups"}, "spec": spec})
+        claim_backups()
         follow("Back up with a CronJob")
         kv("del --all-keys --yes")
         follow("Restore with a job")
         assert kv("get hello") == "world"
+
+
+def failed_pods(job: str) -> int:
+    return int(run(f"kubectl get job {job} -o jsonpath={{.status.failed}}") or 0)
+
+
+def test_a_failed_backup_is_retried_unless_its_options_are_wrong() -> None:
+    run(f"podman build -t {IMAGE} {PACKAGES}/image")
+    values = f"image={IMAGE},tls.enabled=false,backup.url=/backup/kv,backup.claim=backups"
+    with control_plane(), kubelet():
+        claim_backups()
+        # No node can be scheduled.
+        run(f"helm install kv packaging/chart --set {values},resources.requests.cpu=100")
+        run("kubectl create job early --from cronjob/kv-backup")
+        until("the backup has failed twice", lambda: failed_pods("early") >= 2)
+        run("helm upgrade kv packaging/chart --reuse-values --set resources.requests.cpu=1")
+        run("kubectl delete pod -l app.kubernetes.io/component=node")
+        run("kubectl wait --for condition=complete --timeout 4m job/early")
+
+        run("helm upgrade kv packaging/chart --reuse-values --set 'backup.options={--kep,7}'")
+        run("kubectl create job wrong --from cronjob/kv-backup")
+        run("kubectl wait --for condition=failed --timeout 1m job/wrong")
+        assert failed_pods("wrong") == 1
+
+
+def scrape(pod: Pod, endpoint: Json) -> str:
+    """Does what an endpoint of a PodMonitor asks of Prometheus."""
+
+    def file(selector: Json) -> str:
+        secret = api(f"{CORE}/secrets/{selector['name']}")
+        Path(selector["key"]).write_bytes(base64.b64decode(secret["data"][selector["key"]]))
+        return str(selector["key"])
+
+    assert endpoint["scheme"] == "https"
+    tls = endpoint["tlsConfig"]
+    context = ssl.create_default_context(cafile=file(tls["ca"]["secret"]))
+    context.load_cert_chain(file(tls["cert"]["secret"]), file(tls["keySecret"]))
+
+    (port,) = (port["containerPort"] for port in pod.container["ports"] if port["name"] == endpoint["port"])
+    connection = HTTPConnection(pod.address, port)
+    with socket.create_connection((pod.address, port), timeout=10) as plain:
+        connection.sock = context.wrap_socket(plain, server_hostname=tls["serverName"])
+        connection.request("GET", endpoint["path"])
+        return connection.getresponse().read().decode()
+
+
+def test_a_cluster_on_ipv6_is_scraped_with_tls() -> None:
+    run(f"podman build -t {IMAGE} {PACKAGES}/image")
+    # This stands in for the definition that the Prometheus Operator installs, and checks no field.
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    spec = {
+        "group": "monitoring.coreos.com",
+        "scope": "Namespaced",
+        "names": {"kind": "PodMonitor", "plural": "podmonitors"},
+        "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+    }
+    definition = {"metadata": {"name": "podmonitors.monitoring.coreos.com"}, "spec": spec}
+    with control_plane(), kubelet(ipv6=True) as pods:
+        api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", "POST", definition)
+        follow("Install the chart", values=",ipv6=true,serviceAccount.create=true")
+        assert len(members()) == 3
+        # The root of a pod is read-only.
+        kv("man /tmp/man")
+
+        follow("Scrape metrics")
+        monitor = json.loads(run("kubectl get podmonitor kv -o json"))["spec"]
+        (endpoint,) = monitor["podMetricsEndpoints"]
+        assert len(pods) == 3
+        for pod in pods:
+            assert monitor["selector"]["matchLabels"].items() <= pod.metadata["labels"].items()
+            assert "\nkv_ready 1\n" in scrape(pod, endpoint)
 
 
 def test_a_cluster_starts_without_tls() -> None:

@@ -1,6 +1,6 @@
 {{- define "kv.labels" -}}
 app.kubernetes.io/name: kv
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ quote .Release.Name }}
 {{- end }}
 
 {{/* Selects the nodes, and not the pods of backups. */}}
@@ -23,12 +23,43 @@ app.kubernetes.io/component: node
 {{- if .Values.tls.enabled }}?tls=/etc/kv/user/ca.crt&cert=/etc/kv/user/tls.crt&key=/etc/kv/user/tls.key{{ end }}
 {{- end }}
 
+{{/* Kubernetes allows a CronJob 52 characters. The hash parts releases whose names begin alike. */}}
+{{- define "kv.cronJobName" -}}
+{{- $name := printf "%s-%s" .release .command }}
+{{- if gt (len $name) 52 }}
+  {{- $name = printf "%s-%s-%s" (trunc 35 .release) (sha256sum .release | trunc 8) .command }}
+{{- end }}
+{{- $name }}
+{{- end }}
+
+{{/* Backups are hourly only if the options keep them by the hour. Otherwise `--keep 7` would mean seven hours. */}}
+{{- define "kv.backupSchedule" -}}
+{{- $isHourly := contains "--keep-hourly" (toJson .options) }}
+{{- .schedule | default (ternary "0 * * * *" "0 2 * * *" $isHourly) }}
+{{- end }}
+
+{{/* The names of the service accounts. An empty one stands for the default of the namespace. */}}
+{{- define "kv.nodeAccount" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- if $account.name }}{{ include "kv.text" $account.name }}
+{{- else if $account.create }}{{ .Release.Name }}
+{{- end }}
+{{- end }}
+
+{{- define "kv.jobAccount" -}}
+{{- $account := .Values.backup.serviceAccount | default dict }}
+{{- if $account.name }}{{ include "kv.text" $account.name }}
+{{- else if $account.create }}{{ .Release.Name }}-backup
+{{- else }}{{ include "kv.nodeAccount" . }}
+{{- end }}
+{{- end }}
+
 {{- define "kv.pod" -}}
 automountServiceAccountToken: false
 {{- /* The links of a service `kv` would be variables KV_*, like the settings. */}}
 enableServiceLinks: false
 imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-nodeSelector: {{ toJson .Values.nodeSelector }}
+nodeSelector: {{ include "kv.mapOfTexts" .Values.nodeSelector }}
 tolerations: {{ toJson .Values.tolerations }}
 securityContext:
   runAsNonRoot: true

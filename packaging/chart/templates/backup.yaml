@@ -1,4 +1,10 @@
 {{- if .Values.backup.url }}
+{{- include "kv.checkBackupUrl" .Values.backup }}
+{{- $labels := include "kv.labels" . | fromYaml }}
+{{- range $key, $value := .Values.backup.podLabels }}
+{{- if hasKey (include "kv.nodeLabels" $ | fromYaml) $key }}{{ fail (printf "remove %s from backup.podLabels: it selects the nodes" $key) }}{{ end }}
+{{- $_ := set $labels $key $value }}
+{{- end }}
 {{- range $command := list "backup" "verify" "restore" }}
 {{- $reads := ne $command "backup" }}
 {{- $identity := and $reads $.Values.backup.identitySecret }}
@@ -11,10 +17,10 @@
 apiVersion: batch/v1
 kind: CronJob
 metadata:
-  name: {{ .Release.Name }}-{{ $command }}
+  name: {{ include "kv.cronJobName" (dict "release" .Release.Name "command" $command) }}
   labels: {{- include "kv.labels" . | nindent 4 }}
 spec:
-  schedule: {{ ternary "0 0 31 2 *" .Values.backup.schedule $reads | quote }}
+  schedule: {{ ternary "0 0 31 2 *" (include "kv.backupSchedule" .Values.backup) $reads | quote }}
   concurrencyPolicy: Forbid
   # Verify and restore are only templates for `kubectl create job --from`. Even if they are resumed, February 31 never comes.
   {{- if $reads }}
@@ -22,26 +28,39 @@ spec:
   {{- end }}
   jobTemplate:
     spec:
-      # Many backups of one night would crowd out the older ones.
-      backoffLimit: {{ ternary 0 1 $reads }}
+      {{- if $reads }}
+      backoffLimit: 0
+      {{- else }}
+      # The pauses add up to 150 s, which outlasts the lock of a backup that was killed.
+      backoffLimit: 4
+      # 2 is wrong usage. After 9 the backup is whole, and only pruning has failed.
+      podFailurePolicy:
+        rules:
+          - action: FailJob
+            onExitCodes: {containerName: kv, operator: In, values: [2, 9]}
+      {{- end }}
       template:
         metadata:
-          labels: {{- include "kv.labels" . | nindent 12 }}
+          labels: {{ include "kv.mapOfTexts" $labels }}
         spec:
           {{- include "kv.pod" . | nindent 10 }}
+          {{- with include "kv.jobAccount" . }}
+          serviceAccountName: {{ quote . }}
+          {{- end }}
           restartPolicy: Never
           containers:
             - name: kv
               {{- include "kv.container" . | nindent 14 }}
-              command: {{ concat $words (list .Values.backup.url) $options | toStrings | toJson }}
+              command: {{ include "kv.listOfTexts" (concat $words (list .Values.backup.url) $options) }}
               env:
                 - {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
               {{- with .Values.backup.envSecret }}
               envFrom:
-                - secretRef: {name: {{ . }}}
+                - secretRef: {name: {{ include "kv.quoted" . }}}
               {{- end }}
               resources: {{ toJson .Values.backup.resources }}
               volumeMounts:
+                - {name: tmp, mountPath: /tmp}
                 {{- if $identity }}
                 - {name: identity, mountPath: /etc/kv/identity, readOnly: true}
                 {{- end }}
@@ -52,17 +71,18 @@ spec:
                 - {name: backup, mountPath: /backup}
                 {{- end }}
           volumes:
+            - {name: tmp, emptyDir: {}}
             {{- if $identity }}
             - name: identity
-              secret: {secretName: {{ $identity }}, defaultMode: 0440}
+              secret: {secretName: {{ include "kv.quoted" $identity }}, defaultMode: 0440}
             {{- end }}
             {{- if .Values.tls.enabled }}
             - name: user
-              secret: {secretName: {{ ternary .Values.tls.adminSecret .Values.tls.backupSecret $restore }}, defaultMode: 0440}
+              secret: {secretName: {{ include "kv.quoted" (ternary .Values.tls.adminSecret .Values.tls.backupSecret $restore) }}, defaultMode: 0440}
             {{- end }}
             {{- with .Values.backup.claim }}
             - name: backup
-              persistentVolumeClaim: {claimName: {{ . }}}
+              persistentVolumeClaim: {claimName: {{ include "kv.quoted" . }}}
             {{- end }}
 {{- end }}
 {{- end }}

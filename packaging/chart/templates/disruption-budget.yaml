@@ -1,7 +1,7 @@
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ quote .Release.Name }}
   labels: {{- include "kv.labels" . | nindent 4 }}
 spec:
   # In a cluster of any size, two nodes can be the majority of a shard.

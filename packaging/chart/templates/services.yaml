@@ -2,9 +2,12 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ quote .Release.Name }}
   labels: {{- include "kv.labels" . | nindent 4 }}
 spec:
+  {{- if .Values.ipv6 }}
+  ipFamilyPolicy: PreferDualStack
+  {{- end }}
   selector: {{- include "kv.nodeLabels" . | nindent 4 }}
   ports:
     - {name: client, port: 7101}
@@ -19,6 +22,9 @@ metadata:
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
+  {{- if .Values.ipv6 }}
+  ipFamilyPolicy: PreferDualStack
+  {{- end }}
   selector: {{- include "kv.nodeLabels" . | nindent 4 }}
   ports:
     - {name: client, port: 7101}

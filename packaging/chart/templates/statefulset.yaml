@@ -1,14 +1,15 @@
 {{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3: the first three pods found the cluster" }}{{ end }}
+{{- include "kv.checkReleaseName" . }}
 {{- $host := printf "$(POD).%s" (include "kv.domain" .) }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ quote .Release.Name }}
   labels: {{- include "kv.labels" . | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name }}-nodes
-  replicas: {{ .Values.replicas }}
+  replicas: {{ int .Values.replicas }}
   # No founder is ready before all three run.
   podManagementPolicy: Parallel
   selector:
@@ -16,9 +17,12 @@ spec:
   template:
     metadata:
       labels: {{- include "kv.nodeLabels" . | nindent 8 }}
-      annotations: {{ toJson .Values.podAnnotations }}
+      annotations: {{ include "kv.mapOfTexts" .Values.podAnnotations }}
     spec:
       {{- include "kv.pod" . | nindent 6 }}
+      {{- with include "kv.nodeAccount" . }}
+      serviceAccountName: {{ quote . }}
+      {{- end }}
       terminationGracePeriodSeconds: {{ add .Values.stop.waitSeconds .Values.stop.delaySeconds 20 }}
       {{- if .Values.onePerMachine }}
       affinity:
@@ -46,11 +50,16 @@ spec:
             - {name: KV_PEERS, value: {{ include "kv.founders" (dict "root" . "port" 7201) | quote }}}
             - {name: KV_PEER, value: "{{ $host }}:7201"}
             - {name: KV_CLIENT_ADDRESS, value: "{{ $host }}:7101"}
-            - {name: KV_MEMBERS, value: {{ quote .Values.members }}}
+            - {name: KV_MEMBERS, value: {{ include "kv.quoted" .Values.members }}}
             - {name: KV_STOP_DELAY_MS, value: "{{ mul .Values.stop.delaySeconds 1000 }}"}
             - {name: KV_ENDPOINTS, value: {{ include "kv.endpoints" . | quote }}}
             {{- with .Values.clusterId }}
-            - {name: KV_CLUSTER_ID, value: {{ quote . }}}
+            - {name: KV_CLUSTER_ID, value: {{ include "kv.quoted" . }}}
+            {{- end }}
+            {{- if .Values.ipv6 }}
+            - {name: KV_CLIENT, value: "[::]:7101"}
+            - {name: KV_PEER_LISTEN, value: "[::]:7201"}
+            - {name: KV_HTTP, value: "[::]:7301"}
             {{- end }}
             {{- if .Values.tls.enabled }}
             - {name: KV_TLS_CA, value: /etc/kv/node/ca.crt}
@@ -60,7 +69,7 @@ spec:
             - {name: KV_INSECURE, value: "true"}
             {{- end }}
             {{- range .Values.env }}
-            - {{ toJson . }}
+            - {{ include "kv.variable" . }}
             {{- end }}
           ports:
             - {name: client, containerPort: 7101}
@@ -75,6 +84,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          # Not `kv status`, which fails while a restore keeps the cluster closed: the restore must reach the nodes.
           readinessProbe:
             httpGet: {path: /ready, port: http, scheme: {{ $scheme }}}
             periodSeconds: 2
@@ -85,18 +95,20 @@ spec:
             # Kubernetes expands no variables in a hook, so `kv` reads the node from KV_PEER.
             preStop:
               exec:
-                command: [kv, node, can-stop, --wait, {{ .Values.stop.waitSeconds }}s]
+                command: [kv, node, can-stop, --wait, {{ int .Values.stop.waitSeconds }}s]
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/kv}
+            # With an emptyDir, `kubectl drain` would refuse to evict the pod.
+            - {name: data, mountPath: /tmp, subPath: tmp}
       {{- if .Values.tls.enabled }}
             - {name: node, mountPath: /etc/kv/node, readOnly: true}
             - {name: user, mountPath: /etc/kv/user, readOnly: true}
       volumes:
         - name: node
-          secret: {secretName: {{ .Values.tls.nodeSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ include "kv.quoted" .Values.tls.nodeSecret }}, defaultMode: 0440}
         - name: user
-          secret: {secretName: {{ .Values.tls.adminSecret }}, defaultMode: 0440}
+          secret: {secretName: {{ include "kv.quoted" .Values.tls.adminSecret }}, defaultMode: 0440}
       {{- end }}
   volumeClaimTemplates:
     - metadata:
@@ -104,7 +116,7 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ include "kv.quoted" . }}
         {{- end }}
         resources:
-          requests: {storage: {{ .Values.storage.size }}}
+          requests: {storage: {{ include "kv.quoted" .Values.storage.size }}}
