@@ -1,6 +1,6 @@
 //! Parts of programs that are built on the client. The client itself uses none of them.
 
-#[cfg(feature = "cli")]
+#[cfg(feature = "console")]
 pub mod console;
 #[cfg(feature = "load")]
 pub mod load;

@@ -25,5 +25,5 @@ fn the_default_features_leave_the_module_backup_out_of_the_library() {
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo runs");
-    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "cli,default,load", "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "cli,console,default,load", "{output:?}");
 }
