@@ -8,10 +8,13 @@ use kv_client::{
 };
 use kv_server::testing::TestCluster;
 
-use super::data::{WAIT, check, unpack};
+use super::{
+    data::{WAIT, check, unpack},
+    topics_and_blobs::{check_blob, check_queue},
+};
 
 #[tokio::test]
-async fn backups_of_0_1_2_are_restored_with_their_deadlines_and_users() {
+async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob() {
     let (folder, mut options) = (unpack("0.1.2/backups"), StoreOptions::default());
     let text = |name| fs::read_to_string(folder.path().join(name)).unwrap();
     options.identities = text("identity");
@@ -23,10 +26,12 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_and_users() {
         let connect =
             |token: &str| Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect();
         let (admin, verified) = (connect("").await.unwrap(), store.verify(&backup).await.unwrap());
-        assert_eq!(verified.restore(&admin).await.unwrap(), 81);
+        assert_eq!(verified.restore(&admin).await.unwrap(), 81 + 7 + 6, "keys, and those of the queue and the blobs");
         assert_eq!(verified.restore_users(&admin).await.unwrap(), ["app", "nightly"]);
         check(&connect(text("app.token").trim()).await.unwrap(), &backup.id).await;
         let left = admin.scan_prefix("lasting").await.unwrap()[0].ttl.unwrap();
         assert_eq!((left.as_secs_f64() / 86_400.0).round() as u64, 300);
+        check_blob(&admin).await;
+        check_queue(&admin, &["pending", "waiting-1", "waiting-2"]).await;
     }
 }

@@ -167,3 +167,8 @@ async fn a_cluster_of_0_1_1_on_redb_opens_whole() {
 async fn a_cluster_of_0_1_1_on_files_opens_whole() {
     opens_whole("0.1.1", "files", "sled").await;
 }
+
+#[tokio::test]
+async fn a_cluster_of_0_1_2_opens_whole() {
+    opens_whole("0.1.2", "files", "files").await;
+}
