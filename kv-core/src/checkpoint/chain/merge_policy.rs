@@ -107,12 +107,15 @@ impl MergeBounds {
             frees(PINNED_PERCENT) || (is_full && small.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
+            let worthwhile = if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES };
+            // A restore only adds keys. It would have the base rewritten each time that the shard has doubled.
+            let is_outweighed =
+                bytes(deltas) > base.description.bytes.max(worthwhile) && !known.footer.header.is_closed();
             // The drop of a child that is cut off will have the base rewritten anyway.
             frees(if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 })
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
-                || bytes(deltas)
-                    > base.description.bytes.max(if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES })
+                || is_outweighed
         };
         // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
         let lacks_places = confirmed.len() > FILES_NEARLY_MAX && small.is_some();
@@ -180,7 +183,7 @@ mod tests {
             format::{Kind, stored_index::StateSize},
             job::FileDescription,
         },
-        model::types::Digest,
+        model::{backup::Restore, types::Digest},
     };
 
     /// A shard of constant size, whose deltas never share a key. Each merge happens as soon as it is due.
@@ -254,6 +257,22 @@ mod tests {
         model.live_bytes = 300 * MIB;
         model.checkpoint(700);
         assert_eq!(bytes(&model.known.files), 300 * MIB);
+    }
+
+    #[test]
+    fn a_restore_rewrites_the_base_only_after_its_end() {
+        let mut model = Model::of(MIB);
+        model.known.footer.header.notes.restore = Restore { number: 1, backup: 7, progress: Restore::WRITING };
+        for _ in 0..200 {
+            model.live_bytes += 5 * MIB;
+            model.checkpoint(5 * MIB);
+        }
+        assert_eq!(model.known.files[0].description.bytes, MIB);
+        assert!(model.most_files <= MERGE_FILES + 1);
+
+        model.known.footer.header.notes.restore.progress = Restore::ENDED;
+        model.checkpoint(700);
+        assert_eq!(model.known.files.len(), 1);
     }
 
     #[test]
