@@ -6,9 +6,10 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use kv_core::{
-    backup::{BackupAnswer, BackupStep, Call, CutId},
+    backup::{BackupAnswer, Call, CutId},
     error::{Error, ErrorKind},
     router::Remedy,
     shard_map::{CheckedMap, ShardRow},
@@ -29,15 +30,13 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 pub use crate::model::poison::lock;
 use crate::{
     api::{backend::TIMEOUT_MAX, client::Client},
+    model::types::{KeyEntry, Revision},
     net::{cluster::Cluster, convert},
 };
 
 /// A step that fails is tried for this long, or for the client's deadline if that is longer.
 const PATIENCE_MIN: Duration = Duration::from_secs(60);
-/// Time for one call. A silent follower must not use up the 10 s for which a leader waits for the hold.
-const CALL_WAIT: Duration = Duration::from_secs(7);
-/// The same for a call that waits for a checkpoint or for the disk.
-const DISK_WAIT: Duration = Duration::from_secs(25);
+const SILENT: &str = "no answer in time";
 
 /// The nodes of a cluster.
 pub struct Nodes {
@@ -80,23 +79,31 @@ impl Nodes {
         Retries { nodes: self, until: Instant::now() + self.patience, pause: Duration::from_millis(10) }
     }
 
-    /// Sends steps once, all at the same time. Those for one node keep their order among the results.
-    pub async fn run(&self, cut: CutId, mut calls: Vec<Call>) -> Vec<(Call, Result<BackupAnswer, Error>)> {
+    /// Sends steps once, all at the same time. Those for one node keep their order among the results. One that has no
+    /// answer within `wait` fails with `Timeout`.
+    pub async fn run(
+        &self,
+        cut: CutId,
+        mut calls: Vec<Call>,
+        wait: Duration,
+    ) -> Vec<(Call, Result<BackupAnswer, Error>)> {
         calls.sort_by_key(|call| call.node);
         let mut batches = Vec::new();
         for to_one in calls.chunk_by(|one, next| one.node == next.node) {
-            batches.extend(to_one.chunks(BACKUP_STEPS_MAX).map(|calls| self.run_at_one(cut, calls)));
+            batches.extend(to_one.chunks(BACKUP_STEPS_MAX).map(|calls| self.run_at_one(cut, calls, wait)));
         }
         join_all(batches).await.concat()
     }
 
-    async fn run_at_one(&self, cut: CutId, calls: &[Call]) -> Vec<(Call, Result<BackupAnswer, Error>)> {
+    async fn run_at_one(&self, cut: CutId, calls: &[Call], wait: Duration) -> Vec<(Call, Result<BackupAnswer, Error>)> {
         let steps = calls.iter().map(|call| backup_step_to_wire(call.shard, call.step)).collect();
-        let Call { node, step, .. } = calls[0];
-        let wait = if matches!(step, BackupStep::Offer(_) | BackupStep::Read { .. }) { DISK_WAIT } else { CALL_WAIT };
+        let node = calls[0].node;
         let request = v1::RunStepsRequest { cut: cut.0, steps };
-        let response = self.call(node, wait, request, |mut node, request| async move { node.run_steps(request).await });
-        let mut results = response.await.map(|response| response.results.into_iter());
+        let calling = self.call(node, request, |mut node, request| async move { node.run_steps(request).await });
+        let response =
+            timeout(wait, calling).await.unwrap_or_else(|_| Err(self.unreached(node, ErrorKind::Timeout, SILENT)));
+
+        let mut results = response.map(|response| response.results.into_iter());
         let mut next = || {
             let results = results.as_mut().map_err(|error| error.clone())?;
             backup_result_from_wire(results.next().ok_or_else(unexpected_answer)?)
@@ -113,7 +120,10 @@ impl Nodes {
     ) -> Result<A, Error> {
         let nodes = self.with_map(|map| map.row(shard).map(ShardRow::nodes).filter(|nodes| !nodes.is_empty()))?;
         let node = lock(&self.leaders).get(&shard).copied().unwrap_or(nodes[0]);
-        self.call(node, CALL_WAIT, message, send).await.inspect_err(|error| {
+
+        // A frozen leader must leave time to ask the others.
+        let called = timeout(self.patience / 6, self.call(node, message, send)).await;
+        called.unwrap_or_else(|_| Err(self.unreached(node, ErrorKind::NoQuorum, SILENT))).inspect_err(|error| {
             if Remedy::of(error.kind()) == Remedy::AnotherNode {
                 let next = nodes.iter().position(|other| *other == node).map_or(0, |at| (at + 1) % nodes.len());
                 lock(&self.leaders).insert(shard, error.leader().unwrap_or(nodes[next]));
@@ -124,33 +134,39 @@ impl Nodes {
     async fn call<M, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         node: NodeId,
-        wait: Duration,
         message: M,
         send: impl FnOnce(BackupClient<Channel>, Request<M>) -> F,
     ) -> Result<A, Error> {
         let Cluster { routing, dialer, .. } = &*self.cluster;
         let address = routing.address(node).unwrap_or_default();
-        let unreached = |reason: &str| {
-            lock(&self.channels).remove(&node);
-            let reason = self.cluster.could_not_reach(node, &address, reason.into());
-            Error::not_applied(ErrorKind::NoQuorum, format!("node {node} at {address}: {reason}"))
-        };
+        let unreached = |reason: &str| self.unreached(node, ErrorKind::NoQuorum, reason);
         let channel = Arc::clone(lock(&self.channels).entry(node).or_default());
-        let calling = async {
-            let channel = channel.get_or_try_init(|| dialer.channel(&address)).await;
-            let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
-            let sent = send(client, dialer.request(message)).await;
-            sent.map(Response::into_inner).map_err(|status| match status.code() {
-                Code::Unimplemented => {
-                    Error::invalid(format!("node {node} runs a version without backups; upgrade it first"))
-                }
-                _ if convert::is_denial(&status) => Error::denied(status.message().to_owned()),
-                _ if status.details().is_empty() => unreached(status.message()),
-                _ => convert::status(&status),
-            })
-        };
-        timeout(wait, calling).await.unwrap_or_else(|_| Err(unreached("no answer in time")))
+        let channel = channel.get_or_try_init(|| dialer.channel(&address)).await;
+        let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
+
+        let sent = send(client, dialer.request(message)).await;
+        sent.map(Response::into_inner).map_err(|status| match status.code() {
+            Code::Unimplemented => {
+                Error::invalid(format!("node {node} runs a version without backups; upgrade it first"))
+            }
+            _ if convert::is_denial(&status) => Error::denied(status.message().to_owned()),
+            _ if status.details().is_empty() => unreached(status.message()),
+            _ => convert::status(&status),
+        })
     }
+
+    /// Gives the connection to a node up, and says why.
+    fn unreached(&self, node: NodeId, kind: ErrorKind, reason: &str) -> Error {
+        lock(&self.channels).remove(&node);
+        let address = self.cluster.routing.address(node).unwrap_or_default();
+        let reason = self.cluster.could_not_reach(node, &address, reason.into());
+        Error::not_applied(kind, format!("node {node} at {address}: {reason}"))
+    }
+}
+
+/// An entry of a backup, as the client's scans give theirs.
+pub fn key_entry(key: Bytes, value: Bytes, revision: Revision, ttl: Option<Duration>) -> KeyEntry {
+    KeyEntry { key, value, revision, ttl }
 }
 
 /// Adds a user of a backup, with its tokens.

@@ -91,6 +91,23 @@ impl BackupReader {
         })
     }
 
+    /// Adds the survey of other shards.
+    pub fn unite(&mut self, other: Self) {
+        self.locks.extend(other.locks);
+        self.listed.extend(other.listed);
+        self.keys += other.keys;
+        if other.users != Users::default() {
+            self.users = other.users;
+        }
+    }
+
+    /// The keys that transactions were writing whose primary shard is this one. Only its survey tells whether they have
+    /// committed. Without it, [`Self::entries`] gives the values of before.
+    pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
+        let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
+        writes.filter(|lock| primary.has(lock.owner.primary)).map(|lock| &lock.key)
+    }
+
     /// Gives each entry of a shard once. All shards must be surveyed.
     ///
     /// # Errors

@@ -37,6 +37,8 @@ impl Level {
     pub const MEMBERS: Self = Self(2);
     /// The level from which on a shard's state has generations.
     pub const GENERATIONS: Self = Self(3);
+    /// The level from which on shards keep notes of backups and restores.
+    pub const BACKUP_NOTES: Self = Self(3);
     /// The level of this build.
     pub const NEWEST: Self = Self::GENERATIONS;
 

@@ -82,7 +82,7 @@ impl<S: StateStore> Node<S> {
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
         self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
-        self.backup_files.advance(&mut self.replicas, &mut self.surroundings.lend(outputs));
+        self.backup_files.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
         self.setting_sync.follow_meta(&self.replicas, &mut self.surroundings.settings);
         self.peers.tick();
@@ -340,7 +340,7 @@ impl<S: StateStore> Node<S> {
         let is_confirmed = matches!(event, CheckpointEvent::Confirmed { .. });
         replicas.work_on(shard, cx, |replica, cx| replica.checkpoint_event(event, cx));
         if is_confirmed {
-            self.backup_files.advance(replicas, cx);
+            self.backup_files.confirmed(shard, replicas, cx);
             let (splits, mut scope) = self.lend_to_splits(outputs);
             splits.checkpoint_confirmed(shard, &mut scope);
         }

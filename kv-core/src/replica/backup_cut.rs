@@ -8,7 +8,9 @@ use bytes::Bytes;
 use super::Replica;
 use crate::{
     model::{
-        backup::{AppliedState, BackupAnswer, BackupStep, CutId, HOLD_MICROS_MAX},
+        backup::{
+            AppliedState, BackupAnswer, BackupStep, CutId, HOLD_MICROS_MAX, HOLD_MICROS_MIN, PREPARE_ANSWER_MICROS,
+        },
         command::{Command, two_phase::Step},
         error::{Error, ErrorKind, RETRY_SOON_MS},
         types::{Durability, LogIndex, RequestId, Term, Time},
@@ -20,8 +22,10 @@ use crate::{
     },
 };
 
-/// A leader proposes no marks of its own for so many microseconds before the hold, and as long after it.
-const PAUSE_MICROS_MAX: u64 = 10_000_000;
+/// Before and after the hold, a leader proposes no marks of its own for so many microseconds after the cut's last step.
+const PAUSE_MICROS: u64 = 30_000_000;
+/// A pause that has lasted so long ends when the node needs checkpoints to take writes.
+const PRESSED_PAUSE_MICROS: u64 = 10_000_000;
 /// Most bytes of the steps that a leader holds back. It refuses further ones, and their coordinators send them again.
 const HELD_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -30,10 +34,12 @@ pub(super) struct LeaderCut {
     id: CutId,
     term: Term,
     stage: Stage,
-    /// The cut ends at this time of the steady clock.
+    /// The stage has begun at this time of the steady clock.
+    since: Time,
+    /// The cut ends at this time.
     until: Time,
-    /// The request that has begun the stage, until it is answered.
-    waiting: Option<RequestId>,
+    /// The last request for the stage and the time of its arrival, until it is answered.
+    waiting: Option<(RequestId, Time)>,
     held: Vec<Request>,
     held_bytes: usize,
 }
@@ -53,6 +59,17 @@ enum Stage {
 }
 
 impl LeaderCut {
+    fn new(id: CutId, term: Term, now: Time) -> Self {
+        let until = now.plus_micros(PAUSE_MICROS);
+        Self { id, term, stage: Stage::Prepare, since: now, until, waiting: None, held: Vec::new(), held_bytes: 0 }
+    }
+
+    fn begin(&mut self, stage: Stage, now: Time, micros: u64) {
+        self.stage = stage;
+        self.since = now;
+        self.until = now.plus_micros(micros);
+    }
+
     /// Whether an operation must wait for the end of the hold.
     pub(super) fn holds_back(&self, operation: &Operation) -> bool {
         let (Stage::Hold(_) | Stage::Mark(_), Operation::Step(step)) = (self.stage, operation) else { return false };
@@ -72,7 +89,7 @@ impl LeaderCut {
     }
 
     fn answer<S: StateStore>(&mut self, answer: BackupAnswer, cx: &mut Context<'_, S>) {
-        if let Some(request) = self.waiting.take() {
+        if let Some((request, _)) = self.waiting.take() {
             cx.reply(request, Ok(Answer::Backup(Box::new(answer))));
         }
     }
@@ -89,7 +106,7 @@ impl Replica {
     ) {
         self.advance_cut(cx);
         match self.begin_stage(id, step, cx) {
-            Ok(cut) => cut.waiting = Some(request),
+            Ok(cut) => cut.waiting = Some((request, cx.steady)),
             Err(error) => cx.reply(request, Err(error)),
         }
     }
@@ -101,26 +118,31 @@ impl Replica {
         cx: &mut Context<'_, S>,
     ) -> Result<&mut LeaderCut, Error> {
         self.requests.check_backup(&self.consensus, &self.machine, cx)?;
-        let pause_end = cx.steady.plus_micros(PAUSE_MICROS_MAX);
-        if step == BackupStep::Prepare {
+        if step == BackupStep::Prepare && self.cut.as_ref().is_none_or(|cut| cut.id != id) {
             self.end_cut("another backup has begun", cx);
             self.machine.marks.is_paused = true;
-            let (term, stage, held) = (self.term(), Stage::Prepare, Vec::new());
-            let cut = LeaderCut { id, term, stage, until: pause_end, waiting: None, held, held_bytes: 0 };
+            let cut = LeaderCut::new(id, self.term(), cx.steady);
             return Ok(self.cut.insert(Box::new(cut)));
         }
+
         let is_over = || failed("the cut took too long, the leader has changed, or another backup has begun");
-        let cut = self.cut.as_mut().filter(|cut| cut.id == id && cut.waiting.is_none()).ok_or_else(is_over)?;
+        let cut = self.cut.as_mut().filter(|cut| cut.id == id).ok_or_else(is_over)?;
         match (cut.stage, step) {
-            (Stage::Prepare, BackupStep::Hold) => {
-                (cut.stage, cut.until) = (Stage::Hold(None), cx.steady.plus_micros(HOLD_MICROS_MAX));
+            (Stage::Prepare, BackupStep::Prepare) => {
+                // The caller has given the earlier request up.
+                cut.answer(BackupAnswer::Pending, cx);
+                cut.until = cx.steady.plus_micros(PAUSE_MICROS);
+            }
+            _ if cut.waiting.is_some() => return Err(is_over()),
+            (Stage::Prepare, BackupStep::Hold { micros }) => {
+                cut.begin(Stage::Hold(None), cx.steady, micros.clamp(HOLD_MICROS_MIN, HOLD_MICROS_MAX));
             }
             (Stage::Hold(_), BackupStep::Mark) if self.requests.queue_own(Command::Mark) => {
                 cut.stage = Stage::Mark(None)
             }
             (Stage::Mark(Some(mark)), BackupStep::Prove) if !self.consensus.is_handing_over() => {
                 let proof = self.consensus.propose(Bytes::new()).map_err(|_| failed("the leader is overloaded"))?;
-                (cut.stage, cut.until) = (Stage::Prove { mark, proof }, pause_end);
+                cut.begin(Stage::Prove { mark, proof }, cx.steady, PAUSE_MICROS);
                 // All marks are applied, so transactions need not wait for the proof.
                 let held = std::mem::take(&mut cut.held);
                 self.admit_held(held, cx);
@@ -138,15 +160,20 @@ impl Replica {
         let Some(state) = state.filter(|_| consensus.leads() && consensus.term() == cut.term) else {
             return self.end_cut("the leader has changed", cx);
         };
-        if cx.steady >= cut.until || machine.marks.is_unconfirmed_full() {
+        let is_pressed = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
+        let holds_up_writes = is_pressed && cx.steady.micros_since(cut.since) >= PRESSED_PAUSE_MICROS;
+        if cx.steady >= cut.until || holds_up_writes || machine.marks.is_unconfirmed_full() {
             return self.end_cut("the cut took too long; disks or links are slow, or writes are too many", cx);
         }
+
         if cut.stage == Stage::Hold(None) && !requests.has_queued() {
             cut.stage = Stage::Hold(Some(consensus.last_index()));
         }
         let is_ready = || !machine.is_busy() && !requests.has_mark() && machine.marks.is_last_mark_settled(consensus);
+        let has_waited = cut.waiting.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= PREPARE_ANSWER_MICROS);
         match cut.stage {
             Stage::Prepare if state.term == cut.term && is_ready() => cut.answer(BackupAnswer::Applied(state), cx),
+            Stage::Prepare if has_waited => cut.answer(BackupAnswer::Pending, cx),
             Stage::Hold(Some(last)) if state.index >= last => cut.answer(BackupAnswer::Done, cx),
             Stage::Prove { mark, proof } if state.index >= proof => {
                 cut.answer(BackupAnswer::Done, cx);
@@ -168,6 +195,20 @@ impl Replica {
         }
     }
 
+    /// Whether this leader is in the pause before or after the hold of a cut.
+    pub(crate) fn pauses_for(&self, id: CutId) -> bool {
+        self.cut.as_ref().is_some_and(|cut| cut.id == id && matches!(cut.stage, Stage::Prepare | Stage::Prove { .. }))
+    }
+
+    /// Lengthens that pause.
+    pub(crate) fn renew_pause(&mut self, id: CutId, now: Time) {
+        if self.pauses_for(id)
+            && let Some(cut) = &mut self.cut
+        {
+            cut.until = now.plus_micros(PAUSE_MICROS);
+        }
+    }
+
     /// Ends this cut, if the replica still takes part in it.
     pub(crate) fn release_cut<S: StateStore>(&mut self, id: CutId, cx: &mut Context<'_, S>) {
         if self.cut.as_ref().is_some_and(|cut| cut.id == id) {
@@ -178,7 +219,7 @@ impl Replica {
     pub(super) fn end_cut<S: StateStore>(&mut self, reason: &'static str, cx: &mut Context<'_, S>) {
         let Some(cut) = self.cut.take() else { return };
         self.machine.marks.is_paused = false;
-        cut.waiting.into_iter().for_each(|request| cx.reply(request, Err(failed(reason))));
+        cut.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
         self.admit_held(cut.held, cx);
     }
 

@@ -14,7 +14,7 @@ pub fn backup_step_to_wire(shard: ShardId, step: BackupStep) -> v1::BackupStep {
     let of = |kind: Kind| v1::BackupStep { shard: shard.0, kind: kind.into(), ..Default::default() };
     match step {
         BackupStep::Prepare => of(Kind::Prepare),
-        BackupStep::Hold => of(Kind::Hold),
+        BackupStep::Hold { micros } => v1::BackupStep { hold_micros: micros, ..of(Kind::Hold) },
         BackupStep::Mark => of(Kind::Mark),
         BackupStep::Prove => of(Kind::Prove),
         BackupStep::Offer(index) => v1::BackupStep { index: index.0, ..of(Kind::Offer) },
@@ -29,7 +29,7 @@ pub fn backup_step_from_wire(step: &v1::BackupStep) -> Result<BackupStep, Error>
     Ok(match step.kind() {
         Kind::Unspecified => return Err(Error::invalid("this version does not know that step of a backup")),
         Kind::Prepare => BackupStep::Prepare,
-        Kind::Hold => BackupStep::Hold,
+        Kind::Hold => BackupStep::Hold { micros: step.hold_micros },
         Kind::Mark => BackupStep::Mark,
         Kind::Prove => BackupStep::Prove,
         Kind::Offer => BackupStep::Offer(LogIndex(step.index)),
@@ -56,6 +56,7 @@ pub fn backup_result_to_wire(result: Result<BackupAnswer, Error>) -> v1::BackupS
             Wire::Offered(v1::OfferedFiles { digest: id_to_wire(digest.0), data_bytes, files })
         }
         Ok(BackupAnswer::Piece(piece)) => Wire::Piece(piece),
+        Ok(BackupAnswer::Pending) => Wire::Pending(true),
         Err(error) => Wire::Error(error_to_wire(&error)),
     };
     v1::BackupStepResult { result: Some(result) }
@@ -84,6 +85,7 @@ pub fn backup_result_from_wire(result: v1::BackupStepResult) -> Result<BackupAns
             })
         }
         Some(Wire::Piece(piece)) => BackupAnswer::Piece(piece),
+        Some(Wire::Pending(_)) => BackupAnswer::Pending,
         Some(Wire::Error(error)) => return Err(error_from_wire(error)),
     })
 }

@@ -5192,6 +5192,9 @@ pub struct BackupStep {
     /// For READ: the offset.
     #[prost(uint64, tag = "5")]
     pub offset: u64,
+    /// For HOLD: the longest hold, in microseconds. The leader brings it between 500 ms and 10 s.
+    #[prost(uint64, tag = "6")]
+    pub hold_micros: u64,
 }
 /// Steps of one backup.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5214,7 +5217,7 @@ pub struct RunStepsResponse {
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct BackupStepResult {
     /// Absent if the step is done and returns nothing.
-    #[prost(oneof = "backup_step_result::Result", tags = "1, 2, 3, 4")]
+    #[prost(oneof = "backup_step_result::Result", tags = "1, 2, 3, 4, 5")]
     pub result: ::core::option::Option<backup_step_result::Result>,
 }
 /// Nested message and enum types in `BackupStepResult`.
@@ -5234,6 +5237,9 @@ pub mod backup_step_result {
         /// To READ.
         #[prost(bytes, tag = "4")]
         Piece(::prost::bytes::Bytes),
+        /// To PREPARE and OFFER: the replica still waits for a checkpoint. Send the step again.
+        #[prost(bool, tag = "5")]
+        Pending(bool),
     }
 }
 /// A leader's state at one entry.
@@ -5333,19 +5339,19 @@ pub struct PutRestoredResponse {}
 pub enum BackupStepKind {
     /// Refused.
     Unspecified = 0,
-    /// The leader stops its own checkpoints.
+    /// The leader stops its own checkpoints for 30 s. It answers within 4 s, if need be with `pending`.
     Prepare = 1,
-    /// It holds back the decisions of transactions over shards, for at most 500 ms.
+    /// It holds back the decisions of transactions over shards, for at most `hold_micros`.
     Hold = 2,
     /// It has all replicas make a checkpoint.
     Mark = 3,
     /// It ends the hold, and proves that this has lasted.
     Prove = 4,
-    /// Any replica lists the files of that checkpoint, and keeps them for a minute.
+    /// Any replica lists the files of that checkpoint, and keeps them for a minute. It answers within 20 s, if need be with `pending`.
     Offer = 5,
     /// It reads 256 KiB of a file, or its rest.
     Read = 6,
-    /// It keeps the files for another minute, and at most for a day.
+    /// It keeps the files for another minute, and at most for a day. A leader keeps its checkpoints stopped for another 30 s.
     Renew = 7,
     /// It lets them go.
     Release = 8,

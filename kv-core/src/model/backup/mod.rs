@@ -14,6 +14,9 @@
 //! first mark and the last. Each lock of a committed one was granted before the first mark. In the backup it is either
 //! finished, or still on the list of its primary shard.
 //!
+//! No step has a fixed time. A replica that still waits for a checkpoint says so, and gets the same step again, while `Renew`
+//! keeps the cut alive at the others. The caller measures its way to the leaders, and asks for a hold that fits it.
+//!
 //! Invariant: a cut writes only entries of the first level, so it works while an upgrade is held.
 
 mod notes;
@@ -27,8 +30,14 @@ use super::{
     types::{Digest, LogIndex, LogTime, Revision, Term},
 };
 
-/// A leader holds back transactions for at most so many microseconds. Then the cut fails.
-pub const HOLD_MICROS_MAX: u64 = 500_000;
+/// A leader may hold back transactions for so many microseconds, unless the caller asks for more. Then the cut fails.
+pub const HOLD_MICROS_MIN: u64 = 500_000;
+/// No caller gets a longer hold.
+pub const HOLD_MICROS_MAX: u64 = 10_000_000;
+/// A leader answers `Prepare` within so many microseconds, if need be with [`BackupAnswer::Pending`].
+pub const PREPARE_ANSWER_MICROS: u64 = 4_000_000;
+/// The same for `Offer`. The `kv` of release 0.1.2 does not ask twice, and counts on this time.
+pub const OFFER_ANSWER_MICROS: u64 = 20_000_000;
 /// A node keeps the files of a backup for so many microseconds after the last step about them.
 pub const KEEP_MICROS: u64 = 60_000_000;
 
@@ -47,13 +56,16 @@ pub enum BackupRequest {
     Put(u64, Transaction),
 }
 
-/// A step of a backup. A node must get none of the first four twice.
+/// A step of a backup. A node must not get `Hold`, `Mark` or `Prove` twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BackupStep {
     /// Stops the leader's own marks. It ends any earlier cut there.
     Prepare,
     /// Holds back the decisions of transactions.
-    Hold,
+    Hold {
+        /// The longest time for that; it is brought between [`HOLD_MICROS_MIN`] and [`HOLD_MICROS_MAX`].
+        micros: u64,
+    },
     /// Proposes the mark.
     Mark,
     /// Ends the hold, and proves that it has lasted.
@@ -67,7 +79,7 @@ pub enum BackupStep {
         /// The offset of the piece.
         offset: u64,
     },
-    /// Keeps the files for another [`KEEP_MICROS`].
+    /// Keeps the files for another [`KEEP_MICROS`], and a leader's marks stopped. It never lengthens a hold.
     Renew,
     /// Ends the cut, and lets the files go.
     Release,
@@ -82,6 +94,8 @@ pub enum BackupAnswer {
     Offered(OfferedFiles),
     /// To `Read`; never empty.
     Piece(Bytes),
+    /// To `Prepare` and `Offer`: the replica still waits for a checkpoint. Send the step again.
+    Pending,
     /// To the other steps.
     Done,
     /// To `Note`.

@@ -9,7 +9,7 @@ use super::Replicas;
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     model::{
-        backup::{BackupAnswer, BackupStep, CutId, KEEP_MICROS, OfferedFiles},
+        backup::{BackupAnswer, BackupStep, CutId, KEEP_MICROS, OFFER_ANSWER_MICROS, OfferedFiles},
         error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         types::{LogIndex, RequestId, ShardId, Time},
     },
@@ -21,15 +21,20 @@ use crate::{
 const BACKUPS_MAX: usize = 4;
 /// Most reads of all backups that wait for the disk. A further one is refused.
 const READS_MAX: usize = 32;
-/// A replica waits for so many microseconds until the checkpoint is confirmed.
-const CONFIRM_MICROS_MAX: u64 = 20_000_000;
 /// No renewal keeps files for longer than a day.
 const KEEP_MICROS_MAX: u64 = 24 * 3_600 * 1_000_000;
+
+/// A replica's part in a backup.
+type Name = (ShardId, CutId);
 
 /// The checkpoints that a node keeps for backups.
 #[derive(Debug, Default)]
 pub(crate) struct BackupFiles {
-    kept: BTreeMap<(ShardId, CutId), Kept>,
+    kept: BTreeMap<Name, Kept>,
+    /// Those that the checkpoint thread keeps, by their numbers there.
+    streams: BTreeMap<u64, Name>,
+    /// The number of all their reads that wait for the disk.
+    reads: usize,
 }
 
 #[derive(Debug, Default)]
@@ -37,10 +42,9 @@ struct Kept {
     index: LogIndex,
     /// Its number at the checkpoint thread, once the checkpoint is confirmed.
     stream: Option<u64>,
-    /// The request for the offer, until it is answered.
-    offer: Option<RequestId>,
-    /// The bytes of each offered file.
-    sizes: Vec<u64>,
+    /// The last request for the offer and the time of its arrival, until it is answered.
+    asked: Option<(RequestId, Time)>,
+    offer: Option<OfferedFiles>,
     /// In the order of their jobs, and so of their events.
     reads: VecDeque<RequestId>,
     since: Time,
@@ -53,70 +57,140 @@ impl BackupFiles {
     pub(crate) fn step<S: StateStore>(
         &mut self,
         request: RequestId,
-        (shard, id): (ShardId, CutId),
+        (shard, id): Name,
         step: BackupStep,
         replicas: &mut Replicas,
         cx: &mut Context<'_, S>,
     ) {
         let taken = match step {
-            BackupStep::Prepare | BackupStep::Hold | BackupStep::Mark | BackupStep::Prove => {
+            BackupStep::Prepare | BackupStep::Hold { .. } | BackupStep::Mark | BackupStep::Prove => {
                 replicas.work_on(shard, cx, |replica, cx| replica.cut_step(request, id, step, cx)).ok_or_else(gone)
             }
             BackupStep::Offer(index) => self.offer(request, (shard, id), index, replicas, cx),
-            BackupStep::Read { .. } if self.kept.values().map(|kept| kept.reads.len()).sum::<usize>() >= READS_MAX => {
-                Err(Error::overloaded("too many reads of backups wait for the disk", RETRY_SOON_MS))
+            BackupStep::Read { file, offset } => self.read(request, (shard, id), file, offset, cx),
+            BackupStep::Renew => {
+                self.renew((shard, id), replicas, cx).map(|()| answer(request, BackupAnswer::Done, cx))
             }
-            BackupStep::Read { file, offset } => self.renew((shard, id), cx.steady).and_then(|(stream, kept)| {
-                // The checkpoint thread would take a read that the system refuses for damage.
-                if kept.sizes.get(file as usize).is_none_or(|size| offset >= *size) {
-                    return Err(Error::invalid("the offer has no such piece"));
-                }
-                kept.reads.push_back(request);
-                cx.start_job(CheckpointJob::ReadPiece { stream, file, offset });
-                Ok(())
-            }),
-            BackupStep::Renew => self.renew((shard, id), cx.steady).map(|_| answer(request, BackupAnswer::Done, cx)),
             BackupStep::Release => {
                 replicas.work_on(shard, cx, |replica, cx| replica.release_cut(id, cx));
-                self.kept.remove(&(shard, id)).into_iter().for_each(|kept| kept.release(cx));
+                self.release((shard, id), cx);
                 return answer(request, BackupAnswer::Done, cx);
             }
         };
         taken.unwrap_or_else(|error| cx.reply(request, Err(error)));
     }
 
+    /// Begins to wait for the checkpoint of a mark, or goes on with that.
     fn offer<S: StateStore>(
         &mut self,
         request: RequestId,
-        (shard, id): (ShardId, CutId),
+        name: Name,
         index: LogIndex,
         replicas: &mut Replicas,
         cx: &mut Context<'_, S>,
     ) -> Result<(), Error> {
-        let others = self.kept.range((shard, CutId(0))..=(shard, CutId(u64::MAX))).count();
-        if others >= BACKUPS_MAX || self.kept.contains_key(&(shard, id)) {
-            return Err(Error::overloaded(
-                "four other backups run, or have ended within a minute",
-                RETRY_MUCH_LATER_MS,
-            ));
+        if self.of_shard(name.0).filter(|other| *other != name).count() >= BACKUPS_MAX {
+            let what = "four other backups run, or have ended within a minute";
+            return Err(Error::overloaded(what, RETRY_MUCH_LATER_MS));
         }
-        let (since, until) = (cx.steady, cx.steady.plus_micros(CONFIRM_MICROS_MAX));
-        let mut kept = Kept { index, offer: Some(request), since, until, ..Kept::default() };
-        if kept.advance((shard, id), replicas, cx) {
-            self.kept.insert((shard, id), kept);
+        let kept = self.kept.entry(name).or_insert_with(|| Kept { index, since: cx.steady, ..Kept::default() });
+        if kept.index != index {
+            return Err(Error::invalid("this backup has asked for another checkpoint before"));
+        }
+
+        // The caller has given an earlier request up.
+        kept.answer(BackupAnswer::Pending, cx);
+        kept.asked = Some((request, cx.steady));
+        if let Some(offer) = kept.offer.clone() {
+            kept.answer(BackupAnswer::Offered(offer), cx);
+        }
+        self.renew(name, replicas, cx).expect("the checkpoint was noted above");
+        self.advance_one(name, replicas, cx);
+        Ok(())
+    }
+
+    fn read<S: StateStore>(
+        &mut self,
+        request: RequestId,
+        name: Name,
+        file: u32,
+        offset: u64,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Error> {
+        if self.reads >= READS_MAX {
+            return Err(Error::overloaded("too many reads of backups wait for the disk", RETRY_SOON_MS));
+        }
+        let kept = self.kept.get_mut(&name).ok_or_else(gone)?;
+        let (stream, offer) = kept.stream.zip(kept.offer.as_ref()).ok_or_else(gone)?;
+        // The checkpoint thread would take a read that the system refuses for damage.
+        if offer.files.get(file as usize).is_none_or(|file| offset >= file.bytes) {
+            return Err(Error::invalid("the offer has no such piece"));
+        }
+
+        kept.renew(cx.steady);
+        kept.reads.push_back(request);
+        self.reads += 1;
+        cx.start_job(CheckpointJob::ReadPiece { stream, file, offset });
+        Ok(())
+    }
+
+    /// Renews the files, and the pause in the leader's marks. Fails if the replica has neither.
+    fn renew<S: StateStore>(
+        &mut self,
+        (shard, id): Name,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) -> Result<(), Error> {
+        // Work on a replica wakes it, and renewals go on for as long as files are copied.
+        let is_paused = replicas.get(shard).is_some_and(|replica| replica.pauses_for(id));
+        if is_paused {
+            replicas.work_on(shard, cx, |replica, cx| replica.renew_pause(id, cx.steady));
+        }
+        match self.kept.get_mut(&(shard, id)) {
+            Some(kept) => kept.renew(cx.steady),
+            None if is_paused => {}
+            None => return Err(gone()),
         }
         Ok(())
     }
 
-    fn renew(&mut self, name: (ShardId, CutId), now: Time) -> Result<(u64, &mut Kept), Error> {
-        let kept = self.kept.get_mut(&name).filter(|kept| kept.offer.is_none()).ok_or_else(gone)?;
-        kept.until = now.plus_micros(KEEP_MICROS).min(kept.since.plus_micros(KEEP_MICROS_MAX));
-        Ok((kept.stream.ok_or_else(gone)?, kept))
+    /// After a tick: answers the requests that have waited long, and lets the checkpoints go whose time is over.
+    pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+        for name in self.kept.keys().copied().collect::<Vec<_>>() {
+            self.advance_one(name, replicas, cx);
+        }
     }
 
-    /// After a tick or a confirmation: pins the checkpoints that are confirmed, and lets those go whose time is over.
-    pub(crate) fn advance<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
-        self.kept.retain(|name, kept| kept.advance(*name, replicas, cx));
+    /// Pins a checkpoint of this shard that was just confirmed, if a backup waits for it.
+    pub(crate) fn confirmed<S: StateStore>(
+        &mut self,
+        shard: ShardId,
+        replicas: &mut Replicas,
+        cx: &mut Context<'_, S>,
+    ) {
+        for name in self.of_shard(shard).collect::<Vec<_>>() {
+            self.advance_one(name, replicas, cx);
+        }
+    }
+
+    fn advance_one<S: StateStore>(&mut self, name: Name, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+        let (shard, id) = name;
+        let Some(kept) = self.kept.get_mut(&name) else { return };
+        let replica = replicas.get(shard).filter(|replica| kept.stream.is_some() || replica.may_confirm(kept.index));
+        let Some(replica) = replica.filter(|_| cx.steady < kept.until) else {
+            return self.release(name, cx);
+        };
+
+        if kept.stream.is_none() && replica.confirmed_index() == Some(kept.index) {
+            let stream = *kept.stream.insert(cx.unique.next_number());
+            self.streams.insert(stream, name);
+            cx.start_job(CheckpointJob::Keep { shard, replica: replica.id(), stream });
+            // The leader's next mark can't take this checkpoint's place any more.
+            replicas.work_on(shard, cx, |replica, cx| replica.release_cut(id, cx));
+        }
+        if kept.asked.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= OFFER_ANSWER_MICROS) {
+            kept.answer(BackupAnswer::Pending, cx);
+        }
     }
 
     /// Takes an event about a stream, or gives it back if that is of no backup.
@@ -127,51 +201,52 @@ impl BackupFiles {
         replicas: &Replicas,
         cx: &mut Context<'_, S>,
     ) -> Option<CheckpointEvent> {
-        let Some((&name, kept)) = self.kept.iter_mut().find(|(_, kept)| kept.stream == Some(stream)) else {
-            return Some(event);
-        };
+        let Some(&name) = self.streams.get(&stream) else { return Some(event) };
+        let kept = self.kept.get_mut(&name).expect("a stream goes with its checkpoint");
         match event {
             CheckpointEvent::Offered { manifest, .. } if manifest.index == kept.index => {
-                kept.sizes = manifest.files.iter().map(|file| file.bytes).collect();
                 let data_bytes = replicas.get(name.0).map_or(0, |replica| replica.size().bytes);
-                let files = OfferedFiles { digest: manifest.digest, data_bytes, files: manifest.files };
-                answer(kept.offer.take()?, BackupAnswer::Offered(files), cx);
+                let offer = OfferedFiles { digest: manifest.digest, data_bytes, files: manifest.files };
+                kept.answer(BackupAnswer::Offered(offer.clone()), cx);
+                kept.offer = Some(offer);
             }
             CheckpointEvent::PieceRead { bytes, .. } if !bytes.is_empty() => {
                 answer(kept.reads.pop_front()?, BackupAnswer::Piece(bytes), cx);
+                self.reads -= 1;
             }
-            _ => self.kept.remove(&name)?.release(cx),
+            _ => self.release(name, cx),
         }
         None
+    }
+
+    fn release<S: StateStore>(&mut self, name: Name, cx: &mut Context<'_, S>) {
+        let Some(kept) = self.kept.remove(&name) else { return };
+        if let Some(stream) = kept.stream {
+            self.streams.remove(&stream);
+            cx.start_job(CheckpointJob::Release { stream });
+        }
+
+        self.reads -= kept.reads.len();
+        for request in kept.asked.map(|(request, _)| request).into_iter().chain(kept.reads) {
+            cx.reply(request, Err(gone()));
+        }
+    }
+
+    fn of_shard(&self, shard: ShardId) -> impl Iterator<Item = Name> {
+        self.kept.range((shard, CutId(0))..=(shard, CutId(u64::MAX))).map(|(name, _)| *name)
     }
 }
 
 impl Kept {
-    /// False if it has let the files go.
-    fn advance<S: StateStore>(
-        &mut self,
-        (shard, id): (ShardId, CutId),
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
-        let replica = replicas.get(shard).filter(|replica| self.stream.is_some() || replica.may_confirm(self.index));
-        let Some(replica) = replica.filter(|_| cx.steady < self.until) else {
-            self.release(cx);
-            return false;
-        };
-        if self.stream.is_none() && replica.confirmed_index() == Some(self.index) {
-            let stream = *self.stream.insert(cx.unique.next_number());
-            self.until = cx.steady.plus_micros(KEEP_MICROS);
-            cx.start_job(CheckpointJob::Keep { shard, replica: replica.id(), stream });
-            // The leader's next mark can't take this checkpoint's place any more.
-            replicas.work_on(shard, cx, |replica, cx| replica.release_cut(id, cx));
-        }
-        true
+    fn renew(&mut self, now: Time) {
+        self.until = now.plus_micros(KEEP_MICROS).min(self.since.plus_micros(KEEP_MICROS_MAX));
     }
 
-    fn release<S: StateStore>(&self, cx: &mut Context<'_, S>) {
-        self.stream.into_iter().for_each(|stream| cx.start_job(CheckpointJob::Release { stream }));
-        self.offer.iter().chain(&self.reads).for_each(|request| cx.reply(*request, Err(gone())));
+    /// Answers the request for the offer, if one waits.
+    fn answer<S: StateStore>(&mut self, with: BackupAnswer, cx: &mut Context<'_, S>) {
+        if let Some((request, _)) = self.asked.take() {
+            answer(request, with, cx);
+        }
     }
 }
 

@@ -1,6 +1,11 @@
 //! The cluster of these tests: nodes in lock step, whose messages a test can drop or delay.
 
-use std::{cell::Cell, collections::BTreeMap, rc::Rc, sync::Arc};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, VecDeque},
+    rc::Rc,
+    sync::Arc,
+};
 
 use super::*;
 use crate::{
@@ -85,6 +90,10 @@ pub(super) struct Probe {
     pub(super) waits_for_inputs: bool,
     /// Fetches that the test has not given back.
     pub(super) fetches: Vec<Fetch>,
+    /// With a slow disk: the checkpoints that wait for it, each with its events.
+    pub(super) unwritten: Option<VecDeque<Vec<Input>>>,
+    /// Such events that the next turn gets.
+    written: Vec<Input>,
     /// Jobs that a healthy cluster asks for none of.
     pub(super) other_jobs: Vec<CheckpointJob>,
 }
@@ -123,6 +132,21 @@ impl Hooks for Probe {
 
     fn turns_without_inputs(&self) -> bool {
         !self.waits_for_inputs
+    }
+
+    fn turn(&mut self, node: &mut Node<Memory>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+        if let Some(unwritten) = &mut self.unwritten {
+            for input in std::mem::take(inputs) {
+                let event = if let Input::Checkpoint(event) = &input { Some(&**event) } else { None };
+                match event {
+                    Some(CheckpointEvent::Durable { .. }) => unwritten.push_back(vec![input]),
+                    Some(CheckpointEvent::Inserted { .. }) => unwritten.back_mut().unwrap().push(input),
+                    _ => inputs.push(input),
+                }
+            }
+            inputs.append(&mut self.written);
+        }
+        node.turn(now, inputs, outputs);
     }
 
     fn see_job(&mut self, job: &CheckpointJob) {
@@ -170,6 +194,12 @@ impl Cluster {
         }
         self.run_ticks(40);
         assert!(self.nodes.values().all(|node| node.map().members.level == level));
+    }
+
+    /// Lets the slow disk of a cluster's only node end its oldest checkpoint.
+    pub(super) fn end_a_checkpoint(&mut self) {
+        let oldest = self.hooks.unwritten.as_mut().and_then(VecDeque::pop_front);
+        self.hooks.written.extend(oldest.into_iter().flatten());
     }
 
     /// Keeps the messages back that `picks` picks, from now on.

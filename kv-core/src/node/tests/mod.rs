@@ -27,6 +27,7 @@ use crate::{
     },
 };
 
+mod backup_cut;
 mod catch_up;
 mod clock;
 mod cluster;

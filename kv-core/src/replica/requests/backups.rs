@@ -89,7 +89,7 @@ impl Requests {
             BackupRequest::Step(..) => unreachable!("the node takes the steps of a backup"),
             BackupRequest::Note(note) => {
                 self.check_room(WriteKind::Essential, consensus, machine, cx)?;
-                check_extended(machine, Level::GENERATIONS, false, consensus)?;
+                check_extended(machine, Level::BACKUP_NOTES, false, consensus)?;
                 Command::Note(Box::new(note))
             }
             BackupRequest::Put(number, puts) => {

@@ -17,7 +17,7 @@ use fastrand::Rng;
 use kv_core::{
     backup::{
         BACKUP_DIRECTORY, BackupAnswer, BackupReader, BackupRequest, BackupShard, BackupStep, Call, Cut, CutId,
-        FileCheck, FileDescription, FileSource, HOLD_MICROS_MAX, OfferedFiles,
+        FileCheck, FileDescription, FileSource, HOLD_MICROS_MIN, OfferedFiles,
     },
     disk::DiskError,
     error::{Error, ErrorKind},
@@ -31,6 +31,8 @@ use crate::{invariants::data::topics, simulator::plan::Plan};
 
 /// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
 const LOOK_MICROS: u64 = 200_000;
+/// An operator gives a cut up when no replica has done a step for so many microseconds.
+const PATIENCE_MICROS: u64 = 1_000_000;
 
 /// An event of an operator.
 #[derive(Debug)]
@@ -61,6 +63,7 @@ struct Running {
     cut: Cut,
     /// The shard whose steps are late, if the cut is lopsided.
     late_shard: Option<ShardId>,
+    round_began: u64,
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
     /// Empty until the cut is complete.
@@ -98,8 +101,8 @@ fn path_of(file: &FileDescription) -> String {
 fn lopsided_delay(call: Call, late_shard: Option<ShardId>, rng: &mut Rng) -> u64 {
     match call.step {
         _ if late_shard != Some(call.shard) => 0,
-        BackupStep::Hold if rng.u32(..3) == 0 => rng.u64(HOLD_MICROS_MAX / 2..HOLD_MICROS_MAX),
-        BackupStep::Mark => rng.u64(..HOLD_MICROS_MAX),
+        BackupStep::Hold { micros } if rng.u32(..3) == 0 => rng.u64(micros / 2..micros),
+        BackupStep::Mark => rng.u64(..HOLD_MICROS_MIN),
         _ => 0,
     }
 }
@@ -118,10 +121,11 @@ impl Backups {
 
 impl Running {
     /// Takes the results of a round, and returns the next one: none if all files are in the store.
-    fn advance(&mut self, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
+    fn advance(&mut self, now: u64, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
         let mut results = std::mem::take(&mut self.results);
+        let round_micros = now - std::mem::replace(&mut self.round_began, now);
         if self.copies.is_empty() {
-            self.cut.advance(std::mem::take(&mut results))?;
+            self.cut.advance(std::mem::take(&mut results), round_micros)?;
             let Some(parts) = self.cut.complete() else { return Ok(self.cut.calls()) };
             for (shard, part) in parts {
                 let (node, offer) = rng.choice(&part.offers).expect("each part has an offer").clone();
@@ -181,13 +185,14 @@ impl World {
     /// Begins with the map of any node, however old it is.
     fn begin_backup(&mut self) {
         let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
-        let Some(cut) = asked.map(|process| Cut::new(process.node.map())) else { return self.schedule_backup() };
+        let Some(process) = asked else { return self.schedule_backup() };
+        let cut = Cut::new(process.node.map(), PATIENCE_MICROS);
         let (id, calls, began) = (CutId(self.backups.rng.u64(..)), cut.calls(), self.observer.own_moment());
         let (rng, percent) = (&mut self.backups.rng, self.plan.backups.lopsided_percent);
         let is_lopsided = percent > 0 && rng.u32(..100) < percent;
         let late_shard = is_lopsided.then(|| rng.choice(&calls)).flatten().map(|call| call.shard);
         let (awaited, results, copies) = (calls.len(), Vec::new(), BTreeMap::new());
-        let running = Running { began, cut, late_shard, awaited, results, copies };
+        let running = Running { began, cut, late_shard, round_began: self.now, awaited, results, copies };
         self.backups.running.insert(id, running);
         self.send_steps(id, calls);
     }
@@ -200,7 +205,9 @@ impl World {
             asked.insert(id, (cut, call));
             let arrive = BackupEvent::Arrive(id, cut, call);
             let (after, event) = match rng.u32(..500) {
-                _ if self.quiet || matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
+                _ if matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
+                // Distance is no fault, and so it stays.
+                _ if self.quiet => (delay_max, arrive),
                 0 => (LOOK_MICROS, BackupEvent::Look(id, None)),
                 _ if late_shard.is_some() => (lopsided_delay(call, late_shard, rng), arrive),
                 1..=10 => (rng.u64(..=10 * delay_max), arrive),
@@ -222,7 +229,7 @@ impl World {
             return;
         }
         let vanishes = !self.quiet && backup.copies.is_empty() && rng.u32(..200) == 0;
-        let ended = match backup.advance(store, rng) {
+        let ended = match backup.advance(self.now, store, rng) {
             Ok(_) if vanishes => Err(Error::unknown(ErrorKind::Timeout, "the operator has vanished")),
             Ok(calls) if !calls.is_empty() => {
                 backup.awaited = calls.len();

@@ -9,7 +9,7 @@ pub struct Backups {
     pub operators: usize,
     /// The longest pause between two of them, in microseconds.
     pub pause_micros_max: u64,
-    /// The longest delay of a step of the cut, in microseconds. One step in fifty takes ten times as long.
+    /// The longest delay of a step of the cut, in microseconds. One step in fifty takes ten times as long. In the quiet phase each takes this long.
     pub delay_micros_max: u64,
     /// Percentage of the cuts in which one shard gets its steps far later than the others instead.
     pub lopsided_percent: u32,
@@ -30,7 +30,7 @@ impl Plan {
         self.backups = Backups {
             operators: [1, 1, 1, 2][rng.usize(..4)],
             pause_micros_max: [200_000, 2_000_000][rng.usize(..2)],
-            delay_micros_max: [1_000, 30_000, 100_000][rng.usize(..3)],
+            delay_micros_max: [1_000, 30_000, 100_000, 1_000, 30_000, 100_000, 300_000][rng.usize(..7)],
             lopsided_percent: [0, 50, 90][rng.usize(..3)],
         };
     }

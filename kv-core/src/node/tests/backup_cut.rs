@@ -1,0 +1,130 @@
+//! The cut of a backup waits as long as checkpoints end, and its hold fits the way to the leaders.
+
+use super::*;
+use crate::{
+    checkpoint::job::Manifest,
+    model::backup::{BackupAnswer, BackupRequest, BackupStep, CutId, HOLD_MICROS_MAX},
+    routing::backup_cut::Cut,
+};
+
+const NODE: NodeId = NodeId(1);
+const SECOND: u64 = 1_000_000;
+const TICKS_IN_A_SECOND: u64 = 20;
+
+/// An operator, and a cluster of one node with six shards.
+struct Operator {
+    cluster: Cluster,
+    /// The seconds that a step takes to reach the node.
+    delay: fn(BackupStep) -> u64,
+    /// A slow disk ends one checkpoint in so many seconds.
+    checkpoint_seconds: u64,
+    seconds: u64,
+}
+
+impl Operator {
+    fn new() -> Self {
+        Self { cluster: Cluster::start(1, 6, &Settings::default()), delay: |_| 0, checkpoint_seconds: 1, seconds: 0 }
+    }
+
+    fn with_slow_disk(checkpoint_seconds: u64) -> Self {
+        let mut operator = Self { checkpoint_seconds, ..Self::new() };
+        operator.cluster.hooks.unwritten = Some(Default::default());
+        operator
+    }
+
+    fn begin(&self) -> Cut {
+        Cut::new(self.cluster.nodes[&NODE].map(), 60 * SECOND)
+    }
+
+    fn pass_a_second(&mut self) {
+        self.seconds += 1;
+        if self.seconds.is_multiple_of(self.checkpoint_seconds) {
+            self.cluster.end_a_checkpoint();
+        }
+        self.cluster.run_ticks(TICKS_IN_A_SECOND);
+
+        for job in std::mem::take(&mut self.cluster.hooks.other_jobs) {
+            let CheckpointJob::Keep { shard, stream, .. } = job else { continue };
+            let index = self.cluster.nodes[&NODE].replicas.get(shard).unwrap().confirmed_index().unwrap();
+            let manifest = Manifest { files: Vec::new(), index, term: Term(1), digest: Digest(1) };
+            let offered = CheckpointEvent::Offered { stream, manifest, header: StateHeader::default() };
+            self.cluster.give(NODE, Input::Checkpoint(Box::new(offered)));
+        }
+        self.cluster.settle();
+    }
+
+    fn run(&mut self, cut: &mut Cut, id: u64) -> Result<(), Error> {
+        while cut.complete().is_none() {
+            let calls = cut.calls();
+            let began = self.cluster.now;
+            (0..(self.delay)(calls[0].step)).for_each(|_| self.pass_a_second());
+
+            let ask = |step| Operation::Backup(Box::new(BackupRequest::Step(CutId(id), step)));
+            let asked: Vec<_> = calls.iter().map(|call| self.cluster.ask(NODE, call.shard, ask(call.step))).collect();
+            self.cluster.settle();
+            while asked.iter().any(|request| !self.cluster.hooks.replies.contains_key(request)) {
+                self.pass_a_second();
+            }
+
+            let round_micros = self.cluster.now.micros_since(began);
+            assert!(round_micros < cut.wait_micros(), "the node answers before its caller gives up");
+            let results = asked.iter().map(|request| self.cluster.hooks.replies[request].clone().map(backup_answer));
+            cut.advance(calls.into_iter().zip(results).collect(), round_micros)?;
+        }
+        Ok(())
+    }
+}
+
+fn backup_answer(answer: Answer) -> BackupAnswer {
+    let Answer::Backup(answer) = answer else { panic!("{answer:?} answers no step of a backup") };
+    *answer
+}
+
+#[test]
+fn a_cut_waits_for_checkpoints_that_take_minutes_together() {
+    let mut operator = Operator::with_slow_disk(25);
+    let mut cut = operator.begin();
+    operator.run(&mut cut, 1).unwrap();
+    assert!(operator.seconds >= 7 * 25);
+
+    // The shard that was ready first has kept its files all the time.
+    for &shard in cut.complete().unwrap().keys() {
+        let renew = Operation::Backup(Box::new(BackupRequest::Step(CutId(1), BackupStep::Renew)));
+        operator.cluster.answer(NODE, shard, renew).unwrap();
+    }
+}
+
+#[test]
+fn a_cut_fails_when_no_checkpoint_ends_and_the_next_one_waits_for_those_that_it_has_begun() {
+    let mut operator = Operator::with_slow_disk(u64::MAX);
+    let mut cut = operator.begin();
+    let error = operator.run(&mut cut, 1).unwrap_err();
+    assert!(error.message().contains("have ended none for 60 s"), "{error}");
+
+    operator.checkpoint_seconds = 15;
+    operator.run(&mut operator.begin(), 2).unwrap();
+}
+
+#[test]
+fn the_hold_fits_the_round_trip() {
+    let mut operator = Operator { delay: |_| 1, ..Operator::new() };
+    operator.run(&mut operator.begin(), 1).unwrap();
+}
+
+#[test]
+fn a_hold_that_runs_out_is_lengthened_up_to_its_bound() {
+    let mut operator = Operator { delay: |step| if step == BackupStep::Mark { 2 } else { 0 }, ..Operator::new() };
+    let mut first = operator.begin();
+    operator.run(&mut first, 1).unwrap_err();
+    assert!(first.may_hold_longer());
+    let mut second = first.again(operator.cluster.nodes[&NODE].map());
+    operator.run(&mut second, 2).unwrap();
+
+    operator.delay = |step| if step == BackupStep::Mark { HOLD_MICROS_MAX / SECOND + 1 } else { 0 };
+    let mut third = operator.begin();
+    operator.run(&mut third, 3).unwrap_err();
+    let mut longest = third.again(operator.cluster.nodes[&NODE].map());
+    operator.run(&mut longest, 4).unwrap_err();
+    assert_eq!(longest.held_micros(), HOLD_MICROS_MAX);
+    assert!(!longest.may_hold_longer());
+}
