@@ -36,18 +36,6 @@ pub(crate) fn agrees(question: &str) -> bool {
     read.is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
 }
 
-/// Waits for SIGINT or SIGTERM.
-pub(crate) async fn interrupted() {
-    match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()) {
-        Ok(mut terminate) => tokio::select! {
-            Ok(()) = tokio::signal::ctrl_c() => {}
-            _ = terminate.recv() => {}
-        },
-        // Then the signals end the process.
-        Err(_) => std::future::pending().await,
-    }
-}
-
 /// The value of a put.
 ///
 /// # Errors

@@ -12,6 +12,7 @@ mod commands;
 mod input;
 mod options;
 mod output;
+mod signals;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use kv_client::text::arguments_have_controls;
@@ -37,6 +38,9 @@ fn main() -> std::process::ExitCode {
         }
         Err(error) => error.exit(),
     };
+    if let Err(error) = signals::stand_in_for_the_kernel() {
+        return Exit::Failure(format!("signals can't be received: {error}")).report();
+    }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Exit::Failure(format!("the runtime could not be started: {error}")).report(),

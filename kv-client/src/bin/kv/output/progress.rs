@@ -62,7 +62,7 @@ pub(crate) async fn submit(
     let waited = order.waited(time).on_progress(|progress| display.show(progress)).into_future();
     let progress = tokio::select! {
         progress = waited => Some(progress),
-        _interrupted = tokio::signal::ctrl_c() => None,
+        () = crate::signals::ctrl_c() => None,
     };
     display.clear();
     match progress {

@@ -90,7 +90,7 @@ async fn count_out(
     let progress = Progress::of_operations(count);
     progress.phase("measuring".to_owned());
     let began = load.begin();
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut interrupt = std::pin::pin!(crate::signals::ctrl_c());
     loop {
         tokio::select! {
             () = load.until_counted() => break,
@@ -138,7 +138,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
 async fn watch(load: &Load, length: Duration, progress: &Progress) -> (Window, bool) {
     let began = load.begin();
     let until = began + length;
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut interrupt = std::pin::pin!(crate::signals::ctrl_c());
     while Instant::now() < until {
         tokio::select! {
             _interrupted = &mut interrupt => return (load.end(began), false),

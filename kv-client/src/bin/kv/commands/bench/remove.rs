@@ -15,7 +15,7 @@ pub(super) async fn keys(targets: &[Kv], plan: &Plan, used: u64) -> Result<(), E
     let clients = targets.iter().map(|target| &target.client).cycle();
     let deletes = (0..used).zip(clients).map(|(number, client)| client.delete(plan.keys.key(number)).into_future());
     let mut deletes = stream::iter(deletes).buffer_unordered(plan.out as usize);
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+    let mut interrupt = std::pin::pin!(crate::signals::ctrl_c());
     loop {
         let deleted = tokio::select! {
             deleted = deletes.next() => deleted,

@@ -11,10 +11,7 @@ use kv_client::{
     console::{Told, options::Watch},
 };
 use serde_json::json;
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::timeout,
-};
+use tokio::{signal::unix::SignalKind, time::timeout};
 
 use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
 
@@ -26,7 +23,9 @@ const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
 /// Watches until a signal, a refusal or the end of the reader. It outlasts any outage.
 pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result<(), Exit> {
     let mut watching = watch.start(&client).await?;
-    let listen = |kind| signal(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")));
+    let listen = |kind| {
+        crate::signals::listen(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))
+    };
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let mut written = watching.token();
     let signalled = async {

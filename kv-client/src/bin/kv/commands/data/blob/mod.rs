@@ -132,7 +132,7 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
             // An interrupt must drop the sink, which removes its temporary file.
             tokio::select! {
                 ended = get(bucket, &blob.name, range.unwrap_or(0..=u64::MAX), &file) => ended,
-                _interrupted = tokio::signal::ctrl_c() => Err(Exit::Failure("interrupted".to_owned())),
+                () = crate::signals::ctrl_c() => Err(Exit::Failure("interrupted".to_owned())),
             }
         }
         BlobCommand::Ls { prefix } => {

@@ -88,7 +88,7 @@ pub(crate) async fn run(client: Client, lock: Lock) -> Result<(), Exit> {
 pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
     let mut signals = stream::SelectAll::new();
     for kind in PASSED.into_iter().filter(|kind| !processes::is_ignored(*kind)) {
-        let mut received = signal(SignalKind::from_raw(kind as i32))?;
+        let mut received = crate::signals::listen(SignalKind::from_raw(kind as i32))?;
         signals.push(stream::poll_fn(move |context| received.poll_recv(context).map(|_| Some(kind))));
     }
     Ok(signals.chain(stream::pending()))
