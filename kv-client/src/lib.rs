@@ -73,6 +73,10 @@ mod api;
 
 pub mod blobs;
 
+#[cfg(any(feature = "backup", feature = "cli"))]
+#[doc(hidden)] // For `kv import`, and for the module `backup`, also as a part of `kv`.
+pub mod import;
+
 pub mod admin;
 
 #[cfg(feature = "backup")]
@@ -142,7 +146,7 @@ pub use net::{
     dial::{credential::TOKEN_VARIABLE, settings::CONNECT_TIMEOUT_DEFAULT, tls::Tls},
     forward,
 };
-#[cfg(feature = "cli")]
+#[cfg(feature = "console")]
 #[doc(hidden)] // For the programs of this repository.
 pub use tools::console;
 #[cfg(feature = "load")]

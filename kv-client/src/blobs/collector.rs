@@ -88,7 +88,7 @@ pub struct Collect<'a> {
 }
 
 impl<'a> Collect<'a> {
-    /// Also collects pieces that no manifest and no registration names, as the restore of a prefix can leave them. One deep
+    /// Also collects pieces that no manifest and no registration names, as an interrupted restore can leave them. One deep
     /// collection begins their grace, and a later one deletes them. It takes one scan, and memory for one id, for each blob.
     pub fn deep(mut self) -> Self {
         self.is_deep = true;

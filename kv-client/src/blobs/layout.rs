@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use kv_core::codec::{Reader, put_u64, put_u128};
 
-use super::{Blob, Bucket};
+use super::{BLOBS, Blob, Bucket};
 use crate::{
     api::operations::{get::Get, scan::Scan, transaction::Transaction},
     model::{
@@ -37,7 +37,14 @@ const MODIFIED_MILLIS_MAX: u64 = 253_402_300_799_999;
 
 /// The random id of an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct UploadId(pub(super) u128);
+pub(crate) struct UploadId(pub(super) u128);
+
+impl UploadId {
+    /// Reads it as it stands in a key.
+    pub(super) fn parse(digits: &str) -> Option<Self> {
+        u128::from_str_radix(digits, 16).ok().map(Self).filter(|upload| upload.to_string() == digits)
+    }
+}
 
 impl fmt::Display for UploadId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -76,13 +83,26 @@ impl Blob {
     }
 }
 
+/// The blob that a manifest describes.
+pub(super) fn decode_manifest(name: &str, manifest: Bytes, revision: Revision) -> Option<Blob> {
+    let mut reader = Reader::new(manifest);
+    reader.u8().ok().filter(|version| *version == VERSION)?;
+    let upload = UploadId(reader.u128().ok()?);
+    let size = reader.u64().ok()?;
+    let millis = reader.u64().ok().filter(|millis| *millis <= MODIFIED_MILLIS_MAX)?;
+    let sha256 = reader.rest()[..].try_into().ok()?;
+
+    let modified = UNIX_EPOCH + Duration::from_millis(millis);
+    Some(Blob { name: name.to_owned(), size, sha256, modified, revision, upload })
+}
+
 impl Bucket {
     pub(super) fn manifest_key(&self, name: &str) -> String {
-        format!("blobs/{}/o/{name}", self.name)
+        format!("{BLOBS}{}/o/{name}", self.name)
     }
 
     pub(super) fn pieces_prefix(&self) -> String {
-        format!("blobs/{}/c/", self.name)
+        format!("{BLOBS}{}/c/", self.name)
     }
 
     pub(super) fn piece_key(&self, upload: UploadId, number: impl fmt::Display) -> String {
@@ -90,24 +110,16 @@ impl Bucket {
     }
 
     pub(super) fn registration_key(&self, upload: impl fmt::Display) -> String {
-        format!("blobs/{}/u/{upload}", self.name)
+        format!("{BLOBS}{}/u/{upload}", self.name)
     }
 
     pub(super) fn timer_key(&self, upload: UploadId) -> String {
-        format!("blobs/{}/t/{upload}", self.name)
+        format!("{BLOBS}{}/t/{upload}", self.name)
     }
 
     pub(super) fn blob_of(&self, key: &[u8], manifest: Bytes, revision: Revision) -> Result<Blob> {
-        let decode = || {
-            let name = str::from_utf8(key).ok()?.strip_prefix(&self.manifest_key(""))?.to_owned();
-            let mut reader = Reader::new(manifest);
-            reader.u8().ok().filter(|version| *version == VERSION)?;
-            let (upload, size) = (UploadId(reader.u128().ok()?), reader.u64().ok()?);
-            let millis = reader.u64().ok().filter(|millis| *millis <= MODIFIED_MILLIS_MAX)?;
-            let sha256 = reader.rest()[..].try_into().ok()?;
-            Some(Blob { name, size, sha256, modified: UNIX_EPOCH + Duration::from_millis(millis), revision, upload })
-        };
-        decode().ok_or_else(|| foreign(key))
+        let name = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(&self.manifest_key("")));
+        name.and_then(|name| decode_manifest(name, manifest, revision)).ok_or_else(|| foreign(key))
     }
 
     pub(super) fn registration_of(&self, entry: &KeyEntry) -> Result<Registration> {
@@ -123,10 +135,7 @@ impl Bucket {
 
     /// The upload in the key of a piece or a registration.
     pub(super) fn upload_of(&self, key: &[u8]) -> Result<UploadId> {
-        let decode = || {
-            let digits = str::from_utf8(key).ok()?.split('/').nth(3)?;
-            u128::from_str_radix(digits, 16).ok().map(UploadId).filter(|upload| upload.to_string() == digits)
-        };
+        let decode = || UploadId::parse(str::from_utf8(key).ok()?.split('/').nth(3)?);
         decode().ok_or_else(|| foreign(key))
     }
 

@@ -21,6 +21,8 @@
 
 mod collector;
 mod download;
+#[cfg(any(feature = "backup", feature = "cli"))]
+pub(crate) mod import;
 mod layout;
 #[cfg(feature = "object-store")]
 mod object_store;
@@ -35,7 +37,8 @@ use std::{
 use futures_util::{StreamExt, TryFutureExt, future::ready, stream::BoxStream};
 use tokio::time::sleep;
 
-use self::layout::{Stage, UploadId};
+use self::layout::Stage;
+pub(crate) use self::layout::UploadId;
 pub use self::{
     collector::{Collect, Collected},
     download::Download,
@@ -64,6 +67,8 @@ pub const PIECE_BYTES: usize = 512 * 1024;
 pub const NAME_BYTES_MAX: usize = 1_024;
 /// The default of [`Bucket::grace`].
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(15 * 60);
+/// The beginning of the keys of all buckets.
+pub(crate) const BLOBS: &str = "blobs/";
 /// The longest name of a bucket. A longer one is refused as `Invalid`.
 const BUCKET_BYTES_MAX: usize = 128;
 /// A transfer has so many pieces under way. The next one begins when one is done.
@@ -158,8 +163,7 @@ impl Bucket {
     }
 
     fn check(&self) -> Result<()> {
-        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-        if !(1..=BUCKET_BYTES_MAX).contains(&self.name.len()) || !self.name.bytes().all(is_allowed) {
+        if !is_bucket_name(&self.name) {
             let name = shown(self.name.as_bytes());
             return Err(invalid(format!(
                 "{name} is no name of a bucket; use 1 to {BUCKET_BYTES_MAX} letters, digits, `.`, `_` and `-`"
@@ -243,6 +247,11 @@ impl IntoFuture for DeleteBlob {
 
 /// A callback that gets the amount done so far.
 type OnProgress<'a> = Box<dyn FnMut(u64) + Send + 'a>;
+
+fn is_bucket_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=BUCKET_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
 
 fn invalid(message: String) -> Error {
     Error::not_applied(ErrorKind::Invalid, message)

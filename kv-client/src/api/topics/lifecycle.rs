@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-const SETTINGS: &str = "settings";
+pub(super) const SETTINGS: &str = "settings";
 /// The beginning of the settings, with the version of their format.
 const FORMAT: &str = "topic/1 id=";
 /// A listing reads so many keys before it leaps to the next topic.
@@ -76,7 +76,7 @@ impl Client {
         }
     }
 
-    fn keys_below(&self, prefix: impl AsRef<[u8]>) -> Scan {
+    pub(super) fn keys_below(&self, prefix: impl AsRef<[u8]>) -> Scan {
         self.scan(Keys::prefix(prefix)).keys_only().consistency(Consistency::Linearizable)
     }
 }
@@ -170,7 +170,7 @@ impl Topic {
     }
 
     /// Each step requires that the head is absent, so that a slow caller deletes nothing of a new topic.
-    async fn delete_keys(&self, partition: &Partition) -> Result<()> {
+    pub(super) async fn delete_keys(&self, partition: &Partition) -> Result<()> {
         let keys = self.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);
         let delete = |keys: Vec<KeyEntry>| async move {
             let guarded = Transaction::new().require_absent(partition.head().as_bytes());
@@ -194,23 +194,24 @@ impl Topic {
         let Some(entry) = self.read(&key_of((self.prefix() + SETTINGS).as_bytes())?, deadline).await? else {
             return Err(Error::not_applied(ErrorKind::NotFound, format!("there is no topic {name}; create it first")));
         };
-        let parse = || {
-            let (id, count) =
-                str::from_utf8(entry.value.as_bytes()).ok()?.strip_prefix(FORMAT)?.split_once(" partitions=")?;
-            let partitions = partitions_of(&name, count.parse().ok()?).ok()?;
-            Some(Layout { id: u64::from_str_radix(id, 16).ok()?, partitions, revision: entry.revision })
-        };
         let foreign = || {
             invalid(format!(
                 "the key {0}{SETTINGS} is not that of a topic; restore it, or delete the prefix {0}",
                 self.prefix()
             ))
         };
-        Ok(lock(&self.0.layout).insert(Arc::new(parse().ok_or_else(foreign)?)).clone())
+        let (id, partitions) = parse_settings(&name, entry.value.as_bytes()).ok_or_else(foreign)?;
+        Ok(lock(&self.0.layout).insert(Arc::new(Layout { id, partitions, revision: entry.revision })).clone())
     }
 }
 
-fn partitions_of(topic: &Name, count: u32) -> Result<Vec<Partition>> {
+/// The id and the partitions that the settings of a topic name.
+pub(super) fn parse_settings(topic: &Name, settings: &[u8]) -> Option<(u64, Vec<Partition>)> {
+    let (id, count) = str::from_utf8(settings).ok()?.strip_prefix(FORMAT)?.split_once(" partitions=")?;
+    Some((u64::from_str_radix(id, 16).ok()?, partitions_of(topic, count.parse().ok()?).ok()?))
+}
+
+pub(super) fn partitions_of(topic: &Name, count: u32) -> Result<Vec<Partition>> {
     if !(1..=PARTITIONS_MAX).contains(&count) {
         return Err(invalid(format!("a topic has 1 to {PARTITIONS_MAX} partitions")));
     }

@@ -22,6 +22,8 @@
 mod consumer;
 mod describe;
 mod group;
+#[cfg(any(feature = "backup", feature = "cli"))]
+pub(crate) mod import;
 #[cfg(feature = "json")]
 mod json;
 mod lifecycle;

@@ -4,6 +4,7 @@
 //! * Answers are taken in the order of the lines. So all lines before the first failure are written, and an import from
 //!   that line on ends in the same state, whatever became of later lines.
 //! * Writes are sync, whatever the cluster's default is. A line that counts as written stays.
+//! * A topic or a blob appears only at the end, and only whole. So an import that stops goes on from the first line of one.
 //! * A file is checked whole before its first write. A pipe can be read only once: it is written up to its first mistake.
 
 mod entries;
@@ -21,7 +22,11 @@ use std::{
 
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use indicatif::ProgressBar;
-use kv_client::{Client, Durability, Error, console::counted};
+use kv_client::{
+    Client, Error,
+    console::counted,
+    import::{self, ImportOptions, Imported},
+};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -29,12 +34,16 @@ use self::{entries::Entry, objects::Mistake};
 use crate::{
     input,
     output::{Format, Output, exit::Exit, progress},
+    signals,
 };
 
 /// No further write begins while the keys and values under way have this many bytes.
 const UNDER_WAY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Most entries that are read ahead of the writes. Then the reader waits.
 const READ_AHEAD: usize = 32;
+
+/// The exit code if a topic or a blob is left out: that of a condition that did not hold.
+const LEFT_OUT: u8 = 4;
 
 /// Writes the entries of a file.
 #[derive(Debug, clap::Args)]
@@ -109,25 +118,35 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         .map_err(|error| Exit::Failure(format!("no thread can be started: {error}")))?;
     let bar = progress::bar("importing", total);
     let mut next_line = import.from_line;
-    let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, input::interrupted()).await;
+    let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, signals::interrupted()).await;
     let imported = bar.position();
     bar.finish_and_clear();
     if written.is_ok() && imported == 0 && import.from_line == 1 {
         eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
     }
-    let resume = |line| format!("The lines before line {line} are written. Go on with --from-line {line}");
-    match (written, output.format) {
-        (Err(Stop::Mistake(Mistake { line, cause })), _) if imported == 0 => {
+    let resume = format!("The lines before line {next_line} are written. Go on with --from-line {next_line}");
+    match written {
+        Err(Stop::Mistake(Mistake { line, cause })) if imported == 0 => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
         }
-        (Err(Stop::Mistake(Mistake { line, cause })), _) => {
-            Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    {}", resume(line))))
+        Err(Stop::Mistake(Mistake { line, cause })) => {
+            Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    {resume}")))
         }
-        (Err(Stop::Failed(error)), _) => Err(Exit::stopped(error, resume(next_line))),
-        (Err(Stop::Interrupted), _) => Err(Exit::Failure(format!("interrupted. {}", resume(next_line)))),
-        (Ok(()), Format::Json) => output.line(json!({ "imported": imported })),
-        (Ok(()), Format::Raw) => output.line(imported),
-        (Ok(()), Format::Table) => output.line(format!("OK  {} written", counted(imported))),
+        Err(Stop::Failed(error)) => Err(Exit::stopped(error, resume)),
+        Err(Stop::Interrupted) => Err(Exit::Failure(format!("interrupted. {resume}"))),
+        Ok(imported) => tell(imported, output),
+    }
+}
+
+fn tell(Imported { written, left_out }: Imported, output: &Output) -> Result<(), Exit> {
+    if !left_out.is_empty() {
+        let message = format!("{}\n    All else is written: {}.", left_out.join("\nkv: "), counted(written));
+        return Err(Exit::Status(LEFT_OUT, Some(message)));
+    }
+    match output.format {
+        Format::Json => output.line(json!({ "imported": written })),
+        Format::Raw => output.line(written),
+        Format::Table => output.line(format!("OK  {} written", counted(written))),
     }
 }
 
@@ -140,20 +159,27 @@ async fn write(
     next_line: &mut u64,
     bar: &ProgressBar,
     interrupted: impl Future<Output = ()>,
-) -> Result<(), Stop> {
+) -> Result<Imported, Stop> {
+    let import = &import::Import::new(client, ImportOptions::default());
     let mut interrupted = pin!(interrupted);
-    let (mut writes, mut keys, mut bytes) = (FuturesOrdered::new(), HashSet::new(), 0);
+    let mut writes = FuturesOrdered::new();
+    let mut keys = HashSet::new();
+    let mut bytes = 0;
     let mut waiting: Option<Entry> = None;
+    let mut first_part_line = None;
     let mut end = None;
+
     while end.is_none() || !writes.is_empty() {
         let has_room = end.is_none() && writes.len() < parallel && bytes < UNDER_WAY_BYTES_MAX;
         if let Some(entry) = waiting.take_if(|entry| has_room && !keys.contains(&entry.key)) {
+            if first_part_line.is_none() && import::is_part(&entry.key, &entry.value) {
+                first_part_line = Some(entry.line);
+            }
             keys.insert(entry.key.clone());
             bytes += entry.key.len() + entry.value.len();
-            let put = client.put(&entry.key, entry.value.clone()).durability(Durability::Sync);
-            let put = if let Some(ttl) = entry.ttl { put.ttl(ttl) } else { put };
-            writes.push_back(async { (put.await, entry) });
+            writes.push_back(async { (import.put(entry.key.clone(), entry.value.clone(), entry.ttl).await, entry) });
         }
+
         tokio::select! {
             biased;
             () = &mut interrupted, if end.is_none() => end = Some(Err(Stop::Interrupted)),
@@ -162,8 +188,9 @@ async fn write(
                 bytes -= entry.key.len() + entry.value.len();
                 if let Err(error) = written {
                     *next_line = entry.line;
+                    end = Some(Err(Stop::Failed(error)));
                     writes.count().await;
-                    return Err(Stop::Failed(error));
+                    break;
                 }
                 *next_line = entry.next_line;
                 bar.inc(1);
@@ -175,7 +202,16 @@ async fn write(
             },
         }
     }
-    end.unwrap_or(Ok(()))
+
+    if let Some(Err(Stop::Mistake(mistake))) = &end {
+        *next_line = mistake.line;
+    }
+    *next_line = first_part_line.unwrap_or(u64::MAX).min(*next_line);
+    end.unwrap_or(Ok(()))?;
+    tokio::select! {
+        finished = import.finish() => finished.map_err(Stop::Failed),
+        () = interrupted => Err(Stop::Interrupted),
+    }
 }
 
 #[cfg(test)]
@@ -187,7 +223,7 @@ mod tests {
     };
 
     /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
-    async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<(), Stop>) {
+    async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, Stop>) {
         let (sender, read) = mpsc::channel(keys.len());
         for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
             sender
@@ -214,7 +250,7 @@ mod tests {
         let (next_line, stopped) = import(&client, &keys, 1).await;
         assert!(next_line == 5 && matches!(stopped, Err(Stop::Failed(_))), "{next_line} {stopped:?}");
         assert_eq!(client.get("c").await.unwrap(), None, "no later line of the key overtakes it");
-        assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(()))));
+        assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(_))));
         let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();
         assert_eq!(values, ["7", "3", "11", "9"]);
     }

@@ -1,0 +1,215 @@
+//! Writes the keys of a bucket that come from an export or a backup, so that each blob appears whole or not at all.
+//!
+//! Pieces are written as they come. The manifests wait until the end, and each is committed only if all its pieces are there.
+//!
+//! The cluster may have registered an upload as garbage since, and a collector may just be deleting its pieces. Such an
+//! upload is imported under another id.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Mutex,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, future::ready, stream};
+use ring::digest::{SHA256, digest};
+use tokio::sync::OnceCell;
+
+use super::{
+    BLOBS, Blob, Bucket, PIECE_BYTES, PIECES_AT_ONCE, is_bucket_name, is_conflict,
+    layout::{UploadId, decode_manifest},
+};
+use crate::{
+    api::operations::transaction::Transaction,
+    model::{
+        error::Result,
+        keys::Keys,
+        poison::lock,
+        types::{Consistency, Durability, Revision},
+    },
+};
+
+/// So many manifests are committed at once.
+const COMMITS_AT_ONCE: usize = 16;
+
+/// The role of a key in its bucket.
+pub(crate) enum BlobKey {
+    Manifest(Blob),
+    Piece(UploadId, u64),
+    Registration(UploadId),
+    Timer(UploadId),
+}
+
+impl BlobKey {
+    /// The bucket of an entry, and its role there. Applications may have keys of their own below `blobs/`.
+    pub(crate) fn of<'a>(key: &'a [u8], value: &Bytes) -> Option<(&'a str, Self)> {
+        let (bucket, rest) = str::from_utf8(key.strip_prefix(BLOBS.as_bytes())?).ok()?.split_once('/')?;
+        let role = match rest.split_once('/').filter(|_| is_bucket_name(bucket))? {
+            ("o", name) if !name.is_empty() => Self::Manifest(decode_manifest(name, value.clone(), Revision(0))?),
+            ("c", piece) => {
+                let (upload, number) = piece.split_once('/')?;
+                Self::Piece(UploadId::parse(upload)?, number.parse().ok()?)
+            }
+            ("u", upload) => Self::Registration(UploadId::parse(upload)?),
+            ("t", upload) => Self::Timer(UploadId::parse(upload)?),
+            _ => return None,
+        };
+        Some((bucket, role))
+    }
+}
+
+impl Blob {
+    pub(crate) fn upload(&self) -> UploadId {
+        self.upload
+    }
+
+    pub(crate) fn pieces(&self) -> u64 {
+        self.size.div_ceil(PIECE_BYTES as u64)
+    }
+}
+
+/// The end of a blob's import.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum BlobEnd {
+    /// The cluster has the blob now.
+    Written,
+    /// The cluster has another blob of this name, which was to stay.
+    Kept,
+    LacksPieces,
+    /// A client has written or deleted the blob during its import.
+    Changed,
+}
+
+/// The import of the blobs of one bucket.
+#[derive(Debug)]
+pub(crate) struct BucketImport {
+    bucket: Bucket,
+    overwrites: bool,
+    /// The uploads that the cluster had registered when the import began.
+    registered: OnceCell<BTreeSet<UploadId>>,
+    held: Mutex<Held>,
+}
+
+#[derive(Debug, Default)]
+struct Held {
+    manifests: BTreeMap<String, Blob>,
+    /// The registrations and timers of the source, by their keys, with their uploads.
+    upkeep: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
+}
+
+impl BucketImport {
+    pub(crate) fn new(bucket: Bucket, overwrites: bool) -> Self {
+        Self { bucket, overwrites, registered: OnceCell::new(), held: Mutex::default() }
+    }
+
+    /// Writes a piece, or keeps another key for [`Self::finish`]. Returns whether it has written.
+    pub(crate) async fn put(&self, role: BlobKey, value: Bytes, ttl: Option<Duration>) -> Result<bool> {
+        let (key, upload) = match role {
+            BlobKey::Piece(upload, number) => {
+                let key = self.bucket.piece_key(self.free_id(upload).await?, number);
+                return self.write(key, value, ttl, self.overwrites).await;
+            }
+            BlobKey::Manifest(blob) => {
+                let upload = self.free_id(blob.upload).await?;
+                lock(&self.held).manifests.insert(blob.name.clone(), Blob { upload, ..blob });
+                return Ok(false);
+            }
+            BlobKey::Registration(upload) => {
+                let upload = self.free_id(upload).await?;
+                (self.bucket.registration_key(upload), upload)
+            }
+            BlobKey::Timer(upload) => {
+                let upload = self.free_id(upload).await?;
+                (self.bucket.timer_key(upload), upload)
+            }
+        };
+        lock(&self.held).upkeep.insert(key, (upload, value, ttl));
+        Ok(false)
+    }
+
+    /// Commits the manifests. Returns the number of keys that this has written, and the blobs that are left out.
+    pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobEnd)>)> {
+        let Held { manifests, upkeep } = std::mem::take(&mut *lock(&self.held));
+        let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
+        let mut written = 0;
+        let mut left_out = Vec::new();
+
+        let commits = stream::iter(manifests.into_values()).map(|blob| self.commit(blob));
+        let mut commits = commits.buffered(COMMITS_AT_ONCE);
+        while let Some((name, end, has_written)) = commits.try_next().await? {
+            written += u64::from(has_written);
+            if matches!(end, BlobEnd::LacksPieces | BlobEnd::Changed) {
+                left_out.push((name, end));
+            }
+        }
+
+        // The garbage of the source stays garbage. By their keys, timers come before their registrations.
+        for (key, (upload, value, ttl)) in upkeep {
+            if !uploads.contains(&upload) {
+                written += u64::from(self.write(key, value, ttl, false).await?);
+            }
+        }
+        Ok((written, left_out))
+    }
+
+    /// Returns the blob's name, its end, and whether its manifest counts as written.
+    async fn commit(&self, blob: Blob) -> Result<(String, BlobEnd, bool)> {
+        let present = self.bucket.head(&blob.name).await?;
+        let is_same = present.as_ref().is_some_and(|present| present.upload == blob.upload);
+        if present.is_some() && !is_same && !self.overwrites {
+            return Ok((blob.name, BlobEnd::Kept, false));
+        }
+        if !self.has_all_pieces(&blob).await? {
+            return Ok((blob.name, BlobEnd::LacksPieces, false));
+        }
+        // To replace a blob by itself would register its pieces as garbage.
+        if is_same {
+            return Ok((blob.name, BlobEnd::Written, self.overwrites));
+        }
+
+        // A collector registers an upload before it deletes a piece.
+        let change = Transaction::new()
+            .put(self.bucket.manifest_key(&blob.name), blob.manifest())
+            .require_absent(self.bucket.registration_key(blob.upload));
+        let unchanged = present.map_or(Revision(0), |present| present.revision);
+        match self.bucket.replace(&blob.name, Some(unchanged), change).await {
+            Err(error) if is_conflict(&error) => Ok((blob.name, BlobEnd::Changed, false)),
+            replaced => replaced.map(|_| (blob.name, BlobEnd::Written, true)),
+        }
+    }
+
+    async fn has_all_pieces(&self, blob: &Blob) -> Result<bool> {
+        // The time to live tells whether a key is there, without its value.
+        let look = |number| {
+            let piece = self.bucket.client.ttl(self.bucket.piece_key(blob.upload, number));
+            piece.consistency(Consistency::Linearizable).deadline(self.bucket.deadline()).into_future()
+        };
+        let looks = stream::iter(0..blob.pieces()).map(look).buffer_unordered(PIECES_AT_ONCE);
+        looks.try_all(|piece| ready(piece.is_some())).await
+    }
+
+    /// The id itself, or one that follows from it if the cluster has registered it. A repeated import finds the same one.
+    async fn free_id(&self, mut upload: UploadId) -> Result<UploadId> {
+        let registered = self.registered.get_or_try_init(|| self.registered_uploads()).await?;
+        while registered.contains(&upload) {
+            let hash = digest(&SHA256, &upload.0.to_le_bytes());
+            upload = UploadId(u128::from_le_bytes(*hash.as_ref().first_chunk().expect("a SHA-256 has 32 bytes")));
+        }
+        Ok(upload)
+    }
+
+    async fn registered_uploads(&self) -> Result<BTreeSet<UploadId>> {
+        let registrations = self.bucket.scan(Keys::prefix(self.bucket.registration_key(""))).keys_only().await?;
+        Ok(registrations.iter().filter_map(|entry| self.bucket.upload_of(&entry.key).ok()).collect())
+    }
+
+    async fn write(&self, key: String, value: Bytes, ttl: Option<Duration>, overwrites: bool) -> Result<bool> {
+        let put = self.bucket.client.put(key, value).durability(Durability::Sync).deadline(self.bucket.deadline());
+        let put = if let Some(ttl) = ttl { put.ttl(ttl) } else { put };
+        match if overwrites { put.await } else { put.if_absent().await } {
+            Err(error) if is_conflict(&error) => Ok(false),
+            written => written.map(|_| true),
+        }
+    }
+}

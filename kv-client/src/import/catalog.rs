@@ -1,0 +1,188 @@
+//! Finds out which topics and blobs a backup has whole, before a key of them is written.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_core::topic::{Name, TOPICS};
+
+use super::{LACKS_PIECES, blob_left_out, topic_exists, topic_lacks};
+use crate::{
+    api::{
+        client::Client,
+        topics::import::{TopicImport, TopicKey, TopicParts},
+    },
+    blobs::{BLOBS, Blob, UploadId, import::BlobKey},
+    model::error::Result,
+};
+
+/// So many blobs are looked up at once.
+const LOOKUPS_AT_ONCE: usize = 64;
+
+/// The topics and blobs of a source, some of whose keys are *selected*.
+#[derive(Debug, Default)]
+pub struct Catalog {
+    topics: BTreeMap<Name, TopicKeys>,
+    buckets: BTreeMap<String, BucketKeys>,
+}
+
+#[derive(Debug, Default)]
+struct TopicKeys {
+    parts: TopicParts,
+    selected: u64,
+}
+
+#[derive(Debug, Default)]
+struct BucketKeys {
+    /// A selected manifest selects its pieces too.
+    selected: Vec<Blob>,
+    uploads: BTreeMap<UploadId, UploadKeys>,
+}
+
+#[derive(Debug, Default)]
+struct UploadKeys {
+    pieces: u64,
+    has_selected_pieces: bool,
+    /// Whether a manifest or a registration names it.
+    is_named: bool,
+}
+
+/// The topics and blobs to write.
+#[derive(Debug, Default)]
+pub struct Chosen {
+    topics: BTreeMap<Name, u64>,
+    /// By their buckets and uploads.
+    blobs: BTreeMap<(String, UploadId), Blob>,
+    /// The number of the chosen keys that the cluster lacks.
+    pub missing_keys: u64,
+    /// The manifests of the cluster that would be replaced.
+    pub overwritten: BTreeSet<Bytes>,
+    /// A sentence for each topic and each blob that is selected, but can't be written.
+    pub left_out: Vec<String>,
+}
+
+impl Catalog {
+    /// Takes an entry of the source. Returns whether it is a [part](super::is_part).
+    pub fn note(&mut self, key: &[u8], value: &Bytes, is_selected: bool) -> bool {
+        if let Some((name, role)) = TopicKey::of(key, value) {
+            let topic = self.topics.entry(name).or_default();
+            topic.parts.note(&role, value);
+            topic.selected += u64::from(is_selected);
+            return true;
+        }
+
+        let Some((name, role)) = BlobKey::of(key, value) else { return false };
+        let bucket = self.buckets.entry(name.to_owned()).or_default();
+        match role {
+            BlobKey::Manifest(blob) => {
+                bucket.uploads.entry(blob.upload()).or_default().is_named = true;
+                bucket.selected.extend(is_selected.then_some(blob));
+            }
+            BlobKey::Registration(upload) => bucket.uploads.entry(upload).or_default().is_named = true,
+            BlobKey::Piece(upload, _) => {
+                let upload = bucket.uploads.entry(upload).or_default();
+                upload.pieces += 1;
+                upload.has_selected_pieces |= is_selected;
+            }
+            BlobKey::Timer(_) => {}
+        }
+        true
+    }
+
+    /// Chooses the topics and blobs that are selected and whole.
+    pub fn choose(self) -> Chosen {
+        let mut chosen = Chosen::default();
+        for (name, TopicKeys { parts, selected }) in self.topics.into_iter().filter(|(_, topic)| topic.selected > 0) {
+            if selected < parts.keys {
+                let advice = format!("choose all of it by the prefix {TOPICS}{name}/");
+                chosen
+                    .left_out
+                    .push(format!("the topic {name} is left out, since only a part of it is chosen; {advice}"));
+            } else if let Some(lack) = parts.lack(&name, false) {
+                chosen.left_out.push(topic_lacks(&name, &lack));
+            } else {
+                chosen.topics.insert(name, parts.keys);
+            }
+        }
+
+        for (bucket, keys) in self.buckets {
+            chosen.left_out.extend(keys.pieces_left_out(&bucket));
+            for blob in keys.selected {
+                if keys.uploads[&blob.upload()].pieces < blob.pieces() {
+                    chosen.left_out.push(blob_left_out(&bucket, &blob.name, LACKS_PIECES));
+                } else {
+                    chosen.blobs.insert((bucket.clone(), blob.upload()), blob);
+                }
+            }
+        }
+        chosen
+    }
+}
+
+impl BucketKeys {
+    /// A sentence on selected pieces that belong to no selected blob. The garbage of the source needs none.
+    fn pieces_left_out(&self, bucket: &str) -> Option<String> {
+        let mut selected = self.uploads.values().filter(|upload| upload.has_selected_pieces);
+        if let unnamed @ 1.. = selected.clone().filter(|upload| !upload.is_named).count() {
+            return Some(format!("blobs without their names are left out of the bucket {bucket}: {unnamed}"));
+        }
+        let advice = format!("choose a blob by its key, {BLOBS}{bucket}/o/NAME");
+        (self.selected.is_empty() && selected.next().is_some())
+            .then(|| format!("pieces without their blobs are left out of the bucket {bucket}; {advice}"))
+    }
+}
+
+impl Chosen {
+    /// Takes out the topics that a cluster has. With `only_missing` also the blobs of whose names it has others.
+    pub async fn compare(&mut self, client: &Client, only_missing: bool) -> Result<()> {
+        for (name, keys) in std::mem::take(&mut self.topics) {
+            if !TopicImport::new(client, name.clone(), false).exists().await? {
+                self.missing_keys += keys;
+                self.topics.insert(name, keys);
+            } else if !only_missing {
+                self.left_out.push(topic_exists(&name));
+            }
+        }
+
+        let look_up = |((bucket, _), blob): ((String, UploadId), Blob)| async move {
+            client.blobs(&bucket).head(&blob.name).await.map(|present| (bucket, blob, present))
+        };
+        let mut found = stream::iter(std::mem::take(&mut self.blobs)).map(look_up).buffer_unordered(LOOKUPS_AT_ONCE);
+        while let Some((bucket, blob, present)) = found.try_next().await? {
+            match present {
+                None => self.missing_keys += 1 + blob.pieces(),
+                // Its pieces are written all the same, since the cluster may have lost some.
+                Some(present) if present.upload() == blob.upload() => {}
+                Some(_) if only_missing => continue,
+                Some(_) => _ = self.overwritten.insert(format!("{BLOBS}{bucket}/o/{}", blob.name).into()),
+            }
+            self.blobs.insert((bucket, blob.upload()), blob);
+        }
+        Ok(())
+    }
+
+    /// The number of their keys.
+    pub fn keys(&self) -> u64 {
+        self.topics.values().sum::<u64>() + self.blobs.values().map(|blob| 1 + blob.pieces()).sum::<u64>()
+    }
+
+    /// Whether any blob is chosen. Its pieces may be in any shard.
+    pub fn has_blobs(&self) -> bool {
+        !self.blobs.is_empty()
+    }
+
+    /// Whether an entry is a part of a chosen topic or blob. `None` if it is no part of any.
+    pub fn has(&self, key: &[u8], value: &Bytes) -> Option<bool> {
+        if let Some((name, _)) = TopicKey::of(key, value) {
+            return Some(self.topics.contains_key(&name));
+        }
+        let (bucket, role) = BlobKey::of(key, value)?;
+        let upload = match role {
+            BlobKey::Manifest(blob) => blob.upload(),
+            BlobKey::Piece(upload, _) => upload,
+            // No blob needs the garbage of the source.
+            BlobKey::Registration(_) | BlobKey::Timer(_) => return Some(false),
+        };
+        Some(self.blobs.contains_key(&(bucket.to_owned(), upload)))
+    }
+}

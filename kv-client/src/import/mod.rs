@@ -1,0 +1,167 @@
+//! Writes entries of another time into a cluster that serves, for `kv import` and for restores.
+//!
+//! Most keys stand alone, and are simply put. The keys of a topic or a blob mean something only together. An [`Import`]
+//! lets each of these appear whole, or leaves it out and says so. A [`Catalog`] tells that beforehand.
+
+mod catalog;
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use kv_core::topic::{Name, TOPICS};
+
+pub use self::catalog::{Catalog, Chosen};
+use crate::{
+    api::{
+        client::Client,
+        topics::import::{TopicEnd, TopicImport, TopicKey},
+    },
+    blobs::{
+        BLOBS,
+        import::{BlobEnd, BlobKey, BucketImport},
+    },
+    model::{
+        error::{ErrorKind, Result},
+        poison::lock,
+        types::Durability,
+    },
+    text::shown,
+};
+
+/// Whether an entry is a part of a topic or of a bucket of blobs.
+pub fn is_part(key: &[u8], value: &Bytes) -> bool {
+    TopicKey::of(key, value).is_some() || BlobKey::of(key, value).is_some()
+}
+
+/// Whether the keys with a prefix may have such a part.
+pub fn may_have_parts(prefix: &[u8]) -> bool {
+    [TOPICS, BLOBS].map(str::as_bytes).iter().any(|parts| parts.starts_with(prefix) || prefix.starts_with(parts))
+}
+
+/// One import. It keeps some hundred bytes for each blob and each partition of a topic until its end.
+#[derive(Debug)]
+pub struct Import {
+    client: Client,
+    options: ImportOptions,
+    topics: Mutex<BTreeMap<Name, Arc<TopicImport>>>,
+    buckets: Mutex<BTreeMap<String, Arc<BucketImport>>>,
+    written: AtomicU64,
+}
+
+/// How an import writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ImportOptions {
+    /// Whether keys and blobs that the cluster has stay as they are. Its topics always do.
+    pub only_missing: bool,
+    /// Whether the source has each partition whole or not at all, as a backup does.
+    pub has_whole_partitions: bool,
+    /// Time for each put, if it is not the client's.
+    pub deadline: Option<Duration>,
+}
+
+/// The result of an import.
+#[derive(Clone, Debug, Default)]
+pub struct Imported {
+    /// The number of keys that were written.
+    pub written: u64,
+    /// A sentence for each topic and each blob that was left out.
+    pub left_out: Vec<String>,
+}
+
+impl Import {
+    /// Begins an import.
+    pub fn new(client: &Client, options: ImportOptions) -> Self {
+        let client = client.clone();
+        Self { client, options, topics: Mutex::default(), buckets: Mutex::default(), written: AtomicU64::new(0) }
+    }
+
+    /// Writes an entry sync. A [part](is_part) counts only after [`Self::finish`]. Many calls may be under way at once.
+    pub async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<()> {
+        // Parts are rare, and their futures large.
+        let has_written = if let Some((name, role)) = TopicKey::of(&key, &value) {
+            let topic = self.topic(name);
+            Box::pin(topic.put(role, &key, value, ttl)).await.map(|()| false)?
+        } else if let Some((name, role)) = BlobKey::of(&key, &value) {
+            let bucket = self.bucket(name);
+            Box::pin(bucket.put(role, value, ttl)).await?
+        } else {
+            self.put_plain(&key, value, ttl).await?
+        };
+        self.written.fetch_add(has_written.into(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    async fn put_plain(&self, key: &[u8], value: Bytes, ttl: Option<Duration>) -> Result<bool> {
+        let mut put = self.client.put(key, value).durability(Durability::Sync);
+        if let Some(ttl) = ttl {
+            put = put.ttl(ttl);
+        }
+        if let Some(deadline) = self.options.deadline {
+            put = put.deadline(deadline);
+        }
+        if self.options.only_missing {
+            put = put.if_absent();
+        }
+        match put.await {
+            Err(error) if error.kind() == ErrorKind::Conflict => Ok(false),
+            written => written.map(|_| true),
+        }
+    }
+
+    /// Lets the topics and blobs appear that have come whole. All puts must have ended.
+    pub async fn finish(&self) -> Result<Imported> {
+        let mut imported = Imported { written: self.written.load(Ordering::Relaxed), left_out: Vec::new() };
+
+        let topics = std::mem::take(&mut *lock(&self.topics));
+        for (name, topic) in topics {
+            match topic.finish().await? {
+                TopicEnd::Written(keys) => imported.written += keys,
+                TopicEnd::Same => {}
+                TopicEnd::Exists => imported.left_out.push(topic_exists(&name)),
+                TopicEnd::Lacks(lack) => imported.left_out.push(topic_lacks(&name, &lack)),
+            }
+        }
+
+        let buckets = std::mem::take(&mut *lock(&self.buckets));
+        for (bucket, blobs) in buckets {
+            let (written, left_out) = blobs.finish().await?;
+            imported.written += written;
+            for (name, end) in left_out {
+                let why = if end == BlobEnd::Changed { "a client has changed it meanwhile" } else { LACKS_PIECES };
+                imported.left_out.push(blob_left_out(&bucket, &name, why));
+            }
+        }
+        Ok(imported)
+    }
+
+    fn topic(&self, name: Name) -> Arc<TopicImport> {
+        let begin = |name: &Name| TopicImport::new(&self.client, name.clone(), !self.options.has_whole_partitions);
+        Arc::clone(lock(&self.topics).entry(name).or_insert_with_key(|name| Arc::new(begin(name))))
+    }
+
+    fn bucket(&self, name: &str) -> Arc<BucketImport> {
+        let begin = || Arc::new(BucketImport::new(self.client.blobs(name), !self.options.only_missing));
+        Arc::clone(lock(&self.buckets).entry(name.to_owned()).or_insert_with(begin))
+    }
+}
+
+const LACKS_PIECES: &str = "pieces of it are missing";
+
+fn topic_exists(name: &Name) -> String {
+    format!("the topic {name} is left out, since the cluster has it; to replace it, run `kv topic delete {name}` first")
+}
+
+fn topic_lacks(name: &Name, lack: &str) -> String {
+    format!("the topic {name} is left out, since it comes without {lack}")
+}
+
+fn blob_left_out(bucket: &str, name: &str, why: &str) -> String {
+    format!("the blob {bucket}/{} is left out, since {why}", shown(name.as_bytes()))
+}
