@@ -3,35 +3,58 @@
 //! | object | contents |
 //! |---|---|
 //! | `backups/TIME-ID.json` | a [`manifest`]. It is written last, and only it makes a backup |
+//! | `order/ID-MILLIS` | nothing. This backup counts as one of that time in the [`listing`], since an earlier one has a later date |
 //! | `files/SOURCE-RANDOM` | a checkpoint file, perhaps encrypted; see [`upload`] and [`download`] |
 //! | `hashes/SOURCE-RANDOM-BYTES-SHA256` | nothing. It says that the file is complete, so that a later backup may use it |
+//! | `damaged/SOURCE-RANDOM` | nothing. A reader has found this file damaged, so no later backup uses it |
 //! | `running/RANDOM` | nothing; the [`lock`] of a backup |
 //! | `running/pin-ID-RANDOM` | nothing; a restore reads this backup, so [`prune`] leaves it |
 //!
 //! Invariant: no file or manifest is ever overwritten, and no object with another kind of name is ever removed.
 
+mod cloud;
+mod directory;
 pub(super) mod download;
-mod halves;
+mod failure;
+mod files;
+mod keys;
+pub(super) mod listing;
 pub(super) mod lock;
 pub(super) mod manifest;
-mod prune;
+pub(super) mod prune;
+mod requests;
+pub(super) mod retention;
 pub(super) mod upload;
 
 use std::{
-    collections::BTreeMap, fmt, fs::DirBuilder, io, os::unix::fs::DirBuilderExt, path::PathBuf, sync::Arc,
+    collections::BTreeMap,
+    fmt,
+    num::NonZeroUsize,
+    path::PathBuf,
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
-use futures_util::TryStreamExt;
-use kv_client::{text::shown, transport};
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, local::LocalFileSystem, path::Path, prefix::PrefixStore};
+use kv_client::text::shown;
+use object_store::{ObjectStore, local::LocalFileSystem, path::Path};
 use reqwest::Url;
-use tokio::{task::spawn_blocking, time::timeout};
 
+use self::{
+    cloud::{Cloud, Vendor},
+    directory::{Directory, missing_mount},
+    keys::Identities,
+    listing::MANIFESTS,
+    requests::on_disk,
+};
 use super::{
     error::{Error, Result},
     tracker::Tracker,
 };
+
+/// The default of [`StoreOptions::jobs`].
+pub const JOBS_DEFAULT: NonZeroUsize = NonZeroUsize::new(4).expect("it is not 0");
+/// A longer timeout counts as this one, so that no deadline overflows.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// How a store is opened.
 #[derive(Clone)]
@@ -39,30 +62,59 @@ use super::{
 pub struct StoreOptions {
     /// Settings of an object store, named as its variables, such as `AWS_ENDPOINT`. They win over the environment's.
     pub settings: BTreeMap<String, String>,
-    /// Time for one request to the store, retries included; two minutes by default.
+    /// Time for one request to the store, retries included; two minutes by default. A shorter outage fails no call.
     pub timeout: Duration,
     /// The text of an identity file of `age`, to read encrypted backups.
     pub identities: String,
+    /// So many shards are verified or restored at once, each on a thread and with about 50 MiB of memory.
+    pub jobs: NonZeroUsize,
     /// Follows and interrupts the calls on the store.
     pub tracker: Tracker,
 }
 
 impl Default for StoreOptions {
     fn default() -> Self {
-        let (settings, identities, tracker) = Default::default();
-        Self { settings, timeout: Duration::from_secs(120), identities, tracker }
+        Self {
+            settings: BTreeMap::new(),
+            timeout: Duration::from_secs(120),
+            identities: String::new(),
+            jobs: JOBS_DEFAULT,
+            tracker: Tracker::default(),
+        }
     }
 }
 
 /// A directory or an object store with backups.
 #[derive(Clone)]
 pub struct Store {
-    objects: Arc<dyn ObjectStore>,
-    directory: Option<PathBuf>,
+    place: Arc<Place>,
     url: Arc<str>,
     timeout: Duration,
-    identities: Arc<[Box<dyn age::Identity + Send + Sync>]>,
+    identities: Identities,
+    pub(super) jobs: usize,
     pub(super) tracker: Tracker,
+}
+
+struct Place {
+    objects: Arc<dyn ObjectStore>,
+    directory: Option<Arc<Directory>>,
+    cloud: Option<Cloud>,
+    /// The same objects with checksums on their uploads, once the bucket has shown that it demands them.
+    with_checksums: OnceLock<Arc<dyn ObjectStore>>,
+    /// Whether a request has found the store full.
+    was_full: AtomicBool,
+}
+
+impl Place {
+    fn of(objects: Arc<dyn ObjectStore>) -> Self {
+        Self {
+            objects,
+            directory: None,
+            cloud: None,
+            with_checksums: OnceLock::new(),
+            was_full: AtomicBool::new(false),
+        }
+    }
 }
 
 impl Store {
@@ -79,56 +131,36 @@ impl Store {
     /// The same, but a missing directory is made, for its owner alone.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// As [`Self::open`]. `Store` if the directory belongs on a file system of `/etc/fstab` that is not mounted.
     pub async fn create(url: &str, options: StoreOptions) -> Result<Self> {
         Self::new(url, options, true).await
     }
 
     async fn new(url: &str, options: StoreOptions, may_create: bool) -> Result<Self> {
-        let StoreOptions { settings, timeout, identities, tracker } = options;
-        let identities =
-            age::IdentityFile::from_buffer(identities.as_bytes()).ok().and_then(|file| file.into_identities().ok());
-        let identities = identities.ok_or_else(|| {
-            Error::Invalid(
-                "the identity file must have lines with AGE-SECRET-KEY-1, as age-keygen writes them".to_owned(),
-            )
-        })?;
-        let (objects, directory) = match parse(url)? {
-            Place::Directory(path) => {
-                let directory = Some(path.clone());
-                let opening = spawn_blocking(move || open_directory(&path, may_create));
-                (tracker.run(ask(url, timeout, "open", async { opening.await? })).await?, directory)
+        let StoreOptions { settings, timeout, identities, jobs, tracker } = options;
+        let timeout = timeout.min(TIMEOUT_MAX);
+        let identities = keys::identities(&identities)?;
+        let address = parse(url)?;
+        let url = shown(url.as_bytes());
+
+        let place = match address {
+            Address::Directory(path) => {
+                let tracker_of_thread = tracker.clone();
+                let opening = move || open_directory(&path, may_create, &tracker_of_thread);
+                tracker.run(async { Ok(on_disk(&format!("open {url}"), timeout, opening).await?) }).await?
             }
-            Place::Cloud(url, variables) => (open_cloud(&url, variables, settings)?, None),
+            Address::Cloud(vendor, url) => {
+                let cloud = Cloud::new(vendor, url, settings, timeout)?;
+                let objects = cloud.open(false)?;
+                Place { cloud: Some(cloud), ..Place::of(objects) }
+            }
         };
-        Ok(Self { objects, directory, url: url.into(), timeout, identities: identities.into(), tracker })
+        Ok(Self { place: Arc::new(place), url: url.into(), timeout, identities, jobs: jobs.get(), tracker })
     }
 
-    /// Makes a request. The verb says in an error what could not be done.
-    async fn ask<T, E: std::error::Error>(
-        &self,
-        verb: &str,
-        request: impl Future<Output = std::result::Result<T, E>>,
-    ) -> Result<T> {
-        ask(&self.url, self.timeout, verb, request).await
-    }
-
-    /// The objects in a folder, by their names.
-    async fn objects_in(&self, folder: &str) -> Result<BTreeMap<String, ObjectMeta>> {
-        let (mut listing, mut objects) = (self.objects.list(Some(&folder.into())), BTreeMap::new());
-        while let Some(object) = self.ask("list", listing.try_next()).await? {
-            let name = object.location.as_ref().split_once('/').map_or("", |(_, name)| name);
-            objects.insert(name.to_owned(), object);
-        }
-        Ok(objects)
-    }
-
-    async fn put(&self, path: &Path, bytes: Vec<u8>) -> Result<()> {
-        self.ask("write to", self.objects.put(path, bytes.into())).await.map(drop)
-    }
-
-    async fn remove(&self, path: &Path) -> Result<()> {
-        self.ask("delete in", if_found(self.objects.delete(path))).await.map(drop)
+    /// Its URL, for messages.
+    pub(super) fn url(&self) -> &str {
+        &self.url
     }
 }
 
@@ -145,13 +177,12 @@ impl fmt::Debug for StoreOptions {
     }
 }
 
-enum Place {
+enum Address {
     Directory(PathBuf),
-    /// With the beginning of the names of its variables.
-    Cloud(Url, &'static str),
+    Cloud(Vendor, Url),
 }
 
-fn parse(text: &str) -> Result<Place> {
+fn parse(text: &str) -> Result<Address> {
     // It does not repeat the URL, which may hold a password.
     let wrong = || {
         let forms = "a directory, file:///PATH, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH";
@@ -159,66 +190,36 @@ fn parse(text: &str) -> Result<Place> {
     };
     // A URL with a slash too few must not become a directory.
     if !text.is_empty() && !text.split('/').next().is_some_and(|first| first.contains(':')) {
-        return Ok(Place::Directory(text.into()));
+        return Ok(Address::Directory(text.into()));
     }
+
     let url = Url::parse(text).ok().filter(|url| url.username().is_empty() && url.password().is_none());
     let url = url.filter(|url| url.query().is_none() && url.port().is_none()).ok_or_else(wrong)?;
     match (url.scheme(), url.has_host()) {
-        ("file", _) => url.to_file_path().map(Place::Directory).map_err(|()| wrong()),
-        ("s3", true) => Ok(Place::Cloud(url, "AWS_")),
-        ("gs", true) => Ok(Place::Cloud(url, "GOOGLE_")),
-        ("az", true) => Ok(Place::Cloud(url, "AZURE_")),
+        ("file", _) => url.to_file_path().map(Address::Directory).map_err(|()| wrong()),
+        ("s3", true) => Ok(Address::Cloud(Vendor::S3, url)),
+        ("gs", true) => Ok(Address::Cloud(Vendor::Google, url)),
+        ("az", true) => Ok(Address::Cloud(Vendor::Azure, url)),
         _ => Err(wrong()),
     }
 }
 
-fn open_directory(path: &std::path::Path, may_create: bool) -> io::Result<Arc<dyn ObjectStore>> {
-    if may_create && !path.exists() {
-        DirBuilder::new().recursive(true).mode(0o700).create(path)?;
-        std::fs::File::open(path.join(".."))?.sync_all()?;
+fn open_directory(path: &std::path::Path, may_create: bool, tracker: &Tracker) -> std::io::Result<Place> {
+    match missing_mount(path) {
+        Some(missing) if !path.join(MANIFESTS).exists() => {
+            return Err(std::io::Error::other(format!("{missing}; mount it, or choose another directory")));
+        }
+        // The table may be out of date, and a timer has written here before.
+        Some(missing) => tracker.warn(format!("{missing}; these backups are on the disk below it")),
+        None => {}
     }
-    path.read_dir()?;
-    Ok(Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)))
-}
-
-fn open_cloud(url: &Url, variables: &str, settings: BTreeMap<String, String>) -> Result<Arc<dyn ObjectStore>> {
-    let _has_one_already = Arc::unwrap_or_clone(transport::provider()).install_default();
-    let inherited =
-        std::env::vars_os().filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
-    let settings = inherited.filter(|(name, _)| name.starts_with(variables)).chain(settings);
-    let opened = object_store::parse_url_opts(url, settings);
-    let (objects, prefix) = opened.map_err(|error| Error::Invalid(format!("can't open {url}: {}", causes(&error))))?;
-    Ok(Arc::new(PrefixStore::new(objects, prefix)))
-}
-
-async fn ask<T, E: std::error::Error>(
-    url: &str,
-    time: Duration,
-    verb: &str,
-    request: impl Future<Output = std::result::Result<T, E>>,
-) -> Result<T> {
-    let cause = match timeout(time, request).await {
-        Ok(Ok(answer)) => return Ok(answer),
-        Ok(Err(error)) => causes(&error),
-        Err(_) => format!("no answer within {}", humantime::format_duration(time)),
-    };
-    Err(Error::Store(format!("can't {verb} {url}: {cause}")))
-}
-
-/// An error with its deepest cause, such as a refused connection, in one line.
-fn causes(error: &dyn std::error::Error) -> String {
-    let (mut text, deepest) = (error.to_string(), std::iter::successors(error.source(), |cause| cause.source()).last());
-    if let Some(cause) = deepest.map(ToString::to_string).filter(|cause| !text.contains(cause)) {
-        text = format!("{text}: {cause}");
+    if may_create {
+        Directory::create(path)?;
     }
-    shown(text.replace('\n', " ").as_bytes())
-}
 
-async fn if_found<T>(request: impl Future<Output = object_store::Result<T>>) -> object_store::Result<Option<T>> {
-    match request.await {
-        Err(object_store::Error::NotFound { .. }) => Ok(None),
-        other => other.map(Some),
-    }
+    let directory = Directory::open(path)?;
+    let objects = LocalFileSystem::new_with_prefix(&directory.path)?.with_fsync(true);
+    Ok(Place { directory: Some(Arc::new(directory)), ..Place::of(Arc::new(objects)) })
 }
 
 fn path(folder: &str, name: &str) -> Path {

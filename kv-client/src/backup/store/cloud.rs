@@ -1,0 +1,221 @@
+//! Opens an object store with the settings from its variables.
+//!
+//! `object_store` panics when it signs a request whose URL or headers are malformed, and some of its errors repeat a
+//! setting. So the settings are checked here first. No error of this file shows a value.
+
+use std::{collections::BTreeMap, ffi::OsString, os::unix::ffi::OsStrExt, sync::Arc, time::Duration};
+
+use kv_client::{text, transport};
+use object_store::{
+    BackoffConfig, ObjectStore, RetryConfig,
+    aws::{AmazonS3Builder, AmazonS3ConfigKey},
+    azure::{AzureConfigKey, MicrosoftAzureBuilder},
+    gcp::{GoogleCloudStorageBuilder, GoogleConfigKey},
+    path::Path,
+    prefix::PrefixStore,
+};
+use reqwest::Url;
+
+use crate::backup::error::{Error, Result};
+
+/// The longest pause between two attempts at a request.
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Vendor {
+    S3,
+    Google,
+    Azure,
+}
+
+/// All that it takes to open an object store.
+pub(super) struct Cloud {
+    pub(super) vendor: Vendor,
+    url: Url,
+    /// By their names in lower case. A later one wins.
+    settings: Vec<(String, String)>,
+    timeout: Duration,
+}
+
+impl Cloud {
+    /// Reads the variables of the environment, and then the given settings.
+    pub(super) fn new(vendor: Vendor, url: Url, given: BTreeMap<String, String>, timeout: Duration) -> Result<Self> {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+        if !url.host_str().unwrap_or_default().bytes().all(is_plain) {
+            return Err(Error::Invalid("the name of a bucket has only letters, digits, '.', '-' and '_'".to_owned()));
+        }
+
+        // `object_store` would cut each request at 30 s.
+        let mut settings = vec![("timeout".to_owned(), humantime::format_duration(timeout).to_string())];
+        if vendor == Vendor::S3 {
+            // Every S3 deletes single objects, and only most of them many at once.
+            settings.push(("disable_bulk_delete".to_owned(), "true".to_owned()));
+        }
+
+        let inherited = std::env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+        let inherited = inherited.filter(|(name, _)| name.starts_with(vendor.variables()));
+        for (name, value) in inherited.chain(given.into_iter().map(|(name, value)| (name, OsString::from(value)))) {
+            let checked = vendor.check(&name.to_ascii_lowercase(), &value);
+            settings.extend(checked.map_err(|cause| Error::Invalid(format!("{name} {cause}")))?);
+        }
+
+        let cloud = Self { vendor, url, settings, timeout };
+        cloud.check_plain_http()?;
+        Ok(cloud)
+    }
+
+    /// The longest pause between two attempts.
+    pub(super) fn backoff(timeout: Duration) -> Duration {
+        BACKOFF_MAX.min(timeout / 30)
+    }
+
+    /// Opens the store. With `sends_checksums` each upload to S3 carries its SHA-256, as Object Lock demands.
+    pub(super) fn open(&self, sends_checksums: bool) -> Result<Arc<dyn ObjectStore>> {
+        let _has_one_already = Arc::unwrap_or_clone(transport::provider()).install_default();
+        let max_backoff = Self::backoff(self.timeout);
+        let init_backoff = max_backoff.min(Duration::from_millis(100));
+        let retry = RetryConfig {
+            backoff: BackoffConfig { init_backoff, max_backoff, base: 3.0 },
+            max_retries: usize::MAX,
+            retry_timeout: self.timeout,
+        };
+
+        let checksum = sends_checksums.then_some(("checksum_algorithm", "sha256"));
+        let settings = self.settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).chain(checksum);
+        // The three builders have the same methods, but share no trait.
+        macro_rules! build {
+            ($builder:ty) => {{
+                let mut builder = <$builder>::new().with_url(self.url.as_str()).with_retry(retry);
+                for (name, value) in settings {
+                    builder = builder.with_config(name.parse().expect("only known settings are kept"), value);
+                }
+                builder.build().map(|store| Box::new(store) as Box<dyn ObjectStore>)
+            }};
+        }
+        let built = match self.vendor {
+            Vendor::S3 => build!(AmazonS3Builder),
+            Vendor::Google => build!(GoogleCloudStorageBuilder),
+            Vendor::Azure => build!(MicrosoftAzureBuilder),
+        };
+
+        let wrong = |error: &dyn std::error::Error| {
+            Error::Invalid(format!("can't open {}: {}", self.url, text::shown(error.to_string().as_bytes())))
+        };
+        let prefix = Path::from_url_path(self.url.path()).map_err(|error| wrong(&error))?;
+        Ok(Arc::new(PrefixStore::new(built.map_err(|error| wrong(&error))?, prefix)))
+    }
+
+    /// `object_store` would say only "builder error".
+    fn check_plain_http(&self) -> Result<()> {
+        let allows_http =
+            self.settings.iter().any(|(name, _)| name.ends_with("allow_http") || name.ends_with("use_emulator"));
+        let is_store = |name: &str| ["aws_endpoint", "aws_endpoint_url", "azure_storage_endpoint"].contains(&name);
+        let plain =
+            self.settings.iter().rfind(|(name, _)| is_store(name)).filter(|(_, url)| url.starts_with("http://"));
+        match plain {
+            Some((name, _)) if !allows_http => Err(Error::Invalid(format!(
+                "{} has no TLS; use https://, or set {}ALLOW_HTTP=true",
+                name.to_ascii_uppercase(),
+                self.vendor.variables()
+            ))),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Vendor {
+    /// The beginning of the names of its variables.
+    fn variables(self) -> &'static str {
+        match self {
+            Self::S3 => "AWS_",
+            Self::Google => "GOOGLE_",
+            Self::Azure => "AZURE_",
+        }
+    }
+
+    /// The setting that a variable makes, if any. An error goes on from the variable's name.
+    fn check(self, name: &str, value: &OsString) -> std::result::Result<Option<(String, String)>, String> {
+        let is_known = match self {
+            Self::S3 => name.parse::<AmazonS3ConfigKey>().is_ok(),
+            Self::Google => name.parse::<GoogleConfigKey>().is_ok(),
+            Self::Azure => name.parse::<AzureConfigKey>().is_ok(),
+        };
+        if !is_known {
+            return Ok(None);
+        }
+
+        // A secret that was made from a file has that file's line end, and perhaps its byte-order mark.
+        let value = str::from_utf8(value.as_bytes()).map_err(|_| "is no UTF-8; set it anew".to_owned())?;
+        let value = value.trim_start_matches('\u{feff}').trim();
+        let is = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
+        match () {
+            () if value.is_empty() => return Ok(None),
+            () if is(&["service_account", "service_account_path"]) => {
+                return Ok(Some(("service_account_key".to_owned(), google_key(&read_text(value)?)?)));
+            }
+            () if is(&["service_account_key"]) => _ = google_key(value)?,
+            () if is(&["application_credentials", "_file"]) => check_path(value)?,
+            () if is(&["endpoint", "_url", "_url_s3", "_url_sts", "_full_uri", "authority_host"]) => {
+                if !is(&["proxy_url"]) {
+                    check_url(value)?;
+                }
+            }
+            () if is(&["region", "account_name"]) => {
+                check_characters(value, |byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))?
+            }
+            () if is(&["ca_certificate"]) => {}
+            () if is(&["key_id", "token"]) => check_characters(value, |byte| byte.is_ascii_graphic())?,
+            () => check_characters(value, |byte| !byte.is_ascii_control())?,
+        }
+        Ok(Some((name.to_owned(), value.to_owned())))
+    }
+}
+
+type Checked<T = ()> = std::result::Result<T, String>;
+
+fn check_characters(value: &str, is_allowed: impl Fn(u8) -> bool) -> Checked {
+    match value.bytes().position(|byte| !is_allowed(byte)) {
+        Some(at) => Err(format!("has a character at byte {} that does not belong there; set it anew", at + 1)),
+        None => Ok(()),
+    }
+}
+
+fn check_url(value: &str) -> Checked {
+    let has_scheme = ["http://", "https://"].iter().any(|scheme| value.to_ascii_lowercase().starts_with(scheme));
+    if !has_scheme {
+        return Err("must begin with https:// or http://, without quotes".to_owned());
+    }
+    // The request is built with the first parser, and signed with the second.
+    if value.parse::<tonic::transport::Uri>().is_err() || Url::parse(value).is_err() {
+        return Err("is no URL; write it as https://HOST:PORT".to_owned());
+    }
+    Ok(())
+}
+
+const NO_PATH: &str = "must be the path of a file, and not its content";
+
+/// The library reads such a file by itself, and only when it needs it.
+fn check_path(value: &str) -> Checked {
+    let is_like_a_path = value.starts_with(['/', '.']) && !value.contains(char::is_control);
+    if is_like_a_path || std::path::Path::new(value).exists() {
+        Ok(())
+    } else {
+        Err(format!("names no file; it {NO_PATH}"))
+    }
+}
+
+fn read_text(path: &str) -> Checked<String> {
+    if path.contains("private_key") && path.contains('{') {
+        return Err(format!("{NO_PATH}; the key itself belongs in GOOGLE_SERVICE_ACCOUNT_KEY"));
+    }
+    let bytes =
+        std::fs::read(path).map_err(|error| format!("names a file that can't be read: {error}; it {NO_PATH}"))?;
+    text::decode(&bytes).map_err(|error| format!("names a file that is no text: {error}"))
+}
+
+fn google_key(text: &str) -> Checked<String> {
+    match serde_json::from_str::<serde_json::Value>(text) {
+        Ok(key) if key["private_key"].is_string() => Ok(text.to_owned()),
+        _ => Err("gives no key of a service account; that is a JSON object with a \"private_key\"".to_owned()),
+    }
+}

@@ -1,0 +1,157 @@
+//! Turns the errors of a store into one sentence with advice.
+//!
+//! `object_store` has no type for most answers. Its text has the status and the body, in which S3, Azure and Google's XML
+//! API all have a `<Code>` and a `<Message>`.
+
+use std::{error::Error as StdError, io, time::Duration};
+
+use kv_client::text::shown;
+use object_store::client::{HttpError, HttpErrorKind};
+
+use crate::backup::error::Error;
+
+/// The rest of a longer message of a store is not shown.
+const MESSAGE_CHARS_MAX: usize = 300;
+/// The number of `EIO` on every Unix. `std` has no kind for it.
+const DISK_ERROR: i32 = 5;
+
+/// A request that has failed.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(super) cause: Cause,
+    pub(super) text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cause {
+    /// No answer came in time, or only that the store is busy.
+    Unavailable,
+    /// The connection failed.
+    Broken,
+    Full,
+    /// The object is in a storage class from which it can't be read.
+    Archived,
+    /// The disk of a directory can't read or write the file.
+    Disk,
+    /// The store has answered 400.
+    BadRequest,
+    /// Any other refusal.
+    Refused,
+}
+
+impl Failure {
+    /// The failure to do something, such as "write to s3://backups".
+    pub(super) fn new(doing: &str, error: &(dyn StdError + 'static), timeout: Duration) -> Self {
+        let chain = || std::iter::successors(Some(error), |error| (*error).source());
+        let mut text = error.to_string();
+        let deepest = chain().last().map(ToString::to_string).unwrap_or_default();
+        if !text.contains(&deepest) {
+            text = format!("{text}: {deepest}");
+        }
+
+        let (cause, what, advice) = if let Some(answer) = Answer::in_text(&text) {
+            let (cause, advice) = answer.advice();
+            (cause, answer.to_string(), advice)
+        } else if let Some(error) = chain().find_map(|error| error.downcast_ref::<HttpError>()) {
+            if error.kind() == HttpErrorKind::Timeout {
+                return Self::silent(doing, timeout);
+            }
+            (Cause::Broken, deepest, "check the endpoint, the network, and that this machine has credentials")
+        } else if let Some(error) = chain().filter_map(|error| error.downcast_ref::<io::Error>()).last() {
+            let (cause, advice) = advice_on_file(error);
+            (cause, text, advice)
+        } else if text.contains("redirect without LOCATION") {
+            (Cause::Refused, "the bucket is in another region".to_owned(), REGION)
+        } else {
+            (Cause::Refused, text, "")
+        };
+
+        let what = shown(what.replace(['\r', '\n'], " ").as_bytes());
+        let separator = if advice.is_empty() { "" } else { "; " };
+        Self { cause, text: format!("can't {doing}: {what}{separator}{advice}") }
+    }
+
+    pub(super) fn silent(doing: &str, timeout: Duration) -> Self {
+        let time = humantime::format_duration(timeout);
+        let text = format!("can't {doing}: no answer within {time}; if the link is slow, raise --store-timeout");
+        Self { cause: Cause::Unavailable, text }
+    }
+
+    /// Whether the store has answered, and would answer the same again.
+    pub(super) fn is_refusal(&self) -> bool {
+        !matches!(self.cause, Cause::Unavailable | Cause::Broken)
+    }
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        Self::Store(failure.text)
+    }
+}
+
+const FULL: &str = "free space there, for example with `kv backup prune`";
+const REGION: &str = "set AWS_REGION to the bucket's region";
+
+fn advice_on_file(error: &io::Error) -> (Cause, &'static str) {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (Cause::Full, FULL),
+        io::ErrorKind::PermissionDenied => {
+            (Cause::Refused, "run the command as the directory's owner, or give this user all of it with `chown -R`")
+        }
+        _ if error.raw_os_error() == Some(DISK_ERROR) => (Cause::Disk, "check that disk"),
+        _ => (Cause::Refused, ""),
+    }
+}
+
+/// The answer of an object store.
+struct Answer<'a> {
+    /// Such as "403 Forbidden". S3 also reports some errors with 200.
+    status: &'a str,
+    code: &'a str,
+    message: &'a str,
+}
+
+impl<'a> Answer<'a> {
+    fn in_text(text: &'a str) -> Option<Self> {
+        let between = |before: &str, after: &str| Some(text.split_once(before)?.1.split_once(after)?.0);
+        let status = between("non-2xx status code: ", ":");
+        let code = between("<Code>", "</Code>");
+        status.or(code)?;
+
+        let message = between("<Message>", "</Message>").unwrap_or_default();
+        let message = message.lines().next().unwrap_or_default().trim_end_matches('.');
+        Some(Self { status: status.unwrap_or("an error"), code: code.unwrap_or_default(), message })
+    }
+
+    fn advice(&self) -> (Cause, &'static str) {
+        let status = self.status.split(' ').next().and_then(|number| number.parse().ok()).unwrap_or(500);
+        match (self.code, status) {
+            ("InvalidObjectState" | "BlobArchived", _) => {
+                (Cause::Archived, "fetch it back from the archive, and keep lifecycle rules away from this path")
+            }
+            (code, _) if code.contains("QuotaExceeded") || code.contains("StorageFull") => (Cause::Full, FULL),
+            (_, 507) => (Cause::Full, FULL),
+            ("NoSuchBucket" | "ContainerNotFound", _) => (Cause::Refused, "create the bucket, or correct the URL"),
+            ("AuthorizationHeaderMalformed" | "PermanentRedirect", _) => (Cause::Refused, REGION),
+            ("RequestTimeTooSkewed", _) => (Cause::Refused, "set the clock of this machine"),
+            ("InvalidAccessKeyId" | "SignatureDoesNotMatch" | "AuthenticationFailed", _)
+            | ("InvalidToken" | "ExpiredToken", _)
+            | (_, 401) => (Cause::Refused, "check the variables with the credentials"),
+            (_, 403) => (Cause::Refused, "check the credentials, and let them list, read, write and delete there"),
+            (_, 408 | 429 | 500 | 502..) => (Cause::Unavailable, "try again later, or raise --store-timeout"),
+            (_, 400) => (Cause::BadRequest, "check the URL and the store's variables"),
+            _ => (Cause::Refused, "check the URL and the store's variables"),
+        }
+    }
+}
+
+impl std::fmt::Display for Answer<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "it answers {}", self.status)?;
+        match (self.code, self.message) {
+            ("", _) => Ok(()),
+            (code, "") => write!(f, " ({code:.MESSAGE_CHARS_MAX$})"),
+            (code, message) => write!(f, " ({code:.MESSAGE_CHARS_MAX$}: {message:.MESSAGE_CHARS_MAX$})"),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The requests to a store. Each has the store's timeout, within which it is tried again and again.
+//!
+//! `object_store` repeats a request after most failures. It gives up on a delete whose connection is reset, and on an answer
+//! that breaks off. Those are repeated here.
+
+use std::{
+    collections::BTreeMap,
+    error::Error as StdError,
+    io,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutResult, path::Path};
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{
+    Store,
+    cloud::{Cloud, Vendor},
+    directory::Directory,
+    failure::{Cause, Failure},
+    path,
+};
+
+/// The last attempt within the timeout gets this much longer, so that its answer is the one that is reported.
+const LAST_ANSWER: Duration = Duration::from_secs(1);
+
+pub(super) type Asked<T> = Result<T, Failure>;
+
+impl Store {
+    pub(super) fn objects(&self) -> &Arc<dyn ObjectStore> {
+        self.place.with_checksums.get().unwrap_or(&self.place.objects)
+    }
+
+    /// Whether a request has found the store full since the last call.
+    pub(crate) fn take_was_full(&self) -> bool {
+        self.place.was_full.swap(false, Ordering::Relaxed)
+    }
+
+    /// Waits for work that makes up to so many requests in turn. The verb says in an error what could not be done.
+    pub(super) async fn wait_for<T, E: StdError + 'static>(
+        &self,
+        verb: &str,
+        requests: u32,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Asked<T> {
+        let time = requests * (self.timeout + Cloud::backoff(self.timeout) + LAST_ANSWER);
+        let failure = match timeout(time, work).await {
+            Ok(Ok(answer)) => return Ok(answer),
+            Ok(Err(error)) => Failure::new(&format!("{verb} {}", self.url), &error, self.timeout),
+            Err(_) => Failure::silent(&format!("{verb} {}", self.url), self.timeout),
+        };
+        self.place.was_full.fetch_or(failure.cause == Cause::Full, Ordering::Relaxed);
+        Err(failure)
+    }
+
+    /// Makes a request that does the same however often it is made.
+    pub(super) async fn ask<T, F: Future<Output = object_store::Result<T>>>(
+        &self,
+        verb: &str,
+        request: impl Fn() -> F,
+    ) -> Asked<T> {
+        self.until_unbroken(|| self.wait_for(verb, 1, request())).await
+    }
+
+    async fn until_unbroken<T, F: Future<Output = Asked<T>>>(&self, attempt: impl Fn() -> F) -> Asked<T> {
+        let end = Instant::now() + self.timeout;
+        loop {
+            match attempt().await {
+                Err(failure) if failure.cause == Cause::Broken && Instant::now() < end => {}
+                ended => return ended,
+            }
+            sleep(Cloud::backoff(self.timeout).mul_f64(fastrand::f64())).await;
+        }
+    }
+
+    /// The objects in a folder, by their names.
+    pub(super) async fn objects_in(&self, folder: &str) -> Asked<BTreeMap<String, ObjectMeta>> {
+        let list = || async {
+            let mut listing = self.objects().list(Some(&folder.into()));
+            let mut objects = BTreeMap::new();
+            while let Some(object) = self.wait_for("list", 1, listing.try_next()).await? {
+                let name = object.location.as_ref().split_once('/').map_or("", |(_, name)| name);
+                objects.insert(name.to_owned(), object);
+            }
+            Ok(objects)
+        };
+        self.until_unbroken(list).await
+    }
+
+    /// `None` if the object is absent.
+    pub(super) async fn head(&self, object: &Path) -> Asked<Option<ObjectMeta>> {
+        self.ask("read", || if_found(self.objects().head(object))).await
+    }
+
+    pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> Asked<PutResult> {
+        let (object, bytes) = (path(folder, name), bytes.into());
+        self.in_directory("write to", move |directory| directory.make_folder(folder)).await?;
+
+        let written = match self.ask("write to", || self.objects().put(&object, bytes.clone().into())).await {
+            Err(failure) if failure.cause == Cause::BadRequest => {
+                self.put_with_checksum(&object, bytes).await.ok_or(failure)
+            }
+            written => written,
+        }?;
+        self.give_to_owner(&object).await?;
+        Ok(written)
+    }
+
+    /// A bucket with Object Lock answers 400 to an upload without a checksum. Some other stores refuse one that has it. So
+    /// the first write finds out which kind this is.
+    async fn put_with_checksum(&self, object: &Path, bytes: Bytes) -> Option<PutResult> {
+        let checked = self.place.cloud.as_ref().filter(|cloud| cloud.vendor == Vendor::S3)?.open(true).ok()?;
+        let written = self.ask("write to", || checked.put(object, bytes.clone().into())).await.ok()?;
+        self.place.with_checksums.get_or_init(|| checked);
+        Some(written)
+    }
+
+    pub(super) async fn give_to_owner(&self, object: &Path) -> Asked<()> {
+        let inner = object.to_string();
+        self.in_directory("write to", move |directory| directory.give_to_owner(&inner)).await.map(drop)
+    }
+
+    pub(super) async fn delete(&self, object: &Path) -> Asked<()> {
+        self.ask("delete in", || if_found(self.objects().delete(object))).await.map(drop)
+    }
+
+    /// Works on the store's directory. `None` in an object store.
+    pub(super) async fn in_directory<T: Send + 'static>(
+        &self,
+        verb: &str,
+        work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
+    ) -> Asked<Option<T>> {
+        let Some(directory) = self.place.directory.clone() else { return Ok(None) };
+        let working = spawn_blocking(move || work(&directory));
+        self.wait_for(verb, 1, async { working.await? }).await.map(Some)
+    }
+}
+
+/// Does work that may wait for a disk, before there is a store.
+pub(super) async fn on_disk<T: Send + 'static>(
+    doing: &str,
+    time: Duration,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Asked<T> {
+    match timeout(time, async { spawn_blocking(work).await? }).await {
+        Ok(worked) => worked.map_err(|error| Failure::new(doing, &error, time)),
+        Err(_) => Err(Failure::silent(doing, time)),
+    }
+}
+
+pub(super) async fn if_found<T>(
+    request: impl Future<Output = object_store::Result<T>>,
+) -> object_store::Result<Option<T>> {
+    match request.await {
+        Err(object_store::Error::NotFound { .. }) => Ok(None),
+        other => other.map(Some),
+    }
+}
