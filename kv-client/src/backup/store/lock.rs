@@ -1,58 +1,95 @@
-//! Lets one backup at a time write to a store, so that none removes files that another needs.
+//! Lets one backup or prune at a time change a store, so that none removes files that another needs.
 //!
-//! A backup writes its own marker, and then looks for others. Of two that begin at once, at least one sees the other.
-//! Only the store's clock counts. A marker that is not renewed for a minute is removed, and its backup fails if it
-//! wakes up again.
+//! A holder writes its own marker, and then looks for others. Of two that begin at once, at least one sees the other.
+//! Only the store's clock counts. A marker that is not renewed for a minute is stale, and the next holder removes it.
+//!
+//! A holder whose marker may have gone stale, by an outage of the store or a suspend of its machine, takes the lock anew.
+//! That begins a new [`Term`]. Another holder may have come and gone in between, so nothing that was listed in an earlier
+//! term is trusted. An upload needs no lock: its name is new, and the backup looks for it again before its manifest counts.
 
 use std::{
     collections::BTreeMap,
     sync::Mutex,
-    time::{Duration, SystemTime},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use kv_client::admin::backup_calls::lock;
-use object_store::{ObjectMeta, ObjectStoreExt, path::Path};
-use tokio::time::{Instant, sleep, timeout_at};
+use object_store::{ObjectMeta, path::Path};
+use tokio::time::{Instant, sleep};
 
-use super::{Store, if_found, is_hex, path};
+use super::{Store, failure::Cause, is_hex, path};
 use crate::backup::error::{Error, Result};
 
-pub(super) const FOLDER: &str = "running";
+pub(super) const RUNNING: &str = "running";
 const RENEW_EVERY: Duration = Duration::from_secs(10);
-pub(super) const STALE_SECONDS: i64 = 60;
-/// The work ends so long after the last good renewal began. A write that hangs could otherwise bring back a marker that
-/// another backup has removed, and both would go on.
+pub(super) const STALE: Duration = Duration::from_secs(60);
+/// A term ends so long after its last good renewal began, well before others take the marker for stale.
 const VALID_FOR: Duration = Duration::from_secs(45);
 /// Two backups may see each other, so each tries so many times, after random pauses.
 const ATTEMPTS: usize = 3;
+/// The content of a marker that its holder was not allowed to delete. All other markers are empty.
+const RELEASED: &str = "released";
 
-/// The marker of one backup.
+/// A time during which the lock was held without a break.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Term(u64);
+
+/// The marker of one backup or prune.
 pub(crate) struct Lock<'a> {
     store: &'a Store,
     name: String,
     path: Path,
-    /// When the last good write of the marker began. Unlike timers, the wall clock counts a suspend of the machine.
-    written: Mutex<Option<SystemTime>>,
+    /// Whether it does without a marker in a store that is too full for one. No other can begin there either.
+    frees_space: bool,
+    /// One renewal runs at a time.
+    renewing: tokio::sync::Mutex<()>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    term: Term,
+    /// When the last good renewal began.
+    renewed: Option<Moment>,
+    /// Whether the store may have the marker.
+    is_written: bool,
+    /// Whether this term does without a marker.
+    is_unmarked: bool,
+}
+
+/// A moment on two clocks. The wall clock counts a suspend of the machine, and the steady one is never set back.
+#[derive(Clone, Copy)]
+struct Moment(Instant, SystemTime);
+
+impl Moment {
+    fn now() -> Self {
+        Self(Instant::now(), SystemTime::now())
+    }
+
+    fn is_recent(self) -> bool {
+        self.0.elapsed().max(self.1.elapsed().unwrap_or_default()) <= VALID_FOR
+    }
 }
 
 impl<'a> Lock<'a> {
     pub(crate) fn new(store: &'a Store) -> Self {
         let name = format!("{:016x}", fastrand::u64(..));
-        Self { store, path: path(FOLDER, &name), name, written: Mutex::default() }
+        let path = path(RUNNING, &name);
+        Self { store, name, path, frees_space: false, renewing: Default::default(), state: Mutex::default() }
     }
 
-    /// Does the work while no other backup does. The caller must [`release`](Self::release) the lock in any case.
+    /// A lock for work that only deletes.
+    pub(super) fn to_free_space(store: &'a Store) -> Self {
+        Self { frees_space: true, ..Self::new(store) }
+    }
+
+    /// Takes the lock, and renews it during the work. The caller must [`release`](Self::release) it in any case.
     pub(crate) async fn hold<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
-        let mut renewed = Instant::now();
-        timeout_at(renewed + VALID_FOR, self.acquire()).await.map_err(|_| self.expired())??;
+        self.renew().await?;
         let renewals = async {
             loop {
-                let renewal = async {
-                    sleep(RENEW_EVERY).await;
-                    let began = Instant::now();
-                    self.renew().await.map(|()| began)
-                };
-                renewed = timeout_at(renewed + VALID_FOR, renewal).await.map_err(|_| self.expired())??;
+                sleep(RENEW_EVERY).await;
+                self.renew().await?;
             }
         };
         tokio::select! {
@@ -62,72 +99,120 @@ impl<'a> Lock<'a> {
         }
     }
 
-    async fn acquire(&self) -> Result<()> {
-        for _ in 0..ATTEMPTS {
-            self.write().await?;
-            let mut others = self.store.objects_in(FOLDER).await?;
-            let now = self.take_own(&mut others)?.last_modified;
-            others.retain(|name, _| is_hex(name, 16));
-            if others.values().all(|other| (now - other.last_modified).num_seconds() >= STALE_SECONDS) {
-                for other in others.values() {
-                    self.store.remove(&other.location).await?;
-                }
-                return Ok(());
+    /// Keeps the lock for another minute, or takes it anew. Returns the term that it is in then.
+    pub(crate) async fn renew(&self) -> Result<Term> {
+        let _alone = self.renewing.lock().await;
+        let began = Moment::now();
+        let (term, is_unmarked) = {
+            let state = lock(&self.state);
+            (state.term, state.is_unmarked)
+        };
+
+        if self.is_in(term) && !is_unmarked && self.store.head(&self.path).await?.is_some() {
+            self.store.put(RUNNING, &self.name, "").await?;
+            // A late write may have brought back a marker that another holder had removed.
+            if self.is_in(term) {
+                lock(&self.state).renewed = Some(began);
+                return Ok(term);
             }
-            self.release().await?;
-            sleep(Duration::from_millis(fastrand::u64(..300))).await;
         }
+        self.acquire().await
+    }
+
+    /// Whether this term still lasts.
+    pub(super) fn is_in(&self, term: Term) -> bool {
+        let state = lock(&self.state);
+        state.term == term && state.renewed.is_some_and(Moment::is_recent)
+    }
+
+    async fn acquire(&self) -> Result<Term> {
         let url = &self.store.url;
-        Err(Error::Store(format!(
-            "another backup is writing to {url}; wait for its end, or for a minute if it was killed"
-        )))
+        let mut refusal = String::new();
+        for _ in 0..ATTEMPTS {
+            let began = Moment::now();
+            let is_marked = self.write_marker().await?;
+            let mut others = self.store.objects_in(RUNNING).await?;
+            let now = now_of(others.remove(&self.name).as_ref());
+            others.retain(|name, _| is_hex(name, 16));
+
+            if others.values().any(|other| other.size == 0 && age(other, now) < STALE) {
+                refusal =
+                    format!("another backup is writing to {url}; wait for its end, or for a minute if it was killed");
+                lock(&self.state).renewed = None;
+                self.release().await;
+                sleep(Duration::from_millis(fastrand::u64(..300))).await;
+            } else if began.is_recent() {
+                self.remove_stale(others).await?;
+                return Ok(self.begin_term(began, is_marked));
+            } else {
+                refusal = format!("{url} is too slow to keep a lock: a write and a listing take over {VALID_FOR:?}");
+            }
+        }
+        Err(Error::Store(refusal))
     }
 
-    /// Checks that the lock is still held, and keeps it for another minute.
-    pub(crate) async fn renew(&self) -> Result<()> {
-        self.store.ask("read", if_found(self.store.objects.head(&self.path))).await?.ok_or_else(|| self.lost())?;
-        self.write().await
+    /// Returns false if the lock does without it.
+    async fn write_marker(&self) -> Result<bool> {
+        let was_written = std::mem::replace(&mut lock(&self.state).is_written, true);
+        let Err(failure) = self.store.put(RUNNING, &self.name, "").await else { return Ok(true) };
+        if failure.is_refusal() {
+            lock(&self.state).is_written = was_written;
+        }
+        if self.frees_space && failure.cause == Cause::Full { Ok(false) } else { Err(failure.into()) }
     }
 
-    async fn write(&self) -> Result<()> {
-        let began = SystemTime::now();
-        self.store.put(&self.path, Vec::new()).await?;
-        // After a suspend this write may have brought back a marker that another backup had removed.
-        self.check_age()?;
-        *lock(&self.written) = Some(began);
+    async fn remove_stale(&self, markers: BTreeMap<String, ObjectMeta>) -> Result<()> {
+        for marker in markers.values() {
+            match self.store.delete(&marker.location).await {
+                // The holder of a stale marker trusts it no more, so it may stay.
+                Err(failure) if failure.is_refusal() => break,
+                deleted => deleted?,
+            }
+        }
         Ok(())
     }
 
-    pub(super) fn check_age(&self) -> Result<()> {
-        let age = lock(&self.written).and_then(|written| written.elapsed().ok());
-        if age > Some(VALID_FOR) { Err(self.expired()) } else { Ok(()) }
+    fn begin_term(&self, began: Moment, is_marked: bool) -> Term {
+        let mut state = lock(&self.state);
+        // A store that is still too full for a marker has had no other holder.
+        let goes_on = state.is_unmarked && !is_marked && state.renewed.is_some_and(Moment::is_recent);
+        state.term.0 += u64::from(!goes_on);
+        state.renewed = Some(began);
+        state.is_unmarked = !is_marked;
+        state.term
     }
 
-    /// Takes this lock's marker out of a listing of its folder.
-    pub(super) fn take_own(&self, markers: &mut BTreeMap<String, ObjectMeta>) -> Result<ObjectMeta> {
-        markers.remove(&self.name).ok_or_else(|| self.lost())
+    /// The store's time, as a listing of the markers shows it. It is up to one renewal behind.
+    pub(super) fn now(&self, markers: &BTreeMap<String, ObjectMeta>) -> SystemTime {
+        now_of(markers.get(&self.name))
     }
 
-    /// Removes an object, unless another backup may have taken over while this machine slept.
-    pub(super) async fn remove(&self, object: &Path) -> Result<()> {
-        self.check_age()?;
-        self.store.remove(object).await
+    /// Frees the lock. If the store fails, the lock frees itself within a minute.
+    pub(crate) async fn release(&self) {
+        if !std::mem::take(&mut lock(&self.state).is_written) {
+            return;
+        }
+        if let Err(failure) = self.store.delete(&self.path).await
+            && failure.is_refusal()
+        {
+            let consequence = "so no old backup can be removed there, and the store will fill";
+            self.store.tracker.warn(format!("{}\n    Nothing can be deleted, {consequence}.", failure.text));
+            let _or_stale_soon = self.store.put(RUNNING, &self.name, RELEASED).await;
+        }
     }
+}
 
-    pub(crate) async fn release(&self) -> Result<()> {
-        self.store.remove(&self.path).await
-    }
+/// The store's time by a marker that was just written; without one, the time of this machine.
+fn now_of(marker: Option<&ObjectMeta>) -> SystemTime {
+    marker.map_or_else(SystemTime::now, written_at)
+}
 
-    fn expired(&self) -> Error {
-        Error::Store(format!(
-            "{} was too slow to keep the lock {}, or this machine has slept; run the command again",
-            self.store.url, self.path
-        ))
-    }
+fn written_at(object: &ObjectMeta) -> SystemTime {
+    UNIX_EPOCH + Duration::from_millis(object.last_modified.timestamp_millis().try_into().unwrap_or(0))
+}
 
-    fn lost(&self) -> Error {
-        Error::Store(format!("{} no longer has the lock {}: another backup has taken over", self.store.url, self.path))
-    }
+pub(super) fn age(object: &ObjectMeta, now: SystemTime) -> Duration {
+    now.duration_since(written_at(object)).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -139,42 +224,55 @@ mod tests {
         throttle::{ThrottleConfig, ThrottledStore},
     };
 
-    use super::*;
+    use super::{super::Place, *};
 
     fn store_of(objects: Arc<dyn object_store::ObjectStore>) -> Store {
-        let (directory, url, identities, tracker) = Default::default();
-        Store { objects, directory, url, timeout: Duration::from_secs(120), identities, tracker }
+        let (url, identities, tracker) = Default::default();
+        Store { place: Arc::new(Place::of(objects)), url, timeout: 2 * STALE, identities, jobs: 1, tracker }
     }
 
-    /// Works until others would take an unrenewed marker for stale, while each write of the store takes so long.
-    async fn work_with_writes_of(seconds: u64) -> Result<()> {
+    /// Works while each write of the store takes so long, for the first 20 s or for ever. Returns whether its term lasted.
+    async fn work_with_writes_of(seconds: u64, heals: bool) -> Result<bool> {
         let objects = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
         let store = store_of(objects.clone());
+        let holder = Lock::new(&store);
         let work = async {
+            let term = holder.renew().await?;
             objects.config_mut(|config| config.wait_put_per_call = Duration::from_secs(seconds));
-            sleep(Duration::from_secs(STALE_SECONDS as u64)).await;
-            Ok(())
+            sleep(2 * RENEW_EVERY).await;
+            if heals {
+                objects.config_mut(|config| config.wait_put_per_call = Duration::ZERO);
+            }
+
+            sleep(VALID_FOR - RENEW_EVERY).await;
+            let has_lasted = holder.is_in(term);
+            assert_eq!(holder.renew().await? == term, has_lasted);
+            Ok(has_lasted)
         };
-        Lock::new(&store).hold(work).await
+        holder.hold(work).await
     }
 
     #[tokio::test(start_paused = true)]
-    async fn work_ends_before_its_marker_is_stale_if_a_renewal_hangs() {
-        work_with_writes_of(5).await.unwrap();
-        assert!(work_with_writes_of(70).await.is_err());
+    async fn a_term_ends_before_its_marker_is_stale_and_the_work_goes_on_in_a_new_one() {
+        assert!(work_with_writes_of(5, false).await.unwrap());
+        assert!(!work_with_writes_of(100, true).await.unwrap());
+        assert!(work_with_writes_of(70, false).await.unwrap_err().to_string().contains("too slow"));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn after_a_suspend_the_lock_is_not_renewed_and_removes_nothing() {
-        let (store, file) = (store_of(Arc::new(InMemory::new())), path("files", "needed"));
+    async fn after_a_suspend_the_term_is_over_and_another_holder_is_seen() {
+        let store = store_of(Arc::new(InMemory::new()));
         let sleeper = Lock::new(&store);
-        let work = async {
-            store.put(&file, Vec::new()).await?;
-            *lock(&sleeper.written) = Some(SystemTime::now() - Duration::from_secs(STALE_SECONDS as u64));
-            assert!(sleeper.renew().await.is_err());
-            sleeper.remove(&file).await
-        };
-        assert!(sleeper.hold(work).await.unwrap_err().to_string().contains("has slept"));
-        assert_eq!(store.objects_in("files").await.unwrap().len(), 1);
+        let term = sleeper.renew().await.unwrap();
+        lock(&sleeper.state).renewed = Some(Moment(Instant::now(), SystemTime::now() - STALE));
+        assert!(!sleeper.is_in(term));
+
+        store.delete(&sleeper.path).await.unwrap();
+        let other = Lock::new(&store);
+        other.renew().await.unwrap();
+        assert!(sleeper.renew().await.unwrap_err().to_string().contains("another backup is writing"));
+
+        other.release().await;
+        assert_ne!(sleeper.renew().await.unwrap(), term);
     }
 }

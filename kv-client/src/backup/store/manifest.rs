@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeSet,
-    str::FromStr,
     sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -15,16 +14,25 @@ use kv_core::{
     shard_map,
     types::{ClusterId, Digest, LogTime, Position},
 };
-use object_store::{ObjectMeta, ObjectStoreExt};
+use object_store::ObjectStoreExt;
 use serde::{Deserialize, Serialize};
 
-use super::{Store, is_hex, lock::Lock, path, sha256};
+use super::{
+    Store,
+    cloud::Vendor,
+    failure::Cause,
+    files::is_file_name,
+    listing::{ID_DIGITS, Listed, MANIFESTS},
+    lock::Lock,
+    path, sha256,
+};
 use crate::backup::error::{Error, Result};
 
-pub(super) const FOLDER: &str = "backups";
 pub(crate) const FORMAT: u32 = 1;
 /// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
+/// A backup reads at most so many manifests in search of the last one of its cluster.
+const PREDECESSORS_MAX: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
@@ -80,107 +88,80 @@ pub struct Backup {
     /// Whether it takes an identity to read it.
     pub is_encrypted: bool,
     pub(crate) manifest: Arc<Manifest>,
-}
-
-/// The choice of a backup.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum At {
-    /// The newest one.
-    #[default]
-    Newest,
-    /// The newest one of this second or before.
-    Time(SystemTime),
-    /// The one with this id.
-    Id(String),
-}
-
-/// A manifest that is not read yet.
-pub(super) struct Listed {
-    time: SystemTime,
-    id: String,
-    pub(super) object: ObjectMeta,
+    /// Whether its bucket keeps deleted objects. Only the call that took it knows.
+    pub(crate) is_versioned: bool,
 }
 
 impl Store {
-    /// All backups, the oldest first. One whose manifest is damaged or of a later format is an error in its place.
-    ///
-    /// # Errors
-    /// If the store fails.
-    pub async fn list(&self) -> Result<Vec<Result<Backup>>> {
-        let list = async {
-            let mut backups = Vec::new();
-            for listed in self.manifests().await? {
-                backups.push(self.read_manifest(&listed).await?);
-            }
-            Ok(backups)
-        };
-        self.tracker.run(list).await
-    }
-
-    /// One backup. If its manifest is damaged, no other takes its place.
-    ///
-    /// # Errors
-    /// `Invalid` if there is none.
-    pub async fn find(&self, at: &At) -> Result<Backup> {
-        let fits = |listed: &&Listed| match at {
-            At::Newest => true,
-            At::Time(time) => listed.time.duration_since(*time).unwrap_or_default().as_secs() == 0,
-            At::Id(id) => listed.id == *id,
-        };
-        let all = self.tracker.run(self.manifests()).await?;
-        let Some(listed) = all.iter().rfind(fits) else {
-            let what = if all.is_empty() { "no backup" } else { "no such backup; `kv backup list` shows those it has" };
-            return Err(Error::Invalid(format!("{} has {what}", self.url)));
-        };
-        self.tracker.run(self.read_manifest(listed)).await?
-    }
-
-    /// The backup to restore into a cluster. As [`Self::find`], but where several clusters share the store, only its id
-    /// chooses the backup of another one.
-    ///
-    /// # Errors
-    /// `Invalid` if there is none, or the choice is not clear.
-    pub async fn find_for(&self, at: &At, cluster: ClusterId) -> Result<Backup> {
-        let found = self.find(at).await?;
-        if matches!(at, At::Id(_)) || found.cluster == cluster {
-            return Ok(found);
-        }
-        if self.list().await?.iter().all(|other| other.as_ref().is_ok_and(|other| other.cluster == found.cluster)) {
-            return Ok(found);
-        }
-        let advice = "choose one of `kv backup list` with --at ID";
-        Err(Error::Invalid(format!("{} has backups of several clusters, or damaged ones; {advice}", self.url)))
-    }
-
-    pub(super) async fn manifests(&self) -> Result<Vec<Listed>> {
-        let listed = |(name, object): (String, ObjectMeta)| {
-            let (time, id) = name.strip_suffix(".json")?.rsplit_once('-').filter(|(_, id)| is_hex(id, 16))?;
-            Some(Listed { time: humantime::parse_rfc3339(&time.replace('_', ":")).ok()?, id: id.to_owned(), object })
-        };
-        Ok(self.objects_in(FOLDER).await?.into_iter().filter_map(listed).collect())
-    }
-
     /// The outer error is the store's.
     pub(super) async fn read_manifest(&self, listed: &Listed) -> Result<Result<Backup>> {
-        let read = async { self.objects.get(&listed.object.location).await?.bytes().await };
-        let bytes = if listed.object.size <= BYTES_MAX { self.ask("read", read).await? } else { Default::default() };
-        Ok(listed.decode(&bytes))
+        if listed.object.size > BYTES_MAX {
+            return Ok(listed.decode(&[]));
+        }
+        let read = || async { self.objects().get(&listed.object.location).await?.bytes().await };
+        match self.ask("read", read).await {
+            Err(failure) if failure.cause == Cause::Archived => {
+                Ok(Err(Error::Damaged(format!("the manifest of backup {} is archived: {}", listed.id, failure.text))))
+            }
+            bytes => Ok(listed.decode(&bytes?)),
+        }
     }
 
-    /// Makes the backup exist.
-    pub(crate) async fn write_manifest(&self, manifest: Manifest, lock: &Lock<'_>) -> Result<Backup> {
+    /// The last backup of a cluster, or else of any. It warns of what is odd about the store.
+    pub(crate) async fn predecessor(&self, cluster: ClusterId) -> Result<Option<Backup>> {
+        let all = self.manifests().await?;
+        if let Some(directory) = self.place.directory.as_ref().filter(|_| all.is_empty()) {
+            self.tracker.warn(directory.first_backup());
+        }
+        all.iter().filter_map(Listed::dated_ahead).take(1).for_each(|warning| self.tracker.warn(warning));
+
+        let mut last = None;
+        for listed in all.into_iter().rev().take(PREDECESSORS_MAX) {
+            let Ok(backup) = self.read_manifest(&listed).await? else { continue };
+            if backup.cluster == cluster {
+                return Ok(Some(backup));
+            }
+            last.get_or_insert(backup);
+        }
+        Ok(last)
+    }
+
+    /// Makes the backup exist. Returns `None` if the store has lost some of its files, or found them damaged.
+    pub(crate) async fn write_manifest(&self, manifest: Manifest, lock: &Lock<'_>) -> Result<Option<Backup>> {
         let bytes = serde_json::to_vec_pretty(&manifest).expect("it has only texts, numbers and lists");
-        let (id, time) = (sha256(&bytes)[..16].to_owned(), UNIX_EPOCH + Duration::from_millis(manifest.millis));
+        let id = sha256(&bytes)[..ID_DIGITS].to_owned();
+        let time = UNIX_EPOCH + Duration::from_millis(manifest.millis);
         // Some file systems take no colon.
         let name = format!("{}-{id}.json", humantime::format_rfc3339_millis(time)).replace(':', "_");
-        lock.renew().await?;
-        self.put(&path(FOLDER, &name), bytes).await?;
-        // During a suspend of this machine, another backup may have removed the files that no manifest named yet.
-        if let Err(expired) = lock.check_age() {
-            return self.remove(&path(FOLDER, &name)).await.and(Err(expired));
+
+        let term = lock.renew().await?;
+        if !self.has_files_of(&manifest).await? {
+            return Ok(None);
         }
-        Ok(Backup::new(id, time, manifest))
+        self.rank_last(&id, time).await?;
+        let written = self.put(MANIFESTS, &name, bytes).await?;
+
+        // Between two terms a prune may have removed the files, which no manifest named yet.
+        if !lock.is_in(term) {
+            let is_whole = match lock.renew().await {
+                Ok(_) => self.has_files_of(&manifest).await,
+                Err(error) => Err(error),
+            };
+            if !matches!(is_whole, Ok(true)) {
+                self.delete(&path(MANIFESTS, &name)).await?;
+                return is_whole.map(|_| None);
+            }
+        }
+
+        // Google gives every object a generation, with or without versioning.
+        let may_have_versions = self.place.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
+        let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
+        Ok(Some(Backup { is_versioned, ..Backup::new(id, time, manifest) }))
+    }
+
+    async fn has_files_of(&self, manifest: &Manifest) -> Result<bool> {
+        let files = self.files().await?;
+        Ok(manifest.files().all(|file| files.may_use(file)))
     }
 }
 
@@ -191,8 +172,8 @@ impl Listed {
             format: u32,
         }
         let name = &self.object.location;
-        let damaged =
-            || Error::Damaged(format!("the manifest {name} is cut short or altered; delete it, or put a copy back"));
+        let advice = format!("put a copy back, or give it up with `kv backup remove URL {}`", self.id);
+        let damaged = || Error::Damaged(format!("the manifest {name} is cut short or altered; {advice}"));
         let head = serde_json::from_slice::<Head>(bytes).ok().filter(|_| sha256(bytes).starts_with(&self.id));
         if head.ok_or_else(damaged)?.format != FORMAT {
             return Err(Error::Invalid(format!("a later version of kv has written {name}; use that version")));
@@ -200,13 +181,18 @@ impl Listed {
         let manifest = serde_json::from_slice(bytes).ok().filter(|manifest: &Manifest| {
             cover_the_ring(manifest.shards.iter().filter_map(|shard| shard.to_read().arc))
                 && manifest.shards.iter().all(|shard| shard.files.len() <= MANIFEST_FILES_MAX)
-                && manifest.files().all(|file| super::upload::is_file_name(&file.name))
+                && manifest.files().all(|file| is_file_name(&file.name))
         });
         Ok(Backup::new(self.id.clone(), self.time, manifest.ok_or_else(damaged)?))
     }
 }
 
 impl Backup {
+    /// The keys to which it is encrypted, for messages.
+    pub(crate) fn recipients(&self) -> String {
+        Vec::from_iter(self.manifest.recipients.iter().map(|key| key.escape_debug().to_string())).join(" or ")
+    }
+
     fn new(id: String, time: SystemTime, manifest: Manifest) -> Self {
         Self {
             id,
@@ -216,6 +202,7 @@ impl Backup {
             stored_bytes: manifest.shards.iter().map(Shard::stored_bytes).fold(0, u64::saturating_add),
             is_encrypted: !manifest.recipients.is_empty(),
             manifest: Arc::new(manifest),
+            is_versioned: false,
         }
     }
 }
@@ -223,6 +210,10 @@ impl Backup {
 impl Manifest {
     pub(crate) fn files(&self) -> impl Iterator<Item = &File> {
         self.shards.iter().flat_map(|shard| &shard.files)
+    }
+
+    pub(super) fn has_keys(&self) -> bool {
+        self.shards.iter().any(|shard| shard.arc.is_some() && shard.data_bytes > 0)
     }
 }
 
@@ -239,20 +230,6 @@ impl Shard {
             digest: Digest(self.digest.0),
             files: self.files.iter().map(|file| file.name.clone()).collect(),
         }
-    }
-}
-
-/// An id, or a time in UTC.
-impl FromStr for At {
-    type Err = Error;
-
-    fn from_str(text: &str) -> Result<Self> {
-        if is_hex(text, 16) {
-            return Ok(Self::Id(text.to_lowercase()));
-        }
-        let advice =
-            "write the id of a backup, or a time in UTC such as 2027-01-31T03:00:00Z; `kv backup list` shows both";
-        humantime::parse_rfc3339_weak(text).map(Self::Time).map_err(|_| Error::Invalid(advice.to_owned()))
     }
 }
 

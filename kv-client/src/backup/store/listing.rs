@@ -1,0 +1,212 @@
+//! Lists the backups of a store in the order in which they were taken, and chooses one.
+//!
+//! The name of a manifest has the time of the machine that took it, and that clock may be wrong. So a backup that finds one
+//! with a later date gives itself a *rank* just above it. All others rank by their dates.
+
+use std::{
+    collections::BTreeMap,
+    str::FromStr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use kv_core::types::ClusterId;
+use object_store::ObjectMeta;
+
+use super::{Store, is_hex, manifest::Backup};
+use crate::backup::error::{Error, Result};
+
+pub(super) const MANIFESTS: &str = "backups";
+pub(super) const ORDER: &str = "order";
+/// The digits of an id.
+pub(super) const ID_DIGITS: usize = 16;
+/// So many of them are enough to choose a backup.
+const SHORT_ID_DIGITS_MIN: usize = 4;
+/// A date that is further ahead than this comes from a wrong clock.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
+
+/// The choice of a backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum At {
+    /// The one that was taken last.
+    #[default]
+    Newest,
+    /// The last one that is dated in this second or before.
+    Time(SystemTime),
+    /// The one whose id begins so.
+    Id(String),
+}
+
+/// A manifest that is not read yet.
+pub(super) struct Listed {
+    pub(super) time: SystemTime,
+    pub(super) rank: SystemTime,
+    pub(super) id: String,
+    pub(super) object: ObjectMeta,
+}
+
+impl Store {
+    /// All backups, the oldest first. One whose manifest is damaged or of a later format is an error in its place.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn list(&self) -> Result<Vec<Result<Backup>>> {
+        let list = async {
+            let mut backups = Vec::new();
+            for listed in self.manifests().await? {
+                backups.push(self.read_manifest(&listed).await?);
+            }
+            Ok(backups)
+        };
+        self.tracker.run(list).await
+    }
+
+    /// One backup. If its manifest is damaged, no other takes its place.
+    ///
+    /// # Errors
+    /// `Invalid` if there is none.
+    pub async fn find(&self, at: &At) -> Result<Backup> {
+        let all = self.tracker.run(self.manifests()).await?;
+        let listed = self.choose(&all, at)?;
+        if let Some(warning) = listed.dated_ahead() {
+            self.tracker.warn(warning);
+        }
+        self.tracker.run(self.read_manifest(listed)).await?
+    }
+
+    /// The backup to restore into a cluster. As [`Self::find`], but only its id chooses the backup of another cluster
+    /// where several share the store, or one with a date in the future where there are others.
+    ///
+    /// # Errors
+    /// `Invalid` if there is none, or the choice is not clear.
+    pub async fn find_for(&self, at: &At, cluster: ClusterId) -> Result<Backup> {
+        let found = self.find(at).await?;
+        if matches!(at, At::Id(_)) {
+            return Ok(found);
+        }
+
+        let advice = "choose one of `kv backup list` with --at ID";
+        if *at == At::Newest && is_ahead(found.time) && self.tracker.run(self.manifests()).await?.len() > 1 {
+            return Err(Error::Invalid(format!(
+                "backup {} may not be the newest, as its date is in the future; {advice}",
+                found.id
+            )));
+        }
+        let is_of_same_cluster =
+            |other: &Result<Backup>| other.as_ref().is_ok_and(|other| other.cluster == found.cluster);
+        if found.cluster != cluster && !self.list().await?.iter().all(is_of_same_cluster) {
+            return Err(Error::Invalid(format!(
+                "{} has backups of several clusters, or damaged ones; {advice}",
+                self.url
+            )));
+        }
+        Ok(found)
+    }
+
+    pub(super) fn choose<'a>(&self, all: &'a [Listed], at: &At) -> Result<&'a Listed> {
+        let mut fitting = all.iter().rev().filter(|listed| match at {
+            At::Newest => true,
+            At::Time(time) => listed.time.duration_since(*time).unwrap_or_default().as_secs() == 0,
+            At::Id(id) => id.len() >= SHORT_ID_DIGITS_MIN && listed.id.starts_with(id),
+        });
+        let what = match (fitting.next(), fitting.next()) {
+            (Some(_), Some(_)) if matches!(at, At::Id(_)) => "several backups whose ids begin so; write more digits",
+            (Some(listed), _) => return Ok(listed),
+            _ if all.is_empty() => "no backup",
+            _ => "no such backup; `kv backup list` shows those it has",
+        };
+        Err(Error::Invalid(format!("{} has {what}", self.url)))
+    }
+
+    /// All manifests, the oldest first.
+    pub(super) async fn manifests(&self) -> Result<Vec<Listed>> {
+        // A rank is written before its manifest, so this order of the listings misses none.
+        let manifests = self.objects_in(MANIFESTS).await?;
+        let order = self.objects_in(ORDER).await?;
+        let ranks: BTreeMap<_, _> = order.keys().filter_map(|name| rank_of(name)).collect();
+
+        let listed = |(name, object): (String, ObjectMeta)| {
+            let (time, id) = name.strip_suffix(".json")?.rsplit_once('-').filter(|(_, id)| is_hex(id, ID_DIGITS))?;
+            let time = humantime::parse_rfc3339(&time.replace('_', ":")).ok()?;
+            Some(Listed { time, rank: ranks.get(id).copied().unwrap_or(time), id: id.to_owned(), object })
+        };
+        let mut all: Vec<_> = manifests.into_iter().filter_map(listed).collect();
+        all.sort_by_key(|listed| listed.rank);
+        Ok(all)
+    }
+
+    /// Ranks a new backup above all others, unless its date does that.
+    pub(super) async fn rank_last(&self, id: &str, time: SystemTime) -> Result<()> {
+        let Some(last) = self.manifests().await?.pop().filter(|last| last.rank >= time) else { return Ok(()) };
+        let millis = last.rank.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() + 1;
+        self.put(ORDER, &format!("{id}-{millis}"), "").await?;
+        Ok(())
+    }
+}
+
+/// The backup and the rank that a name in `order/` tells of.
+pub(super) fn rank_of(name: &str) -> Option<(&str, SystemTime)> {
+    let (id, millis) = name.split_once('-').filter(|(id, _)| is_hex(id, ID_DIGITS))?;
+    Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?))?))
+}
+
+fn is_ahead(time: SystemTime) -> bool {
+    time > SystemTime::now() + CLOCK_SKEW_MAX
+}
+
+impl Listed {
+    /// A warning, if its date is in the future.
+    pub(super) fn dated_ahead(&self) -> Option<String> {
+        let time = humantime::format_rfc3339_seconds(self.time);
+        let causes = "check the clock of this machine, and of the one that took it";
+        is_ahead(self.time).then(|| format!("backup {} is dated {time}, in the future; {causes}", self.id))
+    }
+}
+
+/// An id or its first four or more digits; `newest`; or a time in UTC. A date or a minute stands for its last second.
+impl FromStr for At {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim();
+        if ["newest", "latest"].contains(&text) {
+            return Ok(Self::Newest);
+        }
+        if (SHORT_ID_DIGITS_MIN..=ID_DIGITS).contains(&text.len()) && is_hex(text, text.len()) {
+            return Ok(Self::Id(text.to_lowercase()));
+        }
+
+        let time = text.trim_end_matches("UTC").trim_end().trim_end_matches("+00:00").trim_end_matches('Z');
+        let rest = match time.len() {
+            length if length == "2027-01-31".len() => "T23:59:59",
+            length if length == "2027-01-31T03:00".len() => ":59",
+            _ => "",
+        };
+        let advice = "write the id of a backup, or a time in UTC such as 2027-01-31 or 2027-01-31T03:00; `kv backup list` shows both";
+        humantime::parse_rfc3339_weak(&format!("{time}{rest}"))
+            .map(Self::Time)
+            .map_err(|_| Error::Invalid(advice.to_owned()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_date_or_a_minute_stands_for_its_last_second() {
+        let time = |text| At::Time(humantime::parse_rfc3339(text).unwrap());
+        assert_eq!("2027-01-31".parse::<At>().unwrap(), time("2027-01-31T23:59:59Z"));
+        for minute in ["2027-01-31T03:00", "2027-01-31 03:00", "2027-01-31T03:00Z", "2027-01-31 03:00 UTC"] {
+            assert_eq!(minute.parse::<At>().unwrap(), time("2027-01-31T03:00:59Z"), "{minute}");
+        }
+        for second in ["2027-01-31T03:00:07Z", "2027-01-31 03:00:07", "2027-01-31T03:00:07+00:00"] {
+            assert_eq!(second.parse::<At>().unwrap(), time("2027-01-31T03:00:07Z"), "{second}");
+        }
+        assert_eq!("5D1c".parse::<At>().unwrap(), At::Id("5d1c".to_owned()));
+
+        for wrong in ["", "5d1", "2027-02-30", "2027-01-31T03", "2027-01-31T03:00+02:00", "2027-01-31T03:00:00+02:00"] {
+            assert!(wrong.parse::<At>().is_err(), "{wrong}");
+        }
+    }
+}
