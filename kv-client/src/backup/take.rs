@@ -9,15 +9,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, future::join3, stream};
+use futures_util::{
+    StreamExt, TryStreamExt,
+    future::{join3, try_join_all},
+    stream,
+};
 use kv_client::{
     Client,
     admin::backup_calls::{Nodes, lock},
 };
 use kv_core::{
     backup::{
-        AppliedState, BackupAnswer, BackupStep, CHUNK_BYTES_MAX, Call, Cut, CutId, FileCheck, FileDescription,
-        KEEP_MICROS, OfferedFiles, ShardCut,
+        AppliedState, BackupAnswer, BackupStep, CHUNK_BYTES_MAX, Call, CutId, FileCheck, FileDescription, KEEP_MICROS,
+        OfferedFiles, ShardCut,
     },
     error::{Error as CoreError, ErrorKind},
     level::Level,
@@ -27,11 +31,15 @@ use kv_proto::{convert::unexpected_answer, limits::BACKUP_READS_MAX, v1};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
+    CLEAN_UP_WAIT,
+    cut::{Cuts, Made},
     error::{Error, Result},
     store::{
         Store,
         lock::Lock,
         manifest::{Backup, FORMAT, Hex, Manifest, Shard},
+        prune::Pruning,
+        retention::Retention,
         upload::Uploads,
     },
 };
@@ -40,26 +48,43 @@ use super::{
 pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;
 /// So many shards are copied at once, each with at most 25 MiB of memory.
 const SHARDS_AT_ONCE: usize = 4;
-/// A backup fails when nodes have lost the files of so many cuts.
-const CUTS_MAX: usize = 8;
-/// Time to free the store and the nodes. Both do that by themselves within a minute.
-const CLEAN_UP_WAIT: Duration = Duration::from_secs(5);
+/// A backup fails after so many cuts of which none has added a shard to those that were copied whole.
+const FUTILE_CUTS_MAX: usize = 8;
+/// A read is sent so many times before the backup turns to another cut, and to other replicas.
+const READ_ATTEMPTS: usize = 3;
+const RENEW_EVERY: Duration = Duration::from_micros(KEEP_MICROS / 6);
+/// A silent node delays the next renewal of all others by so long.
+const RENEW_WAIT: Duration = Duration::from_micros(KEEP_MICROS / 3);
 
 /// How a backup is taken.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BackupOptions {
-    /// Afterwards keeps only so many backups of this cluster, and removes the files that no backup needs.
+    /// Short for a [`Self::retention`] with this [`Retention::last`].
     pub keep: Option<NonZeroUsize>,
+    /// With any rule, the backup afterwards [prunes](Store::prune) the backups of this cluster. If it finds the store
+    /// full, it does so too, and tries once more.
+    pub retention: Retention,
     /// Public keys of `age`. With any, the files are encrypted, and the identity of each key can read them.
     pub recipients: Vec<String>,
+    /// Refuses a backup without recipients if the last one is encrypted. Otherwise that brings only a warning.
+    pub stays_encrypted: bool,
+    /// Sends all files anew, so that the backup shares none with earlier ones.
+    pub is_full: bool,
     /// The rate at which all nodes together are read; 0 for no limit.
     pub bytes_per_second: u64,
 }
 
 impl Default for BackupOptions {
     fn default() -> Self {
-        Self { keep: None, recipients: Vec::new(), bytes_per_second: BYTES_PER_SECOND_DEFAULT }
+        Self {
+            keep: None,
+            retention: Retention::default(),
+            recipients: Vec::new(),
+            stays_encrypted: false,
+            is_full: false,
+            bytes_per_second: BYTES_PER_SECOND_DEFAULT,
+        }
     }
 }
 
@@ -83,6 +108,7 @@ pub struct Taken {
 struct Run<'a> {
     store: &'a Store,
     nodes: Nodes,
+    cuts: Cuts,
     uploads: Uploads<'a>,
     options: &'a BackupOptions,
     state: Mutex<State>,
@@ -90,14 +116,13 @@ struct Run<'a> {
 
 #[derive(Default)]
 struct State {
-    /// The steps that end the last cut.
-    releases: Option<(CutId, Vec<Call>)>,
     /// Replicas whose files could not be read. They are the last choice.
     failed: BTreeSet<(ShardId, NodeId)>,
+    /// The shards that any cut has copied whole.
+    copied: BTreeSet<ShardId>,
     /// The rate allows the next read from then on.
     next_read: Option<Instant>,
     sent_bytes: u64,
-    pause: Duration,
 }
 
 /// The replica from which a shard is copied.
@@ -112,113 +137,136 @@ struct Source {
 impl Store {
     /// Takes a backup while the cluster serves. Every shard needs a leader, and the client's user the right to backups.
     ///
+    /// It goes on as long as it makes progress. It fails when the nodes make none for a minute, or for the client's
+    /// deadline if that is longer.
+    ///
     /// # Errors
     /// If no backup was made. Only a store that fails at the very last write may have it all the same.
     pub async fn back_up(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
         let nodes = Nodes::of(client).await?;
         let uploads = Uploads::new(self, nodes.cluster_id(), &options.recipients)?;
-        let (run, store_lock) =
-            (Run { store: self, nodes, uploads, options, state: Mutex::default() }, Lock::new(self));
-        let (mut written, mut is_noted) = (None, false);
-        let work = async {
-            self.remove_halves().await?;
-            run.uploads.look().await?;
-            let manifest = run.copy().await?;
-            let backup = written.insert(self.write_manifest(manifest, &store_lock).await?);
-            is_noted = timeout(CLEAN_UP_WAIT, run.note(backup)).await.unwrap_or(false);
-            match options.keep {
-                Some(keep) => self.prune(backup, keep, &store_lock).await,
-                None => Ok(0),
-            }
+        let run = Run { store: self, nodes, cuts: Cuts::default(), uploads, options, state: Mutex::default() };
+
+        self.take_was_full();
+        let error = match run.under_lock().await {
+            Err(error @ Error::Store(_)) if self.take_was_full() && !run.pruning().retention.keeps_all() => error,
+            ended => return ended,
         };
-        let removed = self.tracker.run(store_lock.hold(Box::pin(work))).await;
-        let _or_later =
-            timeout(CLEAN_UP_WAIT, join3(run.release(), run.uploads.abort_unfinished(), store_lock.release())).await;
-        let State { sent_bytes, pause, .. } = *lock(&run.state);
-        match written {
-            Some(backup) => Ok(Taken { backup, sent_bytes, pause, removed, is_noted }),
-            None => Err(removed.expect_err("the work writes a manifest, or fails")),
+
+        // If only a backup that succeeds pruned, a full store would stay full for good.
+        let Ok(pruned) = self.prune_alone(&run.pruning()).await else { return Err(error) };
+        if pruned.freed_bytes == 0 {
+            return Err(error);
         }
+        self.tracker.warn(format!("{} was full, so it was pruned before the backup", self.url()));
+        let taken = run.under_lock().await?;
+        Ok(Taken { removed: taken.removed.clone().map(|count| count + pruned.removed.len()), ..taken })
     }
 }
 
 impl Run<'_> {
-    /// Brings all files of one cut into the store.
-    async fn copy(&self) -> Result<Manifest> {
-        let (mut retries, mut cuts) = (self.nodes.retries(), 0);
-        loop {
-            let (cut, began) = (CutId(fastrand::u64(..)), SystemTime::now());
-            let parts = match self.cut(cut).await {
-                Ok(parts) => parts,
-                Err(error) => {
-                    self.release().await;
-                    retries.after(error).await?;
-                    continue;
-                }
-            };
-            let sources = self.choose(cut, parts).await;
-            cuts += 1;
-            match self.copy_shards(cut, &sources).await {
-                Ok(()) => return self.manifest(began, &sources).await,
-                Err(Error::Cluster(error)) if cuts < CUTS_MAX => tracing::warn!(%error, "the backup makes another cut"),
-                Err(error) => return Err(error),
-            }
-            self.release().await;
-            let _or_later = timeout(CLEAN_UP_WAIT, self.uploads.abort_unfinished()).await;
-            retries = self.nodes.retries();
-        }
+    async fn under_lock(&self) -> Result<Taken> {
+        let store_lock = Lock::new(self.store);
+        let mut written = None;
+        let mut is_noted = false;
+        let work = async {
+            self.prepare().await?;
+            let backup = written.insert(self.write_backup(&store_lock).await?);
+            is_noted = self.note(backup).await;
+            self.prune(backup, &store_lock).await
+        };
+        let removed = self.store.tracker.run(store_lock.hold(Box::pin(work))).await;
+
+        let clean_up = join3(self.cuts.release(&self.nodes), self.uploads.abort_unfinished(), store_lock.release());
+        let _or_later = timeout(CLEAN_UP_WAIT, clean_up).await;
+
+        let Some(backup) = written else { return Err(removed.expect_err("the work writes a manifest, or fails")) };
+        let sent_bytes = lock(&self.state).sent_bytes;
+        Ok(Taken { backup, sent_bytes, pause: self.cuts.longest_hold(), removed, is_noted })
     }
 
-    async fn cut(&self, id: CutId) -> std::result::Result<BTreeMap<ShardId, ShardCut>, CoreError> {
-        self.store.tracker.begin("making checkpoints", 0);
-        let (mut cut, mut pause) = (self.nodes.with_map(|map| Some(Cut::new(map.map())))?, Duration::ZERO);
-        lock(&self.state).releases = Some((id, cut.releases()));
+    /// Looks at the store before the cluster is troubled.
+    async fn prepare(&self) -> Result<()> {
+        let predecessor = self.store.predecessor(self.nodes.cluster_id()).await?;
+        if let Some(last) = predecessor.as_ref().filter(|last| last.is_encrypted && self.options.recipients.is_empty())
+        {
+            let what = format!("the last backup in {} is encrypted to {}", self.store.url(), last.recipients());
+            if self.options.stays_encrypted {
+                let advice = "name the key with --encrypt-to, or add --no-encryption";
+                return Err(Error::Invalid(format!("{what}; {advice}")));
+            }
+            self.store.tracker.warn(format!("{what}, but this one is not encrypted"));
+        }
+
+        self.uploads.prepare().await?;
+        if !self.options.is_full {
+            self.uploads.find_earlier(predecessor.as_ref()).await?;
+        }
+        Ok(())
+    }
+
+    /// Brings all files of one cut into the store, and then their manifest.
+    async fn write_backup(&self, store_lock: &Lock<'_>) -> Result<Backup> {
+        let mut futile_cuts = 0;
         loop {
-            if let Some(parts) = cut.complete() {
-                return Ok(parts.clone());
+            self.store.tracker.begin("making checkpoints", 0);
+            let Made { id, began, parts } = self.cuts.make(&self.nodes).await?;
+            let sources = self.choose(id, parts).await;
+            let copied_before = lock(&self.state).copied.len();
+
+            let error = match self.copy_shards(id, &sources).await {
+                Ok(()) => match self.store.write_manifest(self.manifest(began, &sources), store_lock).await? {
+                    Some(backup) => return Ok(backup),
+                    None => Error::Store(
+                        "the store loses files during the backup; see that nothing else deletes there".to_owned(),
+                    ),
+                },
+                Err(error @ Error::Cluster(_)) => error,
+                Err(error) => return Err(error),
+            };
+            futile_cuts += usize::from(lock(&self.state).copied.len() == copied_before);
+            if futile_cuts == FUTILE_CUTS_MAX {
+                return Err(error);
             }
-            let (calls, began) = (cut.calls(), Instant::now());
-            let holds =
-                calls.iter().any(|call| matches!(call.step, BackupStep::Hold | BackupStep::Mark | BackupStep::Prove));
-            let results = self.nodes.run(id, calls).await;
-            if holds {
-                pause += began.elapsed();
-                let mut state = lock(&self.state);
-                state.pause = state.pause.max(pause);
-            }
-            cut.advance(results)?;
+
+            tracing::warn!(%error, "the backup makes another cut");
+            self.cuts.release(&self.nodes).await;
+            let _or_later = timeout(CLEAN_UP_WAIT, self.uploads.abort_unfinished()).await;
+            self.uploads.forget_lost().await?;
         }
     }
 
     /// Chooses for each shard the replica of which the store lacks least, and releases the others.
     async fn choose(&self, cut: CutId, parts: BTreeMap<ShardId, ShardCut>) -> Vec<Source> {
-        let (mut sources, mut releases, mut total_bytes) = (Vec::new(), Vec::new(), 0);
+        let mut sources = Vec::new();
+        let mut releases = Vec::new();
+        let mut total_bytes = 0;
         for (shard, ShardCut { state, mut offers, .. }) in parts {
-            let lacking_bytes =
-                |offer: &OfferedFiles| self.lacking(shard, offer).iter().map(|(_, file)| file.bytes).sum::<u64>();
             offers.sort_by_cached_key(|(node, offer)| {
-                (lock(&self.state).failed.contains(&(shard, *node)), lacking_bytes(offer))
+                (lock(&self.state).failed.contains(&(shard, *node)), self.lacking_bytes(shard, offer))
             });
             let (node, offer) = offers.remove(0);
-            total_bytes += lacking_bytes(&offer);
+            total_bytes += self.lacking_bytes(shard, &offer);
             sources.push(Source { cut, shard, node, state, offer });
             releases.extend(offers.into_iter().map(|(node, _)| Call { node, shard, step: BackupStep::Release }));
         }
+
         self.store.tracker.begin("copying", total_bytes);
-        self.nodes.run(cut, releases).await;
+        self.nodes.run(cut, releases, CLEAN_UP_WAIT).await;
         sources
     }
 
-    /// The files that the store lacks, with their numbers.
-    fn lacking<'o>(&self, shard: ShardId, offer: &'o OfferedFiles) -> Vec<(u32, &'o FileDescription)> {
-        (0..).zip(&offer.files).filter(|(_, file)| self.uploads.copy_of(shard, file).is_none()).collect()
+    fn lacking_bytes(&self, shard: ShardId, offer: &OfferedFiles) -> u64 {
+        offer.files.iter().filter(|file| !self.uploads.may_have(shard, file)).map(|file| file.bytes).sum()
     }
 
     async fn copy_shards(&self, cut: CutId, sources: &[Source]) -> Result<()> {
         let renewals = async {
+            // The offers are up to a round of the cut old, so the first renewal does not wait.
             loop {
-                sleep(Duration::from_micros(KEEP_MICROS / 6)).await;
-                self.nodes.run(cut, sources.iter().map(|source| source.call(BackupStep::Renew)).collect()).await;
+                let calls = sources.iter().map(|source| source.call(BackupStep::Renew)).collect();
+                self.nodes.run(cut, calls, RENEW_WAIT).await;
+                sleep(RENEW_EVERY).await;
             }
         };
         let copies = stream::iter(0..sources.len()).map(|at| self.copy_shard(&sources[at]));
@@ -229,17 +277,29 @@ impl Run<'_> {
     }
 
     async fn copy_shard(&self, source: &Source) -> Result<()> {
-        for (number, file) in self.lacking(source.shard, &source.offer) {
-            let copied = self.copy_file(source, number, file).await;
-            copied.inspect_err(|_| _ = lock(&self.state).failed.insert((source.shard, source.node)))?;
+        let Source { cut, shard, node, offer, .. } = source;
+        let expected_bytes = self.lacking_bytes(*shard, offer);
+        let reuses: Vec<_> = offer.files.iter().map(|file| self.uploads.reuse(*shard, file)).collect();
+        try_join_all(reuses).await?;
+        self.store.tracker.expect_more(self.lacking_bytes(*shard, offer) - expected_bytes);
+
+        for (number, file) in (0..).zip(&offer.files) {
+            if self.uploads.copy_of(*shard, file).is_none() {
+                let copied = self.copy_file(source, number, file).await;
+                copied.inspect_err(|_| _ = lock(&self.state).failed.insert((*shard, *node)))?;
+            }
         }
-        self.nodes.run(source.cut, vec![source.call(BackupStep::Release)]).await;
+
+        lock(&self.state).copied.insert(*shard);
+        self.nodes.run(*cut, vec![source.call(BackupStep::Release)], CLEAN_UP_WAIT).await;
         Ok(())
     }
 
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
         const CALL_BYTES: usize = BACKUP_READS_MAX * CHUNK_BYTES_MAX;
-        let (mut upload, mut check) = (self.uploads.begin(source.shard, file)?, FileCheck::new(file));
+        let mut upload = self.uploads.begin(source.shard, file)?;
+        let mut check = FileCheck::new(file);
+
         for start in (0..file.bytes).step_by(CALL_BYTES) {
             let end = file.bytes.min(start + CALL_BYTES as u64);
             let offsets = (start..end).step_by(CHUNK_BYTES_MAX);
@@ -251,6 +311,7 @@ impl Run<'_> {
                 upload.write(piece).await?;
             }
         }
+
         if !check.is_whole() {
             let what = format!("the file {} of shard {} is damaged on node {}", file.name, source.shard, source.node);
             return Err(CoreError::not_applied(ErrorKind::Corrupt, what).into());
@@ -258,28 +319,37 @@ impl Run<'_> {
         upload.finish().await
     }
 
+    /// Another cut would hold transactions up again, and begin this file anew. So one lost answer does not bring it.
     async fn read(&self, cut: CutId, calls: Vec<Call>) -> std::result::Result<Vec<Bytes>, CoreError> {
         let mut retries = self.nodes.retries();
+        let mut attempts = 0;
         loop {
-            let pieces = self.nodes.run(cut, calls.clone()).await.into_iter().map(|(_, result)| match result? {
+            let results = self.nodes.run(cut, calls.clone(), self.nodes.patience / 2).await;
+            let pieces = results.into_iter().map(|(_, result)| match result? {
                 BackupAnswer::Piece(piece) => Ok(piece),
                 _ => Err(unexpected_answer()),
             });
-            match pieces.collect::<std::result::Result<_, CoreError>>() {
-                Err(error) if error.kind() == ErrorKind::Overloaded => retries.after(error).await?,
-                pieces => return pieces,
+            let error = match pieces.collect::<std::result::Result<_, CoreError>>() {
+                Ok(pieces) => return Ok(pieces),
+                Err(error) => error,
+            };
+
+            attempts += usize::from(error.kind() != ErrorKind::Overloaded);
+            if attempts == READ_ATTEMPTS {
+                return Err(error);
             }
+            retries.after(error).await?;
         }
     }
 
     async fn wait_for_rate(&self, bytes: u64) {
         let now = Instant::now();
+        let micros = (bytes * 1_000_000).checked_div(self.options.bytes_per_second).unwrap_or(0);
         let turn = {
             let mut state = lock(&self.state);
-            let micros = (bytes * 1_000_000).checked_div(self.options.bytes_per_second).unwrap_or(0);
             let turn = state.next_read.map_or(now, |next| next.max(now));
-            (state.next_read, state.sent_bytes) =
-                (Some(turn + Duration::from_micros(micros)), state.sent_bytes + bytes);
+            state.next_read = Some(turn + Duration::from_micros(micros));
+            state.sent_bytes += bytes;
             turn
         };
         if turn > now {
@@ -287,30 +357,24 @@ impl Run<'_> {
         }
     }
 
-    /// The manifest, with the files as the store lists them now.
-    async fn manifest(&self, began: SystemTime, sources: &[Source]) -> Result<Manifest> {
-        self.uploads.look().await?;
-        let shards = sources.iter().map(|Source { shard, state, offer, .. }| {
-            Some(Shard {
-                shard: shard.0,
-                arc: state.arc.map(|arc| [arc.first.0, arc.last.0]),
-                revision: state.revision.0,
-                time: state.time.0,
-                digest: Hex(offer.digest.0),
-                data_bytes: offer.data_bytes,
-                files: offer.files.iter().map(|file| self.uploads.copy_of(*shard, file)).collect::<Option<_>>()?,
-            })
+    fn manifest(&self, began: SystemTime, sources: &[Source]) -> Manifest {
+        let copy_of = |shard, file| self.uploads.copy_of(shard, file).expect("all files of the cut are copied");
+        let shards = sources.iter().map(|Source { shard, state, offer, .. }| Shard {
+            shard: shard.0,
+            arc: state.arc.map(|arc| [arc.first.0, arc.last.0]),
+            revision: state.revision.0,
+            time: state.time.0,
+            digest: Hex(offer.digest.0),
+            data_bytes: offer.data_bytes,
+            files: offer.files.iter().map(|file| copy_of(*shard, file)).collect(),
         });
-        let lost = || {
-            Error::Store("the store has lost files during the backup; see that nothing else deletes there".to_owned())
-        };
-        Ok(Manifest {
+        Manifest {
             format: FORMAT,
             cluster: Hex(self.nodes.cluster_id().0),
             millis: began.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
-            recipients: self.uploads.recipients.keys().cloned().collect(),
-            shards: shards.collect::<Option<_>>().ok_or_else(lost)?,
-        })
+            recipients: self.uploads.recipients(),
+            shards: shards.collect(),
+        }
     }
 
     /// Has the meta shard note the backup's time. Returns whether it did.
@@ -321,16 +385,33 @@ impl Run<'_> {
             let send =
                 |mut node: v1::backup_client::BackupClient<_>, request| async move { node.note_backup(request).await };
             let Err(error) = self.nodes.call_leader(META_SHARD, request, send).await else { return true };
-            let can_note = self.nodes.with_map(|map| Some(map.map().members.level >= Level::GENERATIONS)) == Ok(true);
+            let can_note = self.nodes.with_map(|map| Some(map.map().members.level >= Level::BACKUP_NOTES)) == Ok(true);
             if !can_note || retries.after(error).await.is_err() {
                 return false;
             }
         }
     }
 
-    async fn release(&self) {
-        let Some((cut, calls)) = lock(&self.state).releases.take() else { return };
-        self.nodes.run(cut, calls).await;
+    /// Returns the number of the backups that it has removed.
+    async fn prune(&self, backup: &Backup, store_lock: &Lock<'_>) -> Result<usize> {
+        // The manifest names the files of the backup now. Those of its failed cuts may go.
+        let pruning = Pruning { spared: BTreeSet::new(), ..self.pruning() };
+        if pruning.retention.keeps_all() {
+            return Ok(0);
+        }
+
+        let pruned = self.store.prune_with(&pruning, store_lock).await?;
+        if backup.is_versioned && pruned.freed_bytes > 0 {
+            let advice = "unless a lifecycle rule expires its noncurrent versions";
+            self.store.tracker.warn(format!("the bucket keeps versions, so removed files free no space {advice}"));
+        }
+        Ok(pruned.removed.len())
+    }
+
+    fn pruning(&self) -> Pruning {
+        let BackupOptions { keep, retention, .. } = *self.options;
+        let retention = Retention { last: retention.last.max(keep.map_or(0, NonZeroUsize::get)), ..retention };
+        Pruning { retention, cluster: Some(self.nodes.cluster_id()), spared: self.uploads.ready(), is_dry_run: false }
     }
 }
 

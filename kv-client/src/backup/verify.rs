@@ -1,17 +1,16 @@
-//! Proves a backup whole, and then reads its entries. Nothing is restored from a backup that was not proven first.
+//! Proves a backup whole, or finds out which of its shards are. Nothing is read from a shard that was not proven first.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, pin::pin, sync::Arc};
 
-use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, future::try_join};
-use kv_client::{Client, admin::backup_calls::restore_user};
-use kv_core::{
-    backup::{BackupEntry, BackupReader},
-    command::transaction::TRANSACTION_KEYS_MAX,
-    types::{Key, Value},
+use futures_util::{StreamExt, stream};
+use kv_client::{
+    Client,
+    admin::{backup_calls::restore_user, format::size},
+    import::Chosen,
+    text::shown,
 };
-use tokio::{sync::mpsc, task::spawn_blocking};
-use tokio_stream::wrappers::ReceiverStream;
+use kv_core::backup::BackupReader;
+use tokio::task::spawn_blocking;
 
 use super::{
     error::{Error, Result},
@@ -22,70 +21,118 @@ use super::{
     },
 };
 
-/// A batch of entries ends once it has so many bytes. With one more entry it still fits into a transaction.
-const BATCH_BYTES: usize = 256 * 1024;
+/// A sentence names so many keys.
+const EXAMPLES_MAX: usize = 10;
 
-/// A backup whose hashes and digests are proven.
+/// A backup whose hashes and digests are proven. After [`Store::salvage`], the part of one.
 #[derive(Clone, Debug)]
 pub struct Verified {
     pub(super) store: Store,
     pub(super) backup: Backup,
-    reader: Arc<BackupReader>,
+    pub(super) reader: Arc<BackupReader>,
+    /// The places in the manifest of the shards that are left out.
+    pub(super) damaged: BTreeSet<usize>,
+    /// The topics and blobs that those shards leave whole, once they are known.
+    pub(super) whole_parts: Option<Arc<Chosen>>,
+    pub(super) left_out: Vec<String>,
 }
 
+/// The place of each damaged shard in the manifest, with a line for each of its damaged files.
+type Damage = Vec<(usize, String)>;
+
 impl Store {
-    /// Reads all of a backup, and proves the SHA-256 of each file and the digest of each shard.
+    /// Reads all of a backup, and proves the SHA-256 of each file and the digest of each shard. It notes damage in the
+    /// store, so that the next backup sends those files again.
     ///
     /// # Errors
-    /// `Damaged` names the first damaged file. `Invalid` if the backup is encrypted and no identity fits.
+    /// `Damaged` names all damaged files. `Invalid` if the backup is encrypted and no identity fits.
     pub async fn verify(&self, backup: &Backup) -> Result<Verified> {
-        self.tracker.begin("verifying", backup.stored_bytes);
-        let (mut reader, is_encrypted) = (BackupReader::default(), backup.is_encrypted);
-        for at in 0..backup.manifest.shards.len() {
-            let surveyed = self.download(backup, at, move |download, shard| {
-                download.read(is_encrypted, |files| reader.survey(files, &shard.to_read())).map(|()| reader)
-            });
-            reader = surveyed.await?;
+        let (reader, damage) = self.survey(backup).await?;
+        check_none(backup, &damage)?;
+        Ok(Verified::new(self, backup, reader, &damage))
+    }
+
+    /// The same, but it leaves the damaged shards out. [`Verified::left_out`] says which.
+    ///
+    /// # Errors
+    /// `Damaged` if no shard with keys is whole. `Invalid` if the backup is encrypted and no identity fits.
+    pub async fn salvage(&self, backup: &Backup) -> Result<Verified> {
+        let (reader, damage) = self.survey(backup).await?;
+        if reader.keys == 0 {
+            check_none(backup, &damage)?;
         }
-        Ok(Verified { store: self.clone(), backup: backup.clone(), reader: Arc::new(reader) })
+        Ok(Verified::new(self, backup, reader, &damage))
     }
 
     /// Proves only the SHA-256 of each file, which needs no identity.
     ///
     /// # Errors
-    /// `Damaged` names the first damaged file.
+    /// `Damaged` names all damaged files.
     pub async fn verify_hashes(&self, backup: &Backup) -> Result<()> {
+        let damage = self.prove_shards(backup, |download, _| download.check_hashes(), drop).await?;
+        check_none(backup, &damage)
+    }
+
+    async fn survey(&self, backup: &Backup) -> Result<(BackupReader, Damage)> {
+        let is_encrypted = backup.is_encrypted;
+        let survey = move |download: &Download<'_>, shard: &Shard| {
+            let mut reader = BackupReader::default();
+            download.read(is_encrypted, |files| reader.survey(files, &shard.to_read())).map(|()| reader)
+        };
+
+        let mut all = BackupReader::default();
+        let damage = self.prove_shards(backup, survey, |reader| all.unite(reader)).await?;
+        Ok((all, damage))
+    }
+
+    /// Runs a proof on several shards at once, and gives the results of the whole ones to `take`.
+    async fn prove_shards<T: Send + 'static>(
+        &self,
+        backup: &Backup,
+        prove: impl Fn(&Download<'_>, &Shard) -> Result<T> + Copy + Send + 'static,
+        mut take: impl FnMut(T),
+    ) -> Result<Damage> {
         self.tracker.begin("verifying", backup.stored_bytes);
-        for at in 0..backup.manifest.shards.len() {
-            self.download(backup, at, |download, _| download.check_hashes()).await?;
+        let prove_one = move |at| async move { (at, self.download(backup, at, prove).await) };
+        let mut proofs = pin!(stream::iter(0..backup.manifest.shards.len()).map(prove_one).buffer_unordered(self.jobs));
+
+        let mut damage = Vec::new();
+        while let Some((at, proof)) = proofs.next().await {
+            match proof {
+                Ok(proven) => take(proven),
+                Err(Error::Damaged(lines)) => damage.push((at, lines)),
+                Err(error) => return Err(error),
+            }
         }
-        Ok(())
+        damage.sort();
+        Ok(damage)
     }
 
     /// Works on the files of one shard, on another thread. That ends soon after this future is dropped.
-    async fn download<T: Send + 'static>(
+    pub(super) async fn download<T: Send + 'static>(
         &self,
         backup: &Backup,
         at: usize,
         work: impl FnOnce(&Download<'_>, &Shard) -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let (store, manifest, waiting) = (self.clone(), Arc::clone(&backup.manifest), Arc::new(()));
+        let store = self.clone();
+        let manifest = Arc::clone(&backup.manifest);
+        let waiting = Arc::new(());
         let waiter = Arc::downgrade(&waiting);
         let working = spawn_blocking(move || {
-            let (shard, is_wanted) = (&manifest.shards[at], || waiter.strong_count() > 0);
+            let shard = &manifest.shards[at];
+            let is_wanted = || waiter.strong_count() > 0;
             work(&Download::new(&store, shard, &is_wanted)?, shard)
         });
+
         let worked = async { working.await.unwrap_or_else(|error| Err(Error::Store(format!("can't read: {error}")))) };
         self.tracker.run(worked).await.map_err(|error| match error {
-            Error::Damaged(what) => Error::Damaged(format!("backup {} is damaged: {what}", backup.id)),
             Error::Invalid(what) => {
-                let recipients: Vec<_> =
-                    backup.manifest.recipients.iter().map(|key| key.escape_debug().to_string()).collect();
                 let advice = "name the file with its secret key by --identity";
                 Error::Invalid(format!(
                     "backup {} is encrypted to {}, and {what}; {advice}",
                     backup.id,
-                    recipients.join(" or ")
+                    backup.recipients()
                 ))
             }
             other => other,
@@ -93,11 +140,42 @@ impl Store {
     }
 }
 
+fn check_none(backup: &Backup, damage: &Damage) -> Result<()> {
+    let lines: Vec<_> = damage.iter().flat_map(|(_, lines)| lines.lines()).collect();
+    match lines[..] {
+        [] => Ok(()),
+        [only] => Err(damaged(backup, only)),
+        _ => Err(Error::Damaged(format!("backup {} is damaged:\n  {}", backup.id, lines.join("\n  ")))),
+    }
+}
+
+pub(super) fn damaged(backup: &Backup, what: &str) -> Error {
+    Error::Damaged(format!("backup {} is damaged: {what}", backup.id))
+}
+
 impl Verified {
+    fn new(store: &Store, backup: &Backup, reader: BackupReader, damage: &Damage) -> Self {
+        let left_out = damage.iter().flat_map(|(at, lines)| losses(&backup.manifest.shards[*at], lines, &reader));
+        Self {
+            store: store.clone(),
+            backup: backup.clone(),
+            damaged: damage.iter().map(|(at, _)| *at).collect(),
+            whole_parts: None,
+            left_out: left_out.collect(),
+            reader: Arc::new(reader),
+        }
+    }
+
     /// The number of its keys, without those that transactions were just creating or deleting.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.reader.keys
+    }
+
+    /// A sentence for each part of the backup that is damaged. Only [`Store::salvage`] leaves any out.
+    #[must_use]
+    pub fn left_out(&self) -> &[String] {
+        &self.left_out
     }
 
     /// The names of its users, each with its rights in words.
@@ -112,7 +190,8 @@ impl Verified {
     /// # Errors
     /// If the cluster does not require TLS, or the client's user is no administrator.
     pub async fn restore_users(&self, client: &Client) -> Result<Vec<String>> {
-        let (present, mut added) = (client.admin().users().await?.users, Vec::new());
+        let present = client.admin().users().await?.users;
+        let mut added = Vec::new();
         for user in self.reader.users.iter().collect::<Vec<_>>() {
             if present.iter().all(|other| other.name != user.name) {
                 self.store.tracker.run(async { Ok(restore_user(client, user).await?) }).await?;
@@ -121,44 +200,26 @@ impl Verified {
         }
         Ok(added)
     }
-
-    /// Works on a shard's entries with a prefix, on so many batches at once. Returns the number of entries.
-    pub(super) async fn each_batch<F: Future<Output = Result<()>>>(
-        &self,
-        at: usize,
-        prefix: &[u8],
-        at_once: usize,
-        mut work: impl FnMut(Vec<BackupEntry>) -> F,
-    ) -> Result<u64> {
-        let (sender, batches) = mpsc::channel(2);
-        let (reader, prefix, is_encrypted) = (Arc::clone(&self.reader), prefix.to_vec(), self.backup.is_encrypted);
-        let reading = self.store.download(&self.backup, at, move |download, shard| {
-            let (mut batch, mut bytes, mut count) = (Vec::new(), 0, 0);
-            // If the work has failed, the download ends with its next range.
-            let send = |batch| drop(sender.blocking_send(batch));
-            let give = |found: BackupEntry| {
-                if found.key.as_bytes().starts_with(&prefix) {
-                    bytes += found.key.as_bytes().len() + found.entry.value.as_bytes().len();
-                    count += 1;
-                    batch.push(copied(found));
-                }
-                if batch.len() == TRANSACTION_KEYS_MAX || bytes >= BATCH_BYTES {
-                    bytes = 0;
-                    send(std::mem::take(&mut batch));
-                }
-            };
-            download.read(is_encrypted, |files| reader.entries(files, &shard.to_read(), give))?;
-            send(batch);
-            Ok(count)
-        });
-        let working = ReceiverStream::new(batches).map(&mut work).buffer_unordered(at_once).try_collect::<()>();
-        Ok(try_join(reading, self.store.tracker.run(working)).await?.0)
-    }
 }
 
-/// The entry with bytes of its own. Otherwise each small one could keep a whole buffer of the reader alive.
-fn copied(mut found: BackupEntry) -> BackupEntry {
-    found.key = Key::new(Bytes::copy_from_slice(found.key.as_bytes())).expect("it was a key");
-    found.entry.value = Value::new(Bytes::copy_from_slice(found.entry.value.as_bytes())).expect("it was a value");
-    found
+/// Says what is lost with a shard: its keys, and the outcome of the transactions that it has decided.
+fn losses(shard: &Shard, lines: &str, reader: &BackupReader) -> Vec<String> {
+    let causes = lines.replace('\n', "; ");
+    let Some([first, last]) = shard.arc else { return vec![format!("the users are left out: {causes}")] };
+    let percent = 100.0 * (last - first) as f64 / u64::MAX as f64;
+    let share = format!("{} and about {percent:.2} % of the keys", size(shard.data_bytes));
+    let mut losses = vec![format!("shard {} is left out, with {share}: {causes}", shard.shard)];
+
+    let primary = shard.to_read();
+    let undecided: Vec<_> = reader.keys_decided_by(&primary).collect();
+    if !undecided.is_empty() {
+        let examples: Vec<_> = undecided.iter().take(EXAMPLES_MAX).map(|key| shown(key.as_bytes())).collect();
+        losses.push(format!(
+            "writes of transactions that shard {} was deciding are left out; their keys ({}) have the values of before: {}",
+            shard.shard,
+            undecided.len(),
+            examples.join(", ")
+        ));
+    }
+    losses
 }

@@ -20,9 +20,11 @@ use ring::digest::{Context, SHA256};
 use tokio::runtime::Handle;
 
 use super::{
-    Store, if_found,
+    Store,
+    failure::Cause,
     manifest::{File, Shard},
     path,
+    requests::if_found,
 };
 use crate::backup::error::{Error, Result};
 
@@ -39,6 +41,8 @@ pub(crate) struct Download<'a> {
     is_wanted: &'a dyn Fn() -> bool,
     /// The store's failure, which the reader would take for damage.
     failure: RefCell<Option<Error>>,
+    /// A sentence for each file that can't be used, by its name.
+    damage: RefCell<BTreeMap<&'a str, String>>,
 }
 
 struct Object<'a> {
@@ -49,9 +53,9 @@ struct Object<'a> {
 }
 
 /// A position in an object, with the range around it.
-struct Cursor<'a> {
-    download: &'a Download<'a>,
-    object: &'a Object<'a>,
+struct Cursor<'d, 'a> {
+    download: &'d Download<'a>,
+    object: &'d Object<'a>,
     position: u64,
     range: Option<(u64, Bytes)>,
 }
@@ -66,20 +70,22 @@ impl<'a> Download<'a> {
     /// Checks that all files are there, with their sizes.
     pub(crate) fn new(store: &'a Store, shard: &'a Shard, is_wanted: &'a dyn Fn() -> bool) -> Result<Self> {
         let shrink = shard.stored_bytes().div_ceil(RANGES_BYTES).max(1);
-        let objects = shard.files.iter().map(|file| {
+        let mut objects = Vec::new();
+        let mut damage = BTreeMap::new();
+
+        for file in &shard.files {
             let path = path(BACKUP_DIRECTORY, &file.name);
-            match Handle::current().block_on(store.ask("read", if_found(store.objects.head(&path))))? {
-                None => Err(Error::Damaged(format!("{path} is missing"))),
-                Some(object) if object.size != file.stored_bytes => {
-                    Err(Error::Damaged(format!("{path} has {} bytes, not {}", object.size, file.stored_bytes)))
-                }
-                Some(_) => {
-                    let range_bytes = (file.stored_bytes / shrink).clamp(RANGE_BYTES_MIN, RANGE_BYTES_MAX);
-                    Ok(Object { file, range_bytes, hashed: RefCell::new((0, Context::new(&SHA256))) })
-                }
-            }
-        });
-        Ok(Self { store, objects: objects.collect::<Result<_>>()?, is_wanted, failure: RefCell::default() })
+            let what = match Handle::current().block_on(store.head(&path))? {
+                None => Some(format!("{path} is missing")),
+                Some(object) if object.size == file.stored_bytes => None,
+                Some(object) => Some(format!("{path} has {} bytes, not {}", object.size, file.stored_bytes)),
+            };
+            damage.extend(what.map(|what| (file.name.as_str(), what)));
+
+            let range_bytes = (file.stored_bytes / shrink).clamp(RANGE_BYTES_MIN, RANGE_BYTES_MAX);
+            objects.push(Object { file, range_bytes, hashed: RefCell::new((0, Context::new(&SHA256))) });
+        }
+        Ok(Self { store, objects, is_wanted, failure: RefCell::default(), damage: RefCell::new(damage) })
     }
 
     /// Lets the core read the files, and checks their hashes.
@@ -88,24 +94,58 @@ impl<'a> Download<'a> {
         is_encrypted: bool,
         read: impl FnOnce(&mut PlainFiles<'_>) -> std::result::Result<(), String>,
     ) -> Result<()> {
-        let result = self.open(is_encrypted).and_then(|mut files| read(&mut files).map_err(Error::Damaged));
+        let mut result = Ok(());
+        if self.damage.borrow().is_empty() {
+            result = self.open(is_encrypted).and_then(|mut files| read(&mut files).map_err(Error::Damaged));
+        }
+        match self.failure.take() {
+            None | Some(Error::Damaged(_)) => {}
+            Some(failure) => return Err(failure),
+        }
+
         // A wrong hash explains more than the reader can: an altered file may even look like one for another key.
-        self.failure.take().map_or_else(|| self.check_hashes(), Err).and(result)
+        self.check_hashes()?;
+        if matches!(result, Err(Error::Damaged(_))) {
+            // The files were wrong before they were stored, and nothing tells which.
+            self.objects.iter().for_each(|object| self.note_damage(object));
+        }
+        result
     }
 
-    /// Reads what is left of each file, and checks its hash.
+    /// Reads what is left of each file, and checks its hash. An error has a line for each damaged file.
     pub(crate) fn check_hashes(&self) -> Result<()> {
         for object in &self.objects {
-            let (File { name, stored_bytes, sha256, .. }, hashed) = (object.file, object.hashed.borrow().0);
-            for start in (hashed..*stored_bytes).step_by(object.range_bytes as usize) {
-                self.fetch(object, start)?;
-            }
-            if kv_core::codec::hex(object.hashed.borrow().1.clone().finish().as_ref()) != *sha256 {
-                let advice = "delete it, or the next backup builds on it too";
-                return Err(Error::Damaged(format!("{BACKUP_DIRECTORY}/{name} is altered; {advice}")));
+            let is_damaged = self.damage.borrow().contains_key(object.file.name.as_str());
+            match if is_damaged { Ok(()) } else { self.check_hash(object) } {
+                Ok(()) | Err(Error::Damaged(_)) => {}
+                Err(failure) => return Err(failure),
             }
         }
-        Ok(())
+        let lines: Vec<_> = self.damage.borrow().values().cloned().collect();
+        if lines.is_empty() { Ok(()) } else { Err(Error::Damaged(lines.join("\n"))) }
+    }
+
+    fn check_hash(&self, object: &Object<'a>) -> Result<()> {
+        let hashed = object.hashed.borrow().0;
+        for start in (hashed..object.file.stored_bytes).step_by(object.range_bytes as usize) {
+            self.fetch(object, start)?;
+        }
+        if kv_core::codec::hex(object.hashed.borrow().1.clone().finish().as_ref()) == object.file.sha256 {
+            return Ok(());
+        }
+        self.note_damage(object);
+        Err(self.damaged(object, "is altered"))
+    }
+
+    /// Tells later backups. They see by themselves that a file is missing, cut short or archived.
+    fn note_damage(&self, object: &Object<'_>) {
+        Handle::current().block_on(self.store.note_damage(&object.file.name));
+    }
+
+    fn damaged(&self, object: &Object<'a>, how: &str) -> Error {
+        let what = format!("{BACKUP_DIRECTORY}/{} {how}", object.file.name);
+        self.damage.borrow_mut().insert(&object.file.name, what.clone());
+        Error::Damaged(what)
     }
 
     fn open(&self, is_encrypted: bool) -> Result<PlainFiles<'_>> {
@@ -125,13 +165,26 @@ impl<'a> Download<'a> {
         files.collect::<Result<_>>().map(PlainFiles)
     }
 
-    fn fetch(&self, object: &Object<'_>, start: u64) -> Result<Bytes> {
+    fn fetch(&self, object: &Object<'a>, start: u64) -> Result<Bytes> {
         if !(self.is_wanted)() {
             return Err(Error::Interrupted);
         }
         let path = path(BACKUP_DIRECTORY, &object.file.name);
         let range = start..(start + object.range_bytes).min(object.file.stored_bytes);
-        let bytes = Handle::current().block_on(self.store.ask("read", self.store.objects.get_range(&path, range)))?;
+        let read = self.store.ask("read", || if_found(self.store.objects().get_range(&path, range.clone())));
+        let bytes = match Handle::current().block_on(read) {
+            Ok(Some(bytes)) => bytes,
+            Ok(None) => return Err(self.damaged(object, "is missing")),
+            Err(failure) if failure.cause == Cause::Archived => {
+                return Err(self.damaged(object, "is archived; have the store fetch it back"));
+            }
+            Err(failure) if failure.cause == Cause::Disk => {
+                self.note_damage(object);
+                return Err(self.damaged(object, "can't be read from its disk"));
+            }
+            Err(failure) => return Err(failure.into()),
+        };
+
         let (hashed, hasher) = &mut *object.hashed.borrow_mut();
         if *hashed == start {
             hasher.update(&bytes);
@@ -142,7 +195,7 @@ impl<'a> Download<'a> {
     }
 }
 
-impl Read for Cursor<'_> {
+impl Read for Cursor<'_, '_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.position >= self.object.file.stored_bytes {
             return Ok(0);
@@ -162,7 +215,7 @@ impl Read for Cursor<'_> {
     }
 }
 
-impl Seek for Cursor<'_> {
+impl Seek for Cursor<'_, '_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         self.position = match to {
             SeekFrom::Start(position) => position,

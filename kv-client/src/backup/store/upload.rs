@@ -1,4 +1,4 @@
-//! Writes checkpoint files to a store, finds those that it has, and removes them.
+//! Writes checkpoint files to a store, and finds those that it has already.
 //!
 //! A file's name begins with its *source*: a SHA-256 of the cluster, the shard, the recipients, and the name, size and
 //! hash that the node tells. So a backup knows which files it needs before it reads any, and spools none.
@@ -17,14 +17,20 @@ use kv_core::{
     backup::{BACKUP_DIRECTORY, FileDescription},
     types::{ClusterId, ShardId},
 };
-use object_store::buffered::BufWriter;
+use object_store::{ObjectStoreExt, buffered::BufWriter};
 use ring::digest::{Context, SHA256};
-use tokio::{io::AsyncWriteExt, task::spawn_blocking};
+use tokio::io::AsyncWriteExt;
 
-use super::{Store, is_hex, lock::Lock, manifest::File, path, sha256};
+use super::{
+    Store,
+    failure::Cause,
+    files::{HASHES, SOURCE_DIGITS, hash_name},
+    keys::{self, Recipients},
+    manifest::{Backup, File},
+    path, sha256,
+};
 use crate::backup::error::{Error, Result};
 
-pub(super) const HASHES: &str = "hashes";
 /// Bytes of one part of an upload, unless the file would have more than [`PARTS_MAX`]. Three are in memory at most.
 const PART_BYTES: u64 = 8 * 1024 * 1024;
 /// S3 takes 10,000.
@@ -32,15 +38,15 @@ const PARTS_MAX: u64 = 9_000;
 /// A file in a directory is written and synced in such parts. One sync of it all would stall a node's log on the same disk.
 const SYNCED_PART_BYTES: u64 = 2 * 1024 * 1024;
 
-type Recipient = Box<dyn age::Recipient + Send + Sync>;
-
 /// The files of one backup, on their way into a store.
 pub(crate) struct Uploads<'a> {
     store: &'a Store,
     cluster: ClusterId,
-    pub(crate) recipients: BTreeMap<String, Recipient>,
-    /// The complete files in the store, by their source.
-    known: Mutex<BTreeMap<String, File>>,
+    recipients: Recipients,
+    /// The files of earlier backups that this one may use if they can be read, by their source.
+    earlier: Mutex<BTreeMap<String, File>>,
+    /// The files that this backup has written or found readable, by their source.
+    ready: Mutex<BTreeMap<String, File>>,
     /// Uploads that were dropped. The store keeps their parts until they are aborted.
     unfinished: Mutex<Vec<BufWriter>>,
 }
@@ -62,40 +68,99 @@ struct Encrypted(Arc<Mutex<Vec<u8>>>);
 
 impl<'a> Uploads<'a> {
     pub(crate) fn new(store: &'a Store, cluster: ClusterId, recipients: &[String]) -> Result<Self> {
-        // It does not repeat the text, which may be a secret key.
-        let wrong = || Error::Invalid("a recipient is a public key, age1..., as `age-keygen -y` prints it".to_owned());
-        let parse = |text: &String| Ok((text.to_lowercase(), recipient(text).ok_or_else(wrong)?));
-        let recipients = recipients.iter().map(parse).collect::<Result<_>>()?;
-        Ok(Self { store, cluster, recipients, known: Mutex::default(), unfinished: Mutex::default() })
+        let recipients = keys::recipients(recipients)?;
+        let (earlier, ready, unfinished) = Default::default();
+        Ok(Self { store, cluster, recipients, earlier, ready, unfinished })
     }
 
-    /// Finds the complete files in the store. One that is missing or has another size by now is sent again.
-    pub(crate) async fn look(&self) -> Result<()> {
-        let (files, hashes) = (self.store.objects_in(BACKUP_DIRECTORY).await?, self.store.objects_in(HASHES).await?);
-        let is_there = |file: &File| files.get(&file.name).is_some_and(|object| object.size == file.stored_bytes);
-        let complete = hashes.keys().filter_map(|name| file_of_hash(name)).filter(is_there);
-        *lock(&self.known) = complete.map(|file| (file.name[..32].to_owned(), file)).collect();
+    pub(crate) fn recipients(&self) -> BTreeSet<String> {
+        self.recipients.keys().cloned().collect()
+    }
+
+    /// Prepares a directory for the files. The caller holds the lock.
+    pub(crate) async fn prepare(&self) -> Result<()> {
+        let preparing = self.store.in_directory("write to", |directory| {
+            directory.remove_halves()?;
+            directory.make_folder(BACKUP_DIRECTORY)?;
+            Ok(directory.close_files())
+        });
+        preparing.await?.flatten().into_iter().for_each(|warning| self.store.tracker.warn(warning));
         Ok(())
     }
 
-    /// The store's copy of a node's file.
+    /// Finds the files in the store on which this backup may build.
+    pub(crate) async fn find_earlier(&self, predecessor: Option<&Backup>) -> Result<()> {
+        let files = self.store.files().await?;
+        let mut usable: Vec<_> = files.usable().collect();
+
+        // Of several copies the later one wins. The earlier was replaced for a reason, such as a doubt of the operator.
+        let current: BTreeSet<_> =
+            predecessor.iter().flat_map(|backup| backup.manifest.files()).map(|file| &file.name).collect();
+        usable.sort_by_key(|file| (files.files[&file.name].last_modified, current.contains(&file.name)));
+        *lock(&self.earlier) = usable.into_iter().map(|file| (file.name[..SOURCE_DIGITS].to_owned(), file)).collect();
+        Ok(())
+    }
+
+    /// Forgets the files that have left the store since, or were found damaged. They are sent again.
+    pub(crate) async fn forget_lost(&self) -> Result<()> {
+        let files = self.store.files().await?;
+        for known in [&self.earlier, &self.ready] {
+            lock(known).retain(|_, file| files.may_use(file));
+        }
+        Ok(())
+    }
+
+    /// Whether the store seems to have a node's file.
+    pub(crate) fn may_have(&self, shard: ShardId, file: &FileDescription) -> bool {
+        let source = self.source(shard, file);
+        [&self.ready, &self.earlier].iter().any(|known| lock(known).contains_key(&source))
+    }
+
+    /// Takes an earlier copy of a node's file into this backup, if its first byte can be read. A listing also shows
+    /// objects that a bucket has archived.
+    pub(crate) async fn reuse(&self, shard: ShardId, file: &FileDescription) -> Result<()> {
+        let source = self.source(shard, file);
+        let Some(copy) = lock(&self.earlier).get(&source).cloned() else { return Ok(()) };
+        let object = path(BACKUP_DIRECTORY, &copy.name);
+
+        match self.store.ask("read", || self.store.objects().get_range(&object, 0..1)).await {
+            Ok(_) => _ = lock(&self.ready).insert(source.clone(), copy),
+            Err(failure) if failure.cause == Cause::Archived => self.store.tracker.warn(
+                "the store has archived files of earlier backups, so they are sent again; keep lifecycle rules away from this path",
+            ),
+            Err(failure) if failure.is_refusal() => {
+                self.store.tracker.warn("files of earlier backups can't be read, so they are sent again; run `kv backup verify`");
+            }
+            Err(failure) => return Err(failure.into()),
+        }
+        lock(&self.earlier).remove(&source);
+        Ok(())
+    }
+
+    /// This backup's copy of a node's file.
     pub(crate) fn copy_of(&self, shard: ShardId, file: &FileDescription) -> Option<File> {
-        lock(&self.known).get(&self.source(shard, file)).map(|copy| File { bytes: file.bytes, ..copy.clone() })
+        lock(&self.ready).get(&self.source(shard, file)).map(|copy| File { bytes: file.bytes, ..copy.clone() })
+    }
+
+    /// The names of all files that this backup has so far.
+    pub(crate) fn ready(&self) -> BTreeSet<String> {
+        lock(&self.ready).values().map(|file| file.name.clone()).collect()
     }
 
     fn source(&self, shard: ShardId, FileDescription { name, bytes, hash }: &FileDescription) -> String {
         let recipients: String = self.recipients.keys().map(String::as_str).collect();
-        sha256(format!("{} {shard} {name} {bytes} {hash} {recipients}", self.cluster).as_bytes())[..32].to_owned()
+        let described = format!("{} {shard} {name} {bytes} {hash} {recipients}", self.cluster);
+        sha256(described.as_bytes())[..SOURCE_DIGITS].to_owned()
     }
 
     pub(crate) fn begin(&self, shard: ShardId, file: &FileDescription) -> Result<Upload<'_>> {
         let name = format!("{}-{:016x}", self.source(shard, file), fastrand::u64(..));
-        let part_bytes = match self.store.directory {
+        let part_bytes = match self.store.place.directory {
             Some(_) => SYNCED_PART_BYTES as usize,
             None => PART_BYTES.max(file.bytes / PARTS_MAX) as usize,
         };
         let writer =
-            BufWriter::with_capacity(Arc::clone(&self.store.objects), path(BACKUP_DIRECTORY, &name), part_bytes);
+            BufWriter::with_capacity(Arc::clone(self.store.objects()), path(BACKUP_DIRECTORY, &name), part_bytes);
         let (encrypted, recipients) = (Encrypted::default(), self.recipients.values().map(|key| &**key as _));
         let encryptor = (!self.recipients.is_empty()).then(|| Encryptor::with_recipients(recipients)).transpose();
         let encryptor = encryptor.map_err(|error| Error::Invalid(format!("can't encrypt: {error}")))?;
@@ -116,12 +181,6 @@ impl<'a> Uploads<'a> {
     }
 }
 
-#[expect(deprecated, reason = "`age-keygen` makes such keys unless it is told otherwise")]
-fn recipient(text: &str) -> Option<Recipient> {
-    let classic = text.parse::<age::x25519::Recipient>().map(|key| Box::new(key) as _);
-    classic.or_else(|_| text.parse::<age::pq::Recipient>().map(|key| Box::new(key) as _)).ok()
-}
-
 const IN_MEMORY: &str = "age writes to memory";
 
 impl Upload<'_> {
@@ -134,21 +193,14 @@ impl Upload<'_> {
 
     async fn send(&mut self, bytes: Bytes) -> Result<()> {
         if self.file.stored_bytes % SYNCED_PART_BYTES + bytes.len() as u64 >= SYNCED_PART_BYTES {
-            self.sync_parts().await?;
+            let name = self.file.name.clone();
+            self.uploads.store.in_directory("write to", move |directory| directory.sync_staged(&name)).await?;
         }
         self.hasher.update(&bytes);
         self.file.stored_bytes += bytes.len() as u64;
         let writer = self.writer.as_mut().expect("only `finish` takes it");
-        self.uploads.store.ask("write to", writer.put(bytes)).await
-    }
-
-    /// Syncs what a directory has of the file so far. `object_store` stages it under this name, from its first part on.
-    async fn sync_parts(&mut self) -> Result<()> {
-        let store = self.uploads.store;
-        let Some(directory) = &store.directory else { return Ok(()) };
-        let staged = directory.join(BACKUP_DIRECTORY).join(format!("{}#1", self.file.name));
-        let syncing = spawn_blocking(move || std::fs::File::open(staged).map_or(Ok(()), |file| file.sync_data()));
-        store.ask("write to", async { syncing.await? }).await
+        // It may begin the upload, and then wait for a part.
+        Ok(self.uploads.store.wait_for("write to", 2, writer.put(bytes)).await?)
     }
 
     /// Makes the file durable, and then says that it is complete.
@@ -156,11 +208,15 @@ impl Upload<'_> {
         if let Some(encryption) = self.encryption.take() {
             self.send(encryption.finish().expect(IN_MEMORY).take()).await?;
         }
-        let (store, mut writer) = (self.uploads.store, self.writer.take().expect("it is finished once"));
-        store.ask("write to", writer.shutdown()).await?;
+        let store = self.uploads.store;
+        let mut writer = self.writer.take().expect("it is finished once");
+        // It waits for the last parts, and then completes the upload.
+        store.wait_for("write to", 2, writer.shutdown()).await?;
+        store.give_to_owner(&path(BACKUP_DIRECTORY, &self.file.name)).await?;
+
         let file = File { sha256: kv_core::codec::hex(self.hasher.clone().finish().as_ref()), ..self.file.clone() };
-        store.put(&path(HASHES, &format!("{}-{}-{}", file.name, file.stored_bytes, file.sha256)), Vec::new()).await?;
-        lock(&self.uploads.known).insert(file.name[..32].to_owned(), file);
+        store.put(HASHES, &hash_name(&file), "").await?;
+        lock(&self.uploads.ready).insert(file.name[..SOURCE_DIGITS].to_owned(), file);
         Ok(())
     }
 }
@@ -169,32 +225,6 @@ impl Drop for Upload<'_> {
     fn drop(&mut self) {
         lock(&self.uploads.unfinished).extend(self.writer.take());
     }
-}
-
-impl Store {
-    /// Removes all other files.
-    pub(super) async fn remove_files_but(&self, needed: &BTreeSet<String>, store_lock: &Lock<'_>) -> Result<()> {
-        for folder in [HASHES, BACKUP_DIRECTORY] {
-            for (name, object) in self.objects_in(folder).await? {
-                let name = file_of_hash(&name).map_or(name, |file| file.name);
-                if is_file_name(&name) && !needed.contains(&name) {
-                    store_lock.remove(&object.location).await?;
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
-pub(super) fn is_file_name(name: &str) -> bool {
-    name.split_once('-').is_some_and(|(source, random)| is_hex(source, 32) && is_hex(random, 16))
-}
-
-/// The file that a name in `hashes/` tells of, without its size on the node.
-pub(super) fn file_of_hash(name: &str) -> Option<File> {
-    let (rest, sha256) = name.rsplit_once('-').filter(|(_, sha256)| is_hex(sha256, 64))?;
-    let (name, stored_bytes) = rest.rsplit_once('-').filter(|(name, _)| is_file_name(name))?;
-    Some(File { name: name.to_owned(), bytes: 0, stored_bytes: stored_bytes.parse().ok()?, sha256: sha256.to_owned() })
 }
 
 impl Encrypted {
