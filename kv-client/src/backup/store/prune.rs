@@ -2,74 +2,270 @@
 //!
 //! A restore writes its pin, and then looks for the manifest. A prune removes manifests, and then looks for pins again
 //! before it removes files. So either the restore fails before it has begun, or its files stay.
+//!
+//! Manifests go first, then hashes, then files, and each step is durable before the next. So no manifest outlives its files.
+//! A delete that lands late, after its term, meets only a file without a hash, on which no backup builds.
 
-use std::{collections::BTreeSet, num::NonZeroUsize};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_core::{backup::BACKUP_DIRECTORY, types::ClusterId};
+use object_store::{ObjectMeta, path::Path};
+use tokio::time::timeout;
 
 use super::{
     Store,
-    lock::{FOLDER, Lock},
-    manifest::{At, Backup},
-    path,
+    files::{DAMAGED, Files, HASHES, file_of_hash, is_file_name},
+    listing::{At, Listed, MANIFESTS, ORDER, rank_of},
+    lock::{Lock, RUNNING, Term, age},
+    manifest::Backup,
+    retention::{Keeper, Retention},
 };
-use crate::backup::error::Result;
+use crate::backup::{
+    CLEAN_UP_WAIT,
+    error::{Error, Result},
+};
 
 const PIN: &str = "pin-";
 /// A pin holds for so long, by the store's clock. It outlives its process, since an interrupted restore goes on later.
-const PIN_HOURS: i64 = 48;
+const PIN_TIME: Duration = Duration::from_secs(48 * 3_600);
+const DELETES_AT_ONCE: usize = 16;
+/// A prune begins anew when its term has ended. It fails after so many terms.
+const TERMS_MAX: usize = 4;
+
+/// The result of a prune.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Pruned {
+    /// The ids of the backups that were removed, the newest first.
+    pub removed: Vec<String>,
+    /// The number of backups that stay.
+    pub kept: usize,
+    /// Bytes of the files that were removed.
+    pub freed_bytes: u64,
+}
+
+/// What a prune is to do.
+#[derive(Default)]
+pub(crate) struct Pruning {
+    pub(crate) retention: Retention,
+    /// Only the backups of this cluster are removed. An empty successor must not push out those of a lost cluster.
+    pub(crate) cluster: Option<ClusterId>,
+    /// Files that stay although no backup has them.
+    pub(crate) spared: BTreeSet<String>,
+    pub(crate) is_dry_run: bool,
+}
+
+/// The backups of a store, divided by the rules.
+#[derive(Default)]
+struct Division {
+    old: Vec<Listed>,
+    kept: BTreeSet<String>,
+    /// The files of those that are kept.
+    needed: BTreeSet<String>,
+}
 
 impl Store {
-    /// Keeps a backup for two days, whatever [`BackupOptions::keep`](crate::backup::BackupOptions::keep) says. Call it
-    /// before a restore, while backups may run.
+    /// Keeps a backup for two days, whatever a [`Retention`] says. Call it before a restore, while backups may run.
     ///
     /// # Errors
     /// `Store` if the store may only be read; a restore works all the same. `Invalid` if the backup is gone.
     pub async fn pin(&self, backup: &Backup) -> Result<()> {
         // A name of its own, since a prune may just be removing an old pin of this backup.
         let name = format!("{PIN}{}-{:016x}", backup.id, fastrand::u64(..));
-        self.tracker.run(self.put(&path(FOLDER, &name), Vec::new())).await?;
+        self.tracker.run(async { Ok(self.put(RUNNING, &name, "").await?) }).await?;
         self.find(&At::Id(backup.id.clone())).await.map(drop)
     }
 
-    /// Keeps so many backups of the cluster that was just backed up, and returns the number of those removed. Those of
-    /// other clusters stay: an empty successor must not push out the backups of a lost cluster.
-    pub(crate) async fn prune(&self, newest: &Backup, keep: NonZeroUsize, lock: &Lock<'_>) -> Result<usize> {
-        let (mut left, mut old, mut kept, mut needed) = (keep.get() - 1, Vec::new(), BTreeSet::new(), BTreeSet::new());
-        let pinned = self.pinned(lock).await?;
-        for listed in self.manifests().await?.into_iter().rev() {
-            let backup = self.read_manifest(&listed).await??;
-            let is_earlier = backup.cluster == newest.cluster && backup.id != newest.id;
-            if is_earlier && left == 0 && !pinned.contains(&backup.id) {
-                old.push(listed.object.location);
-            } else {
-                left = left.saturating_sub(usize::from(is_earlier));
-                needed.extend(backup.manifest.files().map(|file| file.name.clone()));
-                kept.insert(backup.id);
-            }
-        }
-        // Manifests go first, so that none outlives its files.
-        for manifest in &old {
-            lock.remove(manifest).await?;
-        }
-        // Nothing tells any more which files a pinned backup without a manifest has.
-        if self.pinned(lock).await?.is_subset(&kept) {
-            self.remove_files_but(&needed, lock).await?;
-        }
-        Ok(old.len())
+    /// Applies the rules to the backups of each cluster, and removes all files that no backup needs. It works in a full
+    /// store too. The newest backup of a cluster that has keys, and no known damage, always stays.
+    ///
+    /// # Errors
+    /// If the store fails, a backup is writing to it, or a manifest can't be read. The backups that are left are whole.
+    pub async fn prune(&self, retention: &Retention) -> Result<Pruned> {
+        self.prune_alone(&Pruning { retention: *retention, ..Pruning::default() }).await
     }
 
-    /// The ids of the pinned backups. It removes the pins that have run out.
-    async fn pinned(&self, lock: &Lock<'_>) -> Result<BTreeSet<String>> {
-        let (mut markers, mut pinned) = (self.objects_in(FOLDER).await?, BTreeSet::new());
-        let now = lock.take_own(&mut markers)?.last_modified;
-        for (name, marker) in markers {
-            match name.strip_prefix(PIN).and_then(|rest| rest.split_once('-')) {
-                Some((id, _)) if (now - marker.last_modified).num_hours() < PIN_HOURS => {
-                    _ = pinned.insert(id.to_owned())
-                }
-                Some(_) => lock.remove(&marker.location).await?,
-                None => {}
+    /// Says what [`Self::prune`] would remove.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn preview_prune(&self, retention: &Retention) -> Result<Pruned> {
+        self.prune_alone(&Pruning { retention: *retention, is_dry_run: true, ..Pruning::default() }).await
+    }
+
+    /// Removes backups by their ids, also damaged ones, and all files that no other backup needs.
+    ///
+    /// # Errors
+    /// As [`Self::prune`]. `Invalid` if an id fits no backup, or one that a restore has [pinned](Self::pin), unless
+    /// `ends_pins` is set. Nothing is removed then.
+    pub async fn remove(&self, ids: &[String], ends_pins: bool) -> Result<Pruned> {
+        let lock = Lock::to_free_space(self);
+        let removing = async {
+            let all = self.manifests().await?;
+            let mut doomed = BTreeMap::new();
+            for id in ids {
+                let listed = self.choose(&all, &At::Id(id.clone()))?;
+                doomed.insert(listed.id.clone(), listed.object.location.clone());
+            }
+
+            let mut pins = self.pins(&lock).await?;
+            pins.retain(|pin| doomed.contains_key(&pin.backup));
+            if let Some(Pin { backup, .. }) = pins.iter().find(|pin| pin.holds && !ends_pins) {
+                let advice = "if that restore has ended or is given up, add --force";
+                return Err(Error::Invalid(format!(
+                    "a restore of backup {backup} has begun within two days; {advice}"
+                )));
+            }
+            for object in pins.into_iter().map(|pin| pin.object).chain(doomed.values().cloned()).collect::<Vec<_>>() {
+                self.delete(&object).await?;
+            }
+
+            let pruned = self.prune_with(&Pruning::default(), &lock).await?;
+            Ok(Pruned { removed: doomed.into_keys().collect(), ..pruned })
+        };
+        self.under(&lock, Box::pin(removing)).await
+    }
+
+    /// Prunes under a lock of its own.
+    pub(crate) async fn prune_alone(&self, pruning: &Pruning) -> Result<Pruned> {
+        let lock = Lock::to_free_space(self);
+        self.under(&lock, Box::pin(self.prune_with(pruning, &lock))).await
+    }
+
+    async fn under<T>(&self, lock: &Lock<'_>, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let result = self.tracker.run(lock.hold(work)).await;
+        let _or_stale_soon = timeout(CLEAN_UP_WAIT, lock.release()).await;
+        result
+    }
+
+    /// Prunes under a lock that the caller holds.
+    pub(crate) async fn prune_with(&self, pruning: &Pruning, lock: &Lock<'_>) -> Result<Pruned> {
+        self.tracker.begin("pruning", 0);
+        let mut pruned = Pruned::default();
+        for _ in 0..TERMS_MAX {
+            if self.prune_in_one_term(pruning, lock, &mut pruned).await? {
+                return Ok(pruned);
             }
         }
-        Ok(pinned)
+        Err(Error::Store(format!("{} has failed too often to keep the lock; run the command again", self.url)))
     }
+
+    /// Returns false if the term has ended first.
+    async fn prune_in_one_term(&self, pruning: &Pruning, lock: &Lock<'_>, pruned: &mut Pruned) -> Result<bool> {
+        let term = lock.renew().await?;
+        let files = self.files().await?;
+        let Division { old, kept, needed } = self.divide(pruning, &files, &self.pins(lock).await?).await?;
+        let is_unneeded = |name: &str| is_file_name(name) && !needed.contains(name) && !pruning.spared.contains(name);
+        let unneeded_bytes: u64 =
+            files.files.iter().filter(|(name, _)| is_unneeded(name)).map(|(_, file)| file.size).sum();
+        pruned.kept = kept.len();
+
+        let old_manifests = old.iter().map(|listed| listed.object.location.clone()).collect();
+        if !pruning.is_dry_run && !self.delete_all(MANIFESTS, old_manifests, lock, term).await? {
+            return Ok(false);
+        }
+        pruned.removed.extend(old.into_iter().map(|listed| listed.id));
+        if pruning.is_dry_run {
+            pruned.freed_bytes = unneeded_bytes;
+            return Ok(true);
+        }
+
+        // Nothing tells any more which files a pinned backup without a manifest has.
+        let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.holds);
+        if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !kept.contains(&pin.backup)) {
+            self.tracker.warn(format!(
+                "no file is removed, since a restore may still read the removed backup {backup}; if none does, delete {object}"
+            ));
+            return Ok(true);
+        }
+
+        let ranks = self.objects_in(ORDER).await?;
+        let steps = [
+            (HASHES, those(&files.hashes, |name| file_of_hash(name).is_some_and(|file| is_unneeded(&file.name)))),
+            (BACKUP_DIRECTORY, those(&files.files, is_unneeded)),
+            (DAMAGED, those(&files.damaged, is_unneeded)),
+            (ORDER, those(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !kept.contains(id)))),
+            (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
+        ];
+        for (folder, objects) in steps {
+            if !self.delete_all(folder, objects, lock, term).await? {
+                return Ok(false);
+            }
+            pruned.freed_bytes += if folder == BACKUP_DIRECTORY { unneeded_bytes } else { 0 };
+        }
+        if !lock.is_in(term) {
+            return Ok(false);
+        }
+        self.in_directory("delete in", |directory| directory.remove_halves()).await?;
+        Ok(true)
+    }
+
+    async fn divide(&self, pruning: &Pruning, files: &Files, pins: &[Pin]) -> Result<Division> {
+        let mut division = Division::default();
+        let mut keepers = BTreeMap::<ClusterId, Keeper>::new();
+        // The clusters of which a backup stays that would bring keys back.
+        let mut covered = BTreeSet::new();
+
+        for listed in self.manifests().await?.into_iter().rev() {
+            let backup = self.read_manifest(&listed).await??;
+            let is_kept = keepers.entry(backup.cluster).or_default().keeps(&pruning.retention, backup.time)
+                || pruning.cluster.is_some_and(|cluster| cluster != backup.cluster)
+                || pins.iter().any(|pin| pin.holds && pin.backup == backup.id);
+            let is_useful = backup.manifest.has_keys() && backup.manifest.files().all(|file| files.seems_whole(file));
+            let is_last_useful = is_useful && covered.insert(backup.cluster);
+
+            if is_last_useful && !is_kept {
+                self.tracker.warn(format!(
+                    "backup {0} stays, since all later ones are empty or damaged; `kv backup remove {1} {0}` removes it",
+                    backup.id, self.url
+                ));
+            }
+            if is_kept || is_last_useful {
+                division.needed.extend(backup.manifest.files().map(|file| file.name.clone()));
+                division.kept.insert(backup.id);
+            } else {
+                division.old.push(listed);
+            }
+        }
+        Ok(division)
+    }
+
+    /// Deletes objects of one folder, durably. Returns false if the term has ended, so that another backup may need them.
+    async fn delete_all(&self, folder: &'static str, objects: Vec<Path>, lock: &Lock<'_>, term: Term) -> Result<bool> {
+        // In a full store an earlier step may have made room for a marker, that of another backup too.
+        if !objects.is_empty() && lock.renew().await? != term {
+            return Ok(false);
+        }
+        let delete = |object: Path| async move { if lock.is_in(term) { self.delete(&object).await } else { Ok(()) } };
+        stream::iter(objects).map(delete).buffer_unordered(DELETES_AT_ONCE).try_collect::<()>().await?;
+
+        // Also without a delete: a manifest may have been removed by hand.
+        self.in_directory("delete in", move |directory| directory.sync(folder)).await?;
+        Ok(lock.is_in(term))
+    }
+
+    async fn pins(&self, lock: &Lock<'_>) -> Result<Vec<Pin>> {
+        let markers = self.objects_in(RUNNING).await?;
+        let now = lock.now(&markers);
+        let pins = markers.into_iter().filter_map(|(name, marker)| {
+            let (backup, _) = name.strip_prefix(PIN)?.split_once('-')?;
+            Some(Pin { backup: backup.to_owned(), holds: age(&marker, now) < PIN_TIME, object: marker.location })
+        });
+        Ok(pins.collect())
+    }
+}
+
+struct Pin {
+    backup: String,
+    object: Path,
+    /// False once it has run out.
+    holds: bool,
+}
+
+fn those(objects: &BTreeMap<String, ObjectMeta>, is_meant: impl Fn(&str) -> bool) -> Vec<Path> {
+    objects.iter().filter(|(name, _)| is_meant(name)).map(|(_, object)| object.location.clone()).collect()
 }
