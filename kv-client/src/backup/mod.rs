@@ -18,23 +18,27 @@
 //! ```
 
 // `kv` compiles this module as a part of itself, so it reaches the client only through the paths of `kv_client`.
+mod cut;
+mod entries;
 mod error;
-mod prefix;
+mod live_restore;
 mod restore;
 mod store;
 mod take;
 mod tracker;
 mod verify;
 
+use std::time::Duration;
+
 pub use self::{
     error::{Error, Result},
-    prefix::Preview,
+    live_restore::{Plan, Preview, Restored, Selection},
     restore::{cancel_restore, check_restore},
-    store::{
-        Store, StoreOptions,
-        manifest::{At, Backup},
-    },
+    store::{JOBS_DEFAULT, Store, StoreOptions, listing::At, manifest::Backup, prune::Pruned, retention::Retention},
     take::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Taken},
     tracker::{Progress, Tracker},
     verify::Verified,
 };
+
+/// Time to free the store and the nodes. Both do that by themselves within a minute.
+const CLEAN_UP_WAIT: Duration = Duration::from_secs(5);

@@ -3,25 +3,28 @@
 //! 1. The meta shard notes the restore. From then on only the same backup goes on with it.
 //! 2. Every shard closes to writes. Only now a scan can prove that the cluster is empty; otherwise the restore ends.
 //! 3. Every shard closes to reads too, and its revisions leap above all that the old cluster can have given.
-//! 4. The backup's shards are written one after the other, and the meta shard notes each.
+//! 4. Several of the backup's shards are written at once. The meta shard notes each once it and all before it are written.
 //! 5. Every shard opens, and the meta shard notes the end.
 //!
 //! Each step may be repeated, so a restore that was interrupted goes on from the last note.
 
 use std::{
     collections::BTreeMap,
+    future::ready,
+    pin::pin,
+    sync::Arc as Shared,
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
-use kv_client::{Client, Consistency, admin::backup_calls::Nodes, text::shown};
+use kv_client::{Client, Consistency, KeyEntry, Keys, admin::backup_calls::Nodes, text::shown};
 use kv_core::{
-    backup::{BackupEntry, Restore, cover_the_ring},
+    backup::{Restore, cover_the_ring},
     error::{Error as CoreError, ErrorKind},
     leap::Leap,
     ring,
     shard_map::Arc,
-    types::{META_SHARD, ShardId, Ttl},
+    types::{META_SHARD, ShardId},
 };
 use kv_proto::{
     convert::{arc_from_wire, restore_from_wire, restore_to_wire},
@@ -29,12 +32,13 @@ use kv_proto::{
 };
 
 use super::{
+    entries::Filter,
     error::{Error, Result},
     store::manifest::Backup,
     verify::Verified,
 };
 
-/// So many batches of entries, or notes, are under way at once.
+/// So many notes are under way at once, and so many batches of entries from each shard that is read.
 const AT_ONCE: usize = 16;
 
 /// Checks that a cluster would take a whole backup now, which is quicker than to verify that. Changes nothing.
@@ -72,24 +76,75 @@ impl Verified {
     /// Restores all keys into a cluster that has none, or goes on with that. Returns the number of keys that this call
     /// has written. The client's user must be an administrator who may write all keys.
     ///
+    /// Of a [salvaged](super::Store::salvage) backup it leaves out each topic and blob that has lost a part, with a
+    /// [warning](super::Tracker::take_warnings).
+    ///
     /// # Errors
     /// `Invalid` if the cluster has keys, or restores another backup. Once a restore has begun, the cluster serves no
     /// client until this call succeeds, or [`cancel_restore`] does.
     pub async fn restore(&self, client: &Client) -> Result<u64> {
-        let restoring = async {
-            let (nodes, shards) = (Nodes::of(client).await?, &self.backup.manifest.shards);
-            let restore = self.close(client, &nodes).await?;
-            advance(&nodes, restore).await?;
-            note_everywhere(&nodes, restore, self.floor()).await?;
-            let (first, mut written) = ((restore.progress - Restore::WRITING) as usize, 0);
-            self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
-            for at in first..shards.len() {
-                written += self.each_batch(at, b"", AT_ONCE, |batch| put(&nodes, restore, batch)).await?;
-                advance(&nodes, Restore { progress: Restore::WRITING + at as u64 + 1, ..restore }).await?;
-            }
-            end(&nodes, restore).await.map(|()| written)
+        let mut verified = self.clone();
+        verified.leave_out_torn_parts().await?;
+        verified.left_out[self.left_out.len()..].iter().for_each(|sentence| self.store.tracker.warn(sentence));
+        self.store.tracker.run(Box::pin(verified.restore_all(client))).await
+    }
+
+    async fn restore_all(&self, client: &Client) -> Result<u64> {
+        let wants: Filter = match self.whole_parts.clone() {
+            Some(whole) => Shared::new(move |key, value| whole.has(key, value).unwrap_or(true)),
+            None => Shared::new(|_, _| true),
         };
-        self.store.tracker.run(Box::pin(restoring)).await
+        let nodes = Nodes::of(client).await?;
+        let restore = self.close(client, &nodes).await?;
+        advance(&nodes, restore).await?;
+        note_everywhere(&nodes, restore, self.floor()).await?;
+
+        let shards = &self.backup.manifest.shards;
+        let first = (restore.progress - Restore::WRITING) as usize;
+        self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
+        let writes = stream::iter(first..shards.len()).map(|at| self.restore_shard(&nodes, restore, at, &wants));
+
+        // The results come in the order of the shards, so no note passes one that is still being written.
+        let mut writes = pin!(writes.buffered(self.store.jobs));
+        let mut progress = restore.progress;
+        let mut written = 0;
+        while let Some(keys) = writes.try_next().await? {
+            written += keys;
+            progress += 1;
+            // Somebody may repair the files, and go on with the whole backup. No note must tell that run to skip a shard.
+            if self.damaged.is_empty() {
+                advance(&nodes, Restore { progress, ..restore }).await?;
+            }
+        }
+
+        advance(&nodes, restore).await?;
+        end(&nodes, restore).await.map(|()| written)
+    }
+
+    /// Adds to [`Self::left_out`] each topic and blob that has lost a part with a damaged shard, as [`Self::restore`] would
+    /// leave them out. If a shard is damaged, it reads the backup once more.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn leave_out_torn_parts(&mut self) -> Result<()> {
+        if self.damaged.is_empty() || self.whole_parts.is_some() {
+            return Ok(());
+        }
+        self.store.tracker.begin("looking for topics and blobs", self.backup.stored_bytes);
+        let mut chosen = self.catalog(self.all_shards(), Keys::all(), false, |_| ready(Ok(()))).await?;
+        self.left_out.append(&mut chosen.left_out);
+        self.whole_parts = Some(Shared::new(chosen));
+        Ok(())
+    }
+
+    /// Returns the number of its keys.
+    async fn restore_shard(&self, nodes: &Nodes, restore: Restore, at: usize, wants: &Filter) -> Result<u64> {
+        let write = |batch: Vec<KeyEntry>| async move {
+            let keys = batch.len() as u64;
+            put(nodes, restore, batch).await.map(|()| keys)
+        };
+        let writes = self.batches(at, wants).map_ok(write).try_buffer_unordered(AT_ONCE);
+        writes.try_fold(0, |all, keys| ready(Ok(all + keys))).await
     }
 
     /// Begins [`Self::restore`]: closes the cluster to writes, and proves it empty. Call it before [`Self::restore_users`], so that
@@ -172,8 +227,8 @@ async fn check_empty(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<
     let origin =
         if cluster == backup.cluster { "this cluster".to_owned() } else { format!("cluster {}", backup.cluster) };
     Err(Error::Invalid(format!(
-        "cluster {cluster} is not empty: it has the key \"{key}\". The backup is of {origin}. Check the endpoints; to write over \
-         keys, use --prefix PREFIX, or --prefix '' for all"
+        "cluster {cluster} is not empty: it has the key \"{key}\". The backup is of {origin}. Check the endpoints. \
+         --only-missing adds the keys that the cluster lacks, and --prefix PREFIX writes over keys"
     )))
 }
 
@@ -244,7 +299,7 @@ async fn note(nodes: &Nodes, shard: ShardId, restore: Restore, floor: u64) -> Re
 }
 
 /// Writes a batch. After a failure it is divided anew, since a shard may have been split.
-async fn put(nodes: &Nodes, restore: Restore, batch: Vec<BackupEntry>) -> Result<()> {
+async fn put(nodes: &Nodes, restore: Restore, batch: Vec<KeyEntry>) -> Result<()> {
     let mut retries = nodes.retries();
     let mut left: Vec<_> = batch.into_iter().map(put_of).collect();
     while !left.is_empty() {
@@ -269,7 +324,6 @@ async fn put(nodes: &Nodes, restore: Restore, batch: Vec<BackupEntry>) -> Result
     Ok(())
 }
 
-fn put_of(BackupEntry { key, entry, ttl }: BackupEntry) -> v1::Mutation {
-    let (key, value) = (key.as_bytes().clone(), entry.value.as_bytes().clone());
-    v1::Mutation { key, value, ttl_ms: ttl.map_or(0, Ttl::millis), ..v1::Mutation::default() }
+fn put_of(KeyEntry { key, value, ttl, .. }: KeyEntry) -> v1::Mutation {
+    v1::Mutation { key, value, ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64), ..v1::Mutation::default() }
 }

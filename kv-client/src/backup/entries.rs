@@ -1,0 +1,132 @@
+//! Reads the entries of a backup that is proven.
+
+use std::{future::ready, ops::Range, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use kv_client::{KeyEntry, Keys, admin::backup_calls::key_entry};
+use kv_core::{
+    backup::BackupEntry,
+    command::transaction::TRANSACTION_KEYS_MAX,
+    ring,
+    types::{Key, Ttl},
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{
+    error::{Error, Result},
+    verify::{Verified, damaged},
+};
+
+/// A batch of entries ends once it has so many bytes. With one more entry it still fits into a transaction.
+const BATCH_BYTES: usize = 256 * 1024;
+
+/// Picks entries by their keys and values.
+pub(super) type Filter = Arc<dyn Fn(&[u8], &Bytes) -> bool + Send + Sync>;
+
+impl Verified {
+    /// The entries of some keys, in batches. They come shard by shard, so they are not in the order of their keys.
+    /// Revisions are those of the cluster that was backed up.
+    pub fn scan(&self, keys: Keys) -> BoxStream<'_, Result<Vec<KeyEntry>>> {
+        self.store.tracker.begin("reading", self.backup.stored_bytes);
+        let wants: Filter = Arc::new(move |key, _| keys.contains(key));
+        stream::iter(self.all_shards()).flat_map(move |at| self.batches(at, &wants)).boxed()
+    }
+
+    /// The entry of one key. It reads only that key's shard.
+    ///
+    /// # Errors
+    /// If the store fails. `Damaged` if the key's shard is left out, or that which was deciding a write of it.
+    pub async fn get(&self, key: &[u8]) -> Result<Option<KeyEntry>> {
+        let at = self.shard_of(key)?;
+        let decides = |primary: &usize| {
+            let primary = self.backup.manifest.shards[*primary].to_read();
+            self.reader.keys_decided_by(&primary).any(|locked| locked.as_bytes() == key)
+        };
+        if self.damaged.contains(&at) || self.damaged.iter().any(decides) {
+            return Err(damaged(&self.backup, &self.left_out().join("\n  ")));
+        }
+
+        self.store.tracker.begin("reading", self.backup.manifest.shards[at].stored_bytes());
+        let wanted = key.to_vec();
+        let wants: Filter = Arc::new(move |key, _| key == wanted);
+        Ok(self.batches(at, &wants).try_concat().await?.pop())
+    }
+
+    pub(super) fn all_shards(&self) -> Range<usize> {
+        0..self.backup.manifest.shards.len()
+    }
+
+    /// The place in the manifest of the shard that has a key.
+    pub(super) fn shard_of(&self, key: &[u8]) -> Result<usize> {
+        let position = ring::position(Key::new(key.to_vec())?.as_bytes()).0;
+        let shards = &self.backup.manifest.shards;
+        let at =
+            shards.iter().position(|shard| shard.arc.is_some_and(|[first, last]| (first..=last).contains(&position)));
+        Ok(at.expect("the arcs of a manifest cover the ring"))
+    }
+
+    /// The entries of a shard that a filter picks. A shard that is left out has none.
+    pub(super) fn batches(&self, at: usize, wants: &Filter) -> BoxStream<'_, Result<Vec<KeyEntry>>> {
+        if self.damaged.contains(&at) || self.backup.manifest.shards[at].arc.is_none() {
+            self.store.tracker.add(self.backup.manifest.shards[at].stored_bytes() as usize);
+            return stream::empty().boxed();
+        }
+        let (sender, batches) = mpsc::channel(2);
+        let reader = Arc::clone(&self.reader);
+        let wants = Arc::clone(wants);
+        let is_encrypted = self.backup.is_encrypted;
+
+        let reading = self.store.download(&self.backup, at, move |download, shard| {
+            let mut batcher = Batcher { batch: Vec::new(), bytes: 0, sender };
+            let give = |found: BackupEntry| {
+                if wants(found.key.as_bytes(), found.entry.value.as_bytes()) {
+                    batcher.push(found);
+                }
+            };
+            download.read(is_encrypted, |files| reader.entries(files, &shard.to_read(), give))?;
+            batcher.flush();
+            Ok(())
+        });
+        let failure = stream::once(reading).filter_map(|read| {
+            ready(read.err().map(|error| match error {
+                Error::Damaged(what) => Err(damaged(&self.backup, &what)),
+                other => Err(other),
+            }))
+        });
+        stream::select(ReceiverStream::new(batches).map(Ok), failure).boxed()
+    }
+}
+
+/// Collects entries on the reader's thread.
+struct Batcher {
+    batch: Vec<KeyEntry>,
+    bytes: usize,
+    sender: mpsc::Sender<Vec<KeyEntry>>,
+}
+
+impl Batcher {
+    fn push(&mut self, BackupEntry { key, entry, ttl }: BackupEntry) {
+        // Copies, since each small entry could keep a whole buffer of the reader alive.
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        let value = Bytes::copy_from_slice(entry.value.as_bytes());
+        self.bytes += key.len() + value.len();
+        self.batch.push(key_entry(key, value, entry.revision, ttl.map(Ttl::millis).map(Duration::from_millis)));
+
+        if self.batch.len() == TRANSACTION_KEYS_MAX || self.bytes >= BATCH_BYTES {
+            self.flush();
+        }
+    }
+
+    fn flush(&mut self) {
+        self.bytes = 0;
+        if !self.batch.is_empty() {
+            // If nobody listens any more, the download ends with its next range.
+            let _unheard = self.sender.blocking_send(std::mem::take(&mut self.batch));
+        }
+    }
+}
