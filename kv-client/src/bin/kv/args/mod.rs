@@ -93,9 +93,9 @@ pub(crate) enum Command {
     /// Store, fetch, list and delete files of any size
     #[command(subcommand)]
     Blob(BlobCommand),
-    /// Back the cluster up to a directory or an object store; list and verify backups
+    /// Back the cluster up to a directory or an object store; list, verify, read and prune backups
     Backup(BackupCommand),
-    /// Restore a backup into an empty cluster, or the keys with a prefix into any
+    /// Restore a backup into an empty cluster, or some of its keys into any
     Restore(Restore),
     /// Show nodes, shards, leaders, terms and lag
     Status(Status),

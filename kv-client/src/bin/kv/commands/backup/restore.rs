@@ -3,7 +3,6 @@
 use std::{
     ffi::OsString,
     io::{self, IsTerminal},
-    path::PathBuf,
 };
 
 use kv_client::{Client, console::counted};
@@ -11,10 +10,10 @@ use serde_json::json;
 
 use super::{
     name,
-    session::{Session, StoreTimeout, URLS, stopped},
+    session::{Reading, Session, StoreTimeout, URLS, stopped},
 };
 use crate::{
-    backup::{At, Error, Preview, Verified, cancel_restore, check_restore},
+    backup::{At, Backup, Error, Plan, Preview, Selection, Store, Verified, cancel_restore, check_restore},
     input,
     options::Common,
     output::{Format, Output, exit::Exit, progress, shown},
@@ -35,9 +34,23 @@ pub(crate) struct Restore {
     /// Write the keys with this prefix into a cluster that has keys and goes on serving; '' for all
     #[arg(long)]
     prefix: Option<OsString>,
-    /// The file with the secret key of age, for an encrypted backup
-    #[arg(long, value_name = "FILE")]
-    identity: Option<PathBuf>,
+    /// The same for one key
+    #[arg(long, conflicts_with = "prefix")]
+    key: Option<OsString>,
+    // Its help has two paragraphs, so that `--help` gives each option a line of its own.
+    /// Write only the keys that the cluster lacks, while it goes on serving
+    ///
+    /// Without --prefix or --key, all keys that it lacks.
+    #[arg(long)]
+    only_missing: bool,
+    /// Verify the backup and say what would be written, but write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Restore the whole shards of a damaged backup, and say what is left out
+    #[arg(long)]
+    skip_damaged: bool,
+    #[command(flatten)]
+    reading: Reading,
     /// Also add the backup's users that the cluster lacks, with their tokens of that time
     #[arg(long)]
     with_users: bool,
@@ -45,72 +58,160 @@ pub(crate) struct Restore {
     #[arg(long)]
     yes: bool,
     /// Give up an interrupted restore, and serve the keys that it has written
-    #[arg(long, conflicts_with_all = ["at", "prefix", "with_users"])]
+    #[arg(long, conflicts_with_all = ["at", "prefix", "key", "only_missing", "dry_run", "skip_damaged", "with_users"])]
     cancel: bool,
     #[command(flatten)]
     timeout: StoreTimeout,
 }
 
+impl Restore {
+    /// `None` for the restore of everything into an empty cluster.
+    fn selection(&self) -> Option<Selection> {
+        let selection = match (&self.key, &self.prefix) {
+            (Some(key), _) => Selection::key(key.as_encoded_bytes()),
+            (_, Some(prefix)) => Selection::prefix(prefix.as_encoded_bytes()),
+            _ if self.only_missing => Selection::prefix(""),
+            _ => return None,
+        };
+        Some(if self.only_missing { selection.only_missing() } else { selection })
+    }
+}
+
+/// A restore that has written nothing yet.
+struct Prepared {
+    backup: Backup,
+    verified: Verified,
+    /// For a cluster that goes on serving.
+    plan: Option<Plan>,
+    is_foreign: bool,
+}
+
 pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Result<(), Exit> {
     let Some(url) = wanted.url.as_ref().filter(|_| !wanted.cancel) else { return cancel(common, output).await };
-    let session = Session::new(&wanted.timeout, wanted.identity.as_deref())?;
+    let session = Session::new(&wanted.timeout).for_reading(&wanted.reading)?;
     let store = session.open(url).await?;
-    let (client, prefix) = (common.connect().await?, wanted.prefix.as_ref().map(|prefix| prefix.as_encoded_bytes()));
-    let (cluster, at) = (client.cluster_id().await?, wanted.at.unwrap_or_default());
-    let backup = store.find_for(&at, cluster).await.map_err(unchanged)?;
-    if prefix.is_none() {
-        check_restore(&client, &backup).await.map_err(unchanged)?;
-    }
-    match store.pin(&backup).await {
-        Err(Error::Store(cause)) => {
-            eprintln!("kv: {cause}\n    So `kv backup --keep` could remove this backup meanwhile.")
-        }
-        pinned => pinned.map_err(unchanged)?,
-    }
-    let verified = session.follow(store.verify(&backup)).await.map_err(unchanged)?;
-    let is_foreign = cluster != backup.cluster;
-    let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
-    eprintln!("{} is whole: {} of {origin}", name(&backup), counted(verified.keys()));
+    let client = common.connect().await?;
 
-    let (mut keys, mut must_ask) = (verified.keys(), false);
-    if let Some(prefix) = prefix {
-        let preview = session.follow(verified.preview(&client, prefix)).await.map_err(unchanged)?;
-        tell_preview(&preview);
-        (keys, must_ask) = (preview.keys, is_foreign || preview.overwritten + preview.other_ttls > 0);
+    let prepared = prepare(&session, &store, &client, &wanted).await.map_err(unchanged)?;
+    prepared.check_has_keys(&wanted).map_err(unchanged)?;
+    let new_users = if wanted.with_users { tell_users(&client, &prepared.verified).await? } else { Vec::new() };
+    if wanted.dry_run {
+        return prepared.tell_dry_run(&wanted, &new_users, output);
     }
-    // Only the users may be wanted. But an empty backup must not pass for the one that brings the keys back.
-    let is_for_users = wanted.with_users && (verified.keys() > 0 || matches!(at, At::Id(_)));
-    if keys == 0 && !is_for_users {
-        let advice = "if it was taken after they were lost, choose an earlier one of `kv backup list` with --at";
-        return Err(unchanged(Error::Invalid(format!("the backup has no keys to restore; {advice}"))));
-    }
-    must_ask |= wanted.with_users && tell_users(&client, &verified).await?;
-    if must_ask && !wanted.yes {
+    if (prepared.needs_consent() || !new_users.is_empty()) && !wanted.yes {
         ask()?;
     }
 
-    let writing = async {
-        if wanted.with_users && prefix.is_none() {
-            verified.begin_restore(&client).await?;
-        }
-        // Users come first: once all keys are there, the same command would be refused.
-        let users = if wanted.with_users { verified.restore_users(&client).await? } else { Vec::new() };
-        match prefix {
-            Some(prefix) => Ok((verified.restore_prefix(&client, prefix).await?, users)),
-            None => Ok((verified.restore(&client).await?, users)),
-        }
-    };
-    let state = match prefix {
+    let state = match prepared.plan {
         Some(_) => "Some keys may be written. The same command writes all again.",
         None => {
             "A restore that has begun keeps clients out. The same command goes on with it, and `kv restore --cancel` gives it up."
         }
     };
-    let (written, users) = session.follow_to_its_end(writing).await.map_err(stopped(state))?;
-    match output.format {
-        Format::Json => output.line(json!({ "id": backup.id, "written": written, "users": users })),
-        _ if users.is_empty() => output.line(format!("OK  {} written", counted(written))),
-        _ => output.line(format!("OK  {} written; users added: {}", counted(written), users.join(", "))),
+    let writing = prepared.write(&client, wanted.with_users);
+    let (written, users, mut left_out) = session.follow_to_its_end(writing).await.map_err(stopped(state))?;
+    left_out.iter().for_each(|sentence| eprintln!("kv: {sentence}"));
+    left_out.extend(prepared.left_out());
+
+    if output.format == Format::Json {
+        let id = &prepared.backup.id;
+        return output.line(json!({ "id": id, "written": written, "users": users, "left_out": left_out }));
+    }
+    let users = if users.is_empty() { String::new() } else { format!("; users added: {}", users.join(", ")) };
+    let rest = if left_out.is_empty() { "" } else { "; parts of the backup are left out, see above" };
+    output.line(format!("OK  {} written{users}{rest}", counted(written)))
+}
+
+/// Chooses and proves the backup, and compares it with the cluster.
+async fn prepare(session: &Session, store: &Store, client: &Client, wanted: &Restore) -> Result<Prepared, Error> {
+    let cluster = client.cluster_id().await?;
+    let selection = wanted.selection();
+    let backup = session.follow(store.find_for(wanted.at.as_ref().unwrap_or(&At::Newest), cluster)).await?;
+    if selection.is_none() {
+        check_restore(client, &backup).await?;
+    }
+    if !wanted.dry_run {
+        match session.follow(store.pin(&backup)).await {
+            Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove this backup meanwhile."),
+            pinned => pinned?,
+        }
+    }
+
+    let proving =
+        async { if wanted.skip_damaged { store.salvage(&backup).await } else { store.verify(&backup).await } };
+    let verified = session.follow(proving).await?;
+    let is_foreign = cluster != backup.cluster;
+    let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
+    let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has whole shards" };
+    eprintln!("{} {state}: {} of {origin}", name(&backup), counted(verified.keys()));
+
+    let mut prepared = Prepared { backup, verified, plan: None, is_foreign };
+    if let Some(selection) = selection {
+        let plan = session.follow(prepared.verified.plan(client, selection)).await?;
+        tell_preview(plan.preview(), wanted);
+        prepared.plan = Some(plan);
+    } else {
+        session.follow(prepared.verified.leave_out_torn_parts()).await?;
+    }
+    prepared.left_out().iter().for_each(|sentence| eprintln!("kv: {sentence}"));
+    Ok(prepared)
+}
+
+impl Prepared {
+    fn preview(&self) -> Option<&Preview> {
+        self.plan.as_ref().map(Plan::preview)
+    }
+
+    fn left_out(&self) -> Vec<String> {
+        [self.verified.left_out(), self.preview().map_or(&[], |preview| &preview.left_out)].concat()
+    }
+
+    /// An empty backup must not pass for the one that brings the keys back. But only its users may be wanted.
+    fn check_has_keys(&self, wanted: &Restore) -> Result<(), Error> {
+        let keys = self.preview().map_or(self.verified.keys(), |preview| preview.keys);
+        let is_for_users = wanted.with_users && (self.verified.keys() > 0 || matches!(wanted.at, Some(At::Id(_))));
+        if keys > 0 || is_for_users {
+            return Ok(());
+        }
+        Err(Error::Invalid(match self.left_out().is_empty() {
+            true => {
+                let advice =
+                    "if it was taken after they were lost, choose an earlier one of `kv backup list` with --at";
+                format!("the backup has no keys to restore; {advice}")
+            }
+            false => "no key is left to restore".to_owned(),
+        }))
+    }
+
+    fn needs_consent(&self) -> bool {
+        self.preview().is_some_and(|preview| self.is_foreign || preview.overwritten + preview.other_ttls > 0)
+    }
+
+    fn tell_dry_run(&self, wanted: &Restore, users: &[String], output: &Output) -> Result<(), Exit> {
+        let keys = self.verified.keys();
+        let into_empty = Preview { keys, missing: keys, ..Preview::default() };
+        let preview = self.preview().unwrap_or(&into_empty);
+        let to_write = if wanted.only_missing { preview.missing } else { preview.keys };
+        match output.format {
+            Format::Json => output.line(json!({
+                "id": self.backup.id, "dry_run": true, "would_write": to_write, "missing": preview.missing,
+                "overwritten": preview.overwritten, "users": users, "left_out": self.left_out(),
+            })),
+            _ => output.line(format!("OK  {} would be written; nothing was", counted(to_write))),
+        }
+    }
+
+    /// Returns the number of keys written, the users added, and what had to be left out after all.
+    async fn write(&self, client: &Client, with_users: bool) -> Result<(u64, Vec<String>, Vec<String>), Error> {
+        if with_users && self.plan.is_none() {
+            self.verified.begin_restore(client).await?;
+        }
+        // Users come first: once all keys are there, the same command would be refused.
+        let users = if with_users { self.verified.restore_users(client).await? } else { Vec::new() };
+        match &self.plan {
+            Some(plan) => plan.restore(client).await.map(|restored| (restored.written, users, restored.left_out)),
+            None => Ok((self.verified.restore(client).await?, users, Vec::new())),
+        }
     }
 }
 
@@ -123,20 +224,18 @@ async fn cancel(common: &Common, output: &Output) -> Result<(), Exit> {
 }
 
 fn unchanged(error: Error) -> Exit {
-    match error {
-        Error::Damaged(_) => stopped(
-            "Nothing was written. `kv backup verify` shows which backups are whole; choose one with --at.",
-        )(error),
-        _ => stopped(UNCHANGED)(error),
-    }
+    let after_damage = "Nothing was written. `kv backup verify` shows which backups are whole; choose one with --at, \
+        or restore the whole shards of this one with --skip-damaged.";
+    stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
 }
 
-fn tell_preview(Preview { keys, overwritten, examples, other_ttls }: &Preview) {
-    eprintln!(
-        "it has {} with this prefix, and would overwrite other values of {}",
-        counted(*keys),
-        counted(*overwritten)
-    );
+fn tell_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, wanted: &Restore) {
+    let which = if wanted.key.is_some() { "for this key" } else { "with this prefix" };
+    if wanted.only_missing {
+        return eprintln!("it has {} {which}, of which the cluster lacks {missing}", counted(*keys));
+    }
+
+    eprintln!("it has {} {which}, and would overwrite other values of {}", counted(*keys), counted(*overwritten));
     examples.iter().for_each(|key| eprintln!("  {}", shown(key)));
     if let more @ 1.. = overwritten - examples.len() as u64 {
         eprintln!("  and {more} more");
@@ -146,17 +245,18 @@ fn tell_preview(Preview { keys, overwritten, examples, other_ttls }: &Preview) {
     }
 }
 
-/// Lists the users that would be added. Returns whether there are any.
-async fn tell_users(client: &Client, verified: &Verified) -> Result<bool, Exit> {
+/// Lists the users that would be added, and returns their names.
+async fn tell_users(client: &Client, verified: &Verified) -> Result<Vec<String>, Exit> {
     let present = client.admin().users().await.map_err(|error| unchanged(error.into()))?;
     let mut users = verified.users();
     users.retain(|(name, _)| present.users.iter().all(|user| user.name != *name));
+
     eprintln!("users that come back with their old tokens, even if they were revoked since: {}", users.len());
     users.iter().for_each(|(name, rights)| eprintln!("  {}: {rights}", shown(name.as_bytes())));
     if !present.is_enabled {
         eprintln!("authentication is off in this cluster, and stays so until `kv auth enable`");
     }
-    Ok(!users.is_empty())
+    Ok(users.into_iter().map(|(name, _)| name).collect())
 }
 
 fn ask() -> Result<(), Exit> {

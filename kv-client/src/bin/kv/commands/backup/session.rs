@@ -1,17 +1,25 @@
 //! The commands on backups share the options of a store, the progress bar, Ctrl-C, and the exit codes.
 
-use std::{io::Read, path::Path, pin::pin, time::Duration};
+use std::{
+    fmt::Display,
+    io::Read,
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+    pin::pin,
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use kv_client::admin::format::size;
-use tokio::time::{Instant, sleep};
+use kv_client::{admin::format::size, text};
+use tokio::time::{Instant, timeout};
 
 use crate::{
-    backup::{Error, Progress, Store, StoreOptions},
+    backup::{Error, JOBS_DEFAULT, Progress, Store, StoreOptions},
     input,
     options::typed,
     output::exit::Exit,
+    signals,
 };
 
 pub(super) const URLS: &str = "\
@@ -21,14 +29,31 @@ variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_END
 const DRAW_EVERY: Duration = Duration::from_millis(100);
 /// Time between two lines of progress, where standard error is no terminal.
 const LINE_EVERY: Duration = Duration::from_secs(10);
-/// The rest of a longer identity file is not read.
+/// A longer identity file is refused.
 const IDENTITY_BYTES_MAX: u64 = 1024 * 1024;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StoreTimeout {
-    /// Time for each request to the store, retries included
+    /// Time for each request to the store, retries included; a shorter outage fails nothing
     #[arg(long, global = true, value_name = "DURATION", default_value = "2m", value_parser = typed::duration)]
     store_timeout: Duration,
+}
+
+/// The options of the commands that read the files of a backup.
+#[derive(Debug, clap::Args)]
+pub(super) struct Reading {
+    /// The file with the secret key of age, for an encrypted backup; without it `verify` proves only the hashes
+    #[arg(long, value_name = "FILE")]
+    identity: Option<PathBuf>,
+    /// Work on so many shards at once, up to 64; each takes about 50 MiB of memory
+    #[arg(long, value_name = "N", default_value_t = JOBS_DEFAULT.get() as u8, value_parser = clap::value_parser!(u8).range(1..=64))]
+    jobs: u8,
+}
+
+impl Reading {
+    pub(super) fn has_identity(&self) -> bool {
+        self.identity.is_some()
+    }
 }
 
 /// The work of one command on one store.
@@ -37,30 +62,38 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(timeout: &StoreTimeout, identity: Option<&Path>) -> Result<Self, Exit> {
-        let mut options = StoreOptions { timeout: timeout.store_timeout, ..StoreOptions::default() };
-        if let Some((file, name)) = identity.map(input::open).transpose()? {
-            let read = file.take(IDENTITY_BYTES_MAX).read_to_string(&mut options.identities);
-            read.map_err(|error| Exit::Usage(format!("{name}: {error}")))?;
+    pub(super) fn new(timeout: &StoreTimeout) -> Self {
+        Self { options: StoreOptions { timeout: timeout.store_timeout, ..StoreOptions::default() } }
+    }
+
+    pub(super) fn for_reading(mut self, reading: &Reading) -> Result<Self, Exit> {
+        self.options.jobs = NonZeroUsize::new(reading.jobs.into()).unwrap_or(JOBS_DEFAULT);
+        if let Some(path) = &reading.identity {
+            self.options.identities = read_identities(path)?;
         }
-        Ok(Self { options })
+        Ok(self)
     }
 
     pub(super) async fn open(&self, url: &str) -> Result<Store, Exit> {
-        Store::open(url, self.options.clone()).await.map_err(stopped(""))
+        self.follow(Store::open(url, self.options.clone())).await.map_err(stopped(""))
     }
 
-    /// Shows the progress of the work: a bar on a terminal, else a line now and then.
+    /// Shows the progress of the work: a bar on a terminal, else a line now and then. It tells each warning as it comes.
     pub(super) async fn follow<T>(&self, work: impl Future<Output = T>) -> T {
         let template = "{prefix} [{bar:30}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
         let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
         let bar = ProgressBar::new(0).with_style(style).with_finish(ProgressFinish::AndClear);
-        let (mut work, mut told) = (pin!(work), Instant::now());
+        let mut work = pin!(work);
+        let mut told = Instant::now();
         loop {
-            tokio::select! {
-                done = &mut work => return done,
-                () = sleep(DRAW_EVERY) => {}
+            let done = timeout(DRAW_EVERY, &mut work).await;
+            for warning in self.options.tracker.take_warnings() {
+                bar.suspend(|| eprintln!("kv: {warning}"));
             }
+            if let Ok(done) = done {
+                return done;
+            }
+
             let Progress { doing, done_bytes, total_bytes, .. } = self.options.tracker.progress();
             let doing = if doing.is_empty() { "waiting for the store" } else { doing };
             bar.set_prefix(doing);
@@ -68,7 +101,10 @@ impl Session {
             bar.set_position(done_bytes);
             if bar.is_hidden() && told.elapsed() >= LINE_EVERY {
                 told = Instant::now();
-                eprintln!("{doing}: {} of {}", size(done_bytes), size(total_bytes));
+                match total_bytes {
+                    0 => eprintln!("{doing}"),
+                    _ => eprintln!("{doing}: {} of {}", size(done_bytes), size(total_bytes)),
+                }
             }
         }
     }
@@ -76,9 +112,34 @@ impl Session {
     /// The same for work that writes. From here on SIGINT and SIGTERM let it clean up and say how far it got.
     pub(super) async fn follow_to_its_end<T>(&self, work: impl Future<Output = T>) -> T {
         let tracker = self.options.tracker.clone();
-        tokio::spawn(input::interrupted().map(move |()| tracker.interrupt()));
+        tokio::spawn(signals::interrupted().map(move |()| tracker.interrupt()));
         self.follow(work).await
     }
+}
+
+fn read_identities(path: &Path) -> Result<String, Exit> {
+    if path.to_string_lossy().to_ascii_uppercase().contains("AGE-SECRET-KEY-") {
+        return Err(Exit::Usage(
+            "--identity takes the name of a file, and not the key; - reads standard input".to_owned(),
+        ));
+    }
+    let (file, name) = input::open(path)?;
+    let refused = |cause: &dyn Display| Exit::Usage(format!("{name}: {cause}"));
+    let mut bytes = Vec::new();
+    file.take(IDENTITY_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|error| refused(&error))?;
+
+    if bytes.len() as u64 > IDENTITY_BYTES_MAX {
+        return Err(refused(&"it has over 1 MiB, so it is no identity file"));
+    }
+    // The rest of an encrypted file is no text. Its first line tells the store what it is.
+    if bytes.starts_with(b"age-encryption.org/") {
+        bytes.truncate(bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len()));
+    }
+    let text = text::decode(&bytes).map_err(|error| refused(&error))?;
+    if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
+        return Err(refused(&"it has no key; name the file that `age-keygen -o` wrote"));
+    }
+    Ok(text)
 }
 
 /// The end after an error, with a sentence on the state that it leaves.

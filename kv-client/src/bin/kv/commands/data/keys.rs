@@ -97,16 +97,27 @@ pub(crate) async fn get(client: Client, get: Get, output: &Output) -> Result<(),
     let read = client.get(key).consistency(get.consistency).read().await?;
     let entry = read.entry.ok_or(Exit::NotFound)?;
     let age = read.age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+    write_entry(key, &entry.value, entry.revision, age, output)
+}
+
+/// Writes the result of a get.
+pub(crate) fn write_entry(
+    key: &[u8],
+    value: &[u8],
+    revision: Revision,
+    age_ms: Option<u64>,
+    output: &Output,
+) -> Result<(), Exit> {
     match output.format {
-        Format::Raw => output.bytes(&entry.value),
+        Format::Raw => output.bytes(value),
         Format::Json => {
-            let mut object = json!({ "revision": entry.revision.0, "age_ms": age });
+            let mut object = json!({ "revision": revision.0, "age_ms": age_ms });
             json_bytes(&mut object, "key", key);
-            json_bytes(&mut object, "value", &entry.value);
+            json_bytes(&mut object, "value", value);
             output.line(object)
         }
         Format::Table => {
-            let row = [shown(key), entry.revision.to_string(), shown(&entry.value)];
+            let row = [shown(key), revision.to_string(), shown(value)];
             output.line(table(["KEY", "REVISION", "VALUE"], vec![row]))
         }
     }

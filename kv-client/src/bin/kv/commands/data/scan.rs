@@ -66,29 +66,50 @@ impl Parts {
 
 /// Lists keys.
 pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<(), Exit> {
-    let keys_only = scan.options.keys_only;
     let mut parts = Parts::new(scan.options.call(&client).map_err(Exit::Usage)?.consistency(scan.consistency).stream());
-    let (mut listing, mut listed) = (Listing::new(keys_only), 0);
+    let mut list = List::new(scan.options.keys_only, output);
     loop {
-        let part = match parts.next().await {
-            Ok(Some(part)) => part,
-            Ok(None) if listed == 0 && output.format == Format::Table => return output.line("no keys"),
-            Ok(None) => return Ok(()),
-            Err(error) if listed == 0 => return Err(error.into()),
-            Err(error) => return Err(Exit::stopped(error, format!("The list ends early, after {}.", counted(listed)))),
-        };
-        listed += part.len() as u64;
+        match parts.next().await {
+            Ok(Some(part)) => list.write(&part).await?,
+            Ok(None) => return list.end(),
+            Err(error) if list.listed == 0 => return Err(error.into()),
+            Err(error) => {
+                return Err(Exit::stopped(error, format!("The list ends early, after {}.", counted(list.listed))));
+            }
+        }
+    }
+}
+
+/// Writes entries as they come.
+pub(crate) struct List<'a> {
+    output: &'a Output,
+    keys_only: bool,
+    table: Listing,
+    listed: u64,
+}
+
+impl<'a> List<'a> {
+    pub(crate) fn new(keys_only: bool, output: &'a Output) -> Self {
+        Self { output, keys_only, table: Listing::new(keys_only), listed: 0 }
+    }
+
+    pub(crate) async fn write(&mut self, part: &[KeyEntry]) -> Result<(), Exit> {
+        self.listed += part.len() as u64;
         let mut text = Vec::new();
-        match output.format {
-            Format::Table => text.extend((listing.lines(&part).join("\n") + "\n").bytes()),
-            Format::Json => part.iter().for_each(|entry| json_line(&mut text, &as_json(entry, keys_only))),
+        match self.output.format {
+            Format::Table => text.extend((self.table.lines(part).join("\n") + "\n").bytes()),
+            Format::Json => part.iter().for_each(|entry| json_line(&mut text, &as_json(entry, self.keys_only))),
             Format::Raw => {
-                for entry in &part {
-                    output.raw_line(&mut text, &[&entry.key], (!keys_only).then_some(&entry.value));
+                for entry in part {
+                    self.output.raw_line(&mut text, &[&entry.key], (!self.keys_only).then_some(&entry.value));
                 }
             }
         }
-        output.part(text).await?;
+        self.output.part(text).await
+    }
+
+    pub(crate) fn end(self) -> Result<(), Exit> {
+        if self.listed == 0 && self.output.format == Format::Table { self.output.line("no keys") } else { Ok(()) }
     }
 }
 
@@ -137,7 +158,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
             done = client.delete_prefix(prefix).allow_all_keys().on_progress(|keys| bar.set_position(keys)) => {
                 done.map_err(|error| Exit::stopped(error, rest()))?;
             }
-            _interrupted = tokio::signal::ctrl_c() => return Err(Exit::Failure(format!("interrupted. {}", rest()))),
+            () = crate::signals::ctrl_c() => return Err(Exit::Failure(format!("interrupted. {}", rest()))),
         }
     }
     let deleted = bar.position();

@@ -1,0 +1,79 @@
+//! `backup scan` and `backup get`: read the keys of a backup without a cluster, and write them as `scan` and `get` do.
+
+use std::ffi::OsString;
+
+use futures_util::TryStreamExt;
+use kv_client::console::options::Range;
+
+use super::{
+    name,
+    session::{Reading, Session, stopped},
+};
+use crate::{
+    backup::{At, Verified},
+    commands::data::{keys::write_entry, scan::List},
+    output::{Output, exit::Exit},
+};
+
+/// The backup to look into.
+#[derive(Debug, clap::Args)]
+struct Source {
+    /// Where the backups are kept
+    url: String,
+    /// The backup with this id, or the last one up to this time in UTC; by default the newest
+    #[arg(long, value_name = "TIME|ID")]
+    at: Option<At>,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Scan {
+    #[command(flatten)]
+    source: Source,
+    #[command(flatten)]
+    range: Range,
+    /// Leave the values out
+    #[arg(long)]
+    keys_only: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Get {
+    #[command(flatten)]
+    source: Source,
+    /// The key
+    key: OsString,
+}
+
+pub(super) async fn scan(session: Session, wanted: Scan, output: &Output) -> Result<(), Exit> {
+    let keys = wanted.range.keys().map_err(Exit::Usage)?;
+    let session = session.for_reading(&wanted.source.reading)?;
+    let verified = open(&session, &wanted.source).await?;
+
+    let mut list = List::new(wanted.keys_only, output);
+    let mut batches = verified.scan(keys);
+    while let Some(batch) = batches.try_next().await.map_err(stopped("The list ends early."))? {
+        list.write(&batch).await?;
+    }
+    match verified.left_out() {
+        [] => list.end(),
+        left_out => Err(Exit::Failure(format!("the list is incomplete:\n  {}", left_out.join("\n  ")))),
+    }
+}
+
+pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Result<(), Exit> {
+    let session = session.for_reading(&wanted.source.reading)?;
+    let verified = open(&session, &wanted.source).await?;
+    let entry = session.follow(verified.get(wanted.key.as_encoded_bytes())).await.map_err(stopped(""))?;
+    let entry = entry.ok_or(Exit::NotFound)?;
+    write_entry(&entry.key, &entry.value, entry.revision, None, output)
+}
+
+/// Reads all of the backup, since the write of a transaction counts only if another shard says so.
+async fn open(session: &Session, source: &Source) -> Result<Verified, Exit> {
+    let store = session.open(&source.url).await?;
+    let backup = session.follow(store.find(source.at.as_ref().unwrap_or(&At::Newest))).await.map_err(stopped(""))?;
+    eprintln!("reading {}", name(&backup));
+    session.follow(store.salvage(&backup)).await.map_err(stopped(""))
+}

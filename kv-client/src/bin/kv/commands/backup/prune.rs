@@ -1,0 +1,106 @@
+//! `backup prune` and `backup remove`, and the rules that `backup` shares with the first.
+
+use std::num::NonZeroUsize;
+
+use kv_client::admin::format::{count, size};
+use serde_json::json;
+
+use super::session::{Session, stopped};
+use crate::{
+    backup::{At, Pruned, Retention},
+    output::{Format, Output, exit::Exit},
+};
+
+const LEFT_WHOLE: &str = "The backups that are left are whole.";
+
+/// The backups of a cluster that stay.
+#[derive(Debug, clap::Args)]
+pub(super) struct Rules {
+    /// Keep the newest N backups of a cluster, and remove those that no --keep option keeps
+    #[arg(long, value_name = "N")]
+    keep: Option<NonZeroUsize>,
+    /// Keep the last backup of each of the last N hours that have one
+    #[arg(long, value_name = "N")]
+    keep_hourly: Option<NonZeroUsize>,
+    /// The same for days, in UTC
+    #[arg(long, value_name = "N")]
+    keep_daily: Option<NonZeroUsize>,
+    /// The same for weeks
+    #[arg(long, value_name = "N")]
+    keep_weekly: Option<NonZeroUsize>,
+    /// The same for months
+    #[arg(long, value_name = "N")]
+    keep_monthly: Option<NonZeroUsize>,
+}
+
+impl Rules {
+    pub(super) fn retention(&self) -> Retention {
+        let number = |rule: Option<NonZeroUsize>| rule.map_or(0, NonZeroUsize::get);
+        Retention {
+            last: number(self.keep),
+            hourly: number(self.keep_hourly),
+            daily: number(self.keep_daily),
+            weekly: number(self.keep_weekly),
+            monthly: number(self.keep_monthly),
+        }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Without a --keep option all backups stay, and only files that none of them needs are removed.")]
+pub(super) struct Prune {
+    /// Where the backups are kept
+    url: String,
+    #[command(flatten)]
+    rules: Rules,
+    /// Only say what would be removed
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Remove {
+    /// Where the backups are kept
+    url: String,
+    /// The id of a backup, or its first four or more digits
+    #[arg(required = true, value_name = "ID", value_parser = id)]
+    ids: Vec<String>,
+    /// Also remove a backup of which a restore has begun within two days
+    #[arg(long)]
+    force: bool,
+}
+
+fn id(text: &str) -> Result<String, &'static str> {
+    match text.parse() {
+        Ok(At::Id(id)) => Ok(id),
+        _ => Err("write 4 to 16 digits of an id, as `kv backup list` shows it"),
+    }
+}
+
+pub(super) async fn prune(session: &Session, wanted: Prune, output: &Output) -> Result<(), Exit> {
+    let store = session.open(&wanted.url).await?;
+    let retention = wanted.rules.retention();
+    let pruning =
+        async { if wanted.dry_run { store.preview_prune(&retention).await } else { store.prune(&retention).await } };
+    let pruned = session.follow_to_its_end(pruning).await.map_err(stopped(LEFT_WHOLE))?;
+    tell(&pruned, wanted.dry_run, output)
+}
+
+pub(super) async fn remove(session: &Session, wanted: Remove, output: &Output) -> Result<(), Exit> {
+    let store = session.open(&wanted.url).await?;
+    let pruned = session.follow_to_its_end(store.remove(&wanted.ids, wanted.force)).await;
+    tell(&pruned.map_err(stopped("`kv backup list` shows the backups that are left."))?, false, output)
+}
+
+fn tell(Pruned { removed, kept, freed_bytes }: &Pruned, is_dry_run: bool, output: &Output) -> Result<(), Exit> {
+    if output.format == Format::Json {
+        return output
+            .line(json!({ "removed": removed, "kept": kept, "freed_bytes": freed_bytes, "dry_run": is_dry_run }));
+    }
+    let verb = if is_dry_run { "would be removed" } else { "removed" };
+    for id in removed {
+        output.line(format!("backup {id} {verb}"))?;
+    }
+    let backups = count(removed.len() as u64, "backup");
+    output.line(format!("OK  {backups} and {} of files {verb}; {kept} left", size(*freed_bytes)))
+}

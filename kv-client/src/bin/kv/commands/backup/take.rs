@@ -1,0 +1,109 @@
+//! `backup URL`: takes a backup.
+
+use std::path::Path;
+
+use kv_client::admin::format::size;
+use serde_json::json;
+
+use super::{
+    as_json, name,
+    prune::Rules,
+    session::{Session, stopped},
+};
+use crate::{
+    backup::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Retention, Store, Taken},
+    options::{Common, typed},
+    output::{Format, Output, exit::Exit},
+};
+
+/// The exit code of a backup that is whole, and so must not be taken again at once.
+const NOT_PRUNED: u8 = 9;
+
+const SUBCOMMANDS: [&str; 6] = ["list", "verify", "scan", "get", "prune", "remove"];
+/// Words that other tools have as subcommands.
+const GUESSES: &str = "abort add cancel cat check clean cleanup config create del delete describe diff du dump expire \
+    export find forget gc history import info init inspect keys ls log logs make now purge read repair restore rm run \
+    save schedule show size start stat state stats status stop take test unlock validate version view";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Take {
+    /// Where the backups are kept
+    #[arg(required = true)]
+    url: Option<String>,
+    #[command(flatten)]
+    rules: Rules,
+    /// Send all files anew, and share none with earlier backups
+    #[arg(long)]
+    full: bool,
+    /// Encrypt to this public key of age, age1...; may be repeated
+    #[arg(long, value_name = "RECIPIENT")]
+    encrypt_to: Vec<String>,
+    /// Take a backup without encryption, although the last one is encrypted
+    #[arg(long, conflicts_with = "encrypt_to")]
+    no_encryption: bool,
+    /// The rate at which the nodes are read, such as 64MiB; 0 for no limit
+    #[arg(long, value_name = "SIZE", default_value_t = BYTES_PER_SECOND_DEFAULT, value_parser = typed::size)]
+    bytes_per_second: u64,
+}
+
+impl Take {
+    pub(super) fn has_rules(&self) -> bool {
+        self.rules.retention() != Retention::default()
+    }
+}
+
+pub(super) async fn run(common: &Common, wanted: Take, session: Session, output: &Output) -> Result<(), Exit> {
+    let url = wanted.url.unwrap_or_default();
+    if is_meant_as_subcommand(&url) && !Path::new(&url).is_dir() {
+        return Err(Exit::Usage(format!(
+            "`kv backup` has no subcommand `{url}`, but {}. `kv status` shows the time of the last backup.\n    \
+             To back up into a new directory of this name, write ./{url}",
+            SUBCOMMANDS.join(", ")
+        )));
+    }
+    let options = BackupOptions {
+        retention: wanted.rules.retention(),
+        recipients: wanted.encrypt_to,
+        stays_encrypted: !wanted.no_encryption,
+        is_full: wanted.full,
+        bytes_per_second: wanted.bytes_per_second,
+        ..BackupOptions::default()
+    };
+
+    let client = common.connect().await?;
+    let taking = async { Store::create(&url, session.options.clone()).await?.back_up(&client, &options).await };
+    let state = "No backup was made. Earlier ones are whole, and the next one uses the files that were copied.";
+    let taken = session.follow_to_its_end(taking).await.map_err(stopped(state))?;
+    tell(&taken, output)?;
+
+    let state = "The backup is whole, but older ones or their files are not removed. The next backup tries that again.";
+    taken.removed.map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
+}
+
+/// Any other word is a directory, into which all keys would be written.
+fn is_meant_as_subcommand(word: &str) -> bool {
+    let word = word.to_ascii_lowercase();
+    let is_slip_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;
+    let is_known = SUBCOMMANDS.into_iter().chain(GUESSES.split(' ')).any(|known| known == word);
+    // A directory may well be called `last`.
+    let is_slip = word != "last" && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_slip_of);
+    is_known || (is_slip && word.bytes().all(|byte| byte.is_ascii_alphabetic()))
+}
+
+fn tell(taken: &Taken, output: &Output) -> Result<(), Exit> {
+    if !taken.is_noted {
+        eprintln!("kv: the cluster has not noted the backup's time, so `kv status` does not show it");
+    }
+    let removed = taken.removed.clone().unwrap_or(0);
+    if output.format == Format::Json {
+        let mut object = as_json(&taken.backup);
+        object["sent_bytes"] = json!(taken.sent_bytes);
+        object["pause_ms"] = json!(taken.pause.as_millis());
+        object["removed"] = json!(removed);
+        return output.line(object);
+    }
+
+    let older = if removed > 0 { format!("; {removed} older removed") } else { String::new() };
+    let [stored, sent] = [taken.backup.stored_bytes, taken.sent_bytes].map(size);
+    output.line(format!("OK  {}: {stored}, {sent} of it sent{older}", name(&taken.backup)))
+}

@@ -1,0 +1,81 @@
+//! `backup verify`: proves backups whole.
+
+use kv_client::console::counted;
+use serde_json::json;
+
+use super::{
+    end, name,
+    session::{Reading, Session, stopped},
+};
+use crate::{
+    backup::{At, Backup, Error, Store},
+    output::{Format, Output, exit::Exit},
+};
+
+const AFTER_DAMAGE: &str = "Take a new backup now: it sends the damaged files again.";
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Verify {
+    /// Where the backups are kept
+    url: String,
+    /// Only the backup with this id, or the last one up to this time in UTC, or `newest`
+    #[arg(long, value_name = "TIME|ID")]
+    at: Option<At>,
+    #[command(flatten)]
+    reading: Reading,
+}
+
+pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Result<(), Exit> {
+    let session = session.for_reading(&wanted.reading)?;
+    let store = session.open(&wanted.url).await?;
+    let mut backups = Vec::new();
+    if wanted.at.is_none() {
+        backups = session.follow(store.list()).await.map_err(stopped(""))?;
+    }
+    if backups.is_empty() {
+        backups.push(session.follow(store.find(wanted.at.as_ref().unwrap_or(&At::Newest))).await);
+    }
+
+    let mut whole = Vec::new();
+    let mut errors = Vec::new();
+    for backup in backups {
+        let id = backup.as_ref().ok().filter(|_| wanted.at.is_none()).map(|backup| backup.id.clone());
+        match session.follow(prove(&store, backup, wanted.reading.has_identity())).await {
+            // A prune removes a backup's manifest before its files.
+            Err(Error::Damaged(_)) if is_removed(&store, id.as_deref()).await => {
+                eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
+            }
+            Ok((backup, keys)) if output.format == Format::Json => whole.push(json!({ "id": backup.id, "keys": keys })),
+            Ok((backup, keys)) => {
+                let proven = keys.map_or_else(|| "hashes only; its content needs --identity".to_owned(), counted);
+                output.line(format!("OK  {}: {proven}", name(&backup)))?;
+            }
+            Err(error @ (Error::Damaged(_) | Error::Invalid(_))) => errors.push(error),
+            Err(error) => return end([errors, vec![error]].concat(), ""),
+        }
+    }
+
+    if output.format == Format::Json {
+        output.line(json!({ "whole": whole }))?;
+    }
+    let is_damaged = errors.iter().any(|error| matches!(error, Error::Damaged(_)));
+    end(errors, if is_damaged { AFTER_DAMAGE } else { "" })
+}
+
+/// Returns the backup with the number of its keys, unless only its hashes can be proven.
+async fn prove(
+    store: &Store,
+    backup: Result<Backup, Error>,
+    has_identity: bool,
+) -> Result<(Backup, Option<u64>), Error> {
+    let backup = backup?;
+    match backup.is_encrypted && !has_identity {
+        true => store.verify_hashes(&backup).await.map(|()| (backup, None)),
+        false => store.verify(&backup).await.map(|verified| (backup, Some(verified.keys()))),
+    }
+}
+
+async fn is_removed(store: &Store, id: Option<&str>) -> bool {
+    let Some(id) = id else { return false };
+    matches!(store.find(&At::Id(id.to_owned())).await, Err(Error::Invalid(_)))
+}
