@@ -8,7 +8,7 @@ use tonic::transport::Endpoint;
 use super::s3::{S3, Trouble, URL};
 use crate::cli_data::{Cluster, Running, json, until};
 
-fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &'static str, after: usize) -> Running {
+fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
     s3.trouble(request, after, Trouble::Hangs);
     let running = cluster.spawn(&format!("{command} {URL}"), None);
     until(|| s3.is_troubled());
@@ -53,13 +53,18 @@ fn a_backup_outlives_the_nodes_that_it_reads() {
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
 
+/// The request with which a restore begins to read a shard of the only backup: once to verify it, and once to write it.
+fn lookup_of_shard(s3: &S3, shard: usize) -> String {
+    let manifest = json(&String::from_utf8(s3.read(&s3.names("backups/")[0])).unwrap());
+    format!("HEAD files/{}", manifest["shards"][shard]["files"][0]["name"].as_str().unwrap())
+}
+
 /// The content of a backup, and a cluster whose restore of it was interrupted before the last shard.
 fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
     let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
-    // Each file is looked up once to verify it, and once more to restore it.
-    let restore = hanging(s3, &new, "restore", "HEAD files/", 2 * s3.count("files/") - 1);
+    let restore = hanging(s3, &new, "restore --jobs 1", &lookup_of_shard(s3, 3), 1);
     restore.signal(Signal::SIGINT);
     ends(restore, 1, "The same command goes on with it");
     s3.heal();
@@ -86,6 +91,73 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
     new.kv(&format!("backup {URL}")).fails(2, "a restore is under way");
     assert!(!new.ok(&format!("restore {URL}")).contains("100 keys"), "it begins anew");
     assert_eq!(new.content(), content);
+}
+
+#[test]
+fn a_restore_goes_on_with_a_shard_that_later_ones_have_overtaken() {
+    let s3 = S3::start();
+    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    old.fill(100, 10);
+    old.ok(&format!("backup {URL}"));
+
+    // The first shard with keys hangs, and the last one is read meanwhile.
+    let restore = hanging(&s3, &new, "restore", &lookup_of_shard(&s3, 1), 1);
+    until(|| s3.requests(&lookup_of_shard(&s3, 3)) == 2);
+    restore.signal(Signal::SIGTERM);
+    ends(restore, 1, "The same command goes on with it");
+
+    s3.heal();
+    assert_eq!(new.ok(&format!("restore {URL}")), "OK  100 keys written\n");
+    assert_eq!(new.content(), old.content());
+}
+
+#[test]
+fn a_backup_sends_again_what_the_store_has_lost_before_its_manifest() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 10);
+    let backup = hanging(&s3, &cluster, "backup", "PUT hashes/", 0);
+    s3.write(&s3.names("files/")[0], None);
+    s3.heal();
+    ends(backup, 0, "");
+    assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
+}
+
+/// It takes root, or a system that lets users make namespaces.
+#[test]
+#[cfg(target_os = "linux")]
+fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
+    let unshare = || {
+        let mut unshare = std::process::Command::new("unshare");
+        unshare.args(["--user", "--map-root-user", "--pid", "--kill-child"]);
+        unshare
+    };
+    if !unshare().arg("true").output().is_ok_and(|ran| ran.status.success()) {
+        return eprintln!("not tried: this user can't make a namespace of processes");
+    }
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.ok("put order old");
+    cluster.ok(&format!("backup {URL}"));
+    cluster.ok("put order new");
+
+    s3.trouble("GET files/", 0, Trouble::Hangs);
+    let mut job = unshare();
+    job.args([env!("CARGO_BIN_EXE_kv"), "restore", URL, "--prefix=", "--yes", "--endpoints", &cluster.nodes.url()]);
+    let child = job.envs(cluster.variables.clone()).spawn().unwrap();
+    let mut job = Running { child, lines: std::sync::mpsc::channel().1 };
+    until(|| s3.is_troubled());
+
+    let parent = format!("PPid:\t{}\n", job.child.id());
+    let is_first = |process: &std::fs::DirEntry| {
+        std::fs::read_to_string(process.path().join("status")).is_ok_and(|status| status.contains(&parent))
+    };
+    let first = std::fs::read_dir("/proc").unwrap().flatten().find(is_first).unwrap().file_name();
+    nix::sys::signal::kill(nix::unistd::Pid::from_raw(first.to_str().unwrap().parse().unwrap()), Signal::SIGTERM)
+        .unwrap();
+    until(|| job.child.try_wait().unwrap().is_some());
+    assert_eq!(job.child.wait().unwrap().code(), Some(143));
+    assert_eq!(cluster.ok("get order"), "new");
 }
 
 #[test]

@@ -1,9 +1,15 @@
 //! `kv backup` and `kv restore`.
 
 mod bad_input;
+mod damage;
+mod directories;
 mod interrupted;
+mod pruning;
 mod s3;
 mod seaweedfs;
+mod selections;
+mod stores;
+mod topics_and_blobs;
 
 use std::{
     fs,
@@ -36,7 +42,18 @@ impl Cluster {
     }
 
     fn backups(&self, url: &str) -> usize {
-        json(&self.ok(&format!("backup list {url} -o json")))["backups"].as_array().unwrap().len()
+        self.ids(url).len()
+    }
+
+    /// Takes a backup with these further arguments, and returns its id.
+    fn back_up(&self, arguments: &str) -> String {
+        json(&self.ok(&format!("backup {arguments} -o json")))["id"].as_str().unwrap().to_owned()
+    }
+
+    /// The ids of the backups, the oldest first.
+    fn ids(&self, url: &str) -> Vec<String> {
+        let listed = json(&self.ok(&format!("backup list {url} -o json")));
+        listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str().unwrap().to_owned()).collect()
     }
 
     /// Writes an identity file. Returns its path and its public key.
@@ -61,6 +78,13 @@ fn files(url: &str, folder: &str) -> Vec<PathBuf> {
     let mut files: Vec<_> = Path::new(url).join(folder).read_dir().unwrap().map(|file| file.unwrap().path()).collect();
     files.sort_by_key(|file| file.metadata().unwrap().len());
     files
+}
+
+fn flip_a_bit(file: &Path) {
+    let mut bytes = fs::read(file).unwrap();
+    let middle = bytes.len() / 2;
+    bytes[middle] ^= 1;
+    fs::write(file, bytes).unwrap();
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Enough of S3 for small backups, on loopback and in memory. It refuses or hangs when it is told to.
+//! Enough of S3 for small backups, on loopback and in memory. It refuses, hangs or hangs up when it is told to.
 //!
 //! It checks no signature and takes no upload in parts; [`seaweedfs`](super::seaweedfs) does.
 
@@ -18,6 +18,23 @@ pub(super) const URL: &str = "s3://bucket/kv";
 pub(super) enum Trouble {
     Refuses,
     Hangs,
+    /// Answers with this status and this code.
+    Answers(&'static str, &'static str),
+    /// Answers 503 so many times.
+    IsBusy(usize),
+    /// Breaks its answer off, so many times.
+    BreaksOff(usize),
+}
+
+/// The settings of the bucket.
+#[derive(Default)]
+pub(super) struct Bucket {
+    /// It has Object Lock, and so versions, and takes no upload without a checksum.
+    pub(super) is_locked: bool,
+    /// It takes no upload while its objects have so many bytes.
+    pub(super) quota_bytes: Option<usize>,
+    /// These objects are listed, but can't be read.
+    pub(super) archived: Vec<String>,
 }
 
 pub(super) struct S3 {
@@ -31,7 +48,10 @@ struct State {
     /// By their names below the URL, each with the minute in which it was written.
     objects: BTreeMap<String, (u32, Vec<u8>)>,
     minute: u32,
-    trouble: Option<(&'static str, usize, Trouble)>,
+    /// The first line of each request so far.
+    requests: Vec<String>,
+    bucket: Bucket,
+    trouble: Option<(String, usize, Trouble)>,
     is_troubled: bool,
 }
 
@@ -68,14 +88,19 @@ impl S3 {
     }
 
     /// Troubles the requests that begin like `PUT files/`, after so many of them.
-    pub(super) fn trouble(&self, request: &'static str, after: usize, trouble: Trouble) {
+    pub(super) fn trouble(&self, request: &str, after: usize, trouble: Trouble) {
         let mut state = self.state.lock().unwrap();
-        (state.trouble, state.is_troubled) = (Some((request, after, trouble)), false);
+        (state.trouble, state.is_troubled) = (Some((request.to_owned(), after, trouble)), false);
     }
 
     /// Whether a request has met the trouble.
     pub(super) fn is_troubled(&self) -> bool {
         self.state.lock().unwrap().is_troubled
+    }
+
+    /// The number of the requests so far that begin so.
+    pub(super) fn requests(&self, request: &str) -> usize {
+        self.state.lock().unwrap().requests.iter().filter(|line| line.starts_with(request)).count()
     }
 
     pub(super) fn heal(&self) {
@@ -88,7 +113,26 @@ impl S3 {
     }
 
     pub(super) fn count(&self, folder: &str) -> usize {
-        self.state.lock().unwrap().objects.keys().filter(|name| name.starts_with(folder)).count()
+        self.names(folder).len()
+    }
+
+    pub(super) fn names(&self, folder: &str) -> Vec<String> {
+        self.state.lock().unwrap().objects.keys().filter(|name| name.starts_with(folder)).cloned().collect()
+    }
+
+    pub(super) fn read(&self, name: &str) -> Vec<u8> {
+        self.state.lock().unwrap().objects[name].1.clone()
+    }
+
+    /// Changes an object behind the back of `kv`. `None` deletes it.
+    pub(super) fn write(&self, name: &str, bytes: Option<Vec<u8>>) {
+        let objects = &mut self.state.lock().unwrap().objects;
+        let (minute, _) = objects.remove(name).unwrap();
+        objects.extend(bytes.map(|bytes| (name.to_owned(), (minute, bytes))));
+    }
+
+    pub(super) fn configure(&self, bucket: Bucket) {
+        self.state.lock().unwrap().bucket = bucket;
     }
 
     fn answer(&self, mut stream: &TcpStream) -> io::Result<()> {
@@ -99,33 +143,71 @@ impl S3 {
         reader.read_exact(&mut body)?;
 
         let mut state = self.state.lock().unwrap();
-        let trouble = state.trouble.as_mut().filter(|(request, ..)| head.starts_with(request));
-        let trouble = trouble.and_then(|(_, after, trouble)| {
-            (std::mem::replace(after, after.saturating_sub(1)) == 0).then_some(*trouble)
-        });
-        state.is_troubled |= trouble.is_some();
+        state.requests.extend(head.lines().next().map(str::to_owned));
+        let trouble = state.next_trouble(&head);
         let (status, body) = match trouble {
-            Some(Trouble::Refuses) => ("403 Forbidden".to_owned(), b"<Error><Code>AccessDenied</Code></Error>".into()),
-            _ => {
-                self.healed.wait_while(state, |state| trouble.and(state.trouble).is_some()).unwrap().apply(&head, body)
+            Some(Trouble::Refuses) => error("403 Forbidden", "AccessDenied"),
+            Some(Trouble::Answers(status, code)) => error(status, code),
+            Some(Trouble::IsBusy(_)) => error("503 Service Unavailable", "SlowDown"),
+            Some(Trouble::Hangs) => {
+                self.healed.wait_while(state, |state| state.trouble.is_some()).unwrap().apply(&head, body)
             }
+            Some(Trouble::BreaksOff(_)) | None => state.apply(&head, body),
         };
+
         let fields = "connection: close\r\netag: \"1\"\r\nlast-modified: Sat, 01 Jan 2000 00:00:00 GMT";
         write!(stream, "HTTP/1.1 {status}\r\n{fields}\r\ncontent-length: {}\r\n\r\n", body.len())?;
-        stream.write_all(if head.starts_with("HEAD") { &[] } else { &body })
+        let is_left_out = head.starts_with("HEAD") || matches!(trouble, Some(Trouble::BreaksOff(_)));
+        stream.write_all(if is_left_out { &[] } else { &body })
     }
 }
 
+fn error(status: &str, code: &str) -> (String, Vec<u8>) {
+    let body =
+        format!("<?xml version=\"1.0\"?>\n<Error><Code>{code}</Code><Message>No.</Message><HostId>7</HostId></Error>");
+    (status.to_owned(), body.into())
+}
+
 impl State {
+    fn next_trouble(&mut self, head: &str) -> Option<Trouble> {
+        let (_, after, trouble) = self.trouble.as_mut().filter(|(request, ..)| head.starts_with(request))?;
+        if std::mem::replace(after, after.saturating_sub(1)) > 0 {
+            return None;
+        }
+        if let Trouble::IsBusy(times) | Trouble::BreaksOff(times) = trouble {
+            *times = times.checked_sub(1)?;
+        }
+        self.is_troubled = true;
+        Some(*trouble)
+    }
+
+    fn put(&mut self, name: &str, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
+        if self.bucket.is_locked && !head.contains("x-amz-checksum-sha256: ") {
+            return error("400 Bad Request", "InvalidRequest");
+        }
+        let used_bytes: usize = self.objects.values().map(|(_, bytes)| bytes.len()).sum();
+        if self.bucket.quota_bytes.is_some_and(|quota| used_bytes >= quota) {
+            return error("403 Forbidden", "QuotaExceeded");
+        }
+
+        self.objects.insert(name.to_owned(), (self.minute, body));
+        let version = if self.bucket.is_locked { "\r\nx-amz-version-id: 7" } else { "" };
+        (format!("200 OK{version}"), Vec::new())
+    }
+
     /// Returns the status with any further fields, and the body.
     fn apply(&mut self, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
         let name = between(head, " ", ' ').unwrap_or_default();
         let text = if head.starts_with("PUT") {
-            self.objects.insert(name.to_owned(), (self.minute, body));
-            String::new()
-        } else if let Some(name) = between(&String::from_utf8_lossy(&body), "<Key>kv/", '<') {
+            return self.put(name, head, body);
+        } else if head.starts_with("DELETE") {
             self.objects.remove(name);
-            format!("<DeleteResult><Deleted><Key>kv/{name}</Key></Deleted></DeleteResult>")
+            String::new()
+        } else if head.starts_with("POST") {
+            // As some vendors, it deletes no objects in bulk.
+            return error("501 Not Implemented", "NotImplemented");
+        } else if head.starts_with("GET") && self.bucket.archived.iter().any(|archived| archived == name) {
+            return error("403 Forbidden", "InvalidObjectState");
         } else if let Some(folder) = between(name, "prefix=kv/", '/') {
             let rows =
                 self.objects.iter().filter(|(name, _)| name.starts_with(folder)).map(|(name, (minute, bytes))| {

@@ -1,0 +1,76 @@
+//! Backups with damaged files: what is said of them, what later backups do, and what can still be restored.
+
+use std::fs;
+
+use super::{
+    Cluster, backed_up, files, flip_a_bit, json,
+    s3::{S3, Trouble, URL},
+};
+
+#[test]
+fn verify_names_all_damaged_files_and_the_next_backup_sends_them_again() {
+    let (cluster, url) = backed_up();
+    let largest: Vec<_> = files(&url, "files").into_iter().rev().take(3).collect();
+    flip_a_bit(&largest[0]);
+    flip_a_bit(&largest[1]);
+    fs::remove_file(&largest[2]).unwrap();
+
+    let verified = cluster.kv(&format!("backup verify {url}"));
+    for file in &largest {
+        verified.fails(1, file.file_name().unwrap().to_str().unwrap());
+    }
+    cluster.ok(&format!("backup {url} --keep 1"));
+    assert!(cluster.ok(&format!("backup verify {url}")).ends_with(": 100 keys\n"));
+    assert!(files(&url, "damaged").is_empty());
+}
+
+#[test]
+fn a_reader_that_can_not_note_damage_advises_a_full_backup_on_which_later_ones_build() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 1000);
+    cluster.ok(&format!("backup {URL}"));
+    for name in s3.names("files/") {
+        s3.write(&name, Some(s3.read(&name).into_iter().rev().collect()));
+    }
+
+    s3.trouble("PUT", 0, Trouble::Refuses);
+    cluster.kv(&format!("backup verify {URL}")).fails(1, "take the next backup with --full");
+    s3.heal();
+
+    let full = json(&cluster.ok(&format!("backup {URL} --full -o json")));
+    assert_eq!(full["sent_bytes"], full["stored_bytes"]);
+    let next = cluster.back_up(URL);
+    assert!(cluster.ok(&format!("backup verify {URL} --at {next}")).ends_with(": 100 keys\n"));
+}
+
+#[test]
+fn the_whole_shards_of_a_damaged_backup_are_restored_and_read_and_the_rest_is_named() {
+    let ((cluster, url), new) = (backed_up(), Cluster::start());
+    let file = files(&url, "files").pop().unwrap();
+    flip_a_bit(&file);
+    new.kv(&format!("restore {url}")).fails(1, "--skip-damaged");
+
+    let restored = new.kv(&format!("restore {url} --skip-damaged"));
+    restored.fails(0, "is left out, with");
+    restored.fails(0, file.file_name().unwrap().to_str().unwrap());
+    assert!(restored.out.contains("parts of the backup are left out"));
+    let (kept, lost): (Vec<_>, Vec<_>) = {
+        let restored = new.content();
+        cluster.content().into_iter().partition(|entry| restored.contains(entry))
+    };
+    assert!((1..100).contains(&kept.len()));
+    assert_eq!(new.content(), kept);
+
+    let listed = new.kv(&format!("backup scan {url} --keys-only"));
+    listed.fails(1, "the list is incomplete");
+    assert_eq!(listed.out.lines().count(), kept.len());
+    let get = |entry: &str| new.kv(&format!("backup get {url} {}", entry.split('"').nth(1).unwrap()));
+    assert_eq!(get(&kept[0]).ok().len(), 1000);
+    get(&lost[0]).fails(1, "is altered");
+
+    // Once the file is whole again, the rest follows.
+    flip_a_bit(&file);
+    new.ok(&format!("restore {url} --only-missing --yes"));
+    assert_eq!(new.content(), cluster.content());
+}

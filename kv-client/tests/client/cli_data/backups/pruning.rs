@@ -1,0 +1,136 @@
+//! Which backups stay, in which order they stand, and how a full store gets room.
+
+use std::{fs, path::Path};
+
+use super::{
+    Cluster, backed_up, files, flip_a_bit, json,
+    s3::{Bucket, S3, URL},
+};
+
+/// Writes a backup's manifest anew, as a machine with this clock would have. Returns its new id.
+fn redate(url: &str, id: &str, time: &str) -> String {
+    let old = files(url, "backups").into_iter().find(|file| file.to_str().unwrap().contains(id)).unwrap();
+    let mut manifest = json(&fs::read_to_string(&old).unwrap());
+    let since = humantime::parse_rfc3339(&format!("{time}:00Z")).unwrap().duration_since(std::time::UNIX_EPOCH);
+    manifest["millis"] = u64::try_from(since.unwrap().as_millis()).unwrap().into();
+
+    let text = manifest.to_string();
+    let id = kv_core::codec::hex(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..8]);
+    fs::remove_file(old).unwrap();
+    fs::write(Path::new(url).join(format!("backups/{}_00.000Z-{id}.json", time.replace(':', "_"))), text).unwrap();
+    id
+}
+
+#[test]
+fn prune_keeps_by_hours_days_and_months_and_at_finds_by_date_minute_and_short_id() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let times = [
+        "2020-01-30T10:00",
+        "2020-01-31T10:00",
+        "2020-02-01T10:00",
+        "2020-02-02T09:00",
+        "2020-02-02T10:00",
+        "2020-02-02T10:30",
+    ];
+    let ids = times.map(|time| {
+        cluster.ok(&format!("put taken {time}"));
+        redate(&url, &cluster.back_up(&url), time)
+    });
+    for (at, taken) in [("2020-02-01", 2), ("2020-02-02T10:29", 4), (&ids[0][..6], 0), ("newest", 5)] {
+        assert_eq!(cluster.ok(&format!("backup get {url} taken --at {at}")), times[taken]);
+    }
+
+    let prune = format!("backup prune {url} --keep-hourly 2 --keep-monthly 2");
+    let foreseen = json(&cluster.ok(&format!("{prune} --dry-run -o json")));
+    assert_eq!(cluster.ids(&url), ids);
+    let pruned = json(&cluster.ok(&format!("{prune} -o json")));
+    assert_eq!(cluster.ids(&url), [1, 3, 5].map(|at| ids[at].clone()));
+    assert_eq!((&foreseen["removed"], &foreseen["freed_bytes"]), (&pruned["removed"], &pruned["freed_bytes"]));
+
+    let newest = cluster.back_up(&format!("{url} --keep-daily 2"));
+    assert_eq!(cluster.ids(&url), [ids[5].clone(), newest]);
+    assert_eq!(cluster.ok(&format!("backup verify {url}")).lines().count(), 2);
+}
+
+#[test]
+fn a_backup_with_a_date_in_the_future_is_older_than_those_that_are_taken_after_it() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    cluster.ok("put price first");
+    cluster.back_up(&url);
+    let misdated = redate(&url, &cluster.back_up(&url), "2999-01-01T00:00");
+    cluster.kv(&format!("restore {url} --key price")).fails(2, "its date is in the future");
+
+    cluster.ok("put price second");
+    cluster.kv(&format!("backup {url} --keep 2")).fails(0, "in the future");
+    assert_eq!(cluster.ids(&url)[0], misdated);
+    cluster.ok("put price last");
+    cluster.back_up(&format!("{url} --keep 2"));
+    assert!(!cluster.ids(&url).contains(&misdated));
+
+    cluster.ok("del price");
+    cluster.ok(&format!("restore {url}"));
+    assert_eq!(cluster.ok("get price"), "last");
+}
+
+#[test]
+fn the_last_backup_that_has_keys_and_no_damage_stays() {
+    let (cluster, url) = backed_up();
+    let with_keys = cluster.ids(&url).remove(0);
+    let earlier_files = files(&url, "files");
+    let damaged = cluster.back_up(&format!("{url} --full"));
+    flip_a_bit(&files(&url, "files").into_iter().rfind(|file| !earlier_files.contains(file)).unwrap());
+    cluster.kv(&format!("backup verify {url}")).fails(1, &damaged);
+
+    cluster.ok("del --all-keys --yes");
+    cluster.kv(&format!("backup {url} --keep 1")).fails(0, &format!("backup {with_keys} stays"));
+    assert_eq!(cluster.backups(&url), 2);
+    assert_eq!(cluster.ids(&url)[0], with_keys);
+
+    cluster.ok("put again 1");
+    assert!(cluster.ok(&format!("backup {url} --keep 1")).contains("2 older removed"));
+}
+
+#[test]
+fn remove_takes_a_backup_with_its_files_but_one_that_is_restored_only_by_force() {
+    let (cluster, url) = backed_up();
+    let first = cluster.ids(&url).remove(0);
+    let first_files = files(&url, "files");
+    let second = cluster.back_up(&format!("{url} --full"));
+    let third = cluster.back_up(&url);
+    cluster.ok(&format!("restore {url} --at {first} --only-missing"));
+
+    cluster.kv(&format!("backup remove {url} {second} {first}")).fails(2, "--force");
+    cluster.kv(&format!("backup remove {url} {second} 0000000000000000")).fails(2, "no such backup");
+    assert_eq!(cluster.backups(&url), 3);
+
+    let manifest = files(&url, "backups").into_iter().find(|file| file.to_str().unwrap().contains(&second)).unwrap();
+    fs::write(manifest, "").unwrap();
+    cluster.kv(&format!("backup prune {url}")).fails(1, &format!("kv backup remove URL {second}"));
+    cluster.ok(&format!("backup remove {url} {} {first} --force", &second[..8]));
+    assert_eq!(cluster.ids(&url), [third]);
+    assert!(!first_files.iter().any(|file| file.exists()));
+    cluster.ok(&format!("backup verify {url}"));
+}
+
+#[test]
+fn a_store_that_takes_not_even_a_lock_is_pruned_by_hand_or_by_the_next_backup() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 1000);
+    let fill_the_store = || {
+        s3.configure(Bucket::default());
+        (0..3).for_each(|_| drop(cluster.back_up(&format!("{URL} --full"))));
+        s3.configure(Bucket { quota_bytes: Some(290_000), ..Bucket::default() });
+        cluster.kv(&format!("backup {URL} --full")).fails(5, "kv backup prune");
+    };
+
+    fill_the_store();
+    assert!(cluster.ok(&format!("backup prune {URL} --keep 1")).contains("OK  2 backups and"));
+    cluster.ok(&format!("backup {URL} --full"));
+
+    fill_the_store();
+    cluster.kv(&format!("backup {URL} --full --keep 1")).fails(0, "was full");
+    assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 1);
+}

@@ -1,0 +1,71 @@
+//! Some keys of a backup: read without a cluster, and restored beside newer ones.
+
+use std::path::Path;
+
+use super::{Cluster, backed_up, files, json};
+
+#[test]
+fn only_the_missing_keys_come_back_and_newer_values_stay() {
+    let (cluster, url) = backed_up();
+    for line in ["put key-10 new", "del key-11", "del key-12", "del key-20"] {
+        cluster.ok(line);
+    }
+    assert_eq!(cluster.ok(&format!("restore {url} --prefix key-1 --only-missing")), "OK  2 keys written\n");
+    assert_eq!(cluster.content().len(), 99);
+    assert_eq!(cluster.ok(&format!("restore {url} --only-missing")), "OK  1 key written\n");
+    assert_eq!(cluster.ok("get key-10"), "new");
+}
+
+#[test]
+fn a_single_key_comes_back_without_those_that_begin_like_it() {
+    let (cluster, url) = backed_up();
+    let value = cluster.ok("get key-1");
+    cluster.ok("put key-1 new");
+    cluster.ok("put key-10 new");
+
+    cluster.kv(&format!("restore {url} --key key-1")).fails(2, "--yes");
+    assert_eq!(cluster.ok(&format!("restore {url} --key key-1 --yes")), "OK  1 key written\n");
+    assert_eq!(cluster.ok("get key-1"), value);
+    assert_eq!(cluster.ok("get key-10"), "new");
+    cluster.kv(&format!("restore {url} --key key")).fails(2, "has no keys to restore");
+}
+
+#[test]
+fn a_dry_run_changes_neither_the_cluster_nor_the_store() {
+    let ((cluster, url), new) = (backed_up(), Cluster::start());
+    cluster.ok("put key-1 new");
+    cluster.ok("del key-2");
+    let content = cluster.content();
+
+    let foreseen = json(&cluster.ok(&format!("restore {url} --prefix key --dry-run --yes -o json")));
+    assert_eq!(["would_write", "missing", "overwritten"].map(|name| foreseen[name].as_u64().unwrap()), [100, 1, 1]);
+    assert!(cluster.ok(&format!("restore {url} --only-missing --dry-run")).contains("1 key would be written"));
+    cluster.kv(&format!("restore {url} --dry-run")).fails(2, "is not empty");
+    assert!(new.ok(&format!("restore {url} --dry-run")).contains("100 keys would be written"));
+
+    assert_eq!(cluster.content(), content);
+    assert!(new.content().is_empty());
+    assert!(files(&url, "running").is_empty());
+    new.ok("put still open");
+}
+
+#[test]
+fn the_keys_of_a_backup_are_listed_and_read_without_a_cluster() {
+    let (mut cluster, url) = backed_up();
+    let value = cluster.ok("get key-7");
+    let mut keys: Vec<_> = cluster.ok("scan key-1 --keys-only").lines().map(str::to_owned).collect();
+    let content = cluster.content();
+    cluster.nodes.kill(1).unwrap();
+
+    assert_eq!(cluster.ok(&format!("backup get {url} key-7")), value);
+    cluster.kv(&format!("backup get {url} key")).fails(3, "absent");
+    cluster.ok(&format!("backup scan {url} key-1 --keys-only")).lines().for_each(|key| {
+        keys.remove(keys.iter().position(|other| other == key).unwrap());
+    });
+    assert!(keys.is_empty());
+
+    let new = Cluster::start();
+    new.run(&[b"import", b"-"], cluster.ok(&format!("backup scan {url} -o json")).as_bytes()).ok();
+    assert_eq!(new.content(), content);
+    assert!(!Path::new(&url).join("damaged").exists());
+}

@@ -1,0 +1,158 @@
+//! A restore or an import writes a topic, and a blob, whole or not at all.
+
+use std::fs;
+
+use super::{Cluster, files, flip_a_bit, until};
+use crate::cli_data::Ran;
+
+const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
+
+/// A cluster with a key, the queue `jobs` with three messages, and the blob `films/one` of three pieces.
+fn with_all_kinds() -> Cluster {
+    let cluster = Cluster::start();
+    until(|| cluster.kv("topic create jobs --queue --partitions 16 --group workers").code == 0);
+    cluster.publish("old-1\nold-2\nold-3");
+    cluster.put_blob("one", 1);
+    cluster.ok("put orders/1 tea");
+    cluster
+}
+
+impl Cluster {
+    fn publish(&self, lines: &str) {
+        self.run(&[b"publish", b"jobs"], lines.as_bytes()).ok();
+    }
+
+    /// Takes all waiting messages.
+    fn consume(&self) -> Vec<String> {
+        let mut messages: Vec<_> =
+            self.ok("consume jobs --group workers --wait 1s").lines().map(str::to_owned).collect();
+        messages.sort();
+        messages
+    }
+
+    fn put_blob(&self, name: &str, byte: u8) {
+        fs::write(self.path("upload"), vec![byte; 2 * PIECE_BYTES + 1]).unwrap();
+        self.ok(&format!("blob put films/{name} {}", self.path("upload")));
+    }
+
+    /// The byte of which a blob consists, if it is there. It must be whole.
+    fn blob(&self, name: &str) -> Option<u8> {
+        let ran = self.kv(&format!("blob get films/{name} -"));
+        if ran.code == 3 {
+            return None;
+        }
+        assert_eq!((ran.code, ran.bytes.len()), (0, 2 * PIECE_BYTES + 1), "{}", ran.err);
+        Some(ran.bytes[0])
+    }
+
+    fn import<'a>(&self, lines: impl Iterator<Item = &'a str>) -> Ran {
+        self.run(&[b"import", b"-"], lines.collect::<Vec<_>>().join("\n").as_bytes())
+    }
+}
+
+#[test]
+fn a_restore_leaves_a_live_queue_alone_and_brings_a_deleted_one_back() {
+    let cluster = with_all_kinds();
+    let url = cluster.path("store");
+    cluster.back_up(&url);
+    assert_eq!(cluster.consume().len(), 3);
+    cluster.publish("waiting-1\nwaiting-2");
+    cluster.ok("del orders/1");
+
+    cluster.kv(&format!("restore {url} --prefix= --yes")).fails(0, "the topic jobs is left out");
+    cluster.kv(&format!("restore {url} --prefix topics/jobs/ --yes")).fails(2, "kv topic delete jobs");
+    assert_eq!(cluster.ok("get orders/1"), "tea");
+    assert_eq!(cluster.consume(), ["waiting-1", "waiting-2"]);
+
+    cluster.ok("topic delete jobs --yes");
+    for part in ["--prefix topics/jobs/{jobs/0}", "--key topics/jobs/settings"] {
+        cluster.kv(&format!("restore {url} {part} --yes")).fails(2, "only a part of it is chosen");
+    }
+    assert_eq!(cluster.ok("scan topics/"), "");
+    cluster.ok(&format!("restore {url} --only-missing"));
+    assert_eq!(cluster.consume(), ["old-1", "old-2", "old-3"]);
+}
+
+#[test]
+fn the_key_of_a_blob_restores_its_pieces_too_and_no_garbage_takes_them() {
+    let cluster = with_all_kinds();
+    let url = cluster.path("store");
+    cluster.put_blob("two", 2);
+    cluster.back_up(&url);
+    cluster.put_blob("one", 11);
+    cluster.ok("blob rm films/two");
+
+    cluster.kv(&format!("restore {url} --prefix blobs/films/c/ --yes")).fails(2, "pieces without their blobs");
+    assert_eq!(cluster.ok(&format!("restore {url} --prefix blobs/ --only-missing")), "OK  4 keys written\n");
+    assert_eq!([cluster.blob("one"), cluster.blob("two")], [Some(11), Some(2)]);
+
+    let restore = format!("restore {url} --key blobs/films/o/one");
+    cluster.kv(&restore).fails(2, "other values of 1 key\n  blobs/films/o/one\n");
+    cluster.ok(&format!("{restore} --yes"));
+
+    // Without their timers, all three uploads that were replaced or deleted are due.
+    cluster.ok("del --prefix blobs/films/t/ --yes");
+    cluster.ok("blob gc films");
+    assert_eq!([cluster.blob("one"), cluster.blob("two")], [Some(1), Some(2)]);
+    assert_eq!(cluster.ok("scan blobs/films/c/ --keys-only").lines().count(), 6);
+}
+
+#[test]
+fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
+    let cluster = with_all_kinds();
+    let export = cluster.ok("export");
+    cluster.import(export.lines()).ok();
+    assert_eq!(cluster.consume().len(), 3);
+    cluster.publish("waiting");
+    cluster.import(export.lines()).fails(4, "the topic jobs is left out, since the cluster has it");
+    assert_eq!(cluster.consume(), ["waiting"]);
+
+    let new = Cluster::start();
+    until(|| new.kv("topic create probe").code == 0);
+    for (lost, lack) in [("jobs/settings", "its settings"), ("/3}head", "its partition 3"), ("}m/", "messages of")] {
+        new.import(export.lines().filter(|line| line.contains("topics/") && !line.contains(lost))).fails(4, lack);
+        assert_eq!(new.ok("scan topics/jobs/"), "");
+    }
+    let lacks_a_piece = |line: &&str| line.contains("blobs/") && !line.contains("/1\",");
+    new.import(export.lines().filter(lacks_a_piece)).fails(4, "the blob films/one is left out");
+    assert_eq!(new.blob("one"), None);
+
+    // An import that stops shows nothing of either, and goes on from the first line of one.
+    new.import(["{\"key\":\"a\",\"value\":\"1\"}"].into_iter().chain(export.lines()).chain(["{"]))
+        .fails(2, "--from-line 2");
+    assert_eq!(new.ok("topic list").trim(), "probe");
+    assert_eq!(new.blob("one"), None);
+    new.import(export.lines().rev()).ok();
+    assert_eq!(new.blob("one"), Some(1));
+    assert_eq!(new.consume(), ["old-1", "old-2", "old-3"]);
+}
+
+#[test]
+fn keys_of_an_application_below_the_same_prefixes_are_ordinary() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let keys = ["topics/news/settings", "topics/news/1", "blobs/a/o/b", "blobs/a/c/d"];
+    keys.iter().for_each(|key| drop(cluster.ok(&format!("put {key} mine"))));
+    cluster.back_up(&url);
+    keys.iter().for_each(|key| drop(cluster.ok(&format!("put {key} changed"))));
+    assert_eq!(cluster.ok(&format!("restore {url} --prefix= --yes")), "OK  4 keys written\n");
+}
+
+#[test]
+fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
+    let (cluster, new) = (with_all_kinds(), Cluster::start());
+    let url = cluster.path("store");
+    cluster.fill(100, 10);
+    cluster.back_up(&url);
+    // It has a piece of the blob, and each of the three shards has a partition of the topic.
+    flip_a_bit(&files(&url, "files").pop().unwrap());
+
+    for rest in [" --dry-run", ""] {
+        let restored = new.kv(&format!("restore {url} --skip-damaged{rest}"));
+        restored.fails(0, "the topic jobs is left out");
+        restored.fails(0, "films");
+    }
+    assert_eq!(new.ok("scan topics/ --keys-only"), "");
+    assert_eq!(new.ok("scan blobs/ --keys-only"), "");
+    assert!(!new.content().is_empty());
+}
