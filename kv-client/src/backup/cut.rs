@@ -16,6 +16,9 @@ use tokio::time::Instant;
 
 use super::{CLEAN_UP_WAIT, error::Result};
 
+/// The patience begins anew after so many attempts that came as far as the hold. Each has held transactions up.
+const HELD_ATTEMPTS_MAX: usize = 8;
+
 /// A complete cut. The nodes keep its files for a minute.
 pub(super) struct Made {
     pub(super) id: CutId,
@@ -37,6 +40,7 @@ impl Cuts {
         let patience_micros = nodes.patience.as_micros() as u64;
         let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), patience_micros)))?;
         let mut retries = None;
+        let mut held_attempts = 0;
         loop {
             let id = CutId(fastrand::u64(..));
             let began = SystemTime::now();
@@ -46,8 +50,10 @@ impl Cuts {
             };
             self.release(nodes).await;
 
-            // The patience counts from the first failure, since one attempt may take far longer. A longer hold is progress.
-            if cut.may_hold_longer() {
+            // The patience counts from the first failure, since one attempt may take far longer.
+            let has_held = cut.held_micros() > 0;
+            held_attempts += usize::from(has_held);
+            if cut.may_hold_longer() || (has_held && held_attempts <= HELD_ATTEMPTS_MAX) {
                 retries = None;
             }
             retries.get_or_insert_with(|| nodes.retries()).after(error).await?;

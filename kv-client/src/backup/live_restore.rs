@@ -159,7 +159,7 @@ impl Verified {
         }
 
         let mut preview = std::mem::take(&mut *lock(&preview));
-        preview.keys += chosen.keys();
+        preview.keys += chosen.keys() + chosen.present_keys;
         preview.missing += chosen.missing_keys;
         preview.left_out = std::mem::take(&mut chosen.left_out);
         chosen.overwritten.iter().for_each(|manifest| preview.note_overwritten(manifest.clone()));

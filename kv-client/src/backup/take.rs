@@ -36,6 +36,7 @@ use super::{
     error::{Error, Result},
     store::{
         Store,
+        failure::Failure,
         lock::Lock,
         manifest::{Backup, FORMAT, Hex, Manifest, Shard},
         prune::Pruning,
@@ -173,7 +174,7 @@ impl Run<'_> {
             self.prepare().await?;
             let backup = written.insert(self.write_backup(&store_lock).await?);
             is_noted = self.note(backup).await;
-            self.prune(backup, &store_lock).await
+            self.prune(&store_lock).await
         };
         let removed = self.store.tracker.run(store_lock.hold(Box::pin(work))).await;
 
@@ -295,7 +296,25 @@ impl Run<'_> {
         Ok(())
     }
 
+    /// An upload that is lost on its way looks like a slow one, and uses up the store's timeout. So it gets a second one. If
+    /// the whole store is silent, the renewal of the lock ends the backup before that.
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
+        match self.upload(source, number, file).await? {
+            Err(failure) if failure.is_silence() => {
+                self.store.tracker.expect_more(file.bytes);
+                Ok(self.upload(source, number, file).await??)
+            }
+            uploaded => Ok(uploaded?),
+        }
+    }
+
+    /// The inner error is the store's.
+    async fn upload(
+        &self,
+        source: &Source,
+        number: u32,
+        file: &FileDescription,
+    ) -> Result<std::result::Result<(), Failure>> {
         const CALL_BYTES: usize = BACKUP_READS_MAX * CHUNK_BYTES_MAX;
         let mut upload = self.uploads.begin(source.shard, file)?;
         let mut check = FileCheck::new(file);
@@ -308,7 +327,9 @@ impl Run<'_> {
             for piece in self.read(source.cut, calls).await? {
                 check.take(&piece);
                 self.store.tracker.add(piece.len());
-                upload.write(piece).await?;
+                if let Err(failure) = upload.write(piece).await {
+                    return Ok(Err(failure));
+                }
             }
         }
 
@@ -316,7 +337,7 @@ impl Run<'_> {
             let what = format!("the file {} of shard {} is damaged on node {}", file.name, source.shard, source.node);
             return Err(CoreError::not_applied(ErrorKind::Corrupt, what).into());
         }
-        upload.finish().await
+        Ok(upload.finish().await)
     }
 
     /// Another cut would hold transactions up again, and begin this file anew. So one lost answer does not bring it.
@@ -393,25 +414,19 @@ impl Run<'_> {
     }
 
     /// Returns the number of the backups that it has removed.
-    async fn prune(&self, backup: &Backup, store_lock: &Lock<'_>) -> Result<usize> {
+    async fn prune(&self, store_lock: &Lock<'_>) -> Result<usize> {
         // The manifest names the files of the backup now. Those of its failed cuts may go.
         let pruning = Pruning { spared: BTreeSet::new(), ..self.pruning() };
         if pruning.retention.keeps_all() {
             return Ok(0);
         }
-
-        let pruned = self.store.prune_with(&pruning, store_lock).await?;
-        if backup.is_versioned && pruned.freed_bytes > 0 {
-            let advice = "unless a lifecycle rule expires its noncurrent versions";
-            self.store.tracker.warn(format!("the bucket keeps versions, so removed files free no space {advice}"));
-        }
-        Ok(pruned.removed.len())
+        Ok(self.store.prune_with(&pruning, store_lock).await?.removed.len())
     }
 
     fn pruning(&self) -> Pruning {
         let BackupOptions { keep, retention, .. } = *self.options;
         let retention = Retention { last: retention.last.max(keep.map_or(0, NonZeroUsize::get)), ..retention };
-        Pruning { retention, cluster: Some(self.nodes.cluster_id()), spared: self.uploads.ready(), is_dry_run: false }
+        Pruning { retention, cluster: Some(self.nodes.cluster_id()), spared: self.uploads.ready() }
     }
 }
 

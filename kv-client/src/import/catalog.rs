@@ -55,6 +55,8 @@ pub struct Chosen {
     blobs: BTreeMap<(String, UploadId), Blob>,
     /// The number of the chosen keys that the cluster lacks.
     pub missing_keys: u64,
+    /// The number of the keys of the blobs that are taken out, since the cluster has others of their names.
+    pub present_keys: u64,
     /// The manifests of the cluster that would be replaced.
     pub overwritten: BTreeSet<Bytes>,
     /// A sentence for each topic and each blob that is selected, but can't be written.
@@ -139,7 +141,7 @@ impl Chosen {
             if !TopicImport::new(client, name.clone(), false).exists().await? {
                 self.missing_keys += keys;
                 self.topics.insert(name, keys);
-            } else if !only_missing {
+            } else {
                 self.left_out.push(topic_exists(&name));
             }
         }
@@ -153,7 +155,10 @@ impl Chosen {
                 None => self.missing_keys += 1 + blob.pieces(),
                 // Its pieces are written all the same, since the cluster may have lost some.
                 Some(present) if present.upload() == blob.upload() => {}
-                Some(_) if only_missing => continue,
+                Some(_) if only_missing => {
+                    self.present_keys += 1 + blob.pieces();
+                    continue;
+                }
                 Some(_) => _ = self.overwritten.insert(format!("{BLOBS}{bucket}/o/{}", blob.name).into()),
             }
             self.blobs.insert((bucket, blob.upload()), blob);

@@ -1,13 +1,21 @@
 //! Writes the keys of a topic that come from an export or a backup, so that the topic appears whole or not at all.
 //!
 //! Heads, groups and messages of two moments don't fit together. So a topic that exists is never written to. Messages and
-//! groups are written as they come, since nothing reads them without a head. One transaction writes settings and heads last.
+//! groups are written as they come, since no client finds them without the settings. One transaction writes settings and heads last.
+//!
+//! Before its first write to a partition, an import *claims* it: it writes a head of no topic, and deletes what another import
+//! has left there. Each later write requires that head. So of two imports that overlap, the earlier one writes no more.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
+use futures_util::{TryStreamExt, future::try_join_all};
 use kv_core::{
+    command::transaction::TRANSACTION_KEYS_MAX,
     topic::{Head, Name, PARTITIONS_MAX, Partition, TOPICS},
     types::{Entry, Revision, Value},
 };
@@ -31,7 +39,7 @@ pub(crate) enum TopicKey {
     Settings,
     Head(Partition),
     Group(Partition),
-    Message(Partition),
+    Message(Partition, u64),
 }
 
 impl TopicKey {
@@ -48,7 +56,7 @@ impl TopicKey {
         let role = match () {
             () if partition.head().as_bytes() == key => Self::Head(partition),
             () if Partition::is_group(key) => Self::Group(partition),
-            () => Self::Message(Partition::of_message(key)?.0),
+            () => Self::Message(partition, Partition::of_message(key)?.1),
         };
         Some((name, role))
     }
@@ -59,7 +67,8 @@ impl TopicKey {
 pub(crate) struct TopicParts {
     settings: Option<Bytes>,
     heads: BTreeMap<Partition, Bytes>,
-    messages: BTreeMap<Partition, u64>,
+    /// The number of each partition's messages, and their highest offset.
+    messages: BTreeMap<Partition, (u64, u64)>,
     pub(crate) keys: u64,
 }
 
@@ -69,7 +78,11 @@ impl TopicParts {
         match role {
             TopicKey::Settings => self.settings = Some(value.clone()),
             TopicKey::Head(partition) => _ = self.heads.insert(partition.clone(), value.clone()),
-            TopicKey::Message(partition) => *self.messages.entry(partition.clone()).or_default() += 1,
+            TopicKey::Message(partition, offset) => {
+                let (count, highest) = self.messages.entry(partition.clone()).or_default();
+                *count += 1;
+                *highest = (*offset).max(*highest);
+            }
             TopicKey::Group(_) => {}
         }
     }
@@ -84,9 +97,11 @@ impl TopicParts {
             let head = self.heads.get(partition).and_then(decode_head).filter(|head| head.topic_id == id);
             let Some(head) = head else { return Some(format!("its partition {number}")) };
 
-            // An export leaves out the messages that expire while it runs.
-            let is_countable = counts_messages && head.limits.age_max.is_none();
-            if is_countable && self.messages.get(partition).copied().unwrap_or(0) < head.stored.count() {
+            // An export leaves out the messages that expire while it runs, which are the oldest.
+            let (count, highest) = self.messages.get(partition).copied().unwrap_or_default();
+            let lacks_newest = head.stored.count_from(if count == 0 { 0 } else { highest.saturating_add(1) }) > 0;
+            let lacks_others = head.limits.age_max.is_none() && count < head.stored.count();
+            if counts_messages && (lacks_newest || lacks_others) {
                 return Some(format!("messages of its partition {number}"));
             }
         }
@@ -98,13 +113,18 @@ fn decode_head(value: &Bytes) -> Option<Head> {
     Head::decode(Entry { revision: Revision(0), value: Value::new(value.clone()).ok()? }).ok()
 }
 
+/// No topic has the id 0.
+fn is_claim(head: &Entry) -> bool {
+    Head::decode(head.clone()).is_ok_and(|head| head.topic_id == 0)
+}
+
 /// The end of a topic's import.
 pub(crate) enum TopicEnd {
     /// So many keys were written.
     Written(u64),
     /// The cluster has this topic, with the same heads.
     Same,
-    /// The cluster has another topic of this name, or the same one at another moment.
+    /// The cluster has another topic of this name, or the same one at another moment. Or another import has taken over.
     Exists,
     /// The source lacks this part.
     Lacks(String),
@@ -117,13 +137,16 @@ pub(crate) struct TopicImport {
     topic: Topic,
     counts_messages: bool,
     is_free: OnceCell<bool>,
+    /// The revision of each claim; `None` if a topic or another import was quicker.
+    claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
 }
 
 impl TopicImport {
     pub(crate) fn new(client: &Client, name: Name, counts_messages: bool) -> Self {
         let topic = client.topic(name.as_str());
-        Self { name, topic, counts_messages, is_free: OnceCell::new(), parts: Mutex::default() }
+        let (is_free, claims, parts) = Default::default();
+        Self { name, topic, counts_messages, is_free, claims, parts }
     }
 
     /// Whether the cluster has the topic, or so much of it that it may be in use.
@@ -136,80 +159,130 @@ impl TopicImport {
         }
         let partitions = partitions_of(&self.name, PARTITIONS_MAX)?;
         let heads: Vec<_> = partitions.iter().map(|partition| self.topic.read(partition.head(), None)).collect();
-        Ok(try_join_all(heads).await?.iter().any(Option::is_some))
+        Ok(!try_join_all(heads).await?.iter().flatten().all(is_claim))
     }
 
     /// Writes a key, or keeps it for [`Self::finish`].
     pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, ttl: Option<Duration>) -> Result<()> {
         lock(&self.parts).note(&role, &value);
-        let (TopicKey::Group(partition) | TopicKey::Message(partition)) = role else { return Ok(()) };
-        if !self.is_free().await? {
-            return Ok(());
-        }
+        let (TopicKey::Group(partition) | TopicKey::Message(partition, _)) = role else { return Ok(()) };
+        let Some(claim) = self.own_claim(&partition).await? else { return Ok(()) };
 
-        // An application may create the topic meanwhile. Then the last transaction fails too.
-        let guarded = Transaction::new().require_absent(partition.head().as_bytes());
+        // If the claim is gone, the last transaction fails too.
+        let guarded = Transaction::new().require(partition.head().as_bytes(), claim);
         let put = match ttl {
             Some(ttl) => guarded.put_with_ttl(key, value, ttl),
             None => guarded.put(key, value),
         };
-        unless(ErrorKind::Conflict, self.topic.client().transact(put).await).map(drop)
+        self.commit(put).await.map(drop)
     }
 
     /// Makes the topic exist, if all of it has come.
     pub(crate) async fn finish(&self) -> Result<TopicEnd> {
         let parts = lock(&self.parts).clone();
-        let mut last_keys = Vec::from_iter(parts.settings.clone().map(|value| (self.settings_key().into(), value)));
-        last_keys
-            .extend(parts.heads.iter().map(|(partition, head)| (partition.head().as_bytes().clone(), head.clone())));
-
-        let is_free = self.is_free().await?;
-        if let Some(lack) = parts.lack(&self.name, self.counts_messages) {
-            if is_free {
-                unless(ErrorKind::Conflict, self.delete_leftovers().await)?;
-            }
-            return Ok(TopicEnd::Lacks(lack));
-        }
-        if !is_free {
-            return Ok(if self.are_stored(&last_keys).await? { TopicEnd::Same } else { TopicEnd::Exists });
-        }
-
-        let mut creation = Transaction::new();
-        for (key, value) in last_keys {
-            creation = creation.require_absent(&key).put(&key, value);
-        }
-        let created = unless(ErrorKind::Conflict, self.topic.client().transact(creation).await)?;
-        Ok(if created.is_some() { TopicEnd::Written(parts.keys) } else { TopicEnd::Exists })
-    }
-
-    /// Whether the name is free. The first call deletes what an interrupted import has left under it.
-    async fn is_free(&self) -> Result<bool> {
-        let look = || async {
-            Ok(!self.exists().await? && unless(ErrorKind::Conflict, self.delete_leftovers().await)?.is_some())
+        let end = match parts.lack(&self.name, self.counts_messages) {
+            Some(lack) => TopicEnd::Lacks(lack),
+            None if self.create(&parts).await? => return Ok(TopicEnd::Written(parts.keys)),
+            None if self.is_stored(&parts).await? => TopicEnd::Same,
+            None => TopicEnd::Exists,
         };
-        self.is_free.get_or_try_init(look).await.copied()
+
+        let claims = std::mem::take(&mut *lock(&self.claims));
+        for (partition, claim) in claims {
+            if let Some(&Some(claim)) = claim.get() {
+                self.give_up(&partition, claim).await?;
+            }
+        }
+        Ok(end)
     }
 
-    async fn delete_leftovers(&self) -> Result<()> {
+    async fn create(&self, parts: &TopicParts) -> Result<bool> {
+        let settings = parts.settings.clone().expect("the topic lacks nothing");
+        let mut creation = Transaction::new().require_absent(self.settings_key()).put(self.settings_key(), settings);
+        for (partition, head) in &parts.heads {
+            let Some(claim) = self.own_claim(partition).await? else { return Ok(false) };
+            creation =
+                creation.require(partition.head().as_bytes(), claim).put(partition.head().as_bytes(), head.clone());
+        }
+        Ok(self.commit(creation).await?.is_some())
+    }
+
+    async fn own_claim(&self, partition: &Partition) -> Result<Option<Revision>> {
+        if !*self.is_free.get_or_try_init(|| self.free_the_name()).await? {
+            return Ok(None);
+        }
+        let claim = Arc::clone(lock(&self.claims).entry(partition.clone()).or_default());
+        claim.get_or_try_init(|| self.claim(partition)).await.copied()
+    }
+
+    /// Returns false if a topic has the name. An interrupted import may have left more partitions than this one has.
+    async fn free_the_name(&self) -> Result<bool> {
+        if self.exists().await? {
+            return Ok(false);
+        }
         if self.has_keys().await? {
             for partition in partitions_of(&self.name, PARTITIONS_MAX)? {
-                self.topic.delete_keys(&partition).await?;
+                let Some(claim) = self.claim(&partition).await? else { return Ok(false) };
+                self.give_up(&partition, claim).await?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Takes a partition from any other import, and empties it.
+    async fn claim(&self, partition: &Partition) -> Result<Option<Revision>> {
+        let present = self.topic.read(partition.head(), None).await?;
+        if !present.iter().all(is_claim) {
+            return Ok(None);
+        }
+        let key = partition.head().as_bytes();
+        let unchanged = present.map_or(Revision(0), |present| present.revision);
+        let claiming = Transaction::new().require(key, unchanged).put(key, Head::default().encode());
+        let Some(claim) = self.commit(claiming).await? else { return Ok(None) };
+        self.empty(partition, claim).await.map(|()| Some(claim))
+    }
+
+    async fn give_up(&self, partition: &Partition, claim: Revision) -> Result<()> {
+        self.empty(partition, claim).await?;
+        let key = partition.head().as_bytes();
+        self.commit(Transaction::new().require(key, claim).delete(key)).await.map(drop)
+    }
+
+    /// Deletes all keys of a partition but its head, as long as the claim holds.
+    async fn empty(&self, partition: &Partition, claim: Revision) -> Result<()> {
+        let head = partition.head().as_bytes();
+        let mut batches =
+            self.topic.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);
+        while let Some(mut batch) = batches.try_next().await.map_err(|failed| failed.1)? {
+            batch.retain(|entry| entry.key != head);
+            let guarded = Transaction::new().require(head, claim);
+            if !batch.is_empty()
+                && self.commit(batch.into_iter().fold(guarded, |all, one| all.delete(one.key))).await?.is_none()
+            {
+                break;
             }
         }
         Ok(())
+    }
+
+    /// Returns the revision of the first write; `None` if a requirement did not hold.
+    async fn commit(&self, transaction: Transaction) -> Result<Option<Revision>> {
+        let committed = unless(ErrorKind::Conflict, self.topic.client().transact(transaction).await)?;
+        Ok(committed.map(|committed| committed.revisions.first().copied().unwrap_or_default()))
     }
 
     async fn has_keys(&self) -> Result<bool> {
         Ok(!self.topic.client().keys_below(self.topic.prefix() + "{").limit(1).await?.is_empty())
     }
 
-    async fn are_stored(&self, entries: &[(Bytes, Bytes)]) -> Result<bool> {
-        for (key, value) in entries {
-            if self.stored(key).await?.as_ref() != Some(value) {
+    /// Whether the cluster has these very settings and heads.
+    async fn is_stored(&self, parts: &TopicParts) -> Result<bool> {
+        for (partition, head) in &parts.heads {
+            if self.stored(partition.head().as_bytes()).await?.as_ref() != Some(head) {
                 return Ok(false);
             }
         }
-        Ok(true)
+        Ok(self.stored(self.settings_key().as_bytes()).await? == parts.settings)
     }
 
     async fn stored(&self, key: &[u8]) -> Result<Option<Bytes>> {

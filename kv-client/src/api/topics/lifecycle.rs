@@ -170,7 +170,7 @@ impl Topic {
     }
 
     /// Each step requires that the head is absent, so that a slow caller deletes nothing of a new topic.
-    pub(super) async fn delete_keys(&self, partition: &Partition) -> Result<()> {
+    async fn delete_keys(&self, partition: &Partition) -> Result<()> {
         let keys = self.client().keys_below(partition.prefix()).stream().try_chunks(TRANSACTION_KEYS_MAX - 1);
         let delete = |keys: Vec<KeyEntry>| async move {
             let guarded = Transaction::new().require_absent(partition.head().as_bytes());

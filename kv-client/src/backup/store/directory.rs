@@ -56,7 +56,7 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             made => made.and_then(|()| self.sync(""))?,
         }
-        self.give_to_owner(folder)
+        self.give_to_owner(folder).map(drop)
     }
 
     /// Closes the files to other users, also those that an older `kv` has written. Returns a warning if it changes a mode,
@@ -85,15 +85,22 @@ impl Directory {
     }
 
     /// Gives what root has made in another user's directory to that user. Otherwise that user's backups would fail.
-    pub(super) fn give_to_owner(&self, inner: &str) -> io::Result<()> {
+    /// Returns false if root is not allowed to, as in a container without that capability.
+    pub(super) fn give_to_owner(&self, inner: &str) -> io::Result<bool> {
         if self.metadata.uid() == 0 || !rustix::process::geteuid().is_root() {
-            return Ok(());
+            return Ok(true);
         }
         let path = self.path.join(inner);
         if path.symlink_metadata()?.uid() != 0 {
-            return Ok(());
+            return Ok(true);
         }
-        lchown(path, Some(self.metadata.uid()), Some(self.metadata.gid()))
+        match lchown(path, Some(self.metadata.uid()), Some(self.metadata.gid())) {
+            // A user namespace answers `EINVAL` for an owner that it does not map.
+            Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {
+                Ok(false)
+            }
+            given => given.map(|()| true),
+        }
     }
 
     /// Makes the deletes in a folder durable. `object_store` syncs only its writes.

@@ -15,7 +15,6 @@ use kv_core::{
     backup::{BACKUP_DIRECTORY, FileSource},
     disk::{DiskError, DiskErrorKind},
 };
-use object_store::ObjectStoreExt;
 use ring::digest::{Context, SHA256};
 use tokio::runtime::Handle;
 
@@ -24,7 +23,6 @@ use super::{
     failure::Cause,
     manifest::{File, Shard},
     path,
-    requests::if_found,
 };
 use crate::backup::error::{Error, Result};
 
@@ -171,8 +169,7 @@ impl<'a> Download<'a> {
         }
         let path = path(BACKUP_DIRECTORY, &object.file.name);
         let range = start..(start + object.range_bytes).min(object.file.stored_bytes);
-        let read = self.store.ask("read", || if_found(self.store.objects().get_range(&path, range.clone())));
-        let bytes = match Handle::current().block_on(read) {
+        let bytes = match Handle::current().block_on(self.store.read(&path, Some(range))) {
             Ok(Some(bytes)) => bytes,
             Ok(None) => return Err(self.damaged(object, "is missing")),
             Err(failure) if failure.cause == Cause::Archived => {

@@ -24,7 +24,9 @@ pub(crate) struct Failure {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// No answer came in time, or only that the store is busy.
+    /// No answer came in time.
+    Silent,
+    /// The store has only said that it is busy.
     Unavailable,
     /// The connection failed.
     Broken,
@@ -74,12 +76,16 @@ impl Failure {
     pub(super) fn silent(doing: &str, timeout: Duration) -> Self {
         let time = humantime::format_duration(timeout);
         let text = format!("can't {doing}: no answer within {time}; if the link is slow, raise --store-timeout");
-        Self { cause: Cause::Unavailable, text }
+        Self { cause: Cause::Silent, text }
+    }
+
+    pub(crate) fn is_silence(&self) -> bool {
+        self.cause == Cause::Silent
     }
 
     /// Whether the store has answered, and would answer the same again.
     pub(super) fn is_refusal(&self) -> bool {
-        !matches!(self.cause, Cause::Unavailable | Cause::Broken)
+        !matches!(self.cause, Cause::Silent | Cause::Unavailable | Cause::Broken)
     }
 }
 

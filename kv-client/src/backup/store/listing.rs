@@ -1,7 +1,8 @@
 //! Lists the backups of a store in the order in which they were taken, and chooses one.
 //!
 //! The name of a manifest has the time of the machine that took it, and that clock may be wrong. So a backup that finds one
-//! with a later date gives itself a *rank* just above it. All others rank by their dates.
+//! with a later date gives itself a *rank* just above it. All others rank by their dates. A rank in the future counts only
+//! while a backup is dated there, since the `kv` of release 0.1.2 writes no ranks.
 
 use std::{
     collections::BTreeMap,
@@ -75,7 +76,7 @@ impl Store {
     }
 
     /// The backup to restore into a cluster. As [`Self::find`], but only its id chooses the backup of another cluster
-    /// where several share the store, or one with a date in the future where there are others.
+    /// where several share the store, and the newest one is not chosen among others if its date is in the future.
     ///
     /// # Errors
     /// `Invalid` if there is none, or the choice is not clear.
@@ -131,6 +132,9 @@ impl Store {
             Some(Listed { time, rank: ranks.get(id).copied().unwrap_or(time), id: id.to_owned(), object })
         };
         let mut all: Vec<_> = manifests.into_iter().filter_map(listed).collect();
+        if !all.iter().any(|listed| is_ahead(listed.time)) {
+            all.iter_mut().filter(|listed| is_ahead(listed.rank)).for_each(|listed| listed.rank = listed.time);
+        }
         all.sort_by_key(|listed| listed.rank);
         Ok(all)
     }

@@ -174,7 +174,7 @@ impl<'a> Lock<'a> {
 
     fn begin_term(&self, began: Moment, is_marked: bool) -> Term {
         let mut state = lock(&self.state);
-        // A store that is still too full for a marker has had no other holder.
+        // Otherwise no prune would end in a store that stays full. It looks for new manifests before it deletes files.
         let goes_on = state.is_unmarked && !is_marked && state.renewed.is_some_and(Moment::is_recent);
         state.term.0 += u64::from(!goes_on);
         state.renewed = Some(began);

@@ -14,12 +14,10 @@ use kv_core::{
     shard_map,
     types::{ClusterId, Digest, LogTime, Position},
 };
-use object_store::ObjectStoreExt;
 use serde::{Deserialize, Serialize};
 
 use super::{
     Store,
-    cloud::Vendor,
     failure::Cause,
     files::is_file_name,
     listing::{ID_DIGITS, Listed, MANIFESTS},
@@ -31,8 +29,6 @@ use crate::backup::error::{Error, Result};
 pub(crate) const FORMAT: u32 = 1;
 /// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
-/// A backup reads at most so many manifests in search of the last one of its cluster.
-const PREDECESSORS_MAX: usize = 16;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
@@ -88,8 +84,6 @@ pub struct Backup {
     /// Whether it takes an identity to read it.
     pub is_encrypted: bool,
     pub(crate) manifest: Arc<Manifest>,
-    /// Whether its bucket keeps deleted objects. Only the call that took it knows.
-    pub(crate) is_versioned: bool,
 }
 
 impl Store {
@@ -98,12 +92,13 @@ impl Store {
         if listed.object.size > BYTES_MAX {
             return Ok(listed.decode(&[]));
         }
-        let read = || async { self.objects().get(&listed.object.location).await?.bytes().await };
-        match self.ask("read", read).await {
+        match self.read(&listed.object.location, None).await {
             Err(failure) if failure.cause == Cause::Archived => {
                 Ok(Err(Error::Damaged(format!("the manifest of backup {} is archived: {}", listed.id, failure.text))))
             }
-            bytes => Ok(listed.decode(&bytes?)),
+            bytes => Ok(listed.decode(&bytes?.ok_or_else(|| {
+                Error::Store(format!("backup {} was removed meanwhile; run the command again", listed.id))
+            })?)),
         }
     }
 
@@ -116,7 +111,7 @@ impl Store {
         all.iter().filter_map(Listed::dated_ahead).take(1).for_each(|warning| self.tracker.warn(warning));
 
         let mut last = None;
-        for listed in all.into_iter().rev().take(PREDECESSORS_MAX) {
+        for listed in all.into_iter().rev() {
             let Ok(backup) = self.read_manifest(&listed).await? else { continue };
             if backup.cluster == cluster {
                 return Ok(Some(backup));
@@ -139,7 +134,7 @@ impl Store {
             return Ok(None);
         }
         self.rank_last(&id, time).await?;
-        let written = self.put(MANIFESTS, &name, bytes).await?;
+        self.put(MANIFESTS, &name, bytes).await?;
 
         // Between two terms a prune may have removed the files, which no manifest named yet.
         if !lock.is_in(term) {
@@ -153,10 +148,7 @@ impl Store {
             }
         }
 
-        // Google gives every object a generation, with or without versioning.
-        let may_have_versions = self.place.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
-        let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
-        Ok(Some(Backup { is_versioned, ..Backup::new(id, time, manifest) }))
+        Ok(Some(Backup::new(id, time, manifest)))
     }
 
     async fn has_files_of(&self, manifest: &Manifest) -> Result<bool> {
@@ -202,7 +194,6 @@ impl Backup {
             stored_bytes: manifest.shards.iter().map(Shard::stored_bytes).fold(0, u64::saturating_add),
             is_encrypted: !manifest.recipients.is_empty(),
             manifest: Arc::new(manifest),
-            is_versioned: false,
         }
     }
 }

@@ -15,7 +15,7 @@
 mod cloud;
 mod directory;
 pub(super) mod download;
-mod failure;
+pub(super) mod failure;
 mod files;
 mod keys;
 pub(super) mod listing;
@@ -103,6 +103,8 @@ struct Place {
     with_checksums: OnceLock<Arc<dyn ObjectStore>>,
     /// Whether a request has found the store full.
     was_full: AtomicBool,
+    /// Whether a write has shown that the bucket keeps deleted objects.
+    is_versioned: AtomicBool,
 }
 
 impl Place {
@@ -113,6 +115,7 @@ impl Place {
             cloud: None,
             with_checksums: OnceLock::new(),
             was_full: AtomicBool::new(false),
+            is_versioned: AtomicBool::new(false),
         }
     }
 }

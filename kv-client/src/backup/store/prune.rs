@@ -8,6 +8,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::atomic::Ordering,
     time::Duration,
 };
 
@@ -56,7 +57,6 @@ pub(crate) struct Pruning {
     pub(crate) cluster: Option<ClusterId>,
     /// Files that stay although no backup has them.
     pub(crate) spared: BTreeSet<String>,
-    pub(crate) is_dry_run: bool,
 }
 
 /// The backups of a store, divided by the rules.
@@ -64,8 +64,18 @@ pub(crate) struct Pruning {
 struct Division {
     old: Vec<Listed>,
     kept: BTreeSet<String>,
-    /// The files of those that are kept.
+    /// The files of those that are kept, and the spared ones.
     needed: BTreeSet<String>,
+}
+
+impl Division {
+    fn is_unneeded(&self, file: &str) -> bool {
+        is_file_name(file) && !self.needed.contains(file)
+    }
+
+    fn unneeded_bytes(&self, files: &Files) -> u64 {
+        files.files.iter().filter(|(name, _)| self.is_unneeded(name)).map(|(_, file)| file.size).sum()
+    }
 }
 
 impl Store {
@@ -92,9 +102,17 @@ impl Store {
     /// Says what [`Self::prune`] would remove.
     ///
     /// # Errors
-    /// The same.
+    /// If the store fails, or a manifest can't be read.
     pub async fn preview_prune(&self, retention: &Retention) -> Result<Pruned> {
-        self.prune_alone(&Pruning { retention: *retention, is_dry_run: true, ..Pruning::default() }).await
+        let pruning = Pruning { retention: *retention, ..Pruning::default() };
+        let previewing = async {
+            let files = self.files().await?;
+            // The lock is not taken, so that reading is enough.
+            let division = self.divide(&pruning, &files, &self.pins(&Lock::new(self)).await?).await?;
+            let removed = division.old.iter().map(|listed| listed.id.clone()).collect();
+            Ok(Pruned { removed, kept: division.kept.len(), freed_bytes: division.unneeded_bytes(&files) })
+        };
+        self.tracker.run(Box::pin(previewing)).await
     }
 
     /// Removes backups by their ids, also damaged ones, and all files that no other backup needs.
@@ -147,9 +165,14 @@ impl Store {
         self.tracker.begin("pruning", 0);
         let mut pruned = Pruned::default();
         for _ in 0..TERMS_MAX {
-            if self.prune_in_one_term(pruning, lock, &mut pruned).await? {
-                return Ok(pruned);
+            if !self.prune_in_one_term(pruning, lock, &mut pruned).await? {
+                continue;
             }
+            if pruned.freed_bytes > 0 && self.place.is_versioned.load(Ordering::Relaxed) {
+                let advice = "unless a lifecycle rule expires its noncurrent versions";
+                self.tracker.warn(format!("the bucket keeps versions, so removed files free no space {advice}"));
+            }
+            return Ok(pruned);
         }
         Err(Error::Store(format!("{} has failed too often to keep the lock; run the command again", self.url)))
     }
@@ -158,54 +181,54 @@ impl Store {
     async fn prune_in_one_term(&self, pruning: &Pruning, lock: &Lock<'_>, pruned: &mut Pruned) -> Result<bool> {
         let term = lock.renew().await?;
         let files = self.files().await?;
-        let Division { old, kept, needed } = self.divide(pruning, &files, &self.pins(lock).await?).await?;
-        let is_unneeded = |name: &str| is_file_name(name) && !needed.contains(name) && !pruning.spared.contains(name);
-        let unneeded_bytes: u64 =
-            files.files.iter().filter(|(name, _)| is_unneeded(name)).map(|(_, file)| file.size).sum();
-        pruned.kept = kept.len();
+        let division = self.divide(pruning, &files, &self.pins(lock).await?).await?;
+        pruned.kept = division.kept.len();
 
-        let old_manifests = old.iter().map(|listed| listed.object.location.clone()).collect();
-        if !pruning.is_dry_run && !self.delete_all(MANIFESTS, old_manifests, lock, term).await? {
+        let old_manifests = division.old.iter().map(|listed| listed.object.location.clone()).collect();
+        if !self.delete_all(MANIFESTS, old_manifests, lock, term).await? {
             return Ok(false);
         }
-        pruned.removed.extend(old.into_iter().map(|listed| listed.id));
-        if pruning.is_dry_run {
-            pruned.freed_bytes = unneeded_bytes;
-            return Ok(true);
-        }
+        pruned.removed.extend(division.old.iter().map(|listed| listed.id.clone()));
 
         // Nothing tells any more which files a pinned backup without a manifest has.
         let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.holds);
-        if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !kept.contains(&pin.backup)) {
+        if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !division.kept.contains(&pin.backup)) {
             self.tracker.warn(format!(
                 "no file is removed, since a restore may still read the removed backup {backup}; if none does, delete {object}"
             ));
             return Ok(true);
         }
+        let hashes =
+            those(&files.hashes, |name| file_of_hash(name).is_some_and(|file| division.is_unneeded(&file.name)));
+        if !self.delete_all(HASHES, hashes, lock, term).await? || lock.renew().await? != term {
+            return Ok(false);
+        }
 
+        // In a term without a marker, a backup may have come and gone while the hashes were still there.
+        let left = self.manifests().await?;
+        if left.iter().any(|listed| !division.kept.contains(&listed.id)) {
+            return Ok(false);
+        }
+        let is_ranked = |id: &str| left.iter().any(|listed| listed.id == id && listed.rank != listed.time);
         let ranks = self.objects_in(ORDER).await?;
         let steps = [
-            (HASHES, those(&files.hashes, |name| file_of_hash(name).is_some_and(|file| is_unneeded(&file.name)))),
-            (BACKUP_DIRECTORY, those(&files.files, is_unneeded)),
-            (DAMAGED, those(&files.damaged, is_unneeded)),
-            (ORDER, those(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !kept.contains(id)))),
+            (BACKUP_DIRECTORY, those(&files.files, |name| division.is_unneeded(name))),
+            (DAMAGED, those(&files.damaged, |name| division.is_unneeded(name))),
+            (ORDER, those(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
             (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
         ];
         for (folder, objects) in steps {
             if !self.delete_all(folder, objects, lock, term).await? {
                 return Ok(false);
             }
-            pruned.freed_bytes += if folder == BACKUP_DIRECTORY { unneeded_bytes } else { 0 };
-        }
-        if !lock.is_in(term) {
-            return Ok(false);
+            pruned.freed_bytes += if folder == BACKUP_DIRECTORY { division.unneeded_bytes(&files) } else { 0 };
         }
         self.in_directory("delete in", |directory| directory.remove_halves()).await?;
         Ok(true)
     }
 
     async fn divide(&self, pruning: &Pruning, files: &Files, pins: &[Pin]) -> Result<Division> {
-        let mut division = Division::default();
+        let mut division = Division { needed: pruning.spared.clone(), ..Division::default() };
         let mut keepers = BTreeMap::<ClusterId, Keeper>::new();
         // The clusters of which a backup stays that would bring keys back.
         let mut covered = BTreeSet::new();

@@ -1,19 +1,20 @@
 //! The requests to a store. Each has the store's timeout, within which it is tried again and again.
 //!
 //! `object_store` repeats a request after most failures. It gives up on a delete whose connection is reset, and on an answer
-//! that breaks off. Those are repeated here.
+//! that breaks off. Those are repeated here. So is a request that a proxy has swallowed, which would use up the whole timeout.
 
 use std::{
     collections::BTreeMap,
     error::Error as StdError,
     io,
+    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures_util::TryStreamExt;
-use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt, PutResult, path::Path};
+use futures_util::{StreamExt, TryStreamExt, stream::FuturesUnordered};
+use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt, PutResult, path::Path};
 use tokio::{
     task::spawn_blocking,
     time::{Instant, sleep, timeout},
@@ -30,7 +31,12 @@ use super::{
 /// The last attempt within the timeout gets this much longer, so that its answer is the one that is reported.
 const LAST_ANSWER: Duration = Duration::from_secs(1);
 
-pub(super) type Asked<T> = Result<T, Failure>;
+/// A request without an answer is sent so many times within the timeout.
+const SENDS_MAX: u32 = 4;
+/// A longer write may be slow without being lost, so it is not sent beside itself.
+const SHORT_BYTES_MAX: usize = 256 * 1024;
+
+pub(crate) type Asked<T> = Result<T, Failure>;
 
 impl Store {
     pub(super) fn objects(&self) -> &Arc<dyn ObjectStore> {
@@ -59,13 +65,27 @@ impl Store {
         Err(failure)
     }
 
-    /// Makes a request that does the same however often it is made.
-    pub(super) async fn ask<T, F: Future<Output = object_store::Result<T>>>(
+    /// Makes a short request that does the same however often it is made.
+    async fn ask<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         verb: &str,
         request: impl Fn() -> F,
     ) -> Asked<T> {
-        self.until_unbroken(|| self.wait_for(verb, 1, request())).await
+        self.until_unbroken(|| self.wait_for(verb, 1, self.hedged(&request))).await
+    }
+
+    /// Sends a request again while it has no answer, and takes the first answer of any.
+    async fn hedged<F: Future>(&self, request: impl Fn() -> F) -> F::Output {
+        let sends_max = if self.place.cloud.is_some() { SENDS_MAX } else { 1 };
+        let mut sent = FuturesUnordered::new();
+        loop {
+            if sent.len() < sends_max as usize {
+                sent.push(request());
+            }
+            if let Ok(Some(answer)) = timeout(self.timeout / SENDS_MAX, sent.next()).await {
+                return answer;
+            }
+        }
     }
 
     async fn until_unbroken<T, F: Future<Output = Asked<T>>>(&self, attempt: impl Fn() -> F) -> Asked<T> {
@@ -90,7 +110,7 @@ impl Store {
             }
             Ok(objects)
         };
-        self.until_unbroken(list).await
+        self.until_unbroken(|| self.hedged(&list)).await
     }
 
     /// `None` if the object is absent.
@@ -98,18 +118,51 @@ impl Store {
         self.ask("read", || if_found(self.objects().head(object))).await
     }
 
-    pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> Asked<PutResult> {
+    /// Reads an object, or a range of it. `None` if it is absent.
+    pub(super) async fn read(&self, object: &Path, range: Option<Range<u64>>) -> Asked<Option<Bytes>> {
+        self.until_unbroken(|| self.read_once(object, range.clone())).await
+    }
+
+    async fn read_once(&self, object: &Path, range: Option<Range<u64>>) -> Asked<Option<Bytes>> {
+        let get = || if_found(self.objects().get_opts(object, GetOptions::new().with_range(range.clone())));
+        let Some(answer) = self.wait_for("read", 1, self.hedged(get)).await? else { return Ok(None) };
+        if self.place.cloud.is_none() {
+            return self.wait_for("read", 1, answer.bytes()).await.map(Some);
+        }
+
+        // A slow link brings a chunk now and then. A connection that brings none is given up.
+        let stalled =
+            || Failure { cause: Cause::Broken, ..Failure::silent(&format!("read {}", self.url), self.timeout) };
+        let mut chunks = answer.into_stream();
+        let mut bytes = Vec::new();
+        loop {
+            let next = timeout(self.timeout / SENDS_MAX, self.wait_for("read", 1, chunks.try_next()));
+            let Some(chunk) = next.await.map_err(|_| stalled())?? else { return Ok(Some(bytes.into())) };
+            bytes.extend_from_slice(&chunk);
+        }
+    }
+
+    pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> Asked<()> {
         let (object, bytes) = (path(folder, name), bytes.into());
         self.in_directory("write to", move |directory| directory.make_folder(folder)).await?;
 
-        let written = match self.ask("write to", || self.objects().put(&object, bytes.clone().into())).await {
+        let put = || self.objects().put(&object, bytes.clone().into());
+        let written = match bytes.len() {
+            ..=SHORT_BYTES_MAX => self.ask("write to", put).await,
+            _ => self.until_unbroken(|| self.wait_for("write to", 1, put())).await,
+        };
+        let written = match written {
             Err(failure) if failure.cause == Cause::BadRequest => {
                 self.put_with_checksum(&object, bytes).await.ok_or(failure)
             }
             written => written,
         }?;
-        self.give_to_owner(&object).await?;
-        Ok(written)
+
+        // Google gives every object a generation, with or without versioning.
+        let may_have_versions = self.place.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
+        let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
+        self.place.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
+        self.give_to_owner(&object).await
     }
 
     /// A bucket with Object Lock answers 400 to an upload without a checksum. Some other stores refuse one that has it. So
@@ -123,7 +176,12 @@ impl Store {
 
     pub(super) async fn give_to_owner(&self, object: &Path) -> Asked<()> {
         let inner = object.to_string();
-        self.in_directory("write to", move |directory| directory.give_to_owner(&inner)).await.map(drop)
+        if self.in_directory("write to", move |directory| directory.give_to_owner(&inner)).await? == Some(false) {
+            let consequence = "so that user's own backups there will fail until you run `chown -R`";
+            self.tracker
+                .warn(format!("root may not give its files in {} to the directory's owner, {consequence}", self.url));
+        }
+        Ok(())
     }
 
     pub(super) async fn delete(&self, object: &Path) -> Asked<()> {
@@ -154,9 +212,7 @@ pub(super) async fn on_disk<T: Send + 'static>(
     }
 }
 
-pub(super) async fn if_found<T>(
-    request: impl Future<Output = object_store::Result<T>>,
-) -> object_store::Result<Option<T>> {
+async fn if_found<T>(request: impl Future<Output = object_store::Result<T>>) -> object_store::Result<Option<T>> {
     match request.await {
         Err(object_store::Error::NotFound { .. }) => Ok(None),
         other => other.map(Some),

@@ -17,7 +17,7 @@ use kv_core::{
     backup::{BACKUP_DIRECTORY, FileDescription},
     types::{ClusterId, ShardId},
 };
-use object_store::{ObjectStoreExt, buffered::BufWriter};
+use object_store::buffered::BufWriter;
 use ring::digest::{Context, SHA256};
 use tokio::io::AsyncWriteExt;
 
@@ -27,7 +27,9 @@ use super::{
     files::{HASHES, SOURCE_DIGITS, hash_name},
     keys::{self, Recipients},
     manifest::{Backup, File},
-    path, sha256,
+    path,
+    requests::Asked,
+    sha256,
 };
 use crate::backup::error::{Error, Result};
 
@@ -123,8 +125,9 @@ impl<'a> Uploads<'a> {
         let Some(copy) = lock(&self.earlier).get(&source).cloned() else { return Ok(()) };
         let object = path(BACKUP_DIRECTORY, &copy.name);
 
-        match self.store.ask("read", || self.store.objects().get_range(&object, 0..1)).await {
-            Ok(_) => _ = lock(&self.ready).insert(source.clone(), copy),
+        match self.store.read(&object, Some(0..1)).await {
+            Ok(Some(_)) => _ = lock(&self.ready).insert(source.clone(), copy),
+            Ok(None) => {}
             Err(failure) if failure.cause == Cause::Archived => self.store.tracker.warn(
                 "the store has archived files of earlier backups, so they are sent again; keep lifecycle rules away from this path",
             ),
@@ -185,13 +188,13 @@ const IN_MEMORY: &str = "age writes to memory";
 
 impl Upload<'_> {
     /// Appends the next piece.
-    pub(crate) async fn write(&mut self, piece: Bytes) -> Result<()> {
+    pub(crate) async fn write(&mut self, piece: Bytes) -> Asked<()> {
         let Some(encryption) = &mut self.encryption else { return self.send(piece).await };
         encryption.write_all(&piece).expect(IN_MEMORY);
         self.send(self.encrypted.take()).await
     }
 
-    async fn send(&mut self, bytes: Bytes) -> Result<()> {
+    async fn send(&mut self, bytes: Bytes) -> Asked<()> {
         if self.file.stored_bytes % SYNCED_PART_BYTES + bytes.len() as u64 >= SYNCED_PART_BYTES {
             let name = self.file.name.clone();
             self.uploads.store.in_directory("write to", move |directory| directory.sync_staged(&name)).await?;
@@ -200,11 +203,11 @@ impl Upload<'_> {
         self.file.stored_bytes += bytes.len() as u64;
         let writer = self.writer.as_mut().expect("only `finish` takes it");
         // It may begin the upload, and then wait for a part.
-        Ok(self.uploads.store.wait_for("write to", 2, writer.put(bytes)).await?)
+        self.uploads.store.wait_for("write to", 2, writer.put(bytes)).await
     }
 
     /// Makes the file durable, and then says that it is complete.
-    pub(crate) async fn finish(mut self) -> Result<()> {
+    pub(crate) async fn finish(mut self) -> Asked<()> {
         if let Some(encryption) = self.encryption.take() {
             self.send(encryption.finish().expect(IN_MEMORY).take()).await?;
         }

@@ -68,6 +68,7 @@ fn a_backup_with_a_date_in_the_future_is_older_than_those_that_are_taken_after_i
     cluster.ok("put price last");
     cluster.back_up(&format!("{url} --keep 2"));
     assert!(!cluster.ids(&url).contains(&misdated));
+    assert!(files(&url, "order").is_empty(), "a backup of release 0.1.2 would stand behind those with a rank");
 
     cluster.ok("del price");
     cluster.ok(&format!("restore {url}"));
@@ -127,6 +128,9 @@ fn a_store_that_takes_not_even_a_lock_is_pruned_by_hand_or_by_the_next_backup() 
     };
 
     fill_the_store();
+    let writes = s3.requests("PUT");
+    cluster.ok(&format!("backup prune {URL} --keep 1 --dry-run"));
+    assert_eq!(s3.requests("PUT"), writes);
     assert!(cluster.ok(&format!("backup prune {URL} --keep 1")).contains("OK  2 backups and"));
     cluster.ok(&format!("backup {URL} --full"));
 

@@ -22,6 +22,8 @@ pub(super) enum Trouble {
     Answers(&'static str, &'static str),
     /// Answers 503 so many times.
     IsBusy(usize),
+    /// Never answers, so many times.
+    Swallows(usize),
     /// Breaks its answer off, so many times.
     BreaksOff(usize),
 }
@@ -152,6 +154,10 @@ impl S3 {
             Some(Trouble::Hangs) => {
                 self.healed.wait_while(state, |state| state.trouble.is_some()).unwrap().apply(&head, body)
             }
+            Some(Trouble::Swallows(_)) => {
+                drop(state);
+                return reader.read(&mut [0]).map(drop);
+            }
             Some(Trouble::BreaksOff(_)) | None => state.apply(&head, body),
         };
 
@@ -174,7 +180,7 @@ impl State {
         if std::mem::replace(after, after.saturating_sub(1)) > 0 {
             return None;
         }
-        if let Trouble::IsBusy(times) | Trouble::BreaksOff(times) = trouble {
+        if let Trouble::IsBusy(times) | Trouble::Swallows(times) | Trouble::BreaksOff(times) = trouble {
             *times = times.checked_sub(1)?;
         }
         self.is_troubled = true;

@@ -31,6 +31,19 @@ fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
 }
 
 #[test]
+fn a_request_that_is_swallowed_is_sent_again() {
+    let s3 = S3::start();
+    let cluster = filled(&s3);
+    for (request, command) in
+        [("PUT files/", "backup"), ("GET /bucket?", "backup list"), ("GET files/", "backup verify")]
+    {
+        s3.trouble(request, 0, Trouble::Swallows(1));
+        cluster.ok(&format!("{command} {URL} --store-timeout 6s"));
+        assert!(s3.is_troubled());
+    }
+}
+
+#[test]
 fn the_errors_of_a_store_say_what_to_do_without_its_xml() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
@@ -88,6 +101,8 @@ fn a_bucket_with_object_lock_gets_checksums_and_a_word_on_its_versions() {
     s3.configure(Bucket { is_locked: true, ..Bucket::default() });
     cluster.ok(&format!("backup {URL}"));
     cluster.kv(&format!("backup {URL} --full --keep 1")).fails(0, "the bucket keeps versions");
+    cluster.back_up(&format!("{URL} --full"));
+    cluster.kv(&format!("backup prune {URL} --keep 1")).fails(0, "the bucket keeps versions");
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
 
@@ -165,6 +180,8 @@ fn a_store_whose_last_backup_is_encrypted_gets_no_plain_one_by_mistake() {
     Cluster::start().kv(&format!("backup {url}")).fails(2, "--no-encryption");
     assert_eq!(cluster.backups(&url), 1);
 
+    // Each cluster goes by its own last backup.
     cluster.ok(&format!("backup {url} --no-encryption"));
+    Cluster::start().ok(&format!("backup {url} --encrypt-to {}", cluster.identity("other").1));
     cluster.ok(&format!("backup {url} --bytes-per-second 512MiB"));
 }

@@ -1,6 +1,6 @@
 //! A restore or an import writes a topic, and a blob, whole or not at all.
 
-use std::fs;
+use std::{fs, io::Write};
 
 use super::{Cluster, files, flip_a_bit, until};
 use crate::cli_data::Ran;
@@ -61,6 +61,7 @@ fn a_restore_leaves_a_live_queue_alone_and_brings_a_deleted_one_back() {
 
     cluster.kv(&format!("restore {url} --prefix= --yes")).fails(0, "the topic jobs is left out");
     cluster.kv(&format!("restore {url} --prefix topics/jobs/ --yes")).fails(2, "kv topic delete jobs");
+    cluster.kv(&format!("restore {url} --only-missing")).fails(0, "the topic jobs is left out");
     assert_eq!(cluster.ok("get orders/1"), "tea");
     assert_eq!(cluster.consume(), ["waiting-1", "waiting-2"]);
 
@@ -125,6 +126,35 @@ fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
     new.import(export.lines().rev()).ok();
     assert_eq!(new.blob("one"), Some(1));
     assert_eq!(new.consume(), ["old-1", "old-2", "old-3"]);
+}
+
+#[test]
+fn an_export_that_is_cut_off_brings_no_topic_although_its_messages_expire() {
+    let cluster = Cluster::start();
+    until(|| cluster.kv("topic create jobs --max-age 7d").code == 0);
+    cluster.publish("1\n2\n3");
+    let export = cluster.ok("export");
+    cluster.ok("topic delete jobs --yes");
+
+    cluster.import(export.lines().take(4)).fails(4, "messages of its partition 0");
+    cluster.import(export.lines().filter(|line| !line.contains("m/00000000000000000000"))).ok();
+}
+
+#[test]
+fn of_two_imports_of_a_topic_that_overlap_the_earlier_one_gives_up() {
+    let cluster = with_all_kinds();
+    let export = cluster.ok("export topics/");
+    cluster.ok("topic delete jobs --yes");
+
+    let mut earlier = cluster.spawn("import -", None);
+    let mut input = earlier.child.stdin.take().unwrap();
+    input.write_all(export.as_bytes()).unwrap();
+    until(|| cluster.ok("scan topics/ --keys-only").matches("}m/").count() == 3);
+    cluster.import(export.lines().filter(|line| !line.contains("settings"))).fails(4, "its settings");
+
+    drop(input);
+    assert_eq!(earlier.end().0, 4);
+    assert_eq!(cluster.ok("scan topics/"), "");
 }
 
 #[test]
