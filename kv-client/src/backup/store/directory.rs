@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text::shown;
+use kv_client::text::shown_path;
 use kv_core::backup::BACKUP_DIRECTORY;
 
 use super::{
@@ -74,9 +74,12 @@ impl Directory {
         }
         Some(match is_open() {
             true => {
-                format!("every user can read the backups in {}; close it with chmod, or use --encrypt-to", name(&files))
+                format!(
+                    "every user can read the backups in {}; close it with chmod, or use --encrypt-to",
+                    shown_path(&files)
+                )
             }
-            false => format!("every user could read the backups in {}; now only its owner can", name(&files)),
+            false => format!("every user could read the backups in {}; now only its owner can", shown_path(&files)),
         })
     }
 
@@ -148,8 +151,8 @@ impl Directory {
         let mount = self.path.ancestors().take_while(is_same_disk).last().unwrap_or(&self.path);
         format!(
             "this is the first backup in {}, on the file system at {}; if you expected others here, check the path and its mount",
-            name(&self.path),
-            name(mount)
+            shown_path(&self.path),
+            shown_path(mount)
         )
     }
 }
@@ -157,10 +160,6 @@ impl Directory {
 fn is_stale(half: &DirEntry) -> bool {
     let age = half.metadata().and_then(|metadata| metadata.modified()).ok().and_then(|time| time.elapsed().ok());
     age.is_some_and(|age| age >= STALE)
-}
-
-fn name(path: &Path) -> String {
-    shown(path.as_os_str().as_encoded_bytes())
 }
 
 /// A sentence, if `/etc/fstab` has a mount point above this path at which nothing is mounted.
@@ -171,7 +170,7 @@ pub(super) fn missing_mount(path: &Path) -> Option<String> {
     let resolved = existing.canonicalize().ok()?.join(absolute.strip_prefix(existing).ok()?);
 
     let point = unmounted_above(&resolved, &fs::read("/etc/fstab").ok()?, &fs::read("/proc/self/mounts").ok()?)?;
-    Some(format!("/etc/fstab has a file system at {}, but it is not mounted", name(&point)))
+    Some(format!("/etc/fstab has a file system at {}, but it is not mounted", shown_path(&point)))
 }
 
 fn unmounted_above(path: &Path, wanted: &[u8], mounted: &[u8]) -> Option<PathBuf> {
