@@ -91,9 +91,8 @@ async fn subscriptions(client: &Client) -> Result<()> {
 async fn queues(client: &Client) -> Result<()> {
     let jobs = client.topic("jobs");
     jobs.create(TopicOptions::queue().max_attempts(1).group("workers")).await?;
-    client
-        .transact(Transaction::new().publish(&jobs, "a").publish_with_key(&jobs, "key", "b").publish_json(&jobs, &3)?)
-        .await?;
+    client.transact(Transaction::new().publish(&jobs, "a").publish_json(&jobs, &2)?).await?;
+    client.transact(Transaction::new().publish_with_key(&jobs, "key", "c")).await?;
 
     let consume: Consume = jobs.consume("workers").visibility(VISIBILITY_DEFAULT).batch(1).max_bytes(1 << 20);
     let mut consumer: Consumer = sent(consume.await?);
@@ -112,13 +111,18 @@ async fn queues(client: &Client) -> Result<()> {
     assert_eq!(group.settle([id], Verdict::Extend(HOUR)).await?, Vec::<DeliveryId>::new());
     claimed[0].retry_after(HOUR).await?;
     let last = &claimed[1];
-    let finish = client.transaction(async |txn| {
-        txn.ack(last);
-        txn.publish(&jobs, "d");
-        txn.publish_with_key(&jobs, "key", "e");
-        txn.publish_json(&jobs, &6)
-    });
-    finish.await?;
+    for step in 0..4 {
+        let one_step = client.transaction(async |txn| {
+            match step {
+                0 => txn.ack(last),
+                1 => txn.publish(&jobs, "d"),
+                2 => txn.publish_with_key(&jobs, "key", "e"),
+                _ => txn.publish_json(&jobs, &6)?,
+            }
+            Ok(())
+        });
+        one_step.await?;
+    }
 
     let dead: Vec<Message> = group.dead().await?.try_collect().await?;
     assert_eq!((group.name(), dead.len()), ("workers", 1));

@@ -47,7 +47,7 @@ async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_sett
     let members = layout.members_of(NodeId(HOST));
     assert_eq!(members.len(), 2);
     assert!(members.iter().all(|member| layout.node(*member).unwrap().replicas > 0));
-    assert_eq!(layout.setting("move-bytes-per-second"), Some("8388608"));
+    assert_eq!(layout.setting("move-bytes-per-second"), Some("8MiB"));
 
     // From here on each shard needs its replica on the host.
     until_newest_level(&client).await;
