@@ -26,7 +26,7 @@ packages *args:
 
 # A cluster of three in one process, with a prompt.
 playground:
-    cargo run --bin kv-server -- playground
+    cargo playground
 
 # Simulated clusters under faults: `just sim 1 500` runs 500 seeds from 1 on.
 sim seed="1" runs="100":

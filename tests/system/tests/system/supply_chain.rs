@@ -201,6 +201,14 @@ fn the_client_links_no_consensus_code() {
 }
 
 #[test]
+fn the_server_compiles_nothing_of_the_command_line_or_of_backups() {
+    let packages = compiled(&["-p", "kv-server", "-e", "normal"]);
+    for name in ["age", "object_store", "reqwest", "comfy-table", "hdrhistogram"] {
+        assert!(!packages.iter().any(|package| package.starts_with(&format!("{name} v"))), "kv-server links {name}");
+    }
+}
+
+#[test]
 fn the_simulator_builds_without_a_runtime_or_grpc() {
     let output = cargo().args(["tree", "--locked", "--offline", "-p", "kv-sim", "--prefix", "none"]).output();
     let tree = String::from_utf8(output.expect("cargo runs").stdout).expect("cargo speaks UTF-8");
@@ -233,7 +241,7 @@ fn compiled(arguments: &[&str]) -> BTreeSet<String> {
     packages
 }
 
-/// Otherwise the README's second command would compile again what its first has just compiled.
+/// Otherwise the tests would compile again what the tutorial's build has compiled, and one of them runs that build.
 #[test]
 fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
     let programs = compiled(&["--workspace", "-e", "normal,build"]);

@@ -103,7 +103,7 @@ fn is_variable(word: &str) -> bool {
 
 #[test]
 fn every_command_is_one_that_exists() {
-    let ci = read(".ci/run").replace(" --locked", "").replace(" -q ", " ");
+    let ci = read(".ci/run").replace(" --locked", "");
     let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();
     let metadata = metadata.unwrap();
     let binaries = |package: &str| {
@@ -126,10 +126,10 @@ fn every_command_is_one_that_exists() {
             ["cargo", "test" | "bench", ..] if after("--test").or(after("--bench")).is_some_and(is_target) => {}
             // CI has to run the commands with which the README begins.
             ["cargo", "test", ..] => assert!(ci.contains(&line), "{line}"),
-            ["cargo", "run", .., "--execute", "\"put", "hello", "world;", "get", "hello;", "status\""] => {
+            ["cargo", "playground", "--execute", "\"put", "hello", "world;", "get", "hello;", "status\""] => {
                 assert!(ci.contains(&line), "{line}");
             }
-            ["cargo", "run", "--bin", "kv-server", ..] => {}
+            ["cargo", "playground"] => {}
             ["cargo", "run" | "build", ..] => {
                 let has = binaries(after("-p").unwrap());
                 assert!(after("--bin").is_none_or(|name| has.iter().any(|binary| binary == name)), "{line}");
