@@ -53,7 +53,7 @@ fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
     let cluster = LeftCluster::read(directories, |reading: Reading<'_>| {
         if let Some(bar) = &bar {
             bar.set_length(reading.all);
-            bar.set_message(shown_path(&reading.path));
+            bar.set_message(shown_path(reading.path));
             bar.set_position(reading.done);
         }
     });

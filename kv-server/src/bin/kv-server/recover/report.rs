@@ -15,7 +15,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         .nodes()
         .map(|left| {
             let written = humantime::format_rfc3339_seconds(left.written);
-            format!("node {}: {}, its log was last written at {written}", left.node, shown_path(&left.path))
+            format!("node {}: {}, its log was last written at {written}", left.node, shown_path(left.path))
         })
         .collect();
     lines.push(String::new());
@@ -140,7 +140,7 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
     let moves = left.iter().filter(is_alone).map(|left| {
         format!(
             "{} has lost its first member: move it to a machine of its own before you wipe any disk.\n",
-            shown_path(&left.path)
+            shown_path(left.path)
         )
     });
     let moves = moves.collect::<String>();
