@@ -22,13 +22,13 @@ pub(super) struct Rules {
     /// Keep the last backup of each of the last N hours that have one
     #[arg(long, value_name = "N")]
     keep_hourly: Option<NonZeroUsize>,
-    /// The same for days, in UTC
+    /// Keep the last backup of each of the last N days, in UTC, that have one
     #[arg(long, value_name = "N")]
     keep_daily: Option<NonZeroUsize>,
-    /// The same for weeks
+    /// Keep the last backup of each of the last N weeks that have one
     #[arg(long, value_name = "N")]
     keep_weekly: Option<NonZeroUsize>,
-    /// The same for months
+    /// Keep the last backup of each of the last N months that have one
     #[arg(long, value_name = "N")]
     keep_monthly: Option<NonZeroUsize>,
 }

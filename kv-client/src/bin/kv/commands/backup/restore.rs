@@ -34,10 +34,9 @@ pub(crate) struct Restore {
     /// Write the keys with this prefix into a cluster that has keys and goes on serving; '' for all
     #[arg(long)]
     prefix: Option<OsString>,
-    /// The same for one key
+    /// Write this one key into a cluster that goes on serving; the key of a blob brings its pieces too
     #[arg(long, conflicts_with = "prefix")]
     key: Option<OsString>,
-    // Its help has two paragraphs, so that `--help` gives each option a line of its own.
     /// Write only the keys that the cluster lacks, while it goes on serving
     ///
     /// Without --prefix or --key, all keys that it lacks.
