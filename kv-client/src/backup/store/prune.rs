@@ -49,7 +49,7 @@ pub struct Pruned {
     pub freed_bytes: u64,
 }
 
-/// What a prune is to do.
+/// The rules and the scope of one prune.
 #[derive(Default)]
 pub(crate) struct Pruning {
     pub(crate) retention: Retention,

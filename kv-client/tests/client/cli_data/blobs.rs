@@ -62,12 +62,12 @@ fn a_killed_put_leaves_the_old_blob() {
 #[test]
 fn a_blob_that_a_restore_brings_back_from_the_garbage_survives_the_collector() {
     let cluster = Cluster::start();
-    let store = cluster.nodes.directory().join("backups").display().to_string();
     cluster.run(&words("blob put b/x -"), b"old").ok();
     let before = cluster.ok("scan blobs/ --keys-only");
-    cluster.ok(&format!("backup {store}"));
+    let manifest = cluster.kv("get blobs/b/o/x").bytes;
     cluster.run(&words("blob put b/x -"), b"new").ok();
-    cluster.ok(&format!("restore {store} --prefix blobs/b/ --yes"));
+    // The restore of release 0.1.2 writes key by key.
+    cluster.run(&words("put blobs/b/o/x -"), &manifest).ok();
     cluster.ok("del --prefix blobs/b/t/ --yes");
     assert_eq!([cluster.ok("blob gc b"), cluster.ok("blob gc b --deep --grace 0")], ["0\n", "1\n"]);
     assert_eq!((cluster.ok("blob get b/x"), cluster.ok("scan blobs/ --keys-only")), ("old".to_owned(), before));

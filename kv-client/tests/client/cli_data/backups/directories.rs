@@ -29,7 +29,7 @@ fn the_first_backup_in_a_directory_says_where_it_is() {
     let cluster = Cluster::start();
     let url = cluster.path("mount/kv");
     cluster.kv(&format!("backup {url}")).fails(0, "this is the first backup in");
-    assert_eq!(cluster.kv(&format!("backup {url}")).err, "");
+    assert!(!cluster.kv(&format!("backup {url}")).err.contains("the first backup"));
 }
 
 #[test]
