@@ -3,6 +3,9 @@
 //! Once the timer of a registration is gone, a collector takes it one step further. It marks an abandoned upload as garbage, with
 //! a new timer. It deletes the pieces of garbage, and the registration last. So any number of collectors may run at once, and
 //! each may die at any step.
+//!
+//! A mark is a put, which a full disk refuses. There the collector deletes the registration of an abandoned upload first, since
+//! that stops its writer too, and then the pieces. If the collector dies between the two, only a deep collection finds them.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -15,7 +18,7 @@ use super::{
 use crate::{
     api::operations::transaction::Transaction,
     model::{
-        error::{ErrorKind, Result},
+        error::{Error, ErrorKind, Result},
         keys::Keys,
         types::{Durability, Revision},
     },
@@ -44,16 +47,24 @@ impl Bucket {
     /// Deletes all garbage whose [grace](Bucket::grace) is over, and begins the grace of abandoned uploads. Each put does a
     /// part of this by itself. The collection is safe beside writers, readers and other collections.
     ///
+    /// On a full disk, which can't record a grace, it deletes abandoned uploads at once.
+    ///
     /// # Errors
     /// As [`Client::delete`](crate::Client::delete). Whatever the outcome, it is safe to collect again.
     pub fn collect_garbage<'a>(&self) -> Collect<'a> {
         Collect {
             bucket: self.clone(),
             is_deep: false,
+            is_disk_full: false,
             pieces_max: u64::MAX,
             on_progress: Box::new(drop),
             done: Collected::default(),
         }
+    }
+
+    /// Deletes all pieces of an upload that is no blob and can't become one.
+    pub(super) async fn delete_pieces(&self, upload: UploadId) -> Result<()> {
+        self.collect_garbage().delete_pieces(upload).await
     }
 
     /// The share of a writer. It begins at its own random id, so that garbage which is not due yet hides no other for long.
@@ -82,6 +93,8 @@ impl Bucket {
 pub struct Collect<'a> {
     bucket: Bucket,
     is_deep: bool,
+    /// A mark was refused. No further one is tried, since each refusal takes a whole deadline.
+    is_disk_full: bool,
     pieces_max: u64,
     on_progress: OnProgress<'a>,
     done: Collected,
@@ -90,6 +103,8 @@ pub struct Collect<'a> {
 impl<'a> Collect<'a> {
     /// Also collects pieces that no manifest and no registration names, as an interrupted restore can leave them. One deep
     /// collection begins their grace, and a later one deletes them. It takes one scan, and memory for one id, for each blob.
+    ///
+    /// On a full disk it deletes such pieces only if the [grace](Bucket::grace) is zero.
     pub fn deep(mut self) -> Self {
         self.is_deep = true;
         self
@@ -131,12 +146,25 @@ impl<'a> Collect<'a> {
             }
         }
         for upload in unowned {
-            let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
-            if self.mark(&mut orphan, Stage::Orphan).await? {
-                self.remove(&orphan).await?;
-            }
+            self.give_up_unowned(upload).await?;
         }
         Ok(self.done)
+    }
+
+    /// Begins the grace of pieces that nothing names, or deletes them if they get none.
+    async fn give_up_unowned(&mut self, upload: UploadId) -> Result<()> {
+        let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
+        match self.mark(&mut orphan, Stage::Orphan).await? {
+            Mark::Due => self.remove(&orphan).await?,
+            Mark::NotDue => {}
+            Mark::DiskFull if self.bucket.grace.is_zero() => {
+                self.delete_pieces(upload).await?;
+                self.done.uploads += 1;
+            }
+            // The pieces may be those of a restore whose manifest is still to come.
+            Mark::DiskFull => self.done.waiting += 1,
+        }
+        Ok(())
     }
 
     /// Takes the next step of a registration, if it is due.
@@ -144,14 +172,26 @@ impl<'a> Collect<'a> {
         if registration.stage == Stage::Orphan || !self.is_due(&registration).await? {
             return Ok(());
         }
-        if registration.stage == Stage::Writing && !self.mark(&mut registration, Stage::Garbage).await? {
-            return Ok(());
+
+        if registration.stage == Stage::Writing {
+            match self.mark(&mut registration, Stage::Garbage).await? {
+                Mark::Due => {}
+                Mark::NotDue => return Ok(()),
+                Mark::DiskFull => return self.remove_unmarked(&registration).await,
+            }
         }
-        // The restore of a prefix mixes keys of two times, so a manifest may name an upload that is registered as garbage.
-        match self.bucket.head(&registration.name).await? {
-            Some(blob) if blob.upload == registration.upload => self.unregister(&registration).await.map(drop),
-            _ => self.remove(&registration).await,
+
+        if self.is_blob(&registration).await? {
+            self.unregister(&registration).await.map(drop)
+        } else {
+            self.remove(&registration).await
         }
+    }
+
+    /// The restore of a prefix mixes keys of two times, so a manifest may name an upload that is registered.
+    async fn is_blob(&mut self, registration: &Registration) -> Result<bool> {
+        let blob = self.bucket.head(&registration.name).await?;
+        Ok(blob.is_some_and(|blob| blob.upload == registration.upload))
     }
 
     async fn is_due(&mut self, registration: &Registration) -> Result<bool> {
@@ -160,40 +200,80 @@ impl<'a> Collect<'a> {
         Ok(!has_timer)
     }
 
-    /// Begins the grace of an upload, unless its writer or another collector was faster. Returns whether it is due at once.
-    async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<bool> {
-        let (bucket, upload) = (&self.bucket, registration.upload);
+    /// Begins the grace of an upload, unless its writer or another collector was faster.
+    async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<Mark> {
+        if self.is_disk_full {
+            return Ok(Mark::DiskFull);
+        }
+
         let unchanged = Transaction::new()
-            .require(bucket.registration_key(upload), registration.revision)
-            .require_absent(bucket.timer_key(upload));
-        match bucket.commit(bucket.register(unchanged, upload, stage, &registration.name)).await {
-            Err(error) if is_conflict(&error) => return Ok(false),
-            // The mark is a put. The deletes of other garbage must go on, since they make room for it.
+            .require(self.bucket.registration_key(registration.upload), registration.revision)
+            .require_absent(self.bucket.timer_key(registration.upload));
+        let mark = self.bucket.register(unchanged, registration.upload, stage, &registration.name);
+        match self.bucket.commit(mark).await {
+            Err(error) if is_conflict(&error) => return Ok(Mark::NotDue),
             Err(error) if error.kind() == ErrorKind::DiskFull => {
-                self.done.waiting += 1;
-                return Ok(false);
+                self.is_disk_full = true;
+                return Ok(Mark::DiskFull);
             }
             marked => registration.revision = marked?,
         }
-        self.is_due(registration).await
+
+        Ok(if self.is_due(registration).await? { Mark::Due } else { Mark::NotDue })
     }
 
     /// Deletes the pieces of an upload, and then its registration.
     async fn remove(&mut self, registration: &Registration) -> Result<()> {
+        self.delete_pieces(registration.upload).await?;
+        if self.done.pieces < self.pieces_max && self.unregister(registration).await? {
+            self.done.uploads += 1;
+        }
+        Ok(())
+    }
+
+    /// Removes an abandoned upload with deletes alone: its registration, and then its pieces.
+    async fn remove_unmarked(&mut self, registration: &Registration) -> Result<()> {
+        // The share of a writer could end halfway, and leave pieces that nothing names.
+        if self.pieces_max < u64::MAX {
+            return Ok(());
+        }
+
+        let not_renewed = Transaction::new().require_absent(self.bucket.timer_key(registration.upload));
+        let unregister = self.bucket.unregister(not_renewed, registration.upload, registration.revision);
+        match self.bucket.commit(unregister).await {
+            Ok(_) => {}
+            Err(error) if is_conflict(&error) => return Ok(()),
+            // The deletes of other garbage must go on, since other nodes may still take them.
+            Err(error) if error.kind() == ErrorKind::DiskFull => {
+                self.done.waiting += 1;
+                return Ok(());
+            }
+            Err(error) => return Err(needs_deep_collection(&error)),
+        }
+
+        if !self.is_blob(registration).await.map_err(|error| needs_deep_collection(&error))? {
+            self.delete_pieces(registration.upload).await.map_err(|error| needs_deep_collection(&error))?;
+            self.done.uploads += 1;
+        }
+        Ok(())
+    }
+
+    /// Deletes as many pieces of an upload as this collection still may.
+    async fn delete_pieces(&mut self, upload: UploadId) -> Result<()> {
         let allowed @ 1.. = self.pieces_max.saturating_sub(self.done.pieces) else { return Ok(()) };
-        let (client, deadline) = (self.bucket.client.clone(), self.bucket.deadline());
-        let pieces = self.bucket.scan(Keys::prefix(self.bucket.piece_key(registration.upload, "")));
+        let client = self.bucket.client.clone();
+        let deadline = self.bucket.deadline();
+
+        let pieces = self.bucket.scan(Keys::prefix(self.bucket.piece_key(upload, "")));
         let pieces = pieces.keys_only().limit(allowed).stream();
         let deletes = pieces.map_ok(move |piece| {
             client.delete(piece.key).durability(Durability::Sync).deadline(deadline).into_future()
         });
+
         let mut deletes = deletes.try_buffer_unordered(DELETES_AT_ONCE).boxed();
         while deletes.try_next().await?.is_some() {
             self.done.pieces += 1;
             (self.on_progress)(self.done.pieces);
-        }
-        if self.done.pieces < self.pieces_max && self.unregister(registration).await? {
-            self.done.uploads += 1;
         }
         Ok(())
     }
@@ -209,6 +289,20 @@ impl<'a> Collect<'a> {
             deleted => deleted.map(|_| true),
         }
     }
+}
+
+/// The end of an attempt to begin the grace of an upload.
+enum Mark {
+    /// The upload is marked, and has no grace.
+    Due,
+    /// Its grace runs, or its writer or another collector was faster.
+    NotDue,
+    DiskFull,
+}
+
+fn needs_deep_collection(error: &Error) -> Error {
+    let advice = "pieces of an abandoned upload may be left, which a deep collection with a grace of 0 deletes";
+    Error::not_applied(error.kind(), format!("{}; {advice}", error.message())).with_outcome(error.outcome())
 }
 
 /// Reads one key of each upload, and leaps over its other pieces.

@@ -15,11 +15,13 @@
 //!
 //! Invariants:
 //! * A piece never changes, and no two uploads share an id. So a reader gets the bytes of one blob, or an error.
-//! * A commit requires its registration unchanged, and a collector changes it before it deletes a piece. So only one of them wins.
+//! * A commit requires its registration unchanged, and a collector changes or deletes it before it deletes a piece. So only one
+//!   of them wins.
 //! * Pieces are written and deleted sync. Manifests and registrations change only in transactions with several hash tags, whose
 //!   decisions a backup holds back. So a backup has all pieces of each manifest, although it marks its shards at different moments.
 
 mod collector;
+mod delete;
 mod download;
 #[cfg(any(feature = "backup", feature = "cli"))]
 pub(crate) mod import;
@@ -41,6 +43,7 @@ use self::layout::Stage;
 pub(crate) use self::layout::UploadId;
 pub use self::{
     collector::{Collect, Collected},
+    delete::DeleteBlob,
     download::Download,
     put::PutBlob,
 };
@@ -48,7 +51,6 @@ use crate::{
     api::{
         client::Client,
         operations::{
-            Call,
             rounds::{Rounds, pause},
             transaction::Transaction,
         },
@@ -154,14 +156,6 @@ impl Bucket {
             .boxed()
     }
 
-    /// Deletes a blob, and returns whether it existed. Its pieces become garbage.
-    ///
-    /// # Errors
-    /// As [`Client::delete`].
-    pub fn delete(&self, name: impl AsRef<str>) -> DeleteBlob {
-        DeleteBlob { bucket: self.clone(), name: name.as_ref().to_owned(), condition: None }
-    }
-
     fn check(&self) -> Result<()> {
         if !is_bucket_name(&self.name) {
             let name = shown(self.name.as_bytes());
@@ -195,18 +189,32 @@ impl Bucket {
 
     /// Commits `change`, whose first write is that of the manifest, and registers the blob that it replaces as garbage.
     async fn replace(&self, name: &str, condition: Option<Revision>, change: Transaction) -> Result<Revision> {
-        let (key, rounds, mut conflicts) = (self.manifest_key(name), Rounds::within(self.deadline()), 0);
+        let register = |change, old| self.register(change, old, Stage::Garbage, name);
+        self.replace_with(name, condition, change, register).await.map(|(revision, _)| revision)
+    }
+
+    /// Commits `change` with the writes that `give_up` adds for the upload of the old blob. Also returns that upload.
+    async fn replace_with(
+        &self,
+        name: &str,
+        condition: Option<Revision>,
+        change: Transaction,
+        give_up: impl Fn(Transaction, UploadId) -> Transaction,
+    ) -> Result<(Revision, Option<UploadId>)> {
+        let key = self.manifest_key(name);
+        let rounds = Rounds::within(self.deadline());
+        let mut conflicts = 0;
         loop {
-            let commit = match self.head_if(name, condition).await? {
-                Some(old) => {
-                    self.register(change.clone().require(&key, old.revision), old.upload, Stage::Garbage, name)
-                }
+            let old = self.head_if(name, condition).await?;
+            let commit = match &old {
+                Some(old) => give_up(change.clone().require(&key, old.revision), old.upload),
                 None => change.clone().require_absent(&key),
             };
             match self.commit(commit).await {
                 Err(error) if is_conflict(&error) && error.key() == Some(key.as_bytes()) => conflicts += 1,
-                ended => return ended,
+                ended => return Ok((ended?, old.map(|old| old.upload))),
             }
+
             let pause = pause(conflicts);
             if !rounds.has_time_after(pause) {
                 let message = format!("other writers changed the blob {conflicts} times before the deadline");
@@ -214,34 +222,6 @@ impl Bucket {
             }
             sleep(pause).await;
         }
-    }
-}
-
-/// The delete of a blob; made by [`Bucket::delete`].
-#[derive(Debug)]
-#[must_use = "nothing is deleted until it is awaited"]
-pub struct DeleteBlob {
-    bucket: Bucket,
-    name: String,
-    condition: Option<Revision>,
-}
-
-impl DeleteBlob {
-    /// Deletes only if the blob is at this revision. Otherwise the call fails with `Conflict`.
-    pub fn if_revision(mut self, revision: Revision) -> Self {
-        self.condition = Some(revision);
-        self
-    }
-}
-
-impl IntoFuture for DeleteBlob {
-    type Output = Result<bool>;
-    type IntoFuture = Call<Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        let Self { bucket, name, condition } = self;
-        let delete = Transaction::new().delete(bucket.manifest_key(&name));
-        Box::pin(async move { Ok(bucket.replace(&name, condition, delete).await? != Revision(0)) })
     }
 }
 

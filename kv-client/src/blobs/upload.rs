@@ -139,9 +139,12 @@ impl Upload {
 
     /// Ends the upload after an error. After a commit of unknown outcome it may be the blob, so only the lease ends.
     pub(super) async fn fail(self, error: &Error) {
-        if error.outcome() == Outcome::NotApplied
-            && let Err(error) = self.abort().await
-        {
+        if error.outcome() != Outcome::NotApplied {
+            return;
+        }
+
+        let ended = if error.kind() == ErrorKind::DiskFull { self.free_space().await } else { self.abort().await };
+        if let Err(error) = ended {
             tracing::debug!(%error, "a failed upload stays registered until its lease ends");
         }
     }
@@ -151,7 +154,17 @@ impl Upload {
     pub(super) async fn abort(self) -> Result<()> {
         self.renewals.abort();
         let garbage = self.bucket.register(Transaction::new(), self.id, Stage::Garbage, &self.name);
-        self.bucket.client.transact(garbage).await.map(drop)
+        match self.bucket.client.transact(garbage).await {
+            Err(error) if error.kind() == ErrorKind::DiskFull => self.free_space().await,
+            registered => registered.map(drop),
+        }
+    }
+
+    /// Deletes the pieces at once, which a full disk allows. The registration stays, so that a collector finds any piece that
+    /// was still under way.
+    async fn free_space(self) -> Result<()> {
+        self.renewals.abort();
+        self.bucket.delete_pieces(self.id).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! Selects which operations of a [`MemoryKv`](super::MemoryKv) fail, how, and how often.
 
 use bytes::Bytes;
-use kv_core::{command::Action, range::KeyRange};
+use kv_core::{command::Action, range::KeyRange, topic::TopicAction};
 
 use crate::model::{
     error::{Error, ErrorKind, Outcome},
@@ -48,6 +48,7 @@ enum Which {
     Increments,
     Transactions,
     Writes,
+    StoringWrites,
     Scans,
     Watches,
 }
@@ -63,6 +64,17 @@ pub(super) enum Target<'a> {
 impl Target<'_> {
     pub(super) fn is_write(self) -> bool {
         matches!(self, Self::Operation(operation) if operation.session_key().is_some())
+    }
+
+    fn stores_a_value(self) -> bool {
+        match self {
+            Self::Operation(Operation::Transact(transaction)) => {
+                transaction.mutations.iter().any(|mutation| mutation.put.is_some())
+                    || !transaction.increments.is_empty()
+                    || transaction.topic.iter().any(|command| matches!(command.action, TopicAction::Append(_)))
+            }
+            _ => matches!(self.which(), Which::Puts | Which::Increments),
+        }
     }
 
     /// The narrowest choice that includes it.
@@ -159,6 +171,11 @@ impl Failure {
         self.only(Which::Writes)
     }
 
+    /// Only puts, increments, publishes and the transactions that have one fail, as on a disk that is nearly full.
+    pub fn storing_writes(self) -> Self {
+        self.only(Which::StoringWrites)
+    }
+
     /// Only operations on this key fail: also transactions that name it, and scans and watches whose range has it.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.key = Some(Bytes::copy_from_slice(key.as_ref()));
@@ -187,6 +204,7 @@ impl Failure {
         let fits = match self.which {
             Which::All => true,
             Which::Writes => target.is_write(),
+            Which::StoringWrites => target.stores_a_value(),
             which => which == target.which(),
         };
         let is_its_key = self.key.as_ref().is_none_or(|wanted| target.has_key(wanted));

@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 use super::{HOUR, assert_only, collect_all, content, read, start};
 
 /// More than any call here takes.
-const STEPS: usize = 32;
+pub(super) const STEPS: usize = 32;
 
 fn old() -> Bytes {
     content(1, PIECE_BYTES + 1)
@@ -38,7 +38,7 @@ async fn used() -> (MemoryKv, Bucket) {
 }
 
 /// Runs `main`, and the whole `rival` after so many of its steps. The rival's result is `None` if `main` has fewer.
-async fn interrupted<M, R: Send + 'static>(
+pub(super) async fn interrupted<M, R: Send + 'static>(
     kv: &MemoryKv,
     steps: usize,
     main: impl IntoFuture<Output = M>,
@@ -61,12 +61,12 @@ async fn interrupted<M, R: Send + 'static>(
 }
 
 /// The step under way takes effect or not, and no later one does.
-async fn kill(kv: MemoryKv, last: Fault) {
+pub(super) async fn kill(kv: MemoryKv, last: Fault) {
     kv.fail_next(last);
     kv.fail(Failure::new(ErrorKind::Unavailable).always());
 }
 
-fn kills() -> impl Iterator<Item = (usize, Fault)> {
+pub(super) fn kills() -> impl Iterator<Item = (usize, Fault)> {
     (0..STEPS).flat_map(|steps| [(steps, Fault::LoseRequest), (steps, Fault::LoseAnswer)])
 }
 

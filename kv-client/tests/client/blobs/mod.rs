@@ -1,5 +1,6 @@
 //! Blobs on a store in memory, with a paused clock. `cli_data/blobs.rs` runs them on real nodes.
 
+mod full_disk;
 mod interruptions;
 #[cfg(feature = "object-store")]
 mod object_store;
@@ -210,7 +211,7 @@ async fn a_full_disk_does_not_keep_garbage_that_is_due() {
     let abandoned = format!("blobs/b/u/{:032}", 0);
     kv.client().put(&abandoned, "\x01\x00x").await.unwrap();
     kv.advance(HOUR);
-    kv.fail(Failure::new(ErrorKind::DiskFull).writes().key(abandoned));
+    kv.fail(Failure::new(ErrorKind::DiskFull).writes().key(abandoned).always());
     let collected = bucket.collect_garbage().await.unwrap();
     assert_eq!((collected.pieces, collected.waiting), (1, 1));
 }

@@ -63,7 +63,7 @@ pub(crate) enum BlobCommand {
         #[arg(value_name = "BUCKET[/PREFIX]")]
         prefix: String,
     },
-    /// Delete a blob
+    /// Delete a blob; on a full disk it needs --grace 0
     Rm {
         /// The blob
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
@@ -78,7 +78,7 @@ pub(crate) enum BlobCommand {
     Gc {
         /// The bucket
         bucket: String,
-        /// Also look for pieces that nothing names, as `kv restore --prefix` can leave them
+        /// Also look for pieces that nothing names, as `kv restore --prefix` can leave them; on a full disk add --grace 0
         #[arg(long)]
         deep: bool,
         #[command(flatten)]
