@@ -1,8 +1,26 @@
 //! `kv blob`.
 
-use std::{fs, io::Write, os::unix::fs::PermissionsExt};
+use std::{
+    fs,
+    io::Write,
+    os::unix::fs::{MetadataExt, PermissionsExt, chown},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 
 use super::{Cluster, json, until, words};
+use crate::fake;
+
+/// The mode, the owner and the group of a file.
+fn rights(path: &Path) -> [u32; 3] {
+    let metadata = fs::metadata(path).unwrap();
+    [metadata.mode(), metadata.uid(), metadata.gid()]
+}
 
 #[test]
 fn files_and_pipes_go_in_and_out() {
@@ -71,4 +89,58 @@ fn a_blob_that_a_restore_brings_back_from_the_garbage_survives_the_collector() {
     cluster.ok("del --prefix blobs/b/t/ --yes");
     assert_eq!([cluster.ok("blob gc b"), cluster.ok("blob gc b --deep --grace 0")], ["0\n", "1\n"]);
     assert_eq!((cluster.ok("blob get b/x"), cluster.ok("scan blobs/ --keys-only")), ("old".to_owned(), before));
+}
+
+#[test]
+fn a_replaced_file_keeps_its_mode_and_owner() {
+    let cluster = Cluster::start();
+    cluster.run(&words("blob put b/x -"), b"new").ok();
+    let path = cluster.nodes.directory().join("copy");
+    fs::write(&path, "the old bytes").unwrap();
+    let _only_root_may = chown(&path, Some(1234), Some(1234));
+
+    for mode in [0o666, 0o440, 0o1750] {
+        fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+        let before = rights(&path);
+        cluster.ok(&format!("blob get b/x {}", path.display()));
+        assert_eq!(rights(&path), before);
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+    }
+}
+
+#[test]
+fn a_signal_leaves_no_temporary_file() {
+    // The manifest names one piece of 3 bytes, whose read is never answered.
+    let nodes = fake::Cluster::start(1);
+    let manifest = format!("\x01\x07{}\x03{}", "\0".repeat(15), "\0".repeat(7 + 8 + 32));
+    nodes.store.lock().write("blobs/b/o/x", manifest.leak());
+    nodes.store.lock().silent_key = Some(format!("blobs/b/c/{:032x}/0", 7).into());
+
+    let directory = tempfile::tempdir().unwrap();
+    let files = || fs::read_dir(directory.path()).unwrap().count();
+    for signal in [Signal::SIGTERM, Signal::SIGUSR1] {
+        let mut get = Command::new(env!("CARGO_BIN_EXE_kv"));
+        get.env_clear().env("KV_ENDPOINTS", nodes.url()).env("KV_TIMEOUT", "60s").stderr(Stdio::piped());
+        let get = get.args(["blob", "get", "b/x"]).arg(directory.path().join("copy")).spawn().unwrap();
+        until(|| files() == 1);
+
+        kill(Pid::from_raw(get.id().try_into().unwrap()), signal).unwrap();
+        let ended = get.wait_with_output().unwrap();
+        assert_eq!(files(), 0);
+        assert!(String::from_utf8_lossy(&ended.stderr).contains("The file is unchanged."), "{ended:?}");
+    }
+}
+
+#[test]
+fn the_file_of_contexts_keeps_its_owner() {
+    let mut cluster = Cluster::start();
+    let path = cluster.nodes.directory().join("contexts.toml");
+    cluster.variables.push(("KV_CONTEXTS", path.display().to_string()));
+    cluster.ok(&format!("context add one {}", cluster.nodes.url()));
+    let _only_root_may = chown(&path, Some(1234), Some(1234));
+    let before = rights(&path);
+
+    cluster.ok("context use one");
+    assert_eq!(rights(&path), before);
+    assert_eq!(rights(&path.with_extension("toml.clusters")), before);
 }

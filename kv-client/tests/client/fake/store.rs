@@ -62,6 +62,8 @@ pub struct Store {
     /// The leader of each shard. A missing entry stands for node 1.
     pub leaders: BTreeMap<u64, u64>,
     pub plans: VecDeque<Plan>,
+    /// A key whose reads are never answered.
+    pub silent_key: Option<Bytes>,
     /// All operations in order of arrival.
     pub seen: Vec<Seen>,
     /// The number of operations in each message.
@@ -89,6 +91,7 @@ impl Store {
             caught_up: None,
             leaders: BTreeMap::new(),
             plans: VecDeque::new(),
+            silent_key: None,
             seen: Vec::new(),
             messages: Vec::new(),
             watches: VecDeque::new(),
@@ -143,6 +146,10 @@ impl Store {
     /// Handles an operation that has reached a node.
     pub fn take(&mut self, node: u64, op: v1::Op) -> Verdict {
         self.seen.push(Seen { node, op: op.clone() });
+        if matches!(&op.operation, Some(Operation::Get(get)) if Some(&get.key) == self.silent_key.as_ref()) {
+            return Verdict::Silence;
+        }
+
         let leader = *self.leaders.get(&op.shard).unwrap_or(&1);
         if leader != node {
             let mut detail = refusal(v1::ErrorKind::NotOwner, "another node leads");

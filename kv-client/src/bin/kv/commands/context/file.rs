@@ -5,9 +5,9 @@
 use std::{
     collections::BTreeMap,
     env,
-    fs::{self, DirBuilder, File},
+    fs::{self, DirBuilder, File, Metadata},
     io::{self, ErrorKind, Write},
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
 };
 
@@ -111,13 +111,20 @@ impl Contexts {
         let mut contexts = Self::read()?;
         change(&mut contexts)?;
         contexts.clusters.retain(|name, _| contexts.contexts.contains_key(name));
-        Self::write(&contexts.clusters, directory, &clusters_path(&real)).map_err(failed)?;
-        Self::write(&contexts, directory, &real).and_then(|()| lock.sync_all()).map_err(failed)
+
+        let old = fs::metadata(&real).ok();
+        Self::write(&contexts.clusters, directory, &clusters_path(&real), old.as_ref()).map_err(failed)?;
+        Self::write(&contexts, directory, &real, old.as_ref()).and_then(|()| lock.sync_all()).map_err(failed)
     }
 
-    fn write(contents: &impl Serialize, directory: &Path, path: &Path) -> io::Result<()> {
-        // It has mode 0600.
+    /// Writes a file with mode 0600, and with the owner of the `old` file of contexts.
+    fn write(contents: &impl Serialize, directory: &Path, path: &Path, old: Option<&Metadata>) -> io::Result<()> {
         let mut file = NamedTempFile::new_in(directory)?;
+        if let Some(old) = old {
+            // Otherwise a command under sudo would lock the user out of the contexts.
+            let _only_root_may = fchown(&file, Some(old.uid()), Some(old.gid()));
+        }
+
         file.write_all(toml::to_string(contents).map_err(io::Error::other)?.as_bytes())?;
         file.as_file().sync_all()?;
         Ok(file.persist(path).map(drop)?)

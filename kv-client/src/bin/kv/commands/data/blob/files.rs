@@ -3,18 +3,18 @@
 //! Other threads read and write, so the client serves its connections and renews its lease while a pipe stalls.
 
 use std::{
-    fs::{self, File, Permissions},
+    fs::{self, File},
     io::{self, IsTerminal, Read, Write},
-    os::{fd::AsFd, unix::fs::PermissionsExt},
+    os::fd::AsFd,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use futures_util::{Stream, stream};
 use kv_client::{Bytes, blobs::PIECE_BYTES, text::shown_path};
-use tempfile::TempPath;
 use tokio::task::spawn_blocking;
 
+use super::replacement::Replacement;
 use crate::output::{exit::Exit, shown};
 
 /// The input of `blob put`.
@@ -51,35 +51,33 @@ impl Source {
     }
 }
 
-/// The output of `blob get`. A regular file is written under another name, and renamed when it is whole.
+/// The output of `blob get`. A regular file is replaced only when the new one is whole.
 pub(super) struct Sink {
     file: Arc<File>,
     path: PathBuf,
-    temporary: Option<TempPath>,
+    replacement: Option<Replacement>,
 }
 
 impl Sink {
     pub(super) async fn open(path: &Path) -> Result<Self, Exit> {
-        // Opening a named pipe waits for its reader.
-        let owned = path.to_owned();
-        let opened = async { spawn_blocking(move || Self::create(owned)).await? };
-        opened.await.map_err(|error| not_written(path, &error))
+        Self::create(path.to_owned()).await.map_err(|error| not_written(path, &error))
     }
 
-    fn create(path: PathBuf) -> io::Result<Self> {
-        let (file, temporary) = match fs::symlink_metadata(&path).ok() {
+    async fn create(path: PathBuf) -> io::Result<Self> {
+        let (file, replacement) = match fs::symlink_metadata(&path) {
             _ if is_standard(&path) => (io::stdout().as_fd().try_clone_to_owned()?.into(), None),
-            // A rename would replace the device, the pipe or the link itself.
-            Some(old) if !old.is_file() => (File::create(&path)?, None),
+            // A rename would replace the device, the pipe or the link itself. Opening a named pipe waits for its reader.
+            Ok(old) if !old.is_file() => {
+                let path = path.clone();
+                (spawn_blocking(move || File::create(path)).await??, None)
+            }
+            // On another thread, the temporary file could appear after a signal has ended the command.
             old => {
-                let mode = old.map_or(0o666, |old| old.permissions().mode() & 0o777);
-                let mut builder = tempfile::Builder::new();
-                builder.prefix(".kv-blob-").permissions(Permissions::from_mode(mode));
-                let (file, temporary) = builder.tempfile_in(path.parent().unwrap_or(&path))?.into_parts();
-                (file, Some(temporary))
+                let (file, replacement) = Replacement::begin(&path, old.ok())?;
+                (file, Some(replacement))
             }
         };
-        Ok(Self { file: Arc::new(file), path, temporary })
+        Ok(Self { file: Arc::new(file), path, replacement })
     }
 
     pub(super) fn is_terminal(&self) -> bool {
@@ -88,7 +86,7 @@ impl Sink {
 
     /// A sentence on the output after a failure.
     pub(super) fn state(&self) -> &'static str {
-        if self.temporary.is_some() { "The file is unchanged." } else { "The output is incomplete; discard it." }
+        if self.replacement.is_some() { "The file is unchanged." } else { "The output is incomplete; discard it." }
     }
 
     pub(super) async fn write(&mut self, chunk: Bytes) -> Result<(), Exit> {
@@ -99,9 +97,8 @@ impl Sink {
     }
 
     pub(super) fn finish(self) -> Result<(), Exit> {
-        let Some(temporary) = self.temporary else { return Ok(()) };
-        let renamed = self.file.sync_all().and_then(|()| Ok(temporary.persist(&self.path)?));
-        renamed.map_err(|error| not_written(&self.path, &error))
+        let Some(replacement) = self.replacement else { return Ok(()) };
+        replacement.finish(&self.file).map_err(|error| not_written(&self.path, &error))
     }
 }
 

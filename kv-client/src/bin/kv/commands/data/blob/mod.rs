@@ -1,6 +1,7 @@
 //! `blob`: stores, fetches, lists and deletes files of any size.
 
 mod files;
+mod replacement;
 
 use std::{
     ops::RangeInclusive,
@@ -12,12 +13,13 @@ use futures_util::StreamExt;
 use kv_client::{
     Error, ErrorKind, Outcome, Revision,
     admin::format::size,
-    blobs::{Blob, Bucket, GRACE_DEFAULT},
+    blobs::{Blob, Bucket, Download, GRACE_DEFAULT},
 };
 use kv_core::codec::hex;
 use serde_json::{Value, json};
 
 use self::files::{Sink, Source};
+use super::lock;
 use crate::{
     options::{Common, typed},
     output::{Format, Output, exit::Exit, json_line, progress, shown},
@@ -50,7 +52,7 @@ pub(crate) enum BlobCommand {
         /// The blob
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
         blob: Place,
-        /// The file, which is replaced once all bytes have come; or - for standard output
+        /// The file, which is replaced once all bytes have come, and keeps its owner and mode; or - for standard output
         #[arg(default_value = "-")]
         file: PathBuf,
         /// Only these bytes, counted from 0 and with both ends: 0-99, or 512MiB- for the rest
@@ -129,11 +131,7 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
         }
         BlobCommand::Get { blob, file, range } => {
             let bucket = open(&blob.bucket, Grace::default()).await?;
-            // An interrupt must drop the sink, which removes its temporary file.
-            tokio::select! {
-                ended = get(bucket, &blob.name, range.unwrap_or(0..=u64::MAX), &file) => ended,
-                () = crate::signals::ctrl_c() => Err(Exit::Failure("interrupted".to_owned())),
-            }
+            get(bucket, &blob.name, range.unwrap_or(0..=u64::MAX), &file).await
         }
         BlobCommand::Ls { prefix } => {
             let (bucket, prefix) = prefix.split_once('/').unwrap_or((&prefix, ""));
@@ -166,8 +164,23 @@ async fn put(bucket: Bucket, name: &str, source: Source, condition: Option<u64>,
 
 async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path) -> Result<(), Exit> {
     let absent = || Exit::Status(3, Some("the blob is absent".to_owned()));
-    let mut download = bucket.get(name).await?.ok_or_else(absent)?.range(range);
-    let mut sink = Sink::open(file).await?;
+    let download = bucket.get(name).await?.ok_or_else(absent)?.range(range);
+
+    // A signal must drop the sink, which removes its temporary file.
+    let mut signals = lock::listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
+    let mut sink = tokio::select! {
+        opened = Sink::open(file) => opened?,
+        _ = signals.next() => return Err(Exit::Failure("interrupted\n    Nothing is written.".to_owned())),
+    };
+    tokio::select! {
+        copied = copy(download, &mut sink) => copied?,
+        _ = signals.next() => return Err(Exit::Failure(format!("interrupted\n    {}", sink.state()))),
+    }
+
+    sink.finish()
+}
+
+async fn copy(mut download: Download, sink: &mut Sink) -> Result<(), Exit> {
     let bar = (!sink.is_terminal()).then(|| progress::bytes_bar("fetching", Some(download.remaining())));
     while let Some(chunk) = download.next().await {
         let chunk = chunk.map_err(|error| match error.kind() {
@@ -178,7 +191,7 @@ async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path
         bar.iter().for_each(|bar| bar.inc(chunk.len() as u64));
         sink.write(chunk).await?;
     }
-    sink.finish()
+    Ok(())
 }
 
 async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit> {
