@@ -144,3 +144,35 @@ fn the_file_of_contexts_keeps_its_owner() {
     assert_eq!(rights(&path), before);
     assert_eq!(rights(&path.with_extension("toml.clusters")), before);
 }
+
+#[test]
+fn files_that_are_put_into_a_folder_keep_their_names() {
+    let cluster = Cluster::start();
+    let directory = cluster.nodes.directory().display();
+    for name in ["cat", "dog"] {
+        fs::write(format!("{directory}/{name}"), name).unwrap();
+        cluster.ok(&format!("blob put b/photos/ {directory}/{name}"));
+    }
+    assert_eq!(cluster.ok("blob ls b"), "photos/cat\t3\nphotos/dog\t3\n");
+
+    assert!(cluster.ok(&format!("blob put c/ {directory}/cat -o table")).ends_with(" as c/cat\n"));
+    cluster.kv("blob put c/ -").fails(2, "name the blob");
+}
+
+#[test]
+fn a_blob_whose_name_ends_with_a_slash_can_still_be_used() {
+    let cluster = Cluster::start();
+    let file = cluster.nodes.directory().join("cat");
+    fs::write(&file, "file").unwrap();
+
+    let piped = cluster.run(&words("blob put b/photos/ -"), b"piped");
+    assert!(piped.err.contains("the input has no name"), "{piped:?}");
+    let beside = cluster.kv(&format!("blob put b/photos/ {}", file.display()));
+    assert!(beside.err.contains("stays as it is"), "{beside:?}");
+    assert_eq!(cluster.ok("blob get b/photos/"), "piped");
+
+    cluster.ok(&format!("blob put b/photos/ {} --if-revision {}", file.display(), piped.out.trim()));
+    assert_eq!(cluster.ok("blob get b/photos/"), "file");
+    cluster.ok("blob rm b/photos/");
+    assert_eq!(cluster.ok("blob ls b"), "photos/cat\t4\n");
+}

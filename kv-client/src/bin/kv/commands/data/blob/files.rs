@@ -3,6 +3,7 @@
 //! Other threads read and write, so the client serves its connections and renews its lease while a pipe stalls.
 
 use std::{
+    ffi::OsString,
     fs::{self, File},
     io::{self, IsTerminal, Read, Write},
     os::fd::AsFd,
@@ -22,6 +23,8 @@ pub(super) struct Source {
     file: File,
     /// `None` for a pipe.
     pub(super) size: Option<u64>,
+    /// The file's name without its directory; `None` for a pipe or a standard stream.
+    pub(super) name: Option<OsString>,
 }
 
 impl Source {
@@ -29,10 +32,15 @@ impl Source {
         let open = || {
             let file =
                 if is_standard(path) { io::stdin().as_fd().try_clone_to_owned()?.into() } else { File::open(path)? };
-            match file.metadata()? {
-                metadata if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
-                metadata => Ok(Self { file, size: metadata.is_file().then_some(metadata.len()) }),
+            let metadata = file.metadata()?;
+            if metadata.is_dir() {
+                return Err(io::ErrorKind::IsADirectory.into());
             }
+
+            let size = metadata.is_file().then_some(metadata.len());
+            let is_descriptor = ["-", "/dev/stdin"].map(Path::new).contains(&path) || path.starts_with("/dev/fd");
+            let name = path.file_name().filter(|_| metadata.is_file() && !is_descriptor).map(OsString::from);
+            Ok(Self { file, size, name })
         };
         open().map_err(|error: io::Error| Exit::Usage(format!("{} can't be read: {error}", shown_path(path))))
     }

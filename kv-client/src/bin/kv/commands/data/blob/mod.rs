@@ -33,8 +33,8 @@ const LINES_AT_ONCE: usize = 1_000;
 pub(crate) enum BlobCommand {
     /// Store a file; readers see the old blob until the new one is whole
     Put {
-        /// The blob
-        #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
+        /// The blob; if it ends with a slash, the file's name is added
+        #[arg(value_name = "BUCKET/NAME", value_parser = target)]
         blob: Place,
         /// The file, or - for standard input
         file: PathBuf,
@@ -109,6 +109,14 @@ fn blob(text: &str) -> Result<Place, &'static str> {
     }
 }
 
+/// The target of a put, which may also be a whole bucket with its slash.
+fn target(text: &str) -> Result<Place, &'static str> {
+    match text.split_once('/') {
+        Some((bucket, "")) => Ok(Place { bucket: bucket.to_owned(), name: String::new() }),
+        _ => blob(text),
+    }
+}
+
 fn range(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
     let read = |(first, last): (&str, &str)| {
         Some(typed::size(first).ok()?..=if last.is_empty() { u64::MAX } else { typed::size(last).ok()? })
@@ -126,8 +134,9 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
     };
     match command {
         BlobCommand::Put { blob, file, if_absent, if_revision, grace } => {
-            let (source, condition) = (Source::open(&file)?, if_revision.or(if_absent.then_some(0)));
-            put(open(&blob.bucket, grace).await?, &blob.name, source, condition, output).await
+            let source = Source::open(&file)?;
+            let condition = if_revision.or(if_absent.then_some(0));
+            put(open(&blob.bucket, grace).await?, &blob, source, condition, output).await
         }
         BlobCommand::Get { blob, file, range } => {
             let bucket = open(&blob.bucket, Grace::default()).await?;
@@ -152,14 +161,58 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
     }
 }
 
-async fn put(bucket: Bucket, name: &str, source: Source, condition: Option<u64>, output: &Output) -> Result<(), Exit> {
+async fn put(
+    bucket: Bucket,
+    target: &Place,
+    source: Source,
+    condition: Option<u64>,
+    output: &Output,
+) -> Result<(), Exit> {
+    let name = name_to_put(&bucket, target, &source, condition).await?;
+
     let bar = progress::bytes_bar("storing", source.size);
-    let mut put = bucket.put_stream(name, source.chunks()).on_progress(move |stored| bar.set_position(stored));
+    let mut put = bucket.put_stream(&name, source.chunks()).on_progress(move |stored| bar.set_position(stored));
     if let Some(revision) = condition {
         put = put.if_revision(Revision(revision));
     }
     let blob = put.await.map_err(not_written)?;
-    report(output, &format!("{} at revision {}", size(blob.size), blob.revision), &as_json(&blob), blob.revision.0)
+
+    let mut sentence = format!("{} at revision {}", size(blob.size), blob.revision);
+    if name != target.name {
+        sentence += &format!(" as {}/{}", target.bucket, shown(name.as_bytes()));
+    }
+    report(output, &sentence, &as_json(&blob), blob.revision.0)
+}
+
+/// The name of the new blob. As with `cp`, a target that ends with a slash is a folder, in which the file keeps its name.
+async fn name_to_put(bucket: &Bucket, target: &Place, source: &Source, condition: Option<u64>) -> Result<String, Exit> {
+    let folder = &target.name;
+    if !folder.is_empty() && !folder.ends_with('/') {
+        return Ok(target.name.clone());
+    }
+
+    let place = shown(format!("{}/{folder}", target.bucket).as_bytes());
+    let unnamed =
+        |cause: &str| Exit::Usage(format!("{cause}, so nothing is stored; name the blob, as in {place}cat.jpg"));
+    let file_name = match &source.name {
+        Some(name) => name.to_str().ok_or_else(|| unnamed("the file's name is no UTF-8"))?,
+        None if folder.is_empty() => return Err(unnamed("the input has no name")),
+        None => {
+            eprintln!("kv: the input has no name, so the blob is called {place}, and replaces any other of that name");
+            return Ok(folder.clone());
+        }
+    };
+
+    // Release 0.1.2 took the name as it was, so a script may mean a blob whose name ends with the slash.
+    if !folder.is_empty()
+        && let Some(blob) = bucket.head(folder).await.map_err(not_written)?
+    {
+        if condition == Some(blob.revision.0) {
+            return Ok(blob.name);
+        }
+        eprintln!("kv: the blob {place} stays as it is; to replace it, pass the file as - on standard input");
+    }
+    Ok(format!("{folder}{file_name}"))
 }
 
 async fn get(bucket: Bucket, name: &str, range: RangeInclusive<u64>, file: &Path) -> Result<(), Exit> {
