@@ -1,16 +1,27 @@
 //! Turns a text of any length into UTF-8 with line feeds, and holds only a buffer of it.
 
-use std::io::{self, BufReader, Bytes, Chain, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Chain, Cursor, Read, Take};
+
+use super::binary::{BinaryDetector, is_unmarked_utf16};
 
 /// Stands for a unit that is no UTF-16. It is no UTF-8 either, so whoever checks the bytes refuses them.
 const NO_TEXT: u8 = 0xff;
+/// The buffer for a text.
+const BUFFER_BYTES: usize = 64 * 1024;
+/// One step reads at most so many bytes of UTF-16: the LF behind a CR, and a pair of units.
+const UTF16_STEP_BYTES_MAX: usize = 6;
+
+/// Makes a unit of UTF-16 from its bytes.
+type ByteOrder = fn([u8; 2]) -> u16;
 
 /// The bytes of an input as UTF-8. They are not checked, and a byte-order mark stays.
 #[derive(Debug)]
 pub struct Decoder<R> {
-    input: Bytes<BufReader<Chain<Cursor<Vec<u8>>, R>>>,
-    /// Makes a unit of UTF-16 from its bytes; `None` for UTF-8.
-    unit: Option<fn([u8; 2]) -> u16>,
+    input: BufReader<Chain<Cursor<Vec<u8>>, R>>,
+    /// `None` unless the input is UTF-16.
+    unit: Option<ByteOrder>,
+    /// `None` if the input must be text.
+    detector: Option<BinaryDetector>,
     /// A unit that was read in search of the second half of a pair.
     ahead: Option<Unit>,
     /// The rest of the last character, in reverse.
@@ -29,18 +40,64 @@ pub(super) enum Unit {
     Half,
 }
 
+impl<R: Read> Decoder<Take<R>> {
+    /// For lines that may be binary. From the first [binary](Self::is_binary) line on, all bytes pass unchanged. It waits
+    /// for no input behind the first line.
+    ///
+    /// # Errors
+    /// Those of the input.
+    pub fn text_or_binary(input: R, buffer_bytes: usize) -> io::Result<Self> {
+        let mut input = BufReader::with_capacity(buffer_bytes, input);
+        let mut first = Vec::new();
+        let rest_bytes = loop {
+            let part = fill(&mut input)?;
+            // A terminal would wait for a second Ctrl-D.
+            if part.is_empty() {
+                break 0;
+            }
+
+            let has_line_end = part.iter().any(|byte| b"\r\n".contains(byte));
+            let length = part.len();
+            first.extend_from_slice(part);
+            input.consume(length);
+            if has_line_end || first.len() >= buffer_bytes {
+                break u64::MAX;
+            }
+        };
+
+        let has_mark = matches!(first[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        let unit = byte_order(&first).filter(|unit| has_mark || is_unmarked_utf16(&first, *unit));
+        let detector = unit.is_none().then(BinaryDetector::default);
+        let input = Cursor::new(first).chain(input.into_inner().take(rest_bytes));
+        Ok(Self::of(BufReader::with_capacity(buffer_bytes, input), unit, detector))
+    }
+}
+
 impl<R: Read> Decoder<R> {
     /// Recognizes the encoding by the first bytes, which the caller has taken from the input: two or more, unless it is
     /// shorter.
     pub fn new(first: Vec<u8>, rest: R) -> Self {
-        let unit: Option<fn([u8; 2]) -> u16> = match first[..] {
-            // Without a byte-order mark: our files begin with an ASCII character, which takes a zero byte in UTF-16.
-            [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(u16::from_le_bytes),
-            [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(u16::from_be_bytes),
-            _ => None,
-        };
-        let input = BufReader::with_capacity(64 * 1024, Cursor::new(first).chain(rest)).bytes();
-        Self { input, unit, ahead: None, rest: Vec::new(), is_after_return: false, first_wrong: None }
+        let unit = byte_order(&first);
+        Self::of(BufReader::with_capacity(BUFFER_BYTES, Cursor::new(first).chain(rest)), unit, None)
+    }
+
+    fn of(
+        input: BufReader<Chain<Cursor<Vec<u8>>, R>>,
+        unit: Option<ByteOrder>,
+        detector: Option<BinaryDetector>,
+    ) -> Self {
+        Self { input, unit, detector, ahead: None, rest: Vec::new(), is_after_return: false, first_wrong: None }
+    }
+
+    /// Whether the present line or an earlier one is no text: it has a control character, or is no UTF-8.
+    pub fn is_binary(&self) -> bool {
+        self.detector.as_ref().is_some_and(BinaryDetector::has_found)
+    }
+
+    /// Whether the next byte may need a read, which can wait or fail.
+    pub fn may_wait(&self) -> bool {
+        let needed = if self.is_utf16() { UTF16_STEP_BYTES_MAX } else { 1 + usize::from(self.is_after_return) };
+        self.input.buffer().len() < needed
     }
 
     /// Whether the input is UTF-16.
@@ -55,9 +112,13 @@ impl<R: Read> Decoder<R> {
     pub fn next_byte(&mut self) -> io::Result<Option<u8>> {
         loop {
             let byte = match self.unit {
-                None => self.input.next().transpose()?,
+                None => self.raw_byte()?,
                 Some(unit) => self.decoded(unit)?,
             };
+            if self.is_binary() {
+                return Ok(byte);
+            }
+
             let was_after_return = std::mem::replace(&mut self.is_after_return, byte == Some(b'\r'));
             match byte {
                 Some(b'\n') if was_after_return => {}
@@ -67,7 +128,18 @@ impl<R: Read> Decoder<R> {
         }
     }
 
-    fn decoded(&mut self, unit: fn([u8; 2]) -> u16) -> io::Result<Option<u8>> {
+    fn raw_byte(&mut self) -> io::Result<Option<u8>> {
+        let buffer = fill(&mut self.input)?;
+        let Some(&byte) = buffer.first() else { return Ok(None) };
+        if let Some(detector) = &mut self.detector {
+            detector.pass_first(buffer);
+        }
+
+        self.input.consume(1);
+        Ok(Some(byte))
+    }
+
+    fn decoded(&mut self, unit: ByteOrder) -> io::Result<Option<u8>> {
         if self.rest.is_empty() {
             let Some(first) = self.unit(unit)? else { return Ok(None) };
             let second = if matches!(first, Unit::Whole(0xd800..0xdc00)) { self.unit(unit)? } else { None };
@@ -85,11 +157,31 @@ impl<R: Read> Decoder<R> {
         Ok(self.rest.pop())
     }
 
-    fn unit(&mut self, unit: fn([u8; 2]) -> u16) -> io::Result<Option<Unit>> {
+    fn unit(&mut self, unit: ByteOrder) -> io::Result<Option<Unit>> {
         if self.ahead.is_some() {
             return Ok(self.ahead.take());
         }
-        let Some(one) = self.input.next().transpose()? else { return Ok(None) };
-        Ok(Some(self.input.next().transpose()?.map_or(Unit::Half, |other| Unit::Whole(unit([one, other])))))
+        let Some(one) = self.raw_byte()? else { return Ok(None) };
+        Ok(Some(self.raw_byte()?.map_or(Unit::Half, |other| Unit::Whole(unit([one, other])))))
     }
+}
+
+/// The byte order that the first bytes of a text show, if it is UTF-16.
+fn byte_order(first: &[u8]) -> Option<ByteOrder> {
+    match first {
+        // Without a byte-order mark: our files begin with an ASCII character, which takes a zero byte in UTF-16.
+        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => Some(u16::from_le_bytes),
+        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => Some(u16::from_be_bytes),
+        _ => None,
+    }
+}
+
+/// As [`BufRead::fill_buf`], but it reads again after a signal.
+fn fill<R: Read>(input: &mut BufReader<R>) -> io::Result<&[u8]> {
+    while let Err(error) = input.fill_buf() {
+        if error.kind() != io::ErrorKind::Interrupted {
+            return Err(error);
+        }
+    }
+    Ok(input.buffer())
 }

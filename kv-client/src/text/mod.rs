@@ -4,6 +4,7 @@
 //! old tools end them with CR alone. All of these decode to the same text. Other encodings can't be recognized from
 //! their bytes: such a file is refused, with the line and the byte.
 
+mod binary;
 mod decoder;
 mod duration;
 mod size;

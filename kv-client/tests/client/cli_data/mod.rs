@@ -7,6 +7,7 @@ mod blobs;
 mod files;
 mod keys;
 mod operating;
+mod published_lines;
 mod running;
 mod topics;
 

@@ -9,7 +9,7 @@ use nix::sys::signal::Signal;
 use crate::cli_data::{Cluster, json, until, words};
 
 /// A cluster with the topic `t`.
-fn with_topic(options: &str) -> Cluster {
+pub(super) fn with_topic(options: &str) -> Cluster {
     let cluster = Cluster::of(async {
         let nodes =
             TestCluster::start_with(1, None, |config| (config.shards, config.settings.raise_ticks) = (3, 4)).await?;
@@ -83,7 +83,7 @@ fn a_mistake_gets_its_cause_and_stores_nothing() {
     for (bytes, cause) in [(101, "lower limits"), (VALUE_BYTES_MAX, "1 MiB"), (VALUE_BYTES_MAX + 1, "longer")] {
         cluster.run(&words("publish t -"), &vec![b'x'; bytes]).fails(2, cause);
     }
-    cluster.run(&words("publish t"), b"\xff\xfea\0\n\0").fails(2, "UTF-16");
+    cluster.run(&words("publish t"), b"\xff\xfe\0\0a\0\0\0").fails(2, "UTF-16");
     assert_eq!([cluster.ok("topic list"), cluster.ok("publish t v")], ["t\n", "0\t0\n"]);
 }
 

@@ -5,8 +5,7 @@
 
 use std::{
     ffi::OsString,
-    fs::File,
-    io::{BufRead, BufReader, IsTerminal, Read},
+    io::{IsTerminal, Read},
     path::{Path, PathBuf},
     thread,
 };
@@ -15,6 +14,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome, VALUE_BYTES_MAX,
+    text::Decoder,
     topics::{BATCH_MAX, Published, Topic},
 };
 use serde_json::json;
@@ -28,13 +28,15 @@ use crate::{
 
 /// A batch is one line, and the whole lines behind it in a buffer of this size. So no line waits for later input.
 const BUFFER_BYTES: usize = 512 * 1024;
+/// Files that were joined have one at the beginning of a later line too.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Publishes messages.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Publish {
     /// The topic
     topic: String,
-    /// The message, or - for all of standard input. Without it, each line of standard input is one
+    /// The message, or - for all of standard input. Without it, each line of standard input is one; a text may be UTF-16, and end its lines with LF, CR LF or CR
     value: Option<OsString>,
     /// Take the message from this file
     #[arg(long, conflicts_with = "value")]
@@ -129,37 +131,78 @@ impl Lines {
     }
 }
 
-/// Sends the lines from the `first` on. Only a read from the file can fail, and no line is kept back over one.
-fn read_batches(file: File, first: u64, batches: &mpsc::Sender<Result<Vec<Bytes>, String>>) -> Result<(), String> {
-    let (mut input, mut batch) = (BufReader::with_capacity(BUFFER_BYTES, file), Vec::new());
+/// Sends the lines from the `first` on. No line is kept back over a read from the file, or over a failure.
+fn read_batches(file: impl Read, first: u64, batches: &mpsc::Sender<Result<Vec<Bytes>, String>>) -> Result<(), String> {
+    let unreadable = |error| format!("standard input: {error}");
+    let mut input = Decoder::text_or_binary(file, BUFFER_BYTES).map_err(unreadable)?;
     for skipped in 0..first - 1 {
-        if input.skip_until(b'\n').map_err(|error| format!("standard input: {error}"))? == 0 {
+        if !skip_line(&mut input).map_err(unreadable)? {
             return Err(format!("--from-line is {first}, and the input ends with line {skipped}"));
         }
     }
-    for number in first..u64::MAX {
-        let line = read_line(&mut input, number == 1).map_err(|why| format!("line {number}: {why}"))?;
-        let Some(line) = line else { break };
+
+    let mut batch = Vec::new();
+    let send = |batch: &mut Vec<Bytes>| {
+        if !batch.is_empty() {
+            let _or_the_command_is_ending = batches.blocking_send(Ok(std::mem::take(batch)));
+        }
+    };
+    for number in (first..u64::MAX).take_while(|_| !batches.is_closed()) {
+        let line = read_line(&mut input, number == 1, || send(&mut batch)).inspect_err(|_| send(&mut batch));
+        let Some(line) = line.map_err(|why| format!("line {number}: {why}"))? else { break };
+
         batch.push(line);
-        let is_whole = batch.len() == BATCH_MAX || !input.buffer().contains(&b'\n');
-        if is_whole && batches.blocking_send(Ok(std::mem::take(&mut batch))).is_err() {
-            break;
+        if batch.len() == BATCH_MAX {
+            send(&mut batch);
         }
     }
+
+    send(&mut batch);
     Ok(())
 }
 
-/// The next line without its LF or CR LF, and the first one without a byte-order mark.
-fn read_line(input: &mut impl BufRead, is_first: bool) -> Result<Option<Bytes>, String> {
+/// Passes a line of any length. Returns whether there was one.
+fn skip_line(input: &mut Decoder<impl Read>) -> std::io::Result<bool> {
+    let mut has_bytes = false;
+    loop {
+        match input.next_byte()? {
+            None => return Ok(has_bytes),
+            Some(b'\n') => return Ok(true),
+            Some(_) => has_bytes = true,
+        }
+    }
+}
+
+/// The next line without its end, and a line of text without byte-order marks before it.
+fn read_line(
+    input: &mut Decoder<impl Read>,
+    is_first: bool,
+    mut before_waiting: impl FnMut(),
+) -> Result<Option<Bytes>, String> {
     let mut line = Vec::new();
-    input.take(VALUE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut line).map_err(|error| error.to_string())?;
-    let line = match &line[..] {
-        [] => return Ok(None),
-        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] if is_first => return Err("this is UTF-16; save it as UTF-8".to_owned()),
-        long if long.len() > VALUE_BYTES_MAX => return Err("a message has at most 1 MiB".to_owned()),
-        [0xef, 0xbb, 0xbf, rest @ ..] if is_first => rest,
-        line => line,
+    let has_end = loop {
+        if input.may_wait() {
+            before_waiting();
+        }
+        match input.next_byte().map_err(|error| error.to_string())? {
+            None => break false,
+            Some(b'\n') => break true,
+            Some(_) if line.len() == VALUE_BYTES_MAX => return Err("a message has at most 1 MiB".to_owned()),
+            Some(byte) => line.push(byte),
+        }
     };
-    let ([text @ .., b'\r', b'\n'] | [text @ .., b'\n'] | text) = line;
-    Ok(Some(Bytes::copy_from_slice(text)))
+
+    // UTF-32 begins with the mark of UTF-16, and then reads as text with zeros.
+    if input.is_utf16() && (line.contains(&0) || str::from_utf8(&line).is_err()) {
+        return Err("the input begins as UTF-16, and this line is no such text; save it as UTF-8".to_owned());
+    }
+
+    // The decoder leaves the CR LF of a binary line as it is.
+    let mut message = line.strip_suffix(b"\r").filter(|_| has_end).unwrap_or(&line);
+    while (is_first || !input.is_binary())
+        && let Some(rest) = message.strip_prefix(BYTE_ORDER_MARK)
+    {
+        message = rest;
+    }
+    Ok((has_end || !message.is_empty()).then(|| Bytes::copy_from_slice(message)))
 }

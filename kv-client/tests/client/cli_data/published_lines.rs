@@ -1,0 +1,77 @@
+//! The lines of `publish`, however they were saved.
+
+use std::io::Write;
+
+use super::{Cluster, json, topics::with_topic, words};
+
+fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(bytes).collect()
+}
+
+/// Publishes an input, and returns its messages with a LF behind each.
+#[track_caller]
+fn published(cluster: &Cluster, options: &str, input: &[u8]) -> Vec<u8> {
+    let count = cluster.run(&words(format!("publish t {options}").trim_end()), input).ok();
+    let messages = cluster.kv("consume t --group g --batch 128 --wait 0").bytes;
+    assert_eq!(messages.iter().filter(|byte| **byte == b'\n').count().to_string(), count.trim());
+    messages
+}
+
+#[test]
+fn all_ways_to_save_a_text_give_the_same_messages() {
+    let cluster = with_topic("--queue --group g");
+
+    // The unit of U+010A holds the byte of a LF.
+    let text = "one \u{10a}\n\nZürich 🏔\n";
+    let joined = "\u{feff}one \u{10a}\r\n\r\n\u{feff}Zürich 🏔\r\n\u{feff}";
+    for saved in [&text.replace('\n', "\r"), joined, text.trim_end()] {
+        for input in [saved.into(), utf16(saved, u16::to_le_bytes), utf16(saved, u16::to_be_bytes)] {
+            assert_eq!(published(&cluster, "", &input), text.as_bytes(), "{input:?}");
+        }
+    }
+
+    let with_heading = utf16("\u{feff}job\r\na\r\nb\r\n", u16::to_le_bytes);
+    assert_eq!(published(&cluster, "--from-line 2", &with_heading), b"a\nb\n");
+    assert_eq!(published(&cluster, "", b"Z\x9frich\rb\r"), b"Z\x9frich\nb\n");
+}
+
+#[test]
+fn binary_lines_keep_their_bytes() {
+    let cluster = with_topic("--queue --group g");
+    for input in [
+        &b"a\0b\nc\0d\n"[..],
+        b"\0\x01\0\n",
+        b"a\0\0\0\n\0\n",
+        b"\r\x01\x02\n",
+        b"\xff\rb\n",
+        b"text\n\0\na\rb\n\xef\xbb\xbfc\n",
+    ] {
+        assert_eq!(published(&cluster, "", input), input);
+    }
+    assert_eq!(published(&cluster, "", b"\0\0\r\r\n"), b"\0\0\r\n");
+}
+
+#[test]
+fn the_lines_before_a_broken_one_are_published() {
+    let cluster = with_topic("--queue --group g");
+    let input = [&b"\xff\xfea\0\n\0\x00\xd8"[..], &utf16("\nand more lines\n", u16::to_le_bytes)].concat();
+
+    cluster.run(&words("publish t"), &input).fails(2, "--from-line 2 ");
+    assert_eq!(cluster.ok("consume t --group g --wait 0"), "a\n");
+}
+
+#[test]
+fn no_line_waits_for_later_input() {
+    let cluster = with_topic("");
+    let subscriber = cluster.spawn("subscribe t -o json", None);
+    assert_eq!(json(&subscriber.line())["event"], "started");
+
+    let wide = |text| utf16(text, u16::to_le_bytes);
+    for parts in [["a\n", "b\n"].map(Vec::from), ["a\r", "\nb\r\n"].map(Vec::from), ["a\r\n", "b\r\nc"].map(wide)] {
+        let mut publisher = cluster.spawn("publish t", None);
+        for (part, value) in parts.iter().zip(["a", "b"]) {
+            publisher.child.stdin.as_mut().unwrap().write_all(part).unwrap();
+            assert_eq!(json(&subscriber.line())["value"], value);
+        }
+    }
+}
