@@ -7,6 +7,7 @@
 mod binary;
 mod decoder;
 mod duration;
+pub mod pasted;
 mod size;
 
 use std::path::Path;

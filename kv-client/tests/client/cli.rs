@@ -19,7 +19,7 @@ fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> Output {
 }
 
 /// Runs `kv` with only these variables.
-fn run(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> Output {
+pub(crate) fn run(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
         .env_clear()
         .envs(variables.iter().copied())

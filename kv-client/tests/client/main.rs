@@ -8,6 +8,8 @@ mod calls;
 mod cli;
 #[cfg(feature = "cli")]
 mod cli_data;
+#[cfg(feature = "cli")]
+mod cli_variables;
 mod data_failures;
 mod dependencies;
 mod fake;

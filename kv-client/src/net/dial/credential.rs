@@ -11,6 +11,7 @@ use super::settings::Settings;
 use crate::{
     model::error::{Error, ErrorKind, Result},
     net::transport::host_of,
+    text::pasted,
 };
 
 /// The variable with the token of a client that has TLS and is given no token.
@@ -26,7 +27,8 @@ pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
         (None, Some(_)) => std::env::var_os(TOKEN_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
         (None, None) => String::new(),
     };
-    let (token, mut metadata) = (token.trim_start_matches('\u{feff}').trim(), MetadataMap::new());
+    let token = pasted::bare(&token);
+    let mut metadata = MetadataMap::new();
     if token.is_empty() {
         return Ok(metadata);
     }

@@ -1,6 +1,7 @@
 //! Options that several commands take, and the parsers of their values.
 
 pub(crate) mod typed;
+mod variables;
 
 use std::time::Duration;
 
@@ -18,6 +19,7 @@ pub(crate) struct Common {
         global = true,
         env = "KV_ENDPOINTS",
         hide_env_values = true,
+        value_parser = variables::endpoints,
         default_value = "127.0.0.1:7101",
         value_name = "LIST"
     )]
@@ -29,13 +31,13 @@ pub(crate) struct Common {
     #[arg(skip)]
     pub(crate) cluster: Option<ClientBuilder>,
     /// Output format; by default a table on a terminal, and raw in a pipe
-    #[arg(short, long, global = true, env = "KV_OUTPUT", value_name = "FORMAT")]
+    #[arg(short, long, global = true, env = "KV_OUTPUT", value_name = "FORMAT", value_parser = variables::FormatParser)]
     pub(crate) output: Option<Format>,
     /// Time for each operation, retries included
-    #[arg(long, global = true, env = "KV_TIMEOUT", default_value = "5s", value_parser = typed::duration)]
+    #[arg(long, global = true, env = "KV_TIMEOUT", default_value = "5s", value_parser = variables::duration)]
     pub(crate) timeout: Duration,
     /// Time to connect to one node
-    #[arg(long, global = true, env = "KV_CONNECT_TIMEOUT", default_value = "2s", value_parser = typed::duration)]
+    #[arg(long, global = true, env = "KV_CONNECT_TIMEOUT", default_value = "2s", value_parser = variables::duration)]
     pub(crate) connect_timeout: Duration,
 }
 

@@ -37,7 +37,8 @@ pub(crate) enum Named {
 
 impl Named {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
-        if text.contains(':') { Ok(Self::Peer(text.trim().to_owned())) } else { typed::node(text).map(Self::Id) }
+        let text = kv_client::text::pasted::text(text);
+        if text.contains(':') { Ok(Self::Peer(text)) } else { typed::node(&text).map(Self::Id) }
     }
 
     pub(super) fn parse_list(text: &str) -> Result<Vec<Self>, String> {

@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use kv_client::text::{self, shown_path};
+use kv_client::text::{self, pasted, shown_path};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tempfile::NamedTempFile;
 
@@ -57,7 +57,8 @@ pub(super) struct Context {
 pub(super) fn path() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let settings = || variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-    variable("KV_CONTEXTS").or_else(|| Some(settings()?.join("kv/contexts.toml")))
+    let named = variable("KV_CONTEXTS").filter(|path| !pasted::bare(&path.to_string_lossy()).is_empty());
+    named.map(pasted::path).or_else(|| Some(settings()?.join("kv/contexts.toml")))
 }
 
 impl Contexts {

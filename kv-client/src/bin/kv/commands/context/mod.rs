@@ -12,7 +12,7 @@ use std::io::{self, BufRead, IsTerminal, Read};
 use clap::{ArgMatches, Subcommand, parser::ValueSource};
 use kv_client::{
     Client, ClientBuilder, TOKEN_VARIABLE,
-    text::{self, shown_path},
+    text::{self, pasted, shown_path},
 };
 use percent_encoding::percent_decode_str;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
@@ -141,7 +141,7 @@ fn has_parameter(address: &str, name: &str) -> bool {
 /// Settles the cluster and the token of a command. An option counts before a variable, and a variable before the current
 /// context. Afterwards `common.endpoints` has no token, and may be shown.
 pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
-    common.context.take_if(|name| name.is_empty());
+    common.context.take_if(|name| pasted::bare(name).is_empty());
     let (endpoints, named) =
         (matches.value_source("endpoints"), common.context.as_ref().and(matches.value_source("context")));
     if endpoints == Some(ValueSource::CommandLine) {
@@ -153,6 +153,8 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
     let (name, mut token) = (common.context.take(), None);
     if named > endpoints || endpoints == Some(ValueSource::DefaultValue) {
         let mut all = Contexts::read()?;
+        let name =
+            name.map(|name| if all.contexts.contains_key(&name) { name } else { pasted::bare(&name).to_owned() });
         common.context = name.or(all.current.take());
         if let Some(name) = &common.context {
             Context { endpoints: common.endpoints, token } = all.take(name)?;
@@ -161,7 +163,7 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
     }
     let builder = Client::builder().url(&common.endpoints)?;
     let variable = std::env::var_os(TOKEN_VARIABLE).map(|token| token.to_string_lossy().into_owned());
-    let is_blank = |token: &str| token.trim_start_matches('\u{feff}').trim().is_empty();
+    let is_blank = |token: &str| pasted::bare(token).is_empty();
     common.cluster = Some(match (token, variable) {
         (Some(saved), given) if given.is_none() || named == Some(ValueSource::CommandLine) => builder.token(saved),
         // The command would run as the user of the context or of the certificate, who often has more rights.

@@ -1,0 +1,42 @@
+//! The parsers of options that have a variable. They accept the [pasted] forms that the server's variables accept.
+
+use std::{convert::Infallible, ffi::OsStr, time::Duration};
+
+use clap::{
+    Arg, Command, ValueEnum,
+    builder::{EnumValueParser, PossibleValue, TypedValueParser},
+};
+use kv_client::text::pasted;
+
+use super::typed;
+use crate::output::Format;
+
+/// Reads a format. Unlike a function, it also gives the formats to `--help` and to completions.
+#[derive(Clone)]
+pub(super) struct FormatParser;
+
+impl TypedValueParser for FormatParser {
+    type Value = Format;
+
+    fn parse_ref(&self, command: &Command, option: Option<&Arg>, value: &OsStr) -> Result<Format, clap::Error> {
+        let word = pasted::word(&value.to_string_lossy());
+        Format::from_str(&word, false).or_else(|_| EnumValueParser::new().parse_ref(command, option, value))
+    }
+
+    fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
+        Some(Box::new(Format::value_variants().iter().filter_map(Format::to_possible_value)))
+    }
+}
+
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
+    typed::duration(&pasted::text(text))
+}
+
+/// Cleans an address. The names of files in its query keep their spaces and dashes.
+#[allow(clippy::unnecessary_wraps, reason = "clap takes a parser that returns a result")]
+pub(super) fn endpoints(text: &str) -> Result<String, Infallible> {
+    Ok(match pasted::bare(text).split_once('?') {
+        Some((list, query)) => format!("{}?{query}", pasted::text(list)),
+        None => pasted::text(text),
+    })
+}
