@@ -317,6 +317,16 @@ impl types::Entry {
     }
 }
 
+impl KeyEntry {
+    /// Decodes the value, such as one of a scan or a watch.
+    ///
+    /// # Errors
+    /// As [`Entry::json`](types::Entry::json), with the key.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        decode(Some(&self.key), &self.value)
+    }
+}
+
 impl Txn {
     /// Reads a key and decodes its value.
     ///

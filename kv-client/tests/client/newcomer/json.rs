@@ -70,3 +70,15 @@ async fn an_error_names_the_key_and_nothing_is_written() -> kv_client::Result<()
     assert_eq!(client.get("nan").await?, None);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_scanned_entry_decodes_like_the_entry_of_a_get() -> kv_client::Result<()> {
+    let client = MemoryKv::new().client();
+    client.json().put("c/1", &cart(1)).await?;
+    client.put("c/2", "no JSON").await?;
+
+    let entries = client.scan_prefix("c/").await?;
+    assert_eq!(entries[0].json::<Cart>()?, cart(1));
+    assert_eq!(entries[1].json::<Cart>().unwrap_err().key(), Some(&b"c/2"[..]));
+    Ok(())
+}
