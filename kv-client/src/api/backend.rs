@@ -12,7 +12,7 @@ use kv_core::{error::Error as CoreError, shard_map::ShardMap, topic::Wait, watch
 use kv_proto::{limits, v1};
 use tokio::{sync::OnceCell, time::Instant};
 
-use super::near_cache::{self, NearCache};
+use super::near_cache::{self, NearCaches};
 use crate::{
     model::{
         error::{Error, ErrorKind, Result},
@@ -37,7 +37,7 @@ pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) dial: dial::settings::Settings,
-    pub(crate) near_cache: Option<near_cache::Settings>,
+    pub(crate) near_caches: Vec<near_cache::Settings>,
     // The defaults of operations that set none.
     pub(crate) deadline: Duration,
     pub(crate) consistency: Consistency,
@@ -48,7 +48,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             dial: dial::settings::Settings::default(),
-            near_cache: None,
+            near_caches: Vec::new(),
             deadline: DEADLINE_DEFAULT,
             consistency: Consistency::default(),
             durability: None,
@@ -83,7 +83,7 @@ pub trait Relay: Debug + Send + Sync {
 pub(super) struct Connected {
     pub(super) cluster: Arc<Cluster>,
     watches: Arc<Connections>,
-    near_cache: Option<Arc<NearCache>>,
+    near_caches: NearCaches,
 }
 
 impl Connected {
@@ -93,8 +93,8 @@ impl Connected {
     /// Those of [`Cluster::connect`].
     pub(super) async fn find(settings: &Settings, deadline: Instant) -> Result<Self> {
         let cluster = Arc::new(Cluster::connect(&settings.dial, deadline).await?);
-        let near_cache = settings.near_cache.as_ref().map(|near| Arc::new(NearCache::new(near, cluster.clone())));
-        Ok(Self { cluster, watches: Arc::default(), near_cache })
+        let near_caches = NearCaches::new(&settings.near_caches, &cluster);
+        Ok(Self { cluster, watches: Arc::default(), near_caches })
     }
 }
 
@@ -102,7 +102,7 @@ impl Connected {
 impl Drop for Connected {
     fn drop(&mut self) {
         self.cluster.close();
-        self.near_cache.iter().for_each(|near_cache| near_cache.close());
+        self.near_caches.close();
     }
 }
 
@@ -173,10 +173,10 @@ impl Backend {
         Instant::now() + deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
     }
 
-    /// The near-cache, if the client has one and has found its cluster.
-    pub(super) fn near_cache(&self) -> Option<&NearCache> {
+    /// The near-caches, if the client has found its cluster.
+    pub(super) fn near_caches(&self) -> Option<&NearCaches> {
         let Store::Cluster(cell) = &self.shared.store else { return None };
-        cell.get()?.near_cache.as_deref()
+        Some(&cell.get()?.near_caches)
     }
 
     pub(super) async fn run(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
@@ -184,10 +184,7 @@ impl Backend {
             Store::Cluster(cell) => {
                 let deadline = self.end_of_call(deadline);
                 let connected = self.connected(cell, deadline).await?;
-                match &connected.near_cache {
-                    Some(near_cache) => near_cache.run(&operation, &self.claims, deadline).await,
-                    None => connected.cluster.run(&operation, &self.claims, deadline).await,
-                }
+                connected.near_caches.run(&connected.cluster, &operation, &self.claims, deadline).await
             }
             Store::Local(store) => match operation {
                 Operation::AwaitMessages(wait) => store.await_messages(*wait).await,

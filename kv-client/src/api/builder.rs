@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kv_core::{range::KeyRange, types::ClusterId, users::is_name};
+use kv_core::{types::ClusterId, users::is_name};
 use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout_at};
 
@@ -169,8 +169,11 @@ impl ClientBuilder {
         self
     }
 
-    /// Answers bounded gets of the keys under a prefix from a cache in the client, of at most so many bytes. A client has one
-    /// such cache, which its clones share; a second call replaces the first.
+    /// Answers bounded gets of the keys under a prefix from a cache in the client, of at most so many bytes. The clones of
+    /// a client share it.
+    ///
+    /// Each call adds a cache with its own size. A key under several of the prefixes uses the cache of the longest. A second
+    /// call with the same prefix changes the size of that cache.
     ///
     /// The promise of [`Consistency::Bounded`] stays the same. The cache follows the changes of the keys, and answers only while
     /// it can prove that an entry is within the bound. Otherwise the get goes to the cluster. Absent keys are cached too.
@@ -193,7 +196,9 @@ impl ClientBuilder {
     /// # }
     /// ```
     pub fn near_cache(mut self, prefix: impl AsRef<[u8]>, bytes_max: usize) -> Self {
-        self.settings.near_cache = Some(near_cache::Settings { range: KeyRange::prefix(prefix.as_ref()), bytes_max });
+        let prefix = prefix.as_ref().to_vec();
+        self.settings.near_caches.retain(|cache| cache.prefix != prefix);
+        self.settings.near_caches.push(near_cache::Settings { prefix, bytes_max });
         self
     }
 
@@ -271,7 +276,7 @@ impl ClientBuilder {
                 self.settings.dial.endpoints.len()
             )));
         }
-        self.settings.near_cache.iter().try_for_each(near_cache::Settings::check)?;
+        self.settings.near_caches.iter().try_for_each(near_cache::Settings::check)?;
         self.settings.dial.endpoints.iter().try_for_each(|endpoint| check(endpoint))
     }
 }

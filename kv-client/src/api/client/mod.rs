@@ -12,7 +12,7 @@ use kv_core::types::ClusterId;
 
 use super::{
     backend::Backend,
-    near_cache::{NearCache, NearCacheStatistics},
+    near_cache::{NearCacheStatistics, NearCaches},
     operations::{
         expiry::{GetTtl, Increment, Renew},
         get::{Get, GetMany},
@@ -288,9 +288,9 @@ impl Client {
         Ok(self.backend.cluster(self.backend.end_of_call(None)).await?.routing.cluster())
     }
 
-    /// The counts and the size of the [near-cache](crate::ClientBuilder::near_cache). All are 0 for a client without one.
+    /// The counts and the size of the [near-caches](crate::ClientBuilder::near_cache), added up. All are 0 for a client without one.
     #[must_use]
     pub fn near_cache_statistics(&self) -> NearCacheStatistics {
-        self.backend.near_cache().map(NearCache::statistics).unwrap_or_default()
+        self.backend.near_caches().map(NearCaches::statistics).unwrap_or_default()
     }
 }

@@ -9,6 +9,7 @@
 //! has been without any connection.
 
 mod clock;
+mod set;
 mod state;
 
 use std::{
@@ -30,6 +31,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+pub(crate) use self::set::NearCaches;
 pub use self::state::NearCacheStatistics;
 use self::{
     clock::Clock,
@@ -51,7 +53,7 @@ const BOUND_MIN: Duration = Duration::from_millis(100);
 /// The settings of a near-cache.
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
-    pub(crate) range: KeyRange,
+    pub(crate) prefix: Vec<u8>,
     pub(crate) bytes_max: usize,
 }
 
@@ -59,7 +61,7 @@ impl Settings {
     /// # Errors
     /// `Invalid` if the prefix is too long, or no entry would fit.
     pub(crate) fn check(&self) -> Result<()> {
-        self.range.check()?;
+        KeyRange::prefix(&self.prefix).check()?;
         if self.bytes_max <= ENTRY_BYTES {
             let message = format!(
                 "a near-cache of {} bytes holds nothing; give it {ENTRY_BYTES} bytes for each entry, and room for keys and values",
@@ -71,8 +73,8 @@ impl Settings {
     }
 }
 
-/// The near-cache of a client.
-pub(crate) struct NearCache {
+/// The near-cache of one prefix.
+struct NearCache {
     cluster: Arc<Cluster>,
     range: KeyRange,
     guarded: Mutex<Guarded>,
@@ -88,35 +90,30 @@ struct Guarded {
 }
 
 impl NearCache {
-    pub(crate) fn new(settings: &Settings, cluster: Arc<Cluster>) -> Self {
-        let arcs = settings.range.arcs(cluster.routing.router().map().unwrap_or(&ShardMap::default()));
+    fn new(settings: &Settings, cluster: Arc<Cluster>) -> Self {
+        let range = KeyRange::prefix(&settings.prefix);
+        let arcs = range.arcs(cluster.routing.router().map().unwrap_or(&ShardMap::default()));
         let state = State::new(&arcs, settings.bytes_max);
         let guarded = Mutex::new(Guarded { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
-        Self { cluster, range: settings.range.clone(), guarded }
+        Self { cluster, range, guarded }
     }
 
-    pub(crate) fn statistics(&self) -> NearCacheStatistics {
+    fn statistics(&self) -> NearCacheStatistics {
         self.lock().state.statistics()
     }
 
     /// Stops the tasks.
-    pub(crate) fn close(&self) {
+    fn close(&self) {
         self.lock().tasks.abort_all();
     }
 
-    /// Runs an operation: from memory if it can, and otherwise at the cluster.
-    pub(crate) async fn run(
-        self: &Arc<Self>,
-        operation: &Operation,
-        claims: &[Arc<Claim>],
-        deadline: Instant,
-    ) -> Result<Answer> {
+    /// Runs the get of a key under the prefix: from memory if it can, and otherwise at the cluster.
+    async fn get(self: &Arc<Self>, operation: &Operation, claims: &[Arc<Claim>], deadline: Instant) -> Result<Answer> {
         let cached = match operation {
             Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
                 if *bound >= BOUND_MIN =>
             {
-                Some((key, *bound))
-                    .filter(|_| self.range.contains(key.as_bytes()) && !Partition::is_group(key.as_bytes()))
+                Some((key, *bound)).filter(|_| !Partition::is_group(key.as_bytes()))
             }
             _ => None,
         };
@@ -127,18 +124,16 @@ impl NearCache {
                 return Ok(Answer::Read(read));
             }
         }
+
         let gaps = self.cluster.routing.gaps();
         let answer = self.cluster.run(operation, claims, deadline).await;
-        match (operation, cached, &answer) {
-            (_, Some((key, _)), Ok(Answer::Read(read))) => {
-                let mut guarded = self.current();
-                if guarded.gaps == gaps {
-                    guarded.state.fill(key.as_bytes(), read);
-                }
+        if let Some((key, _)) = cached
+            && let Ok(Answer::Read(read)) = &answer
+        {
+            let mut guarded = self.current();
+            if guarded.gaps == gaps {
+                guarded.state.fill(key.as_bytes(), read);
             }
-            (Operation::Write(write), ..) => self.wrote(&write.key),
-            (Operation::Transact(transaction), ..) => transaction.written_keys().for_each(|key| self.wrote(key)),
-            _ => {}
         }
         answer
     }

@@ -79,6 +79,24 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
 }
 
 #[tokio::test]
+async fn each_prefix_has_a_cache_of_its_own_size() {
+    let (cluster, writer) = cluster().await;
+    let room_for_one = 300;
+    let builder = cached(&cluster).near_cache("flags/", 1 << 20).near_cache("near/few/", room_for_one);
+    let client = builder.connect().await.unwrap();
+    writer.put("flags/a", "1").await.unwrap();
+
+    hit(&client, "flags/a", Some("1")).await;
+    for key in ["near/a", "near/few/a", "near/few/b"] {
+        hit(&client, key, None).await;
+    }
+    assert_eq!(client.near_cache_statistics().entries, 3, "the longest prefix has room for only one of its keys");
+
+    client.transact(Transaction::new().delete("flags/a").delete("near/a").delete("near/few/b")).await.unwrap();
+    assert_eq!(client.near_cache_statistics().entries, 0);
+}
+
+#[tokio::test]
 async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_an_expiry() {
     let (cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();

@@ -61,6 +61,21 @@ pub struct NearCacheStatistics {
     pub failures: u64,
 }
 
+impl NearCacheStatistics {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            hits: self.hits + other.hits,
+            misses: self.misses + other.misses,
+            entries: self.entries + other.entries,
+            bytes: self.bytes + other.bytes,
+            evictions: self.evictions + other.evictions,
+            invalidations: self.invalidations + other.invalidations,
+            resets: self.resets + other.resets,
+            failures: self.failures + other.failures,
+        }
+    }
+}
+
 /// The entries, and the knowledge of their age.
 pub(super) struct State {
     entries: LruCache<Bytes, Cached>,
