@@ -88,7 +88,8 @@ impl LeftCluster {
         let map = directories.iter().filter_map(|(_, left)| left.map.as_ref()).max_by_key(|map| map.version);
         let is_removed = |node: NodeId| map.is_some_and(|map| map.members.standing(node) == Standing::Removed);
         if let Some((path, removed)) = directories.iter().find(|(_, left)| is_removed(left.node)) {
-            let (path, node) = (shown_path(path), removed.node);
+            let path = shown_path(path);
+            let node = removed.node;
             let message = format!(
                 "{path} is of node {node}, which the cluster had removed; leave it out, or move it out of its host"
             );

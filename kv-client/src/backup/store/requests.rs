@@ -143,7 +143,8 @@ impl Store {
     }
 
     pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> Asked<()> {
-        let (object, bytes) = (path(folder, name), bytes.into());
+        let object = path(folder, name);
+        let bytes = bytes.into();
         self.in_directory("write to", move |directory| directory.make_folder(folder)).await?;
 
         let put = || self.objects().put(&object, bytes.clone().into());

@@ -43,7 +43,8 @@ impl Pem {
     /// # Errors
     /// If it can't be read, or is too long.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let (name, mut bytes) = (shown_path(path), Vec::new());
+        let name = shown_path(path);
+        let mut bytes = Vec::new();
         // The second form is the first in Base64, as stores of secrets have it.
         if name.contains("-----BEGIN") || name.contains("LS0tLS1CRUdJT") {
             return Err("a certificate or a key is given as text; give the name of its file".to_owned());

@@ -58,7 +58,8 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 
 /// Prints what runs, and where.
 fn introduce(host: &Host, config: &Config) {
-    let (first, data) = (host.first(), shown_path(&config.data));
+    let first = host.first();
+    let data = shown_path(&config.data);
     let (addresses, join, peers) = (first.addresses(), config.join.join(","), config.peers.join(","));
     print_line(cli::version());
     match first.node() {

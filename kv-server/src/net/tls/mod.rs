@@ -104,7 +104,8 @@ impl NodeTls {
             tracing::warn!(days_left = own.floor(), %file, "the node's certificate expires; renew it");
         }
         for (authority, days) in authorities().filter(|(_, days)| warns && *days < WARNING_DAYS) {
-            let (authority, file) = (&authority.name, shown_path(&self.config.authorities));
+            let authority = &authority.name;
+            let file = shown_path(&self.config.authorities);
             tracing::warn!(
                 days_left = days.floor(), ?authority, %file,
                 "an authority's certificate expires; replace the authority, or drop it if it is no longer used"

@@ -92,7 +92,8 @@ impl S3 {
     /// Troubles the requests that begin like `PUT files/`, after so many of them.
     pub(super) fn trouble(&self, request: &str, after: usize, trouble: Trouble) {
         let mut state = self.state.lock().unwrap();
-        (state.trouble, state.is_troubled) = (Some((request.to_owned(), after, trouble)), false);
+        state.trouble = Some((request.to_owned(), after, trouble));
+        state.is_troubled = false;
     }
 
     /// Whether a request has met the trouble.

@@ -13,7 +13,7 @@ use tempfile::TempPath;
 
 /// The attribute in which Linux keeps the access control list of a file.
 const ACCESS_LIST: &str = "system.posix_acl_access";
-/// Linux allows no longer attribute.
+/// The longest extended attribute that Linux allows.
 const ATTRIBUTE_BYTES_MAX: usize = 64 * 1024;
 
 /// A temporary file that is to take the place of another. Dropping it removes the temporary file.
