@@ -57,6 +57,12 @@ impl Ttl {
         within.map(Self).ok_or_else(|| Error::invalid("a time to live is between 1 millisecond and 100 years"))
     }
 
+    /// The time to live within the bounds that is nearest to these milliseconds.
+    #[must_use]
+    pub fn clamped(millis: u64) -> Self {
+        Self(NonZeroU64::new(millis.min(Self::MILLIS_MAX)).unwrap_or(NonZeroU64::MIN))
+    }
+
     /// Reads a varint of milliseconds; 0 stands for none.
     pub(crate) fn decode(reader: &mut Reader) -> Result<Option<Self>, CodecError> {
         match reader.varint()? {

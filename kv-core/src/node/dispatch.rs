@@ -277,7 +277,17 @@ impl<S: StateStore> Node<S> {
             }
             self.user_sync.check_change(command, &self.replicas)?;
         }
-        self.peers.check_operation(operation, view.map.map())
+        self.peers.check_operation(operation, view.map.map())?;
+
+        // Otherwise the caller would wait for a raise until its deadline.
+        let held = view.level();
+        if held < Level::NEWEST && operation.level() > held.max(Level::TOPICS) && self.levels.is_held(&self.replicas) {
+            let needed = operation.level();
+            return Err(Error::invalid(format!(
+                "this needs level {needed}, and the cluster is held at level {held}; end the hold with `kv upgrade finish`"
+            )));
+        }
+        Ok(())
     }
 
     fn synced(&mut self, report: &LogReport, outputs: &mut Vec<Output>) {

@@ -71,7 +71,7 @@ impl Cluster {
     /// Raises the cluster to the newest level.
     pub fn raise(&self) {
         let mut store = self.store.lock();
-        store.map.level = 3;
+        store.map.level = kv_core::level::Level::NEWEST.0;
         store.map.version += 1;
     }
 

@@ -49,6 +49,11 @@ impl Levels {
         self.is_held = is_held;
     }
 
+    /// Whether an operator keeps the cluster at its level, as far as this node knows.
+    pub(crate) fn is_held(&self, replicas: &Replicas) -> bool {
+        self.is_held || replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level)
+    }
+
     /// Tells the shell if connections need a higher level than before, or no longer do.
     #[inline]
     pub(crate) fn require(&mut self, map: &CheckedMap, batcher: &Batcher, outputs: &mut Vec<Output>) {
@@ -64,8 +69,7 @@ impl Levels {
     pub(crate) fn raise_cluster<S>(&mut self, peers: &Peers, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
         let view = NodeView::of(cx);
         let present = view.level();
-        let is_held = self.is_held || replicas.state(META_SHARD).is_some_and(|meta| meta.policy().holds_level);
-        let is_due = !is_held && meta::is_led_here(replicas) && present < view.settings.level;
+        let is_due = !self.is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;
         let begun = self.raising.take().filter(|level| is_due && *level > present);
         let agreed = || peers.agreed_level(view).filter(|level| *level > present);
         let Some(level) = begun.or_else(|| is_due.then(agreed)?) else { return };

@@ -43,7 +43,7 @@ async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_
         assert_eq!(until_layout(&admin, |layout| layout.is_level_held).await.level, 2);
     }
     admin.finish_upgrade().await.unwrap();
-    until_layout(&admin, |layout| layout.level == 3 && !layout.is_level_held).await;
+    until_layout(&admin, |layout| layout.level == new.0 && !layout.is_level_held).await;
     read_all(&client, 0..20).await;
 
     // From level 3 on the meta shard stores the hold.
