@@ -255,16 +255,19 @@ impl Action {
     }
 }
 
-/// Rewords the refusal by which a node of release 0.1.1 answers a correct request that keeps or removes a deadline.
-/// Such a request is encoded so that it looks wrong to that node, which would otherwise ignore the new field.
+/// Rewords the refusal by which an older node answers a correct request for something new. Such a request is encoded so
+/// that it looks wrong to that node, which would otherwise ignore the new field.
 #[must_use]
 pub fn explain_older_refusal(error: Error) -> Error {
-    let is_older =
-        ["a time to live is between", "the key is empty"].iter().any(|text| error.message().starts_with(text));
-    if error.kind() != ErrorKind::Invalid || !is_older {
+    let says = |text| error.kind() == ErrorKind::Invalid && error.message().starts_with(text);
+    let lacks = if says("a time to live is between") || says("the key is empty") {
+        "keep or remove a deadline"
+    } else if says("the command on a topic has no action that this version knows") {
+        "do this with a topic"
+    } else {
         return error;
-    }
-    Error::invalid("a node runs an older version that can't keep or remove a deadline; upgrade all nodes first")
+    };
+    Error::invalid(format!("a node runs an older version that can't {lacks}; upgrade all nodes first"))
         .with_outcome(error.outcome())
 }
 

@@ -1,17 +1,26 @@
-//! The commands on a partition and their results, with their encodings.
+//! The commands on a partition, and their results.
+
+use bytes::Bytes;
 
 use super::{
-    keys::{Name, Partition},
-    records::{Limits, name, put_name, small},
+    extra::Tuning,
+    keys::{Name, Partition, Slot},
+    records::Limits,
 };
 use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
     error::Error,
-    types::{Revision, Ttl, Value},
+    level::Level,
+    types::{Revision, Ttl, VALUE_BYTES_MAX, Value},
 };
 
 /// Most offsets that a command names or hands out; more are refused. It also deletes at most so many old messages.
 pub const OFFSETS_MAX: usize = 128;
+/// Most bytes of a deduplication id; a longer one is refused.
+pub const ID_BYTES_MAX: usize = 128;
+/// Most bytes of the reason of a failure; a longer one is cut.
+pub const REASON_BYTES_MAX: usize = 200;
+/// Most bytes of a delayed message, which must fit into its timer; a longer one is refused.
+pub const DELAYED_BYTES_MAX: usize = VALUE_BYTES_MAX - 64;
 
 /// A command on one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +38,9 @@ pub struct TopicCommand {
 pub enum TopicAction {
     /// Stores all these messages at the next offsets, or none.
     Append(Vec<Value>),
-    /// Hands out messages: first those that are due again, then new ones. It adds the group if that is new.
+    /// The same with a delay, or a deduplication id.
+    Publish(Publishing),
+    /// Hands out messages that are due again, and new ones. It adds the group if that is new.
     Claim {
         /// The group.
         group: Name,
@@ -40,6 +51,8 @@ pub enum TopicAction {
     },
     /// Ends or extends all these deliveries of a group, or none.
     Ack(Name, Vec<Settlement>),
+    /// Ends all these deliveries of a group as failed, or none. Each has its offset, and the token of its claim.
+    Fail(Name, Vec<(u64, u64)>, Failure),
     /// Gives those of these offsets that are dead for a group new attempts, as far as it has room for pending ones.
     RetryDead(Name, Vec<u64>),
     /// Settles those of these offsets that are dead for a group.
@@ -48,10 +61,45 @@ pub enum TopicAction {
     RemoveGroup(Name),
     /// Sets the limits. Stored messages keep their time to live.
     Configure(Limits),
+    /// Sets the backoff and the window of deduplication.
+    Tune(Tuning),
+    /// Lets a group begin again at an earlier offset. From there on it forgets its pending and its dead messages.
+    Rewind(Name, u64),
+    /// Deletes the oldest stored messages below this offset, at most [`OFFSETS_MAX`].
+    Purge(u64),
+    /// Deletes delayed messages and retries.
+    Cancel {
+        /// Retries of messages from this offset on stay.
+        end: u64,
+        /// The places in which they wait.
+        slots: Vec<Slot>,
+    },
     /// Only goes on deleting settled messages, as every command does first.
     Sweep,
     /// Deletes the head, after which every command is refused. The client deletes the other keys.
     Close,
+}
+
+/// A publish with options.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Publishing {
+    /// The messages.
+    pub messages: Vec<Value>,
+    /// They get their offsets only after this time.
+    pub delay: Option<Ttl>,
+    /// Within the topic's window, a further publish with this id stores nothing.
+    pub id: Option<Bytes>,
+}
+
+/// The failure of an attempt.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Failure {
+    /// The time before the next attempt. Without it, the topic's backoff applies.
+    pub pause: Option<Ttl>,
+    /// Whether the message is dead at once, whatever attempts it has left.
+    pub is_final: bool,
+    /// The group keeps this text if the message dies.
+    pub reason: Bytes,
 }
 
 /// A consumer's word on one delivery.
@@ -83,15 +131,28 @@ pub enum Verdict {
 pub enum TopicResult {
     /// The offset of the first message.
     Appended(u64),
+    /// Of a publish with options.
+    Published(Publication),
     /// The deliveries, perhaps none.
     Claimed(Box<Claimed>),
     /// Of all other actions.
     Done {
-        /// The number of deliveries, dead messages or groups that it has changed.
+        /// The number of deliveries, messages or groups that it has changed.
         count: u32,
         /// Whether the queue has more settled messages to delete. Any further command goes on with that.
         needs_sweep: bool,
     },
+}
+
+/// The result of a publish with options.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Publication {
+    /// The offset of the first message. A delayed one will get this offset, or a higher one.
+    pub offset: u64,
+    /// Whether the messages wait in timers.
+    pub is_delayed: bool,
+    /// Whether an earlier publish had the same id. This is its result then, and nothing new is stored.
+    pub is_duplicate: bool,
 }
 
 /// The deliveries of one claim.
@@ -114,10 +175,21 @@ impl TopicAction {
         match self {
             Self::Claim { group, .. }
             | Self::Ack(group, _)
+            | Self::Fail(group, ..)
             | Self::RetryDead(group, _)
             | Self::DiscardDead(group, _)
+            | Self::Rewind(group, _)
             | Self::RemoveGroup(group) => Some(group),
-            Self::Append(_) | Self::Configure(_) | Self::Sweep | Self::Close => None,
+            _ => None,
+        }
+    }
+
+    /// The messages that it brings, if it publishes.
+    #[must_use]
+    pub fn messages(&self) -> Option<&[Value]> {
+        match self {
+            Self::Append(messages) | Self::Publish(Publishing { messages, .. }) => Some(messages),
+            _ => None,
         }
     }
 
@@ -125,18 +197,40 @@ impl TopicAction {
     #[must_use]
     pub fn count(&self) -> usize {
         match self {
-            Self::Append(messages) => messages.len(),
+            Self::Append(messages) | Self::Publish(Publishing { messages, .. }) => messages.len(),
             Self::Claim { count, .. } => *count as usize,
             Self::Ack(_, settlements) => settlements.len(),
+            Self::Fail(_, deliveries, _) => deliveries.len(),
             Self::RetryDead(_, offsets) | Self::DiscardDead(_, offsets) => offsets.len(),
-            Self::RemoveGroup(_) | Self::Configure(_) | Self::Sweep | Self::Close => 0,
+            Self::Cancel { slots, .. } => slots.len(),
+            Self::Purge(_) => OFFSETS_MAX,
+            Self::RemoveGroup(_)
+            | Self::Rewind(..)
+            | Self::Configure(_)
+            | Self::Tune(_)
+            | Self::Sweep
+            | Self::Close => 0,
         }
     }
 
     /// Bytes of the messages that it brings.
     #[must_use]
     pub fn message_bytes(&self) -> usize {
-        if let Self::Append(messages) = self { messages.iter().map(|one| one.as_bytes().len()).sum() } else { 0 }
+        self.messages().unwrap_or_default().iter().map(|message| message.as_bytes().len()).sum()
+    }
+
+    /// The level that it needs.
+    #[must_use]
+    pub fn level(&self) -> Level {
+        match self {
+            Self::Publish(_)
+            | Self::Fail(..)
+            | Self::Tune(_)
+            | Self::Rewind(..)
+            | Self::Purge(_)
+            | Self::Cancel { .. } => Level::TOPIC_TIMERS,
+            _ => Level::TOPICS,
+        }
     }
 }
 
@@ -145,7 +239,12 @@ impl TopicCommand {
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let group = self.action.group().map_or(0, |group| group.as_str().len());
-        64 + group + 32 * self.action.count() + self.action.message_bytes()
+        let text = match &self.action {
+            TopicAction::Publish(_) => ID_BYTES_MAX,
+            TopicAction::Fail(..) => REASON_BYTES_MAX,
+            _ => 0,
+        };
+        64 + group + text + 32 * self.action.count() + self.action.message_bytes()
     }
 
     /// Checks everything that does not depend on the state.
@@ -153,140 +252,36 @@ impl TopicCommand {
         if self.action.count() > OFFSETS_MAX {
             return Err(Error::invalid(format!("a command on a topic has at most {OFFSETS_MAX} messages; divide it")));
         }
+        match &self.action {
+            TopicAction::Publish(publishing) => publishing.check(),
+            TopicAction::Tune(tuning) => tuning.check(),
+            TopicAction::Fail(_, _, failure) if failure.reason.len() > REASON_BYTES_MAX => {
+                Err(Error::invalid(format!("the reason of a failure has at most {REASON_BYTES_MAX} bytes")))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Publishing {
+    fn check(&self) -> Result<(), Error> {
+        if self.id.as_ref().is_some_and(|id| !(1..=ID_BYTES_MAX).contains(&id.len())) {
+            return Err(Error::invalid(format!("a deduplication id has 1 to {ID_BYTES_MAX} bytes")));
+        }
+        if self.delay.is_some() && self.messages.iter().any(|message| message.as_bytes().len() > DELAYED_BYTES_MAX) {
+            return Err(Error::invalid(
+                "a delayed message has at most 1 MiB less 64 bytes with its key and time; store it as a blob, and publish its name",
+            ));
+        }
         Ok(())
     }
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        put_bytes(out, self.partition.head().as_bytes());
-        put_u64(out, self.topic_id);
-        put_u8(
-            out,
-            match self.action {
-                TopicAction::Append(_) => 1,
-                TopicAction::Claim { .. } => 2,
-                TopicAction::Ack(..) => 3,
-                TopicAction::RetryDead(..) => 4,
-                TopicAction::DiscardDead(..) => 5,
-                TopicAction::RemoveGroup(_) => 6,
-                TopicAction::Configure(_) => 7,
-                TopicAction::Close => 8,
-                TopicAction::Sweep => 9,
-            },
-        );
-        self.action.group().into_iter().for_each(|group| put_name(out, group));
-        match &self.action {
-            TopicAction::Append(messages) => put_list(out, messages, |out, message| put_bytes(out, message.as_bytes())),
-            TopicAction::Claim { count, visibility, .. } => {
-                put_varint(out, (*count).into());
-                put_varint(out, visibility.millis());
-            }
-            TopicAction::Ack(_, settlements) => put_list(out, settlements, put_settlement),
-            TopicAction::RetryDead(_, offsets) | TopicAction::DiscardDead(_, offsets) => {
-                put_list(out, offsets, |out, offset| put_varint(out, *offset));
-            }
-            TopicAction::Configure(limits) => limits.encode(out),
-            TopicAction::RemoveGroup(_) | TopicAction::Sweep | TopicAction::Close => {}
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        let partition = Partition::of_head(reader.bytes()?).ok_or(CodecError("the head of a partition"))?;
-        let message =
-            |reader: &mut Reader| Value::new(reader.bytes()?).map_err(|_| CodecError("a message within bounds"));
-        let topic_id = reader.u64()?;
-        let action = match reader.u8()? {
-            1 => TopicAction::Append(reader.list(OFFSETS_MAX, message)?),
-            2 => TopicAction::Claim { group: name(reader)?, count: small(reader)?, visibility: time(reader)? },
-            3 => TopicAction::Ack(name(reader)?, reader.list(OFFSETS_MAX, settlement)?),
-            4 => TopicAction::RetryDead(name(reader)?, reader.list(OFFSETS_MAX, Reader::varint)?),
-            5 => TopicAction::DiscardDead(name(reader)?, reader.list(OFFSETS_MAX, Reader::varint)?),
-            6 => TopicAction::RemoveGroup(name(reader)?),
-            7 => TopicAction::Configure(Limits::decode(reader)?),
-            8 => TopicAction::Close,
-            9 => TopicAction::Sweep,
-            _ => return Err(CodecError("a known command on a topic")),
-        };
-        let command = Self { partition, topic_id, action };
-        command.check().map(|()| command).map_err(|_| CodecError("at most 128 offsets"))
-    }
 }
 
-fn time(reader: &mut Reader) -> Result<Ttl, CodecError> {
-    Ttl::decode(reader)?.ok_or(CodecError("a time above 0"))
-}
-
-fn put_settlement(out: &mut Vec<u8>, settlement: &Settlement) {
-    put_varint(out, settlement.offset);
-    put_u64(out, settlement.token);
-    let (tag, time) = match settlement.verdict {
-        Verdict::Done => (1, None),
-        Verdict::Release => (4, None),
-        Verdict::RetryAfter(time) => (2, Some(time)),
-        Verdict::Extend(time) => (3, Some(time)),
-    };
-    put_u8(out, tag);
-    time.into_iter().for_each(|time| put_varint(out, time.millis()));
-}
-
-fn settlement(reader: &mut Reader) -> Result<Settlement, CodecError> {
-    let (offset, token) = (reader.varint()?, reader.u64()?);
-    let verdict = match reader.u8()? {
-        1 => Verdict::Done,
-        2 => Verdict::RetryAfter(time(reader)?),
-        3 => Verdict::Extend(time(reader)?),
-        4 => Verdict::Release,
-        _ => return Err(CodecError("a known verdict")),
-    };
-    Ok(Settlement { offset, token, verdict })
-}
-
-impl TopicResult {
-    /// Its encoded bytes. All numbers have fixed widths, as in every outcome that a session remembers.
+impl Failure {
+    /// Sets the reason, cut to [`REASON_BYTES_MAX`] between two characters.
     #[must_use]
-    pub fn bytes(&self) -> usize {
-        1 + match self {
-            Self::Appended(_) => 8,
-            Self::Claimed(claimed) => 8 + 8 + 1 + 1 + 12 * claimed.deliveries.len(),
-            Self::Done { .. } => 4 + 1,
-        }
-    }
-
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        match self {
-            Self::Appended(first) => {
-                put_u8(out, 1);
-                put_u64(out, *first);
-            }
-            Self::Claimed(claimed) => {
-                put_u8(out, 2);
-                put_u64(out, claimed.token);
-                put_u64(out, claimed.revision.0);
-                put_u8(out, claimed.has_more.into());
-                put_u8(out, u8::try_from(claimed.deliveries.len()).expect("a claim has at most 128 deliveries"));
-                for (offset, attempts) in &claimed.deliveries {
-                    put_u64(out, *offset);
-                    put_u32(out, *attempts);
-                }
-            }
-            Self::Done { count, needs_sweep } => {
-                put_u8(out, 3);
-                put_u32(out, *count);
-                put_u8(out, (*needs_sweep).into());
-            }
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        Ok(match reader.u8()? {
-            1 => Self::Appended(reader.u64()?),
-            2 => Self::Claimed(Box::new(Claimed {
-                token: reader.u64()?,
-                revision: Revision(reader.u64()?),
-                has_more: reader.bool()?,
-                deliveries: (0..reader.u8()?).map(|_| Ok((reader.u64()?, reader.u32()?))).collect::<Result<_, _>>()?,
-            })),
-            3 => Self::Done { count: reader.u32()?, needs_sweep: reader.bool()? },
-            _ => return Err(CodecError("a known result of a command on a topic")),
-        })
+    pub fn because(self, reason: &str) -> Self {
+        let end = (0..=REASON_BYTES_MAX).rfind(|end| reason.is_char_boundary(*end)).unwrap_or(0);
+        Self { reason: Bytes::copy_from_slice(&reason.as_bytes()[..end]), ..self }
     }
 }

@@ -7,6 +7,7 @@ use super::{
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
+    refusal::Refusal,
     types::{Entry, LogTime, Revision, Ttl},
 };
 
@@ -21,7 +22,7 @@ pub const DEAD_MAX: u64 = 1_024;
 const HEAD_FORMAT: u32 = u32::from_le_bytes(*b"\xffTH1");
 const GROUP_FORMAT: u32 = u32::from_le_bytes(*b"\xffTG1");
 
-type Decoded<T> = Result<T, CodecError>;
+pub(super) type Decoded<T> = Result<T, CodecError>;
 
 /// The limits of one partition. 0 stands for no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -117,6 +118,8 @@ impl Head {
 }
 
 /// The progress of a group in one partition. It has *settled* each offset below `next` that is neither pending nor dead.
+///
+/// A retry that waits in a timer counts as settled here. Its [pin](super::Pin) keeps the message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Group {
     /// No offset from here on was delivered.
@@ -140,6 +143,18 @@ pub struct Pending {
     pub attempts: u32,
 }
 
+impl Pending {
+    /// Whether a consumer has it, and its visibility time lasts.
+    pub(super) fn is_running(&self, now: LogTime) -> bool {
+        self.token != 0 && self.due > now
+    }
+
+    /// Whether it is due through no fault of its own: it was released, revived by an operator, or voided by a restore.
+    pub(super) fn is_untried(&self) -> bool {
+        self.due == LogTime(0)
+    }
+}
+
 impl Group {
     /// Whether the group is done with this offset.
     #[must_use]
@@ -150,6 +165,31 @@ impl Group {
     /// The place of an offset among the pending ones.
     pub(super) fn find(&self, offset: u64) -> Result<usize, usize> {
         self.pending.binary_search_by_key(&offset, |pending| pending.offset)
+    }
+
+    /// Adds a pending delivery, or replaces the one of its offset.
+    pub(super) fn set(&mut self, pending: Pending) {
+        match self.find(pending.offset) {
+            Ok(at) => self.pending[at] = pending,
+            Err(at) => self.pending.insert(at, pending),
+        }
+    }
+
+    /// The place of the delivery that this token holds.
+    pub(super) fn held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
+        let at = self.find(offset).map_err(|_| Refusal::Late)?;
+        let pending = &self.pending[at];
+        if token == 0 || pending.token != token { Err(Refusal::Late) } else { Ok(at) }
+    }
+
+    /// The number of pending deliveries that a claim may take.
+    pub(super) fn count_due(&self, now: LogTime) -> usize {
+        self.pending.iter().filter(|pending| pending.due <= now).count()
+    }
+
+    /// A bound on the pending deliveries of a record, which costs no decoding.
+    pub(super) fn pending_at_most(entry: &Entry) -> usize {
+        entry.value.as_bytes().len() / PENDING_BYTES
     }
 
     /// Its record, which will be written at this revision. Pending deliveries have a fixed width, because each command
@@ -193,7 +233,7 @@ impl Group {
 
 const PENDING_BYTES: usize = 32;
 
-fn open(entry: Entry, format: u32) -> Decoded<Reader> {
+pub(super) fn open(entry: Entry, format: u32) -> Decoded<Reader> {
     let mut reader = Reader::new(entry.value.0);
     if reader.u32()? == format { Ok(reader) } else { Err(CodecError("a record of a topic")) }
 }

@@ -15,7 +15,7 @@ use super::{
     level::Level,
     refusal::Refusal,
     ring,
-    topic::{TopicAction, TopicCommand, TopicResult},
+    topic::{Publishing, TopicAction, TopicCommand, TopicResult},
     types::{Entry, Key, Position, Revision, Ttl, UserId, Value},
 };
 
@@ -203,8 +203,16 @@ impl Transaction {
     }
 
     fn check_beside(&self, command: &TopicCommand) -> Result<(), Error> {
-        if self.keys().nth(1).is_some() && !matches!(command.action, TopicAction::Append(_) | TopicAction::Ack(..)) {
-            return Err(Error::invalid("a transaction can only publish or acknowledge; send this command alone"));
+        match &command.action {
+            _ if self.keys().nth(1).is_none() => {}
+            // A duplicate would publish nothing, and still write the other keys.
+            TopicAction::Publish(Publishing { id: Some(_), .. }) => {
+                return Err(Error::invalid(
+                    "a publish with a deduplication id can't come with other keys; send it alone",
+                ));
+            }
+            TopicAction::Append(_) | TopicAction::Publish(_) | TopicAction::Ack(..) => {}
+            _ => return Err(Error::invalid("a transaction can only publish or acknowledge; send this command alone")),
         }
         if self.written_keys().skip(1).any(|key| key.as_bytes().starts_with(command.partition.prefix())) {
             return Err(Error::invalid("the transaction writes a key of the partition that it uses; leave that out"));
@@ -231,7 +239,11 @@ impl Transaction {
     #[must_use]
     pub fn level(&self) -> Level {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
-        if keeps || self.computes() { Level::GENERATIONS } else { Level::MEMBERS }
+        match &self.topic {
+            Some(command) => command.action.level(),
+            None if keeps || self.computes() => Level::GENERATIONS,
+            None => Level::MEMBERS,
+        }
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
