@@ -1,31 +1,60 @@
 //! Topics: ordered messages in ordinary keys, so that splits, moves, rights and backups need not know of them.
 //!
-//! | key | value |
-//! |---|---|
-//! | `topics/T/settings` | the topic's random id, and its number of partitions. Only clients read it |
-//! | `topics/T/{T/P}head` | the [`Head`] of partition P: its limits, its groups, and the offsets that it stores |
-//! | `topics/T/{T/P}m/OFFSET` | a message. The core does not look into it |
-//! | `topics/T/{T/P}g/GROUP` | a [`Group`]: its next offset, and its deliveries that are not settled |
+//! `topics/T/settings` has the topic's random id and its number of partitions. Only clients read it. All keys of the
+//! partition P begin with `topics/T/{T/P}`, whose hash tag keeps them in one shard:
 //!
-//! The hash tag keeps a partition in one shard. A [`TopicCommand`] travels as a part of a transaction, and computes all
-//! keys that it touches from head and groups, without a scan. [`TopicCommand::plan`] has the rules.
+//! | key | value | level |
+//! |---|---|---|
+//! | `head` | the [`Head`]: the partition's limits, its groups, and the offsets that it stores | 3 |
+//! | `m/OFFSET` | a message. The core does not look into it | 3 |
+//! | `g/GROUP` | a [`Group`]: its next offset, and its deliveries that are not settled | 3 |
+//! | `extra` | the [`Extra`]: further options, and the counts of all that waits outside head and groups | 4 |
+//! | `t/NUMBER-BYTES` | a [`Timer`], whose key expires when its message or its retry is due | 4 |
+//! | `q/ID/POSITION` | a [`Retry`] that is due, in the return queue of its group | 4 |
+//! | `p/OFFSET` | the [`Pin`] by which retries keep a message | 4 |
+//! | `i/ID` | the result of the first publish with a deduplication id, until its window ends | 4 |
+//! | `f/GROUP` | the [`Reasons`] for which messages are dead | 4 |
+//! | `clock` | nothing. Its deadline makes the replicas preserve the shard's time | 4 |
+//!
+//! Clients of level 3 read heads, groups and messages, so these keep their formats.
+//!
+//! A [`TopicCommand`] travels as a part of a transaction, and computes all keys that it touches without a scan.
+//! [`TopicCommand::plan`] has the rules of commands, and [`after_expiry`] those of keys that expire.
 
+mod claims;
 mod command;
 mod cursor;
+mod draft;
+mod encoding;
+mod expiry;
+mod extra;
 mod keys;
+mod lookups;
 mod offsets;
+mod publishing;
 mod records;
+mod retries;
 mod rules;
+mod small_records;
 #[cfg(test)]
 mod tests;
 mod wait;
 
 pub use self::{
-    command::{Claimed, OFFSETS_MAX, Settlement, TopicAction, TopicCommand, TopicResult, Verdict},
+    command::{
+        Claimed, DELAYED_BYTES_MAX, Failure, ID_BYTES_MAX, OFFSETS_MAX, Publication, Publishing, REASON_BYTES_MAX,
+        Settlement, TopicAction, TopicCommand, TopicResult, Verdict,
+    },
     cursor::Cursor,
-    keys::{Name, PARTITIONS_MAX, Partition, TOPICS},
+    draft::{Lookup, Moment, PlannedWrite},
+    expiry::{Expired, after_expiry},
+    extra::{Amount, Extra, GroupExtra, ReturnQueue, Tuning},
+    keys::{KeyKind, Name, PARTITIONS_MAX, Partition, Slot, TOPICS},
+    lookups::foresee,
     offsets::Offsets,
     records::{DEAD_MAX, GROUPS_MAX, Group, Head, Limits, PENDING_MAX, Pending},
-    rules::{Lookup, Moment, Plan, PlannedWrite, after_expiry, foresee},
+    retries::RETRIES_PENDING_MAX,
+    rules::Plan,
+    small_records::{Pin, Reasons, Retry, Timer},
     wait::{Awaited, Outlook, WAIT_MILLIS_MAX, Wait},
 };

@@ -4,8 +4,8 @@
 //! to that shard after 1,024 more. And the claim of a consumer that has ended would hide a message from the others.
 
 use super::{
+    draft::{Draft, Lookup, Moment},
     keys::{Name, Partition},
-    rules::{Draft, Lookup},
 };
 use crate::model::types::LogTime;
 
@@ -47,15 +47,15 @@ pub struct Outlook {
 
 impl Awaited {
     /// Looks at the partition. If a command would be refused, all waits end: their callers will hear why.
-    pub fn outlook(&self, partition: &Partition, topic_id: u64, now: LogTime, lookup: Lookup<'_>) -> Outlook {
+    pub fn outlook(&self, partition: &Partition, topic_id: u64, moment: Moment, lookup: Lookup<'_>) -> Outlook {
         const ALL: Outlook = Outlook { ready: u64::MAX, next_due: None };
-        let Ok(mut draft) = Draft::open(partition, topic_id, lookup) else { return ALL };
+        let Ok(mut draft) = Draft::open(partition, topic_id, moment, lookup) else { return ALL };
         match self {
             Self::Offset(offset) if *offset == draft.head.next => Outlook::default(),
             Self::Offset(_) => ALL,
-            Self::Claimable(name) => draft.group(name, now).map_or(ALL, |group| Outlook {
-                ready: draft.claimable(&group, now),
-                next_due: group.pending.iter().map(|pending| pending.due).filter(|due| *due > now).min(),
+            Self::Claimable(name) => draft.group(name).map_or(ALL, |group| Outlook {
+                ready: draft.claimable(name, &group),
+                next_due: group.pending.iter().map(|pending| pending.due).filter(|due| *due > moment.time).min(),
             }),
         }
     }

@@ -1,0 +1,231 @@
+//! The rules of consumers: which messages a claim gets, and how a delivery ends.
+//!
+//! From level 4 on, retries that are due and new messages take turns, so that neither can starve the other. An ordered
+//! topic has no such choice: a group gets its lowest unsettled offset, and nothing else until that delivery has ended.
+
+use std::collections::VecDeque;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{
+    command::{Claimed, Failure, Settlement, TopicResult, Verdict},
+    draft::{Draft, Planned},
+    keys::Name,
+    records::{DEAD_MAX, Group, PENDING_MAX, Pending},
+    retries::{RETRIES_PENDING_MAX, places_for_returns},
+    small_records::Reasons,
+};
+use crate::model::types::{LogTime, Ttl};
+
+/// A group while a command changes it.
+struct Change<'a> {
+    name: &'a Name,
+    group: Group,
+    /// The offsets that have left its record, because they are done or wait in timers.
+    settled: Vec<u64>,
+}
+
+impl Draft<'_> {
+    pub(super) fn claim(&mut self, name: &Name, count: usize, visibility: Ttl) -> Planned<TopicResult> {
+        let moment = self.moment;
+        let mut change = self.change(name)?;
+        self.bury_exhausted(&mut change.group);
+
+        // The time is in the token because a cluster that was restored from copied disks gives revisions again.
+        let token = xxh3_64_with_seed(&moment.time.0.to_le_bytes(), moment.revision.0).max(1);
+        let mut due = self.due_in_order(&change.group);
+        let mut deliveries = Vec::new();
+        while deliveries.len() < count
+            && let Some((offset, attempts)) = self.choose(&mut change, &mut due)?
+        {
+            change.group.set(Pending { offset, token, due: moment.after(visibility), attempts });
+            deliveries.push((offset, attempts));
+        }
+
+        let group = self.end(change, count)?;
+        let has_more = self.claimable(name, &group) > 0;
+        self.put_group(name, group);
+        Ok(TopicResult::Claimed(Box::new(Claimed { token, revision: moment.revision, deliveries, has_more })))
+    }
+
+    /// Declares the deliveries dead whose last attempt has run out of time.
+    fn bury_exhausted(&self, group: &mut Group) {
+        group.pending.retain(|pending| {
+            let is_spared = self.moment.has_timers() && pending.is_untried();
+            let dies = pending.due <= self.moment.time
+                && self.is_exhausted(pending)
+                && !is_spared
+                && group.dead.count() < DEAD_MAX;
+            if dies {
+                group.dead.insert(pending.offset);
+            }
+            !dies
+        });
+    }
+
+    fn is_exhausted(&self, pending: &Pending) -> bool {
+        (1..=pending.attempts).contains(&self.head.limits.attempts_max)
+    }
+
+    /// The pending deliveries that a claim may take. Ordered by offset, a few that always fail would starve the others.
+    fn due_in_order(&self, group: &Group) -> VecDeque<Pending> {
+        let mut due: Vec<_> = group.pending.iter().copied().filter(|pending| pending.due <= self.moment.time).collect();
+        if self.moment.has_timers() {
+            due.sort_by_key(|pending| pending.due);
+        }
+        due.into()
+    }
+
+    /// The offset of a claim's next delivery, and the number of that attempt.
+    fn choose(&mut self, change: &mut Change<'_>, due: &mut VecDeque<Pending>) -> Planned<Option<(u64, u32)>> {
+        let again = |pending: &Pending| (pending.offset, pending.attempts.saturating_add(1));
+        let group = &change.group;
+        let new = self.head.stored.from(group.next).next().filter(|_| self.has_place_for_new(group));
+
+        let retry = if self.extra.is_ordered {
+            self.next_in_order(group).map(again)
+        } else {
+            let takes_retry = due.front().is_some_and(|retry| new.is_none() || self.wins_turn(change.name, retry));
+            takes_retry.then(|| due.pop_front()).flatten().as_ref().map(again)
+        };
+        let (None, Some(offset)) = (retry, new) else { return Ok(retry) };
+
+        if change.group.pending.len() >= PENDING_MAX {
+            let evicted = self.evict(change)?;
+            due.retain(|pending| pending.offset != evicted);
+        }
+        change.group.next = offset + 1;
+        Ok(Some((offset, 1)))
+    }
+
+    /// Whether a retry goes before a new message. The loser has the next turn.
+    fn wins_turn(&mut self, name: &Name, retry: &Pending) -> bool {
+        // A message that was given back untried has not had its turn yet.
+        if !self.moment.has_timers() || retry.is_untried() {
+            return true;
+        }
+        let turn = &mut self.extra.group_mut(name).is_turn_of_new;
+        *turn = !*turn;
+        *turn
+    }
+
+    /// In an ordered topic: the pending delivery that a claim may take.
+    fn next_in_order<'g>(&self, group: &'g Group) -> Option<&'g Pending> {
+        let now = self.moment.time;
+        let is_busy = group.pending.iter().any(|pending| pending.is_running(now));
+        group.pending.first().filter(|first| first.due <= now && !is_busy)
+    }
+
+    fn has_place_for_new(&self, group: &Group) -> bool {
+        if self.extra.is_ordered {
+            return group.pending.is_empty();
+        }
+        let can_evict = || group.pending.iter().any(|pending| !pending.is_running(self.moment.time));
+        group.pending.len() < PENDING_MAX || (self.moment.has_timers() && can_evict())
+    }
+
+    /// Makes a place among the pending deliveries, and returns the offset that has left. Of those that no consumer
+    /// holds, the one that is due last waits in a timer.
+    fn evict(&mut self, change: &mut Change<'_>) -> Planned<u64> {
+        let idle = change.group.pending.iter().enumerate().filter(|(_, pending)| !pending.is_running(self.moment.time));
+        let (at, _) = idle.max_by_key(|(_, pending)| pending.due).expect("a claim has seen a place for a new message");
+        self.move_to_timer(change, at)
+    }
+
+    fn move_to_timer(&mut self, change: &mut Change<'_>, at: usize) -> Planned<u64> {
+        let pending = change.group.pending.remove(at);
+        self.set_aside(change.name, &pending)?;
+        change.settled.push(pending.offset);
+        Ok(pending.offset)
+    }
+
+    /// About the number of offsets that claims would take now, or declare dead. It is 0 only if they would do neither.
+    pub(super) fn claimable(&self, name: &Name, group: &Group) -> u64 {
+        let now = self.moment.time;
+        let new = self.head.stored.count_from(group.next);
+        if self.extra.is_ordered {
+            return u64::from(self.next_in_order(group).is_some() || (new > 0 && group.pending.is_empty()));
+        }
+
+        let taken = if self.moment.has_timers() {
+            group.pending.iter().filter(|pending| pending.is_running(now)).count()
+        } else {
+            group.pending.len()
+        };
+        let returns = self.extra.group(name).map_or(0, |extra| extra.returns.count());
+        group.count_due(now) as u64
+            + new.min((PENDING_MAX - taken) as u64)
+            + if returns > 0 { returns.min(places_for_returns(group, now) as u64) } else { 0 }
+    }
+
+    /// A delivery is good beyond its time, until a claim takes the offset.
+    pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> Planned<usize> {
+        let mut change = self.change(name)?;
+        for &Settlement { offset, token, verdict } in settlements {
+            let at = change.group.held(offset, token)?;
+            let pending = &mut change.group.pending[at];
+            match verdict {
+                Verdict::Done => change.settled.push(change.group.pending.remove(at).offset),
+                Verdict::RetryAfter(pause) => self.end_attempt(&mut change, at, pause, false)?,
+                Verdict::Extend(time) => pending.due = self.moment.after(time),
+                Verdict::Release => {
+                    let attempts = pending.attempts.saturating_sub(1);
+                    *pending = Pending { offset, token: 0, due: LogTime(0), attempts };
+                }
+            }
+        }
+
+        let group = self.end(change, settlements.len())?;
+        self.put_group(name, group);
+        Ok(settlements.len())
+    }
+
+    pub(super) fn fail(&mut self, name: &Name, deliveries: &[(u64, u64)], failure: &Failure) -> Planned<usize> {
+        let mut change = self.change(name)?;
+        let mut reasons = Reasons::default();
+        for &(offset, token) in deliveries {
+            let at = change.group.held(offset, token)?;
+            let pause = failure.pause.unwrap_or_else(|| self.extra.tuning.backoff(change.group.pending[at].attempts));
+            self.end_attempt(&mut change, at, pause, failure.is_final)?;
+            if change.group.dead.contains(offset) {
+                reasons.0.insert(offset, failure.reason.clone());
+            }
+        }
+
+        if !reasons.0.is_empty() {
+            self.write_reasons(name, &change.group, reasons)?;
+        }
+        let group = self.end(change, deliveries.len())?;
+        self.put_group(name, group);
+        Ok(deliveries.len())
+    }
+
+    /// Ends a delivery that has failed. Its message dies, or comes again after the pause.
+    fn end_attempt(&mut self, change: &mut Change<'_>, at: usize, pause: Ttl, is_final: bool) -> Planned<()> {
+        let group = &mut change.group;
+        if (is_final || self.is_exhausted(&group.pending[at])) && group.dead.count() < DEAD_MAX {
+            group.dead.insert(group.pending.remove(at).offset);
+            return Ok(());
+        }
+
+        let waiting = group.pending.iter().filter(|pending| pending.token == 0).count();
+        group.pending[at].token = 0;
+        group.pending[at].due = self.moment.after(pause);
+        if self.moment.has_timers() && !self.extra.is_ordered && waiting >= RETRIES_PENDING_MAX {
+            self.move_to_timer(change, at)?;
+        }
+        Ok(())
+    }
+
+    fn change<'n>(&mut self, name: &'n Name) -> Planned<Change<'n>> {
+        Ok(Change { name, group: self.group(name)?, settled: Vec::new() })
+    }
+
+    /// Ends a command. `count` is the number of messages that it has named or asked for.
+    fn end(&mut self, change: Change<'_>, count: usize) -> Planned<Group> {
+        let Change { name, mut group, settled } = change;
+        self.free_settled(name, &settled)?;
+        self.take_returns(name, &mut group, count)?;
+        Ok(group)
+    }
+}

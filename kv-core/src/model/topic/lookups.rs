@@ -1,0 +1,216 @@
+//! Names the keys that an entry will read in a partition, so that a replica can fetch them before it applies the entry.
+//!
+//! This is far cheaper than planning each command, and does not depend on which of them run. It may name too many keys.
+//! One that it misses only makes a turn wait for the disk.
+
+use super::{
+    command::{OFFSETS_MAX, Publishing, TopicAction, Verdict},
+    draft::{Draft, Lookup, Moment},
+    extra::Amount,
+    keys::{KeyKind, Name, Partition, Slot},
+    records::{Group, PENDING_MAX},
+    retries::{RETRIES_PENDING_MAX, returns_per_command},
+    small_records::Timer,
+};
+
+/// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell
+/// them. The entry also expires these keys of the partition.
+pub fn foresee(
+    partition: &Partition,
+    actions: &[&TopicAction],
+    expired: &[KeyKind],
+    moment: Moment,
+    lookup: Lookup<'_>,
+) {
+    // The entry may create the head. And if both keys have to be fetched, they are fetched together.
+    moment.has_timers().then(|| lookup(&partition.extra()));
+    let Ok(draft) = Draft::open(partition, 0, moment, lookup) else { return };
+    let may_be_queue = draft.head.limits.is_queue || actions.iter().any(|action| changes_settings(action));
+    let mut lookups = Lookups { draft, actions, may_be_queue, offsets: Vec::new(), has_pins: false };
+    lookups.has_pins = lookups.draft.extra.retries > 0;
+
+    lookups.of_actions();
+    if moment.has_timers() {
+        lookups.of_groups();
+        lookups.of_expired(expired);
+    }
+    lookups.of_offsets(expired.len());
+    lookups.of_oldest(expired.len());
+}
+
+fn changes_settings(action: &TopicAction) -> bool {
+    matches!(action, TopicAction::RemoveGroup(_) | TopicAction::Configure(_))
+}
+
+struct Lookups<'a> {
+    draft: Draft<'a>,
+    actions: &'a [&'a TopicAction],
+    may_be_queue: bool,
+    /// The messages that the entry may settle, park or bring back.
+    offsets: Vec<u64>,
+    /// Whether the partition has retries outside its groups, or may get some in this entry.
+    has_pins: bool,
+}
+
+impl Lookups<'_> {
+    /// The keys that the commands name.
+    fn of_actions(&mut self) {
+        let partition = self.draft.partition;
+        let has_timers = self.draft.moment.has_timers();
+        let fails = |action: &&TopicAction| match action {
+            TopicAction::Ack(_, settlements) => {
+                settlements.iter().any(|settlement| matches!(settlement.verdict, Verdict::RetryAfter(_)))
+            }
+            other => matches!(other, TopicAction::Fail(..)),
+        };
+        self.has_pins |= has_timers && self.actions.iter().any(fails);
+
+        let mut last_group = None;
+        for action in self.actions {
+            if let Some(group) = action.group() {
+                if last_group.replace(group) != Some(group) {
+                    (self.draft.lookup)(&partition.group(group));
+                }
+                if has_timers && !matches!(action, TopicAction::Claim { .. } | TopicAction::Ack(..)) {
+                    (self.draft.lookup)(&partition.reasons(group));
+                }
+            }
+
+            match action {
+                TopicAction::Publish(Publishing { id: Some(id), .. }) => drop((self.draft.lookup)(&partition.id(id))),
+                TopicAction::Ack(_, settlements) => self.offsets.extend(settlements.iter().map(|one| one.offset)),
+                TopicAction::Fail(_, deliveries, _) => self.offsets.extend(deliveries.iter().map(|(offset, _)| offset)),
+                TopicAction::DiscardDead(_, offsets) | TopicAction::RetryDead(_, offsets) => {
+                    self.offsets.extend(offsets)
+                }
+                TopicAction::Cancel { slots, .. } => slots.iter().for_each(|slot| self.of_slot(*slot)),
+                _ => {}
+            }
+        }
+
+        if has_timers && last_group.is_some() {
+            (self.draft.lookup)(&partition.clock());
+        }
+    }
+
+    /// The return entries that the commands may take, and the deliveries that claims may evict.
+    fn of_groups(&mut self) {
+        let actions = self.actions;
+        let swept = OFFSETS_MAX * actions.len();
+        let cancels = actions.iter().filter(|action| matches!(action, TopicAction::Cancel { .. }));
+        let cancelled: usize = cancels.map(|action| action.count()).sum();
+
+        let mut names: Vec<&Name> = actions.iter().filter_map(|action| action.group()).collect();
+        names.sort_unstable();
+        names.dedup();
+        for name in names {
+            let own = actions.iter().filter(|action| action.group() == Some(name));
+            let taken = own.clone().map(|action| match action {
+                TopicAction::RemoveGroup(_) => swept,
+                other => returns_per_command(other.count()),
+            });
+            let slots = self.draft.extra.group(name).map(|extra| extra.returns.slots());
+            slots.into_iter().flatten().take(cancelled + taken.sum::<usize>()).for_each(|slot| self.of_slot(slot));
+
+            if own.clone().any(|action| matches!(action, TopicAction::Claim { .. })) {
+                self.of_evicted(name, own.map(|action| action.count()).sum());
+            }
+        }
+
+        let retired: Vec<_> =
+            self.draft.extra.retired.iter().rev().flat_map(|returns| returns.slots()).take(swept).collect();
+        retired.into_iter().for_each(|slot| self.of_slot(slot));
+    }
+
+    /// The deliveries that a full group may evict. `added` bounds the deliveries that the commands of the entry add.
+    fn of_evicted(&mut self, name: &Name, added: usize) {
+        let entry = (self.draft.lookup)(&self.draft.partition.group(name));
+        let retries = self.draft.extra.group(name).map_or(0, |extra| extra.retries);
+        let returning = retries.min(RETRIES_PENDING_MAX as u64) as usize;
+        if entry.as_ref().map_or(0, Group::pending_at_most) + added + returning <= PENDING_MAX {
+            return;
+        }
+
+        let group = entry.and_then(|entry| Group::decode(entry).ok()).unwrap_or_default();
+        let idle = group.pending.iter().filter(|pending| !pending.is_running(self.draft.moment.time));
+        self.offsets.extend(idle.map(|pending| pending.offset));
+        self.has_pins |= !self.offsets.is_empty();
+    }
+
+    fn of_expired(&mut self, expired: &[KeyKind]) {
+        for kind in expired {
+            match *kind {
+                KeyKind::Slot(slot @ Slot::Timer { bytes: 0, .. }) => self.of_slot(slot),
+                KeyKind::Message(offset) if self.has_pins => self.offsets.push(offset),
+                _ => {}
+            }
+        }
+        if !expired.is_empty() {
+            (self.draft.lookup)(&self.draft.partition.clock());
+        }
+    }
+
+    fn of_slot(&mut self, slot: Slot) {
+        if let Ok(Some(Timer::Retry(retry))) = self.draft.read(&self.draft.partition.slot(slot)) {
+            self.offsets.push(retry.offset);
+        }
+    }
+
+    /// The messages and pins of [`Self::offsets`], and the groups that decide about them.
+    fn of_offsets(&mut self, expired: usize) {
+        let Draft { partition, lookup, head, moment, .. } = &mut self.draft;
+        let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
+        if is_needed {
+            for offset in &self.offsets {
+                lookup(&partition.message(*offset));
+                self.has_pins.then(|| lookup(&partition.pin(*offset)));
+            }
+        }
+        if is_needed || (expired > 0 && moment.has_timers()) {
+            head.groups.iter().for_each(|group| drop(lookup(&partition.group(group))));
+        }
+    }
+
+    /// The oldest messages, which a sweep, a limit or a purge may delete.
+    fn of_oldest(&mut self, expired: usize) {
+        let actions = self.actions;
+        let published = actions.iter().filter_map(|action| action.messages()).flatten();
+        let mut new = Amount::default();
+        published.for_each(|message| new.add(message.as_bytes().len() as u64));
+        let purged = OFFSETS_MAX * actions.iter().filter(|action| matches!(action, TopicAction::Purge(_))).count();
+        let changed = self.offsets.len() + expired;
+
+        let draft = &mut self.draft;
+        for change in [&TopicAction::Sweep].into_iter().chain(actions.iter().copied().filter(|it| changes_settings(it)))
+        {
+            let _never_refused = draft.change_settings(change);
+            let may_be_full = new.count > 0 && !draft.has_room_for(new.plus(draft.extra.aside()));
+            if !(may_be_full || draft.head.needs_sweep || expired + purged > 0) {
+                continue;
+            }
+
+            // A new group ends a sweep, so room may be needed with and without one.
+            for sweeps in [false, true].into_iter().filter(|sweeps| !sweeps || draft.head.needs_sweep) {
+                let mut extra = draft.extra.clone();
+                extra.retries = extra.retries.max(self.has_pins.into());
+                extra.retired.clear();
+                let mut trial = Draft::new(draft.partition, draft.head.clone(), extra, draft.moment, draft.lookup);
+                trial.deletions_left = OFFSETS_MAX * actions.len() + changed;
+
+                // Only the lookups matter here. If a step is refused, the real command will be refused too.
+                if sweeps {
+                    let _ = trial.sweep();
+                }
+                if may_be_full {
+                    let _ = trial.make_room(new.plus(trial.extra.aside()));
+                }
+
+                // Any of these may be the oldest when a command checks that its key is still there. A message that the
+                // entry parks leaves no room, so that smaller ones may have to go for it.
+                let deeper = if may_be_full && self.has_pins { trial.deletions_left } else { 0 };
+                let oldest = trial.head.stored.from(0).take(1 + changed + purged + deeper);
+                oldest.for_each(|offset| drop((trial.lookup)(&trial.partition.message(offset))));
+            }
+        }
+    }
+}

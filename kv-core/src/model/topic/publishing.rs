@@ -1,0 +1,108 @@
+//! The rules of publishing: limits, delays and deduplication.
+//!
+//! Invariant: a delayed message counts for the limits from its publish on. So its timer never meets a full partition.
+
+use super::{
+    command::{Publication, Publishing},
+    draft::{Draft, Planned, PlannedWrite},
+    extra::Amount,
+    keys::Slot,
+    small_records::Timer,
+};
+use crate::model::{refusal::Refusal, types::Value};
+
+impl Draft<'_> {
+    /// Returns the offset of the first message.
+    pub(super) fn append(&mut self, messages: &[Value]) -> Planned<u64> {
+        self.admit(messages)?;
+        let first = self.head.next;
+        messages.iter().for_each(|message| self.store(message.clone()));
+        self.is_head_changed = true;
+        Ok(first)
+    }
+
+    pub(super) fn publish(&mut self, publishing: &Publishing) -> Planned<Publication> {
+        let Publishing { messages, delay, id } = publishing;
+        let id_key = id.as_ref().map(|id| self.partition.id(id));
+        if let Some(key) = &id_key
+            && let Some(earlier) = self.read(key)?
+        {
+            return Ok(earlier);
+        }
+
+        let offset = if delay.is_some() {
+            self.admit(messages)?;
+            for message in messages {
+                let bytes = message.as_bytes().len() as u64;
+                let slot = Slot::Timer { number: self.extra.next_number(), bytes };
+                self.put(self.partition.slot(slot), &Timer::Message(message.clone()), *delay);
+                self.extra.delayed.add(bytes);
+            }
+            self.head.next
+        } else {
+            self.append(messages)?
+        };
+
+        let publication = Publication { offset, is_delayed: delay.is_some(), is_duplicate: false };
+        if let Some(key) = id_key {
+            self.put(key, &publication, Some(self.extra.tuning.dedup_window));
+        }
+        Ok(publication)
+    }
+
+    /// Gives a message the next offset.
+    pub(super) fn store(&mut self, message: Value) {
+        let head = &mut self.head;
+        head.bytes += message.as_bytes().len() as u64;
+        head.stored.insert(head.next);
+        self.writes.push(PlannedWrite::Put(self.partition.message(head.next), message, head.limits.age_max));
+        head.next += 1;
+        self.is_head_changed = true;
+    }
+
+    /// Makes room for messages, or refuses them.
+    fn admit(&mut self, messages: &[Value]) -> Planned<()> {
+        let bytes = messages.iter().map(|message| message.as_bytes().len() as u64).sum();
+        let new = Amount { count: messages.len() as u64, bytes };
+        if !self.head.limits.allow(new.count, new.bytes) {
+            return Err(Refusal::NeverFits);
+        }
+
+        // Delayed and parked messages are never dropped. If they alone are in the way, no other may go in vain.
+        let kept = new.plus(self.extra.aside());
+        if !self.head.limits.allow(kept.count, kept.bytes) {
+            return Err(Refusal::Full);
+        }
+        self.make_room(kept)
+    }
+
+    /// Drops the oldest messages until these fit beside those that the head names.
+    pub(super) fn make_room(&mut self, others: Amount) -> Planned<()> {
+        while !self.has_room_for(others) {
+            if self.deletions_left == 0 {
+                return Err(Refusal::Again);
+            }
+            if !self.drop_oldest(self.head.limits.drops_oldest) {
+                return Err(Refusal::Full);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn has_room_for(&self, others: Amount) -> bool {
+        let all = others.plus(Amount { count: self.head.stored.count(), bytes: self.head.bytes });
+        self.head.limits.allow(all.count, all.bytes)
+    }
+
+    /// Drops the oldest message, and returns whether it did. Without `may_delete` only if its key is gone already.
+    pub(super) fn drop_oldest(&mut self, may_delete: bool) -> bool {
+        let Some(oldest) = self.head.stored.first() else { return false };
+        if !may_delete && (self.lookup)(&self.partition.message(oldest)).is_some() {
+            return false;
+        }
+        self.delete(oldest);
+        self.head.dropped += 1;
+        self.deletions_left -= 1;
+        true
+    }
+}

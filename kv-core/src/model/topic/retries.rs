@@ -1,0 +1,198 @@
+//! Retries that wait outside their group's record, so that any number of them can wait without holding up a message.
+//!
+//! ```text
+//! pending ── fails ──► timer ── fires ──► return queue ── a place is free ──► pending
+//! ```
+//!
+//! While a retry is away, its group counts the offset as settled, and a [`Pin`] keeps the message.
+//!
+//! Invariant: the retries of a pin, of a group and of the partition are those that have a timer or an entry in a
+//! return queue.
+
+use super::{
+    command::OFFSETS_MAX,
+    draft::{Draft, Planned, PlannedWrite},
+    keys::{Name, Slot},
+    offsets::NUMBER_MAX,
+    records::{Group, PENDING_MAX, Pending},
+    small_records::{Pin, Retry, Timer},
+};
+use crate::model::types::LogTime;
+
+/// Most retries that wait in a group's record. Further ones wait in timers, or in its return queue once they are due.
+pub const RETRIES_PENDING_MAX: usize = 128;
+
+/// The number of return entries that a command looks at, if it has named so many messages or asked for them.
+///
+/// That keeps pace with claims, and it bounds the keys that a replica must read before it applies the command.
+pub(super) fn returns_per_command(count: usize) -> usize {
+    (count + 4).min(OFFSETS_MAX)
+}
+
+/// The number of retries that can come back into a group's record now.
+pub(super) fn places_for_returns(group: &Group, now: LogTime) -> usize {
+    RETRIES_PENDING_MAX.saturating_sub(group.count_due(now)).min(PENDING_MAX - group.pending.len())
+}
+
+impl Draft<'_> {
+    /// Starts the timer of a delivery that leaves its group's record.
+    pub(super) fn set_aside(&mut self, name: &Name, pending: &Pending) -> Planned<()> {
+        let Pending { offset, due, attempts, .. } = *pending;
+        if !self.head.stored.contains(offset) {
+            return Ok(());
+        }
+
+        let pin = self.pin(offset)?;
+        self.put_pin(offset, Pin { retries: pin.retries + 1, ..pin });
+        self.extra.retries += 1;
+        let group = self.extra.group_mut(name);
+        group.retries += 1;
+
+        let timer = Timer::Retry(Retry { group_id: group.returns.group_id, offset, attempts });
+        let slot = Slot::Timer { number: self.extra.next_number(), bytes: 0 };
+        self.put(self.partition.slot(slot), &timer, Some(self.moment.until(due)));
+        Ok(())
+    }
+
+    /// Takes a retry whose timer has fired. If its pin or its group is damaged, this fails before it changes anything.
+    pub(super) fn retry_is_due(&mut self, retry: Retry) -> Planned<()> {
+        self.pin(retry.offset)?;
+        let Some(extra) = self.extra.group_with_id(retry.group_id) else { return self.drop_retry(retry).map(drop) };
+        let name = extra.name.clone();
+
+        // The retries in the queue have waited longer.
+        if extra.returns.count() == 0 {
+            let mut group = self.group(&name)?;
+            let has_place = places_for_returns(&group, self.moment.time) > 0;
+            if has_place {
+                self.bring_back(&mut group, retry)?;
+            }
+            self.put_group(&name, group);
+            if has_place {
+                return Ok(());
+            }
+        }
+
+        let slot = self.extra.group_mut(&name).returns.push();
+        self.put(self.partition.slot(slot), &Timer::Retry(retry), None);
+        Ok(())
+    }
+
+    /// Moves retries from a group's return queue into its record, after a command of this count.
+    ///
+    /// Claims could take them from the queue directly. But a client of level 3 sees only the record, and would take
+    /// the group for idle.
+    pub(super) fn take_returns(&mut self, name: &Name, group: &mut Group, count: usize) -> Planned<()> {
+        if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
+            return Ok(());
+        }
+        for _ in 0..returns_per_command(count).min(places_for_returns(group, self.moment.time)) {
+            let Some(slot) = self.extra.group_mut(name).returns.pop() else { break };
+            if let Some(retry) = self.take_entry(slot)? {
+                self.bring_back(group, retry)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the return entries of removed groups, as far as the command may still delete.
+    pub(super) fn drain_retired(&mut self) -> Planned<()> {
+        while self.deletions_left > 0
+            && let Some(returns) = self.extra.retired.last_mut()
+        {
+            let slot = returns.pop();
+            self.extra.retired.pop_if(|returns| returns.count() == 0);
+            self.deletions_left -= 1;
+            if let Some(retry) = slot.map(|slot| self.take_entry(slot)).transpose()?.flatten() {
+                self.drop_retry(retry)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes an entry of a return queue. A purge may have done that already.
+    fn take_entry(&mut self, slot: Slot) -> Planned<Option<Retry>> {
+        let key = self.partition.slot(slot);
+        let Some(Timer::Retry(retry)) = self.read(&key)? else { return Ok(None) };
+        self.writes.push(PlannedWrite::Delete(key));
+        Ok(Some(retry))
+    }
+
+    /// Deletes what waits in these slots, but no retry of an offset from `end` on. Returns the number of messages that
+    /// are gone with that.
+    pub(super) fn cancel(&mut self, end: u64, slots: &[Slot]) -> Planned<usize> {
+        let mut slots = slots.to_vec();
+        slots.sort_unstable();
+        slots.dedup();
+
+        let mut gone = 0;
+        for slot in slots {
+            let key = self.partition.slot(slot);
+            let delete = PlannedWrite::Delete(key.clone());
+            // The sweep of this command may have taken the entry.
+            if self.writes.contains(&delete) {
+                continue;
+            }
+            match self.read(&key)? {
+                Some(Timer::Message(message)) => {
+                    self.extra.delayed.remove(message.as_bytes().len() as u64);
+                    gone += 1;
+                }
+                Some(Timer::Retry(retry)) if retry.offset < end => gone += usize::from(self.drop_retry(retry)?),
+                _ => continue,
+            }
+            self.writes.push(delete);
+
+            // Otherwise claims would have to step over the gap.
+            if let Slot::Return { group_id, position } = slot
+                && let Some(extra) = self.extra.group_with_id(group_id)
+                && extra.returns.positions.start == position
+            {
+                extra.returns.pop();
+            }
+        }
+        Ok(gone)
+    }
+
+    /// Ends a retry by giving its message back to the group.
+    fn bring_back(&mut self, group: &mut Group, retry: Retry) -> Planned<()> {
+        let Retry { offset, attempts, .. } = retry;
+        if let Some(bytes) = self.unpin(retry, true)?
+            && offset < self.head.next
+            && !self.head.stored.contains(offset)
+        {
+            self.head.stored.insert(offset);
+            self.head.bytes = self.head.bytes.saturating_add(bytes).min(NUMBER_MAX + 1);
+            self.is_head_changed = true;
+        }
+
+        // After a rewind the group may have the offset again, or have it yet to come.
+        if self.head.stored.contains(offset) && group.has_settled(offset) {
+            group.set(Pending { offset, token: 0, due: self.moment.time, attempts });
+        }
+        Ok(())
+    }
+
+    /// Ends a retry that nobody wants. Returns whether its message goes with it.
+    fn drop_retry(&mut self, retry: Retry) -> Planned<bool> {
+        let was_last = self.unpin(retry, false)?.is_some();
+        self.writes.extend(was_last.then(|| PlannedWrite::Delete(self.partition.message(retry.offset))));
+        Ok(was_last)
+    }
+
+    /// Takes a retry out of the counts. A parked message is unparked if the retry comes back, or was its last one. The
+    /// caller then gets its bytes, and must put it into the head or delete it.
+    fn unpin(&mut self, retry: Retry, comes_back: bool) -> Planned<Option<u64>> {
+        self.extra.retries = self.extra.retries.saturating_sub(1);
+        if let Some(extra) = self.extra.group_with_id(retry.group_id) {
+            extra.retries = extra.retries.saturating_sub(1);
+        }
+
+        let mut pin = self.pin(retry.offset)?;
+        pin.retries = pin.retries.saturating_sub(1);
+        let unparked = pin.parked_bytes.take_if(|_| comes_back || pin.retries == 0);
+        self.put_pin(retry.offset, pin);
+
+        Ok(unparked.inspect(|bytes| self.extra.parked.remove(*bytes)))
+    }
+}
