@@ -1,7 +1,7 @@
 //! The leader's part in expiry: at each tick it proposes the keys that are due.
 //!
 //! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest
-//! first. A full expiry of messages is followed by the next at once, or a busy topic would outrun it.
+//! first. A full expiry with keys of topics is followed by the next at once, or a busy topic would outrun it.
 
 use super::{
     consensus::Consensus,
@@ -11,8 +11,8 @@ use super::{
 use crate::{
     model::{
         command::{Command, CommandOutcome},
-        topic::Partition,
-        types::Revision,
+        topic::{Expired, Partition},
+        types::{Key, LogTime, Revision},
     },
     state::{EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::{StateStore, StoreError},
@@ -21,6 +21,9 @@ use crate::{
         fetch::{Purpose, SPAN_MISSES_MAX},
     },
 };
+
+/// An expiry ends with the timer at which its delayed messages reach so many bytes, since one entry appends them all.
+const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// The search for due keys, as far as it has missed.
 #[derive(Default)]
@@ -47,7 +50,7 @@ pub(super) fn queue_due<S: StateStore>(
     }
     let keeps_time = keeps_time(consensus, machine);
     let mut due = Vec::new();
-    if keeps_time {
+    if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
         let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_shard();
         match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, cx))? {
             Ok(found) => (due, search.misses) = (found, 0),
@@ -61,6 +64,8 @@ pub(super) fn queue_due<S: StateStore>(
     }
     let Some(state) = machine.state() else { return Ok(()) };
     requests.spare_locked(&mut due, state);
+    due.truncate(full_length(&due).unwrap_or(due.len()));
+
     // An expiry without keys only notes the time.
     if !due.is_empty() || (keeps_time && state.is_note_due(machine.time(cx))) {
         requests.queue_expiry(Command::Expire(due));
@@ -68,7 +73,17 @@ pub(super) fn queue_due<S: StateStore>(
     Ok(())
 }
 
-/// Whether an entry has expired messages, and more are probably due.
+/// The number of these keys that fill an expiry; `None` if it has room for more.
+fn full_length(due: &[(LogTime, Key)]) -> Option<usize> {
+    let mut bytes = 0_u64;
+    let last = due.iter().position(|(_, key)| {
+        bytes = bytes.saturating_add(Expired::appended_bytes(key));
+        bytes >= APPENDED_BYTES_MAX
+    });
+    last.map(|last| last + 1).or((due.len() == EXPIRY_KEYS_MAX).then_some(EXPIRY_KEYS_MAX))
+}
+
+/// Whether an entry has expired keys of topics, and more are probably due.
 #[inline]
 pub(super) fn has_left_messages(applied: &Applied) -> bool {
     // Only an entry with a time can have an expiry.
@@ -76,7 +91,7 @@ pub(super) fn has_left_messages(applied: &Applied) -> bool {
         && applied.commands.iter().zip(&applied.outcomes).any(|pair| {
             let (Command::Expire(due), CommandOutcome::Expired(revisions)) = pair else { return false };
             let mut gone = due.iter().zip(revisions).filter(|(_, revision)| **revision > Revision(0));
-            due.len() == EXPIRY_KEYS_MAX && gone.any(|((_, key), _)| Partition::of_message(key.as_bytes()).is_some())
+            full_length(due).is_some() && gone.any(|((_, key), _)| Partition::of_key(key.as_bytes()).is_some())
         })
 }
 

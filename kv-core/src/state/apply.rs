@@ -20,7 +20,7 @@ use crate::{
         leap::Leap,
         level::Level,
         shard_map::{DroppedChild, Split},
-        topic::Partition,
+        topic::{Expired, Partition},
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
     storage::disk::{StateStore, StoreError},
@@ -225,20 +225,34 @@ impl ShardState {
         tree: &Tree<'_, S>,
         due: &[(LogTime, Key)],
     ) -> Result<CommandOutcome, StoreError> {
-        let (mut revisions, mut messages) = (Vec::with_capacity(due.len()), BTreeMap::<_, Vec<_>>::new());
+        let mut revisions = Vec::with_capacity(due.len());
+        let mut of_topics = BTreeMap::<_, Vec<_>>::new();
         for (deadline, key) in due {
-            let message = Partition::of_message(key.as_bytes()).filter(|_| self.header.level >= Level::GENERATIONS);
-            // A transaction may rely on a key that it has locked. The row stays, so the key is due again afterwards.
-            let is_locked = self.locks.of(key).or_else(|| self.locks.of(message.as_ref()?.0.head())).is_some();
-            let stays = *deadline > self.header.time || !self.header.owns(key) || is_locked;
-            let (revision, bytes) = if stays { (Revision(0), 0) } else { self.writer(tree).expire(key, *deadline)? };
-            if let Some((partition, offset)) = message.filter(|_| revision > Revision(0)) {
-                messages.entry(partition).or_default().push((offset, bytes));
+            let of_topic = Expired::concerns(key, self.header.level);
+            let stays = *deadline > self.header.time
+                || !self.header.owns(key)
+                || self.header.pauses_expiry()
+                || self.is_held_by_a_lock(key, of_topic.as_ref().map(|(partition, _)| partition));
+
+            let gone = if stays { None } else { self.writer(tree).expire(key, *deadline)? };
+            revisions.push(gone.as_ref().map_or(Revision(0), |(revision, _)| *revision));
+            if let Some(((partition, kind), (_, entry))) = of_topic.zip(gone) {
+                of_topics.entry(partition).or_default().push(Expired::of(kind, entry));
             }
-            revisions.push(revision);
         }
-        self.writer(tree).note_expired(messages)?;
+
+        self.writer(tree).note_expired(of_topics)?;
         Ok(CommandOutcome::Expired(revisions))
+    }
+
+    /// A transaction may rely on a key that it has locked, or on one that the expiry would write in its partition. The
+    /// row of the deadline stays, so the key is due again afterwards.
+    fn is_held_by_a_lock(&self, key: &Key, partition: Option<&Partition>) -> bool {
+        match partition {
+            Some(partition) if self.header.level >= Level::TOPIC_TIMERS => self.locks.in_partition(partition).is_some(),
+            Some(partition) if self.locks.of(partition.head()).is_some() => true,
+            _ => self.locks.of(key).is_some(),
+        }
     }
 
     fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {

@@ -2,7 +2,7 @@
 //!
 //! The state is the same whatever is gathered. A key that is left out here only makes a turn wait for the disk.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use super::{
     ShardState, Tree,
@@ -18,7 +18,8 @@ use crate::{
             Action, Command, Condition, Lifetime, Transaction,
             two_phase::{Resolution, Step},
         },
-        topic::{Partition, foresee},
+        level::Level,
+        topic::{Expired, Partition, foresee},
         types::Key,
     },
     storage::disk::{StateStore, StoreError},
@@ -45,7 +46,27 @@ impl ShardState {
     /// The same for the keys that are computed from heads and groups. Returns whether any is lacking.
     #[inline(never)]
     fn lacking_of_topics(&self, commands: &[Command], note: &mut dyn FnMut(RecordKey)) -> bool {
-        let (mut is_lacking, mut seen) = (false, BTreeSet::new());
+        // The entry may set the time and raise the level before its commands on topics run.
+        let mut moment = self.header.moment();
+        let mut partitions = BTreeMap::<Partition, (Vec<_>, Vec<_>)>::new();
+        for command in commands {
+            match command {
+                Command::Time(time) => moment.time = moment.time.max(*time),
+                Command::Raise(level) => moment.level = moment.level.max(*level),
+                Command::Expire(due) => {
+                    for (partition, kind) in due.iter().filter_map(|(_, key)| Expired::concerns(key, Level::NEWEST)) {
+                        partitions.entry(partition).or_default().1.push(kind);
+                    }
+                }
+                other => {
+                    if let Some(command) = other.on_topic() {
+                        partitions.entry(command.partition.clone()).or_default().0.push(&command.action);
+                    }
+                }
+            }
+        }
+
+        let mut is_lacking = false;
         let mut lookup = |key: &Key| {
             let record = self.memtables.known(&entry_key(key)).unwrap_or_else(|| {
                 is_lacking = true;
@@ -54,14 +75,8 @@ impl ShardState {
             });
             Some(decode_record(record?).ok()?.entry)
         };
-        let on_topics = || commands.iter().filter_map(Command::on_topic);
-        let due = commands.iter().flat_map(|command| if let Command::Expire(due) = command { &due[..] } else { &[] });
-        let expired: Vec<_> = due.filter_map(|(_, key)| Some(Partition::of_message(key.as_bytes())?.0)).collect();
-        for partition in
-            on_topics().map(|command| &command.partition).chain(&expired).filter(|partition| seen.insert(*partition))
-        {
-            let actions = on_topics().filter(|command| command.partition == *partition).map(|command| &command.action);
-            foresee(partition, actions, expired.iter().filter(|other| *other == partition).count(), &mut lookup);
+        for (partition, (actions, expired)) in &partitions {
+            foresee(partition, actions, expired, moment, &mut lookup);
         }
         is_lacking
     }

@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::{
     command::{Transacted, Transaction},
-    topic::{Awaited, Head, Limits, Name, Partition, TopicAction, TopicCommand, Wait},
+    topic::{Awaited, Head, Limits, Name, Partition, Publishing, TopicAction, TopicCommand, Wait},
     types::Ttl,
 };
 
@@ -132,6 +132,7 @@ fn commands_and_waits_fetch_the_keys_that_they_compute() {
     stage.ask(put(write("filler", &"v".repeat(5_000)), Durability::Sync));
     stage.cluster.stores[&stage.node].is_cold.set(true);
     let (wait, sent) = (stage.wait(Awaited::Claimable(group())), stage.send(append(2)));
+    stage.send(claim());
     let mut fetched = Vec::new();
     while let Some(fetch) = stage.cluster.hooks.fetches.pop() {
         fetched.push(format!("{:?}", fetch.lookup));
@@ -141,8 +142,27 @@ fn commands_and_waits_fetch_the_keys_that_they_compute() {
     assert!(stage.woken([wait]) == [true] && stage.cluster.hooks.replies[&sent].is_ok());
     let was_fetched = |end: &str| fetched.iter().any(|key| key.contains(end));
     assert_eq!(
-        ["}head", "}g/g", "000\"", "001\"", "003\""].map(was_fetched),
-        [true, true, true, true, false],
+        ["}head", "}extra", "}g/g", "000\"", "001\"", "003\""].map(was_fetched),
+        [true, true, true, true, true, false],
         "{fetched:?}"
     );
+}
+
+fn delayed(count: usize, bytes: usize) -> TopicAction {
+    let messages = vec![Value::new(vec![b'm'; bytes]).unwrap(); count];
+    TopicAction::Publish(Publishing { messages, delay: Some(Ttl::clamped(1_000)), id: None })
+}
+
+#[test]
+fn all_timers_that_are_due_fire_in_one_tick_and_wake_a_consumer() {
+    let mut stage = Stage::new(3, Limits::default(), Settings::default());
+    (0..20).for_each(|_| stage.run(delayed(128, 1)));
+    (0..12).for_each(|_| stage.run(delayed(1, 1_000_000)));
+    let wait = stage.wait(Awaited::Claimable(group()));
+    stage.cluster.run_ticks(18);
+    assert_eq!(stage.woken([wait]), [false]);
+    assert_eq!(stage.head().next, 0);
+
+    stage.cluster.run_ticks(4);
+    assert_eq!((stage.head().next, stage.woken([wait])), (2_572, [true]));
 }

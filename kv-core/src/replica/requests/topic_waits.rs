@@ -1,6 +1,6 @@
 //! Consumers and subscribers that wait at the leader for messages.
 //!
-//! The leader looks at a partition again when it has applied a command on it, and when a delivery becomes due. It wakes
+//! The leader looks at a partition again when it has applied a command or an expiry in it, and when a delivery becomes due. It wakes
 //! consumers in the order of their arrival, and only as many as there are messages. A woken consumer may have ended. So
 //! if no claim follows for a whole tick, the leader wakes them all.
 
@@ -11,7 +11,7 @@ use crate::{
     model::{
         command::Command,
         error::{Error, RETRY_MUCH_LATER_MS},
-        topic::{Awaited, Partition, TopicAction, WAIT_MILLIS_MAX, Wait},
+        topic::{Awaited, Moment, Partition, TopicAction, WAIT_MILLIS_MAX, Wait},
         types::{LogTime, RequestId, Time},
     },
     replica::{consensus::Consensus, machine::Machine},
@@ -23,6 +23,9 @@ use crate::{
         io::Answer,
     },
 };
+
+/// Misses after which waits end without a look. A look reads the head, the extra record and a group.
+const MISSES_MAX: u8 = 3 * KEY_MISSES_MAX;
 
 /// The waits at one replica.
 #[derive(Debug, Default)]
@@ -94,6 +97,12 @@ impl TopicWaits {
         if commands.iter().any(|command| matches!(command, Command::Split(_))) {
             self.changed.extend(self.lines.keys().cloned());
         }
+
+        // A timer that fires appends a message, or brings a retry back.
+        let due = commands.iter().flat_map(|command| if let Command::Expire(due) = command { &due[..] } else { &[] });
+        let expired = due.filter_map(|(_, key)| Some(Partition::of_key(key.as_bytes())?.0));
+        self.changed.extend(expired.filter(|partition| self.lines.contains_key(partition)));
+
         for command in commands.iter().filter_map(Command::on_topic) {
             let Some(lines) = self.lines.get_mut(&command.partition) else { continue };
             self.changed.insert(command.partition.clone());
@@ -149,23 +158,28 @@ impl TopicWaits {
         machine: &Machine,
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
-        let (Some(state), now) = (machine.state(), machine.time(cx)) else { return Ok(()) };
+        let Some(state) = machine.state() else { return Ok(()) };
+        let moment = Moment { time: machine.time(cx), ..state.header().moment() };
         while let Some(partition) = self.changed.first() {
             let lines = self.lines.get_mut(partition).into_iter().flatten();
             for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
                 if line.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
                     continue;
                 }
-                // Head and group may each miss, and each wait for the disk.
-                let may_wait = line.misses >= 2 * KEY_MISSES_MAX && (0..2).all(|_| cx.budget.take_wait_of_read());
-                let look =
-                    |tree: &Tree<'_, S>| state.look(tree, |lookup| awaited.outlook(partition, *topic_id, now, lookup));
-                match Tree::attempt(cx.store, consensus.id(), may_wait, look)? {
+                let look = |tree: &Tree<'_, S>| {
+                    state.look(tree, |lookup| awaited.outlook(partition, *topic_id, moment, lookup))
+                };
+                match Tree::attempt(cx.store, consensus.id(), false, look)? {
                     Ok(outlook) => {
                         (line.next_due, line.misses) = (outlook.next_due, 0);
                         // After a split the callers go on at the child.
                         self.count -=
                             line.wake(if state.owns(partition.head()) { outlook.ready } else { u64::MAX }, cx);
+                    }
+                    // The answer is only a hint, so no turn waits for the disk because of it. The callers look for themselves.
+                    Err(_) if line.misses >= MISSES_MAX => {
+                        line.misses = 0;
+                        self.count -= line.wake(u64::MAX, cx);
                     }
                     Err(miss) => {
                         (line.fetch, line.misses) = (cx.outbox.fetches.begin(), line.misses.saturating_add(1));

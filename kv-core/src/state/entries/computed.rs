@@ -12,7 +12,7 @@ use crate::{
         },
         counter,
         refusal::Refusal,
-        topic::{Lookup, Moment, Partition, PlannedWrite, TopicResult, after_expiry},
+        topic::{Expired, Lookup, Partition, PlannedWrite, TopicResult, after_expiry},
         types::{Revision, Value},
     },
     storage::disk::{StateStore, StoreError},
@@ -39,7 +39,7 @@ impl<S: StateStore> Writer<'_, S> {
         }
         let mut result = None;
         if let Some(command) = &transaction.topic {
-            let moment = Moment { time: self.header.time, revision: self.header.revision.next() };
+            let moment = self.header.moment();
             let plan = self.look(|lookup| command.plan(moment, lookup))?;
             plan.writes.into_iter().try_for_each(|write| self.write_planned(write))?;
             match plan.result {
@@ -54,11 +54,12 @@ impl<S: StateStore> Writer<'_, S> {
         Ok(Ok((result, revisions)))
     }
 
-    /// Takes expired messages out of their heads. Each has its offset and its bytes.
-    pub(crate) fn note_expired(&mut self, expired: BTreeMap<Partition, Vec<(u64, usize)>>) -> Result<(), StoreError> {
-        for (partition, messages) in expired {
-            let write = self.look(|lookup| after_expiry(&partition, &messages, lookup))?;
-            write.into_iter().try_for_each(|write| self.write_planned(write))?;
+    /// Does what follows from keys of topics that have expired.
+    pub(crate) fn note_expired(&mut self, expired: BTreeMap<Partition, Vec<Expired>>) -> Result<(), StoreError> {
+        for (partition, keys) in expired {
+            let moment = self.header.moment();
+            let writes = self.look(|lookup| after_expiry(&partition, &keys, moment, lookup))?;
+            writes.into_iter().try_for_each(|write| self.write_planned(write))?;
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ const NOTE_MICROS_LEAST: u64 = 1_000_000;
 /// Between the two, such a crash costs the first key one part in so many of the time that it has left.
 const NOTE_PARTS: u64 = 30;
 /// Most keys of one expiry. A leader proposes one a tick, so a shard deletes up to 5,120 keys a second.
-/// Messages of topics go faster.
+/// Keys of topics go faster.
 pub(crate) const EXPIRY_KEYS_MAX: usize = 256;
 /// Bytes of work that one search for due keys may take.
 const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;

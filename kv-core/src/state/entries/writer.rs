@@ -9,7 +9,7 @@ use crate::{
         },
         topic::Lookup,
         transaction::TRANSACTION_BYTES_MAX,
-        types::{Key, LogTime, Revision, Ttl, Value},
+        types::{Entry, Key, LogTime, Revision, Ttl, Value},
     },
     state::{
         memtable::tables::{Memtables, Tree},
@@ -202,14 +202,14 @@ impl<S: StateStore> Writer<'_, S> {
         }
     }
 
-    /// Deletes a key if it still has this deadline. Returns the revision of the delete, or 0, and the bytes of the value.
-    pub(crate) fn expire(&mut self, key: &Key, deadline: LogTime) -> Result<(Revision, usize), StoreError> {
+    /// Deletes a key if it still has this deadline. Returns the revision of the delete, and the entry that is gone.
+    pub(crate) fn expire(&mut self, key: &Key, deadline: LogTime) -> Result<Option<(Revision, Entry)>, StoreError> {
         // A write may have given the key another deadline since the leader saw this one.
         let old = self.read(key)?.filter(|stored| stored.deadline == Some(deadline));
         point!(KeyExpired if old.is_some());
         point!(ExpiryOvertaken if old.is_none());
         self.deadlines.move_row(self.memtables, key, Some(deadline), None);
-        Ok((self.delete(key, old.as_ref()), old.map_or(0, |old| old.entry.value.as_bytes().len())))
+        Ok(old.map(|old| (self.delete(key, Some(&old)), old.entry)))
     }
 
     /// Does the write that a lock has held: a put, or with `None` a delete. `revision` is that of the lock.

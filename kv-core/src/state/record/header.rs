@@ -6,6 +6,7 @@ use crate::model::{
     level::Level,
     ring,
     shard_map::{self, DroppedChild, Split},
+    topic::Moment,
     types::{Digest, Epoch, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, Term},
 };
 
@@ -65,6 +66,17 @@ impl StateHeader {
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
         self.notes.restore.is_running()
+    }
+
+    /// Whether no key may expire. A restore writes in any order and may repeat writes, so a timer of a topic would fire
+    /// before its partition is whole, or twice.
+    pub(crate) fn pauses_expiry(&self) -> bool {
+        self.level >= Level::RESTORES_WITHOUT_EXPIRY && self.is_closed()
+    }
+
+    /// The moment at which a rule of topics runs on this state.
+    pub(crate) fn moment(&self) -> Moment {
+        Moment { time: self.time, revision: self.revision.next(), level: self.level }
     }
 
     /// Draws the next revision.

@@ -21,6 +21,7 @@ use crate::{
         },
         range::KeyRange,
         ring,
+        topic::Partition,
         types::{Key, Position, Revision, Ttl, Value},
     },
     state::{
@@ -179,7 +180,12 @@ impl Locks {
 
     /// A lock on any key that the transaction's command on a topic might compute.
     pub(super) fn in_partition_of(&self, transaction: &Transaction) -> Option<&Lock> {
-        let prefix = transaction.topic.as_ref()?.partition.prefix();
+        self.in_partition(&transaction.topic.as_ref()?.partition)
+    }
+
+    /// A lock on any key of a partition.
+    pub(crate) fn in_partition(&self, partition: &Partition) -> Option<&Lock> {
+        let prefix = partition.prefix();
         let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
         key.starts_with(prefix).then_some(lock)
     }

@@ -13,7 +13,6 @@ use crate::{
         command::{Action, Command, Condition, Transaction, Write, two_phase::Step},
         error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         level::Level,
-        topic::TopicAction,
         transaction::TRANSACTION_BYTES_MAX,
         types::{Epoch, Key, LogTime, META_SHARD, NodeId},
     },
@@ -426,7 +425,7 @@ fn returns_values(operation: &Operation) -> bool {
 
 /// Consumers go on when the disk is nearly full, since they free it.
 fn kind_of(transaction: &Transaction) -> WriteKind {
-    let appends = transaction.topic.iter().any(|command| matches!(command.action, TopicAction::Append(_)));
+    let appends = transaction.topic.iter().any(|command| command.action.messages().is_some());
     if appends
         || !transaction.increments.is_empty()
         || transaction.mutations.iter().any(|mutation| mutation.put.is_some())

@@ -1,12 +1,16 @@
-//! The rules on a plain map of keys.
+//! The rules on a plain map of keys: here those of level 3, and in [`timers`] those of level 4.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 
 use super::*;
+
+mod timers;
+
 use crate::model::{
     codec::{Reader, hex},
+    level::Level,
     refusal::Refusal,
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
@@ -29,14 +33,16 @@ fn second() -> Ttl {
 #[derive(Default)]
 struct Shard {
     entries: BTreeMap<Key, Entry>,
+    deadlines: BTreeMap<Key, u64>,
     revision: Revision,
+    level: Level,
     seconds: u64,
     lookups: usize,
 }
 
 impl Shard {
     fn new(limits: Limits) -> Self {
-        let mut shard = Self::default();
+        let mut shard = Self { level: Level::TOPICS, ..Self::default() };
         shard.put(
             partition().head().clone(),
             Value::new(Head { topic_id: 7, limits, ..Head::default() }.encode()).unwrap(),
@@ -51,9 +57,20 @@ impl Shard {
 
     fn write(&mut self, write: PlannedWrite) {
         match write {
-            PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => self.put(key, value),
-            PlannedWrite::Delete(key) => _ = self.entries.remove(&key),
+            PlannedWrite::Put(key, value, Some(ttl)) => {
+                self.deadlines.insert(key.clone(), 1_000 * self.seconds + ttl.millis());
+                self.put(key, value);
+            }
+            PlannedWrite::Put(key, value, None) | PlannedWrite::PutGroup(key, value) => self.put(key, value),
+            PlannedWrite::Delete(key) => {
+                self.deadlines.remove(&key);
+                self.entries.remove(&key);
+            }
         }
+    }
+
+    fn moment(&self) -> Moment {
+        Moment { time: LogTime(self.seconds * 1_000_000), revision: self.revision.next(), level: self.level }
     }
 
     /// Also checks the encodings, and that all lookups were foreseen.
@@ -63,11 +80,11 @@ impl Shard {
         assert!(bytes.len() <= command.bytes_about() + partition().head().as_bytes().len());
         assert_eq!(TopicCommand::decode(&mut Reader::new(bytes.into())).unwrap(), command);
         let mut foreseen = BTreeSet::new();
-        foresee(&partition(), [&command.action].into_iter(), 0, &mut |key| {
+        foresee(&partition(), &[&command.action], &[], self.moment(), &mut |key| {
             foreseen.insert(key.clone());
             self.entries.get(key).cloned()
         });
-        let moment = Moment { time: LogTime(self.seconds * 1_000_000), revision: self.revision.next() };
+        let moment = self.moment();
         self.lookups = 0;
         let Plan { writes, result } = command.plan(moment, &mut |key| {
             assert!(foreseen.contains(key), "{key:?} of {command:?}");
@@ -245,8 +262,9 @@ fn a_message_whose_key_is_gone_does_not_fill_the_topic() {
     shard.append(3, 4).unwrap();
     (0..3).for_each(|offset| drop(shard.entries.remove(&partition().message(offset))));
     shard.append(1, 4).unwrap();
-    let write = after_expiry(&partition(), &[(2, 4)], &mut |key| shard.entries.get(key).cloned());
-    shard.write(write.unwrap());
+    let expired = [Expired::Message { offset: 2, bytes: 4 }];
+    let writes = after_expiry(&partition(), &expired, shard.moment(), &mut |key| shard.entries.get(key).cloned());
+    writes.into_iter().for_each(|write| shard.write(write));
     assert_eq!((shard.messages(), shard.head().dropped), (vec![3], 3));
 }
 
