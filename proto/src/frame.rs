@@ -58,6 +58,9 @@ impl Frame for v1::BatchRequestMessage {
         List { path: &[2, 1, 20, 2], items_max: STEPS_MAX },
         List { path: &[2, 1, 20, 3, 3, 1], items_max: STEPS_MAX },
         List { path: &[2, 1, 20, 3, 5, 1], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 3, 12, 1], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 3, 13, 1], items_max: STEPS_MAX },
+        List { path: &[2, 1, 20, 3, 17, 1], items_max: STEPS_MAX },
     ];
 }
 
@@ -77,6 +80,9 @@ impl Frame for v1::ExecuteRequest {
         List { path: &[2], items_max: STEPS_MAX },
         List { path: &[3, 3, 1], items_max: STEPS_MAX },
         List { path: &[3, 5, 1], items_max: STEPS_MAX },
+        List { path: &[3, 12, 1], items_max: STEPS_MAX },
+        List { path: &[3, 13, 1], items_max: STEPS_MAX },
+        List { path: &[3, 17, 1], items_max: STEPS_MAX },
     ];
 }
 
@@ -122,6 +128,14 @@ impl Frame for v1::CreateTopicRequest {
 
 impl Frame for v1::PublishRequest {
     const LISTS: &'static [List] = &[List { path: &[2], items_max: STEPS_MAX }];
+}
+
+impl Frame for v1::PublishWithRequest {
+    const LISTS: &'static [List] = &[List { path: &[2], items_max: STEPS_MAX }];
+}
+
+impl Frame for v1::FailRequest {
+    const LISTS: &'static [List] = &[List { path: &[3], items_max: STEPS_MAX }];
 }
 
 impl Frame for v1::AckRequest {

@@ -92,12 +92,16 @@ methods! {
     DeleteTopic { path: "/kv.v1.Topics/DeleteTopic", label: "other", effect: Write, need: Any, peers: Never }
     /// Stores messages.
     Publish { path: "/kv.v1.Topics/Publish", label: "other", effect: Write, need: Any, peers: Never }
+    /// Stores messages with a delay or a deduplication id.
+    PublishWith { path: "/kv.v1.Topics/PublishWith", label: "other", effect: Write, need: Any, peers: Never }
     /// Follows a topic.
     Subscribe { path: "/kv.v1.Topics/Subscribe", label: "other", effect: Read, need: Any, peers: Never }
     /// Takes messages for a group.
     Claim { path: "/kv.v1.Topics/Claim", label: "other", effect: Write, need: Any, peers: Never }
     /// Ends or extends deliveries.
     Ack { path: "/kv.v1.Topics/Ack", label: "other", effect: Write, need: Any, peers: Never }
+    /// Ends deliveries as failed.
+    Fail { path: "/kv.v1.Topics/Fail", label: "other", effect: Write, need: Any, peers: Never }
 
     /// Reads the shard map.
     Topology { path: "/kv.v1.Cluster/Topology", label: "other", effect: Read, need: Any, peers: Never }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use kv_core::{
     error::Error,
     topic::{
-        Awaited, Claimed, Limits, Name, Partition, Settlement, TopicAction, TopicCommand, TopicResult, Verdict, Wait,
+        Awaited, Claimed, Failure, KeyKind, Limits, Name, Partition, Publication, Publishing, Settlement, Slot,
+        TopicAction, TopicCommand, TopicResult, Tuning, Verdict, Wait,
     },
     types::{Revision, Ttl, Value},
 };
@@ -39,8 +40,11 @@ pub fn partition_from_wire(partition: Option<v1::TopicPartition>) -> Result<(Par
 
 pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
     let action = match &command.action {
-        TopicAction::Append(values) => Action::Append(v1::TopicMessages {
-            messages: values.iter().map(|value| message_from_value(value.as_bytes())).collect(),
+        TopicAction::Append(values) => Action::Append(v1::TopicMessages { messages: messages_to_wire(values) }),
+        TopicAction::Publish(Publishing { messages, delay, id }) => Action::Publish(v1::TopicPublish {
+            messages: messages_to_wire(messages),
+            delay_ms: delay.map_or(0, Ttl::millis),
+            id: id.clone().unwrap_or_default(),
         }),
         TopicAction::Claim { count, visibility, .. } => {
             Action::Claim(v1::TopicClaim { count: *count, visibility_ms: visibility.millis() })
@@ -59,6 +63,18 @@ pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
             drop_oldest: limits.drops_oldest,
             queue: limits.is_queue,
         }),
+        TopicAction::Fail(_, deliveries, failure) => Action::Fail(failure_to_wire(deliveries, failure)),
+        TopicAction::Tune(tuning) => Action::Tune(v1::TopicTuning {
+            backoff_ms_min: tuning.backoff_min.millis(),
+            backoff_ms_max: tuning.backoff_max.millis(),
+            dedup_window_ms: tuning.dedup_window.millis(),
+        }),
+        TopicAction::Rewind(_, offset) => Action::Rewind(*offset),
+        TopicAction::Purge(end) => Action::Purge(*end),
+        TopicAction::Cancel { end, slots } => {
+            let keys = slots.iter().map(|slot| command.partition.slot(*slot).as_bytes().clone());
+            Action::Cancel(v1::TopicCancellation { keys: keys.collect(), end: *end })
+        }
         TopicAction::Sweep => Action::Sweep(true),
         TopicAction::Close => Action::Close(true),
     };
@@ -67,11 +83,15 @@ pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
 }
 
 pub(super) fn command_from_wire(command: v1::TopicCommand) -> Result<TopicCommand, Error> {
-    let ((partition, topic_id), group) = (partition_from_wire(command.partition)?, || Name::new(command.group));
+    let (partition, topic_id) = partition_from_wire(command.partition)?;
+    let group = || Name::new(command.group);
     let action = match command.action {
-        Some(Action::Append(append)) => {
-            TopicAction::Append(append.messages.iter().map(message_to_value).collect::<Result<_, _>>()?)
-        }
+        Some(Action::Append(append)) => TopicAction::Append(messages_from_wire(&append.messages)?),
+        Some(Action::Publish(publish)) => TopicAction::Publish(Publishing {
+            messages: messages_from_wire(&publish.messages)?,
+            delay: optional_time("delay_ms", publish.delay_ms)?,
+            id: Some(publish.id).filter(|id| !id.is_empty()),
+        }),
         Some(Action::Claim(claim)) => TopicAction::Claim {
             group: group()?,
             count: claim.count,
@@ -86,11 +106,27 @@ pub(super) fn command_from_wire(command: v1::TopicCommand) -> Result<TopicComman
         Some(Action::Configure(limits)) => TopicAction::Configure(Limits {
             messages_max: limits.messages_max,
             bytes_max: limits.bytes_max,
-            age_max: (limits.age_ms_max > 0).then(|| time("age_ms_max", limits.age_ms_max)).transpose()?,
+            age_max: optional_time("age_ms_max", limits.age_ms_max)?,
             attempts_max: limits.attempts_max,
             drops_oldest: limits.drop_oldest,
             is_queue: limits.queue,
         }),
+        Some(Action::Fail(failed)) => {
+            let pause = optional_time("retry_after_ms", failed.retry_after_ms)?;
+            let failure = Failure { pause, is_final: failed.dead, ..Failure::default() }.because(&failed.reason);
+            TopicAction::Fail(group()?, failed.deliveries.iter().map(|one| (one.offset, one.token)).collect(), failure)
+        }
+        Some(Action::Tune(tuning)) => TopicAction::Tune(Tuning {
+            backoff_min: time("backoff_ms_min", tuning.backoff_ms_min)?,
+            backoff_max: time("backoff_ms_max", tuning.backoff_ms_max)?,
+            dedup_window: time("dedup_window_ms", tuning.dedup_window_ms)?,
+        }),
+        Some(Action::Rewind(offset)) => TopicAction::Rewind(group()?, offset),
+        Some(Action::Purge(end)) => TopicAction::Purge(end),
+        Some(Action::Cancel(cancel)) => {
+            let slots = cancel.keys.iter().map(|key| slot_from_wire(&partition, key));
+            TopicAction::Cancel { end: cancel.end, slots: slots.collect::<Result<_, _>>()? }
+        }
         Some(Action::Sweep(true)) => TopicAction::Sweep,
         Some(Action::Close(true)) => TopicAction::Close,
         None | Some(Action::RemoveGroup(false) | Action::Close(false) | Action::Sweep(false)) => {
@@ -102,6 +138,35 @@ pub(super) fn command_from_wire(command: v1::TopicCommand) -> Result<TopicComman
 
 fn time(field: &str, millis: u64) -> Result<Ttl, Error> {
     Ttl::from_millis(millis).map_err(|_| Error::invalid(format!("{field} must be between 1 millisecond and 100 years")))
+}
+
+fn optional_time(field: &str, millis: u64) -> Result<Option<Ttl>, Error> {
+    (millis > 0).then(|| time(field, millis)).transpose()
+}
+
+fn messages_to_wire(values: &[Value]) -> Vec<v1::TopicMessage> {
+    values.iter().map(|value| message_from_value(value.as_bytes())).collect()
+}
+
+fn messages_from_wire(messages: &[v1::TopicMessage]) -> Result<Vec<Value>, Error> {
+    messages.iter().map(message_to_value).collect()
+}
+
+fn failure_to_wire(deliveries: &[(u64, u64)], failure: &Failure) -> v1::TopicFailure {
+    let delivery = |&(offset, token): &(u64, u64)| v1::TopicSettlement { offset, token, ..Default::default() };
+    v1::TopicFailure {
+        deliveries: deliveries.iter().map(delivery).collect(),
+        retry_after_ms: failure.pause.map_or(0, Ttl::millis),
+        dead: failure.is_final,
+        reason: String::from_utf8_lossy(&failure.reason).into_owned(),
+    }
+}
+
+fn slot_from_wire(partition: &Partition, key: &[u8]) -> Result<Slot, Error> {
+    match Partition::of_key(key) {
+        Some((home, KeyKind::Slot(slot))) if home == *partition => Ok(slot),
+        _ => Err(Error::invalid("a key to cancel is no timer of this partition, and no entry of its return queues")),
+    }
 }
 
 fn settlement_to_wire(&Settlement { offset, token, verdict }: &Settlement) -> v1::TopicSettlement {
@@ -128,6 +193,9 @@ pub(super) fn result_to_wire(result: TopicResult) -> v1::TopicResult {
     let rest = v1::TopicResult::default();
     match result {
         TopicResult::Appended(first) => v1::TopicResult { offsets: vec![first], ..rest },
+        TopicResult::Published(Publication { offset, is_delayed, is_duplicate }) => {
+            v1::TopicResult { offsets: vec![offset], delayed: is_delayed, duplicate: is_duplicate, ..rest }
+        }
         TopicResult::Claimed(claimed) => {
             let Claimed { token, revision, deliveries, has_more } = *claimed;
             let (offsets, attempts) = deliveries.into_iter().unzip();
@@ -139,9 +207,13 @@ pub(super) fn result_to_wire(result: TopicResult) -> v1::TopicResult {
 
 /// `None` if it can't be the result of this action.
 pub(super) fn result_from_wire(result: v1::TopicResult, asked: &TopicAction) -> Option<TopicResult> {
-    let v1::TopicResult { offsets, attempts, token, revision, count, has_more } = result;
+    let v1::TopicResult { offsets, attempts, token, revision, count, has_more, delayed, duplicate } = result;
     match asked {
         TopicAction::Append(_) => offsets.first().copied().map(TopicResult::Appended),
+        TopicAction::Publish(_) => {
+            let offset = *offsets.first()?;
+            Some(TopicResult::Published(Publication { offset, is_delayed: delayed, is_duplicate: duplicate }))
+        }
         TopicAction::Claim { .. } => (token != 0 && offsets.len() == attempts.len()).then(|| {
             let deliveries = offsets.into_iter().zip(attempts).collect();
             TopicResult::Claimed(Box::new(Claimed { token, revision: Revision(revision), deliveries, has_more }))

@@ -3241,7 +3241,7 @@ pub struct ExecuteRequest {
     /// The counters. Each keeps its deadline. To learn a number, read the key too: reads see the state before the writes.
     #[prost(message, repeated, tag = "2")]
     pub increments: ::prost::alloc::vec::Vec<Addition>,
-    /// The command. Only `append` and `ack` may come with other keys.
+    /// The command. Only `append`, `ack`, and `publish` without an id may come with other keys.
     #[prost(message, optional, tag = "3")]
     pub topic: ::core::option::Option<TopicCommand>,
 }
@@ -3278,7 +3278,10 @@ pub struct TopicCommand {
     #[prost(bytes = "bytes", tag = "2")]
     pub group: ::prost::bytes::Bytes,
     /// One of these.
-    #[prost(oneof = "topic_command::Action", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11")]
+    #[prost(
+        oneof = "topic_command::Action",
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+    )]
     pub action: ::core::option::Option<topic_command::Action>,
 }
 /// Nested message and enum types in `TopicCommand`.
@@ -3313,6 +3316,24 @@ pub mod topic_command {
         /// Goes on deleting settled messages, after a result with `has_more`. It must be true.
         #[prost(bool, tag = "11")]
         Sweep(bool),
+        /// As `append`, with a delay or a deduplication id. This and the following actions need a cluster at level 4.
+        #[prost(message, tag = "12")]
+        Publish(super::TopicPublish),
+        /// Ends all these deliveries as failed, or none.
+        #[prost(message, tag = "13")]
+        Fail(super::TopicFailure),
+        /// Sets the backoff and the window of deduplication.
+        #[prost(message, tag = "14")]
+        Tune(super::TopicTuning),
+        /// Lets the group begin again at this offset, if it has passed that.
+        #[prost(uint64, tag = "15")]
+        Rewind(u64),
+        /// Deletes up to 128 stored messages below this offset.
+        #[prost(uint64, tag = "16")]
+        Purge(u64),
+        /// Deletes delayed messages and retries.
+        #[prost(message, tag = "17")]
+        Cancel(super::TopicCancellation),
     }
 }
 /// A message. Its encoding is the value of its key, and has at most 1 MiB.
@@ -3334,6 +3355,58 @@ pub struct TopicMessages {
     /// The messages.
     #[prost(message, repeated, tag = "1")]
     pub messages: ::prost::alloc::vec::Vec<TopicMessage>,
+}
+/// Messages with a delay or a deduplication id.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicPublish {
+    /// The messages. With a delay each has at most 1 MiB less 64 bytes, and its `time_ms` should be the time at which it is due.
+    #[prost(message, repeated, tag = "1")]
+    pub messages: ::prost::alloc::vec::Vec<TopicMessage>,
+    /// They get their offsets only after so long, at most 100 years; 0 = absent.
+    #[prost(uint64, tag = "2")]
+    pub delay_ms: u64,
+    /// Within the topic's window a further publish with this id stores nothing. At most 128 bytes; empty = absent.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub id: ::prost::bytes::Bytes,
+}
+/// The failure of deliveries.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct TopicFailure {
+    /// The deliveries. Only their offsets and tokens count.
+    #[prost(message, repeated, tag = "1")]
+    pub deliveries: ::prost::alloc::vec::Vec<TopicSettlement>,
+    /// The next attempt may begin after so long; 0 = absent: after the topic's backoff.
+    #[prost(uint64, tag = "2")]
+    pub retry_after_ms: u64,
+    /// Whether the messages are dead at once.
+    #[prost(bool, tag = "3")]
+    pub dead: bool,
+    /// The group keeps its first 200 bytes if a message dies.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// The options of a topic that can change, beside its limits.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicTuning {
+    /// The pause after the first failed attempt. It doubles with each further one.
+    #[prost(uint64, tag = "1")]
+    pub backoff_ms_min: u64,
+    /// The longest such pause.
+    #[prost(uint64, tag = "2")]
+    pub backoff_ms_max: u64,
+    /// The time for which a deduplication id is remembered; at most a day.
+    #[prost(uint64, tag = "3")]
+    pub dedup_window_ms: u64,
+}
+/// Delayed messages and retries to delete.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct TopicCancellation {
+    /// Their keys, which begin with `topics/T/{T/P}t/` or `topics/T/{T/P}q/`.
+    #[prost(bytes = "bytes", repeated, tag = "1")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Retries of messages from this offset on stay.
+    #[prost(uint64, tag = "2")]
+    pub end: u64,
 }
 /// Asks for deliveries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3403,7 +3476,7 @@ pub struct TopicLimits {
 /// The result of a command on a topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TopicResult {
-    /// Of `append`: the offset of the first message. Of `claim`: those of the deliveries.
+    /// Of `append` and `publish`: the offset of the first message. Of `claim`: those of the deliveries.
     #[prost(uint64, repeated, tag = "1")]
     pub offsets: ::prost::alloc::vec::Vec<u64>,
     /// Of `claim`: how often each was delivered, this time included.
@@ -3415,12 +3488,18 @@ pub struct TopicResult {
     /// Of `claim`: the messages were written before this revision. Skip one that was not. Settle one that is absent.
     #[prost(uint64, tag = "4")]
     pub revision: u64,
-    /// Of the other actions: the number of deliveries, dead messages or groups that it has changed.
+    /// Of the other actions: the number of deliveries, messages or groups that it has changed.
     #[prost(uint32, tag = "5")]
     pub count: u32,
     /// Of `claim`: another would get something. Of the others: the queue has more settled messages to delete.
     #[prost(bool, tag = "6")]
     pub has_more: bool,
+    /// Of `publish`: the messages wait, and will get this offset or higher ones.
+    #[prost(bool, tag = "7")]
+    pub delayed: bool,
+    /// Of `publish`: an earlier one had the same id. This is its result, and nothing new is stored.
+    #[prost(bool, tag = "8")]
+    pub duplicate: bool,
 }
 /// Waits at the leader until a claim would get something, or a message is there. It changes nothing.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7588,6 +7667,19 @@ pub struct TopicSettings {
     /// Up to 32 groups. A group's first claim adds it too.
     #[prost(string, repeated, tag = "8")]
     pub groups: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The pause after the first failed attempt, which doubles with each further one; 0 = absent: 10,000.
+    /// This and the following fields need a cluster at level 4. A node of release 0.1.2 ignores them.
+    #[prost(uint64, tag = "9")]
+    pub backoff_ms_min: u64,
+    /// The longest such pause; 0 = absent: the first one.
+    #[prost(uint64, tag = "10")]
+    pub backoff_ms_max: u64,
+    /// The time for which a deduplication id is remembered, at most a day; 0 = absent: five minutes.
+    #[prost(uint64, tag = "11")]
+    pub dedup_window_ms: u64,
+    /// Whether a group gets the messages of each partition one at a time, in their order.
+    #[prost(bool, tag = "12")]
+    pub ordered: bool,
 }
 /// Creates a topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7643,6 +7735,12 @@ pub struct TopicPartitionStatus {
     /// When the oldest was published, in milliseconds since 1970; 0 = absent.
     #[prost(uint64, tag = "6")]
     pub oldest_time_ms: u64,
+    /// The number of delayed messages that are not due yet. They count for the limits, but not in `messages`.
+    #[prost(uint64, tag = "7")]
+    pub delayed: u64,
+    /// Their bytes.
+    #[prost(uint64, tag = "8")]
+    pub delayed_bytes: u64,
 }
 /// The stored messages that a group has not settled.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7697,6 +7795,25 @@ pub struct PublishRequest {
     #[prost(bytes = "bytes", tag = "3")]
     pub key: ::prost::bytes::Bytes,
 }
+/// Publishes messages later, or only once.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PublishWithRequest {
+    /// The topic.
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    /// 1 to 128 messages of together 2 MiB. Each has up to 1 MiB, less the key and 80 bytes.
+    #[prost(bytes = "bytes", repeated, tag = "2")]
+    pub values: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
+    /// Messages with one key go to one partition; empty = absent: the id chooses it, or any.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub key: ::prost::bytes::Bytes,
+    /// Nobody gets the messages before this time has passed, at most 100 years; 0 = absent.
+    #[prost(uint64, tag = "4")]
+    pub delay_ms: u64,
+    /// Within the topic's window, a further call with this id and this key stores nothing. At most 128 bytes; empty = absent.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub id: ::prost::bytes::Bytes,
+}
 /// The place of the messages.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PublishResponse {
@@ -7706,6 +7823,12 @@ pub struct PublishResponse {
     /// The offset of the first. The others follow it.
     #[prost(uint64, tag = "2")]
     pub offset: u64,
+    /// Whether the messages wait for their delay. They will get this offset or higher ones.
+    #[prost(bool, tag = "3")]
+    pub delayed: bool,
+    /// Whether an earlier call had the same id. This is its result, and nothing new is stored.
+    #[prost(bool, tag = "4")]
+    pub duplicate: bool,
 }
 /// Follows a topic.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7713,7 +7836,7 @@ pub struct SubscribeRequest {
     /// The topic.
     #[prost(string, tag = "1")]
     pub topic: ::prost::alloc::string::String,
-    /// `start`, `now`, or the position of a response; empty = absent: `now`.
+    /// `start`, `now`, `offset:N`, `time:2027-01-31T08:00:00Z`, `ago:15m`, or the position of a response; empty = absent: `now`.
     #[prost(string, tag = "2")]
     pub position: ::prost::alloc::string::String,
 }
@@ -7810,7 +7933,29 @@ pub mod ack_request {
         ExtendMs(u64),
     }
 }
-/// The result of an Ack.
+/// Deliveries that have failed.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FailRequest {
+    /// The topic.
+    #[prost(string, tag = "1")]
+    pub topic: ::prost::alloc::string::String,
+    /// The group.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    /// 1 to 128 deliveries.
+    #[prost(string, repeated, tag = "3")]
+    pub ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The group keeps its first 200 bytes if a message dies. A cluster below level 4 keeps none.
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    /// The next attempt may begin after so long; absent: after the topic's backoff.
+    #[prost(uint64, optional, tag = "5")]
+    pub retry_after_ms: ::core::option::Option<u64>,
+    /// Whether the messages are dead at once, whatever attempts they have left. It needs a cluster at level 4.
+    #[prost(bool, tag = "6")]
+    pub dead: bool,
+}
+/// The result of an Ack or a Fail.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AckResponse {
     /// The deliveries that were settled already, or had gone to another consumer. The others are done.
@@ -8025,6 +8170,28 @@ pub mod topics_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Topics", "Publish"));
             self.inner.unary(req, path, codec).await
         }
+        /// The same with a delay or a deduplication id, which need a cluster at level 4. With an id, a repeated call stores nothing.
+        pub async fn publish_with(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PublishWithRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PublishResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Topics/PublishWith");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Topics", "PublishWith"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Follows all messages. It ends only with an error; go on from the last position then, at any node.
         /// OUT_OF_RANGE if the position is from before a deletion or a restore.
         pub async fn subscribe(
@@ -8086,6 +8253,25 @@ pub mod topics_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Topics", "Ack"));
             self.inner.unary(req, path, codec).await
         }
+        /// Ends deliveries as failed, with a reason. Their messages come again after the topic's backoff, or are dead.
+        pub async fn fail(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FailRequest>,
+        ) -> std::result::Result<tonic::Response<super::AckResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Topics/Fail");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Topics", "Fail"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -8138,6 +8324,11 @@ pub mod topics_server {
             &self,
             request: tonic::Request<super::PublishRequest>,
         ) -> std::result::Result<tonic::Response<super::PublishResponse>, tonic::Status>;
+        /// The same with a delay or a deduplication id, which need a cluster at level 4. With an id, a repeated call stores nothing.
+        async fn publish_with(
+            &self,
+            request: tonic::Request<super::PublishWithRequest>,
+        ) -> std::result::Result<tonic::Response<super::PublishResponse>, tonic::Status>;
         /// Server streaming response type for the Subscribe method.
         type SubscribeStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::SubscribeResponse, tonic::Status>,
@@ -8159,6 +8350,11 @@ pub mod topics_server {
         async fn ack(
             &self,
             request: tonic::Request<super::AckRequest>,
+        ) -> std::result::Result<tonic::Response<super::AckResponse>, tonic::Status>;
+        /// Ends deliveries as failed, with a reason. Their messages come again after the topic's backoff, or are dead.
+        async fn fail(
+            &self,
+            request: tonic::Request<super::FailRequest>,
         ) -> std::result::Result<tonic::Response<super::AckResponse>, tonic::Status>;
     }
     /// Any node takes these calls, and runs their reads and writes with the caller's rights and limits. Reading the topic T needs the
@@ -8462,6 +8658,51 @@ pub mod topics_server {
                     };
                     Box::pin(fut)
                 }
+                "/kv.v1.Topics/PublishWith" => {
+                    #[allow(non_camel_case_types)]
+                    struct PublishWithSvc<T: Topics>(pub Arc<T>);
+                    impl<
+                        T: Topics,
+                    > tonic::server::UnaryService<super::PublishWithRequest>
+                    for PublishWithSvc<T> {
+                        type Response = super::PublishResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PublishWithRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Topics>::publish_with(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PublishWithSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/kv.v1.Topics/Subscribe" => {
                     #[allow(non_camel_case_types)]
                     struct SubscribeSvc<T: Topics>(pub Arc<T>);
@@ -8579,6 +8820,49 @@ pub mod topics_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = AckSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Topics/Fail" => {
+                    #[allow(non_camel_case_types)]
+                    struct FailSvc<T: Topics>(pub Arc<T>);
+                    impl<T: Topics> tonic::server::UnaryService<super::FailRequest>
+                    for FailSvc<T> {
+                        type Response = super::AckResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FailRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Topics>::fail(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FailSvc(inner);
                         let codec = crate::frame::FrameCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
