@@ -12,7 +12,7 @@ pub(crate) mod testing;
 mod topic_run;
 pub mod versions;
 
-pub use self::topic_run::TopicRun;
+pub use self::topic_run::{TopicRun, TopicStep};
 
 use kv_core::{
     command::{Command, CommandOutcome},

@@ -1,9 +1,9 @@
-//! The run of a command on a topic, as the model tells it to the judges.
+//! The commands and expiries in a topic, as the model tells them to the judges.
 
 use kv_core::{
     refusal::Refusal,
-    topic::{TopicCommand, TopicResult},
-    types::{Key, LogTime, Revision},
+    topic::{Moment, TopicCommand, TopicResult},
+    types::{Key, Revision, Ttl},
 };
 
 /// A command that a shard has run. One that a session answers is not run.
@@ -13,8 +13,17 @@ pub struct TopicRun {
     pub command: TopicCommand,
     /// Its result. Its transaction commits unless this is a refusal.
     pub result: Result<TopicResult, Refusal>,
-    /// The shard's time.
-    pub time: LogTime,
+    /// Its effect.
+    pub step: TopicStep,
+}
+
+/// The effect of a command on a partition, or of an expiry there.
+#[derive(Clone, Debug)]
+pub struct TopicStep {
+    /// The shard's time and level.
+    pub moment: Moment,
     /// The keys that it has changed.
     pub writes: Vec<(Key, Revision)>,
+    /// The keys that it has given a time to live.
+    pub timed: Vec<(Key, Ttl)>,
 }

@@ -32,13 +32,14 @@ use kv_core::{
     level::Level,
     shard_map::{Arc, ShardMap, ShardRow},
     state::{record::StateHeader, sessions::SessionBounds},
+    topic::Partition,
     types::{Digest, Key, LogIndex, META_SHARD, ShardId, Term, Ttl},
     watch::Event,
 };
 use kv_judge::{consistency::Violation, history::Moment};
 
 use self::{meta::Meta, shard::Shard};
-use super::facts::{AppliedCommand, Fact, Place, TopicRun};
+use super::facts::{AppliedCommand, Fact, Place, TopicRun, TopicStep};
 
 /// The index of the first state of a founded shard.
 const FOUNDED: LogIndex = LogIndex(1);
@@ -58,6 +59,8 @@ pub enum Effect {
     Committed(Box<Decide>, Transacted),
     /// A command on a topic was run. Its changes were told before.
     OnTopic(Box<TopicRun>),
+    /// Keys of a partition have expired. These changes, and all that follow from them, were told before.
+    ExpiredInTopic(Partition, Box<TopicStep>),
     /// A lock is freed, with the change that it makes.
     Freed(LockId, Option<Event>),
 }

@@ -271,6 +271,9 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
 fn topic_record(result: &TopicResult) -> Vec<u8> {
     match result {
         TopicResult::Appended(first) => [&[1][..], &first.to_le_bytes()].concat(),
+        TopicResult::Published(told) => {
+            [&[4][..], &told.offset.to_le_bytes(), &[told.is_delayed, told.is_duplicate].map(u8::from)].concat()
+        }
         TopicResult::Claimed(claimed) => {
             let mut out = [&[2][..], &claimed.token.to_le_bytes(), &claimed.revision.0.to_le_bytes()].concat();
             out.extend([u8::from(claimed.has_more), claimed.deliveries.len() as u8]);

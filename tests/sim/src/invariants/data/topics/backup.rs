@@ -3,11 +3,15 @@
 use std::collections::BTreeMap;
 
 use kv_core::{
-    topic::{Group, Head, Name, Partition},
+    topic::{Extra, Group, Head, KeyKind, Name, Partition, Pin, Timer},
     types::{Entry, Key, Value},
 };
 
-use super::{BACKED_UP, Judged, demand, group_of, ledger::size_of_all, restore::Restored};
+use super::{
+    BACKED_UP, Judged, demand, group_of,
+    ledger::size_of_all,
+    restore::{Owed, Restored},
+};
 
 /// The keys of one partition. A record that is missing or does not decode is `None`.
 #[derive(Debug, Default)]
@@ -15,6 +19,9 @@ struct Found<'a> {
     head: Option<Head>,
     groups: Vec<(Name, Option<Group>)>,
     messages: BTreeMap<u64, &'a Value>,
+    extra: Extra,
+    parked: Vec<u64>,
+    timers: Vec<Timer>,
 }
 
 /// Judges the entries of a backup.
@@ -25,19 +32,30 @@ struct Found<'a> {
 pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
     let mut partitions = BTreeMap::<Partition, Found<'_>>::new();
     for (key, entry) in entries {
-        if let Some(partition) = Partition::of_head(key.as_bytes().clone()) {
-            partitions.entry(partition).or_default().head = Head::decode(entry.clone()).ok();
-        } else if let Some((partition, offset)) = Partition::of_message(key.as_bytes()) {
-            partitions.entry(partition).or_default().messages.insert(offset, &entry.value);
-        } else if let Some((partition, name)) = group_of(key) {
-            partitions.entry(partition).or_default().groups.push((name, Group::decode(entry.clone()).ok()));
+        let Some((partition, kind)) = Partition::of_key(key.as_bytes()) else { continue };
+        let found = partitions.entry(partition).or_default();
+        match kind {
+            KeyKind::Head => found.head = Head::decode(entry.clone()).ok(),
+            KeyKind::Message(offset) => drop(found.messages.insert(offset, &entry.value)),
+            KeyKind::Group => {
+                found.groups.extend(group_of(key).map(|(_, name)| (name, Group::decode(entry.clone()).ok())))
+            }
+            KeyKind::Extra => found.extra = Extra::decode(entry.clone()).unwrap_or_default(),
+            KeyKind::Slot(_) => found.timers.extend(Timer::decode(entry.clone()).map(|(_, timer)| timer)),
+            KeyKind::Pin(offset) => {
+                found
+                    .parked
+                    .extend(Pin::decode(entry.clone()).ok().and_then(|(_, pin)| pin.parked_bytes).map(|_| offset));
+            }
+            KeyKind::Id | KeyKind::Reasons | KeyKind::Clock => {}
         }
     }
+
     for (partition, found) in &partitions {
         demand(found.is_whole(), BACKED_UP, || format!("{partition:?}: {found:?}"))?;
         let mut restored = Restored::new(partition, entries);
         for (name, group) in found.groups.iter().filter_map(|(name, group)| Some((name, group.as_ref()?))) {
-            restored.consume(name, group, found.messages.keys().copied())?;
+            restored.consume(name, group, &found.owed_to(name, group))?;
         }
     }
     Ok(())
@@ -49,8 +67,30 @@ impl Found<'_> {
         let fits = |(name, group): &(Name, Option<Group>)| {
             head.groups.contains(name) && group.as_ref().is_some_and(|group| group.next <= head.next)
         };
-        head.stored.from(0).eq(self.messages.keys().copied())
-            && head.bytes == size_of_all(self.messages.values().copied()).1
+        let listed = || self.messages.iter().filter(|(offset, _)| !self.parked.contains(offset));
+
+        head.stored.from(0).eq(listed().map(|(offset, _)| *offset))
+            && head.bytes == size_of_all(listed().map(|(_, message)| *message)).1
             && self.groups.iter().all(fits)
+            && self.messages.len() as u64 == head.stored.count() + self.extra.parked.count
+            && self.timers.len() as u64 == self.extra.delayed.count + self.extra.retries
+    }
+
+    fn owed_to(&self, name: &Name, group: &Group) -> Owed {
+        let head = self.head.as_ref().expect("the partition is whole");
+        let group_id = self.extra.group(name).map(|group| group.returns.group_id);
+        let retried = self.timers.iter().filter_map(|timer| match timer {
+            Timer::Retry(retry) if Some(retry.group_id) == group_id => Some(retry.offset),
+            _ => None,
+        });
+
+        let delayed = head.next..head.next + self.extra.delayed.count;
+        let unsettled =
+            head.stored.from(0).filter(|offset| !group.has_settled(*offset) && !group.dead.contains(*offset));
+        Owed {
+            once: unsettled.chain(delayed).collect(),
+            retried: retried.filter(|offset| self.messages.contains_key(offset)).collect(),
+            parked: self.parked.iter().copied().filter(|offset| *offset >= group.next).collect(),
+        }
     }
 }

@@ -3,121 +3,362 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    topic::{Claimed, Settlement, Verdict},
+    topic::{Claimed, DEAD_MAX, Failure, Group, PENDING_MAX, Settlement, Tuning, Verdict},
     types::{LogTime, Ttl},
 };
 
-use super::{Judged, NO_LATE_ACK, ONE_CONSUMER, Times, demand};
+use super::{FAIR, IN_ORDER, Judged, KEPT, NO_LATE_ACK, ONE_CONSUMER, Times, demand};
 
-/// The messages that a group has been given, by their offsets.
+/// The messages that a group has been given.
 #[derive(Debug, Default)]
-pub(super) struct Deliveries(BTreeMap<u64, State>);
+pub(super) struct Deliveries {
+    /// No offset from here on was delivered.
+    next: u64,
+    /// By their offsets. The group has settled those below `next` that are not here.
+    states: BTreeMap<u64, State>,
+    is_turn_of_new: bool,
+    /// The offsets that had a timer at a rewind. Each may come once more than its state says.
+    rewound: BTreeSet<u64>,
+}
+
+/// The options of a partition, and the offsets that its head names.
+#[derive(Clone, Copy)]
+pub(super) struct Rules<'a> {
+    pub(super) listed: &'a BTreeSet<u64>,
+    pub(super) attempts_max: u32,
+    pub(super) tuning: Tuning,
+    pub(super) is_ordered: bool,
+}
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    /// The claim with this token has it, or a consumer has given it back.
-    Open {
-        token: Option<u64>,
-        attempts: u32,
-        hidden: Hidden,
-    },
+    Open(Open),
+    /// It waits in a timer, or in the return queue.
+    Aside(Open),
     Dead,
-    Settled,
+}
+
+/// The claim with this token has the message, or a consumer has given it back.
+#[derive(Clone, Copy, Debug, Default)]
+struct Open {
+    token: Option<u64>,
+    attempts: u32,
+    hidden: Hidden,
+    /// The time at which it has come back from a timer.
+    returned: LogTime,
+}
+
+impl Open {
+    /// It is 0 for a message that was given back untried.
+    fn due(&self) -> LogTime {
+        self.returned.max(self.hidden.end())
+    }
+
+    fn is_running(&self, times: &Times<'_>) -> bool {
+        self.token.is_some() && !self.hidden.is_over(times)
+    }
+
+    fn is_last(&self, rules: Rules<'_>) -> bool {
+        rules.attempts_max > 0 && self.attempts >= rules.attempts_max
+    }
 }
 
 /// The time in which no claim may get a message.
 #[derive(Clone, Copy, Debug, Default)]
-struct Hidden {
+pub(super) struct Hidden {
     since: LogTime,
-    called_micros: u64,
-    micros: u64,
+    pub(super) called_micros: u64,
+    pub(super) micros: u64,
+    /// Whether it has begun at a level at which the shard must keep its time running.
+    needs_clock: bool,
 }
 
 impl Hidden {
-    fn new(time: Ttl, times: &Times<'_>) -> Self {
-        Self { since: times.shard, called_micros: times.called_micros, micros: 1_000 * time.millis() }
+    pub(super) fn new(time: Ttl, times: &Times<'_>) -> Self {
+        let micros = 1_000 * time.millis();
+        Self { since: times.shard, called_micros: times.called_micros, micros, needs_clock: times.has_timers }
+    }
+
+    fn end(self) -> LogTime {
+        LogTime(self.since.0 + self.micros)
     }
 
     fn is_over(self, times: &Times<'_>) -> bool {
-        times.shard.0 >= self.since.0 + self.micros
+        times.shard >= self.end()
+    }
+
+    /// Whether it is over by the shard's clock, and by simulated time as far as the clocks of the run allow.
+    pub(super) fn has_passed(self, times: &Times<'_>) -> bool {
+        self.is_over(times)
+            && times.expiry.passed_at_most(self.called_micros, times.ran_micros, times.rate_ppm) >= self.micros
     }
 }
 
-fn is_last(attempts: u32, attempts_max: u32) -> bool {
-    attempts_max > 0 && attempts >= attempts_max
+/// The two messages that a claim can take next, each with the number of that attempt.
+#[derive(Debug)]
+struct Choice {
+    retry: Option<(u64, u32)>,
+    new: Option<(u64, u32)>,
+    /// Whether the two take turns.
+    compete: bool,
 }
 
 impl Deliveries {
     pub(super) fn has_settled(&self, offset: u64) -> bool {
-        matches!(self.0.get(&offset), Some(State::Settled))
+        offset < self.next && !self.states.contains_key(&offset)
+    }
+
+    /// Whether the head need not name a message for this group.
+    pub(super) fn can_do_without(&self, offset: u64) -> bool {
+        offset < self.next && matches!(self.states.get(&offset), None | Some(State::Aside(_)))
     }
 
     pub(super) fn is_dead(&self, offset: u64) -> bool {
-        matches!(self.0.get(&offset), Some(State::Dead))
+        matches!(self.states.get(&offset), Some(State::Dead))
     }
 
-    pub(super) fn is_owed(&self, offset: u64) -> bool {
-        !self.has_settled(offset) && !self.is_dead(offset)
+    pub(super) fn is_aside(&self, offset: u64) -> bool {
+        matches!(self.states.get(&offset), Some(State::Aside(_)))
+    }
+
+    /// The offsets that must have a timer, or an entry in the return queue.
+    pub(super) fn aside(&self) -> impl Iterator<Item = u64> {
+        self.states.keys().copied().filter(|offset| self.is_aside(*offset) && !self.rewound.contains(offset))
     }
 
     /// Whether a settlement names the last delivery of its message, and that has not ended.
-    pub(super) fn is_held(&self, settlement: &Settlement) -> bool {
-        matches!(self.0.get(&settlement.offset), Some(State::Open { token, .. }) if *token == Some(settlement.token))
+    pub(super) fn is_held(&self, offset: u64, token: u64) -> bool {
+        matches!(self.states.get(&offset), Some(State::Open(open)) if open.token == Some(token))
     }
 
-    /// The offsets that a claim can get now, each with the number of that attempt. Those without an attempt left die.
-    pub(super) fn ready(&mut self, stored: &BTreeSet<u64>, attempts_max: u32, times: &Times<'_>) -> Vec<(u64, u32)> {
-        let mut ready = Vec::new();
-        for &offset in stored {
-            match self.0.get(&offset).copied() {
-                None => ready.push((offset, 1)),
-                Some(State::Open { hidden, .. }) if !hidden.is_over(times) => {}
-                Some(State::Open { attempts, .. }) if is_last(attempts, attempts_max) => {
-                    _ = self.0.insert(offset, State::Dead)
-                }
-                Some(State::Open { attempts, .. }) => ready.push((offset, attempts + 1)),
-                Some(State::Dead | State::Settled) => {}
+    /// The longest time, in microseconds, for which one of its messages is hidden.
+    pub(super) fn longest_wait(&self) -> u64 {
+        let hidden =
+            |state: &State| if let State::Open(open) | State::Aside(open) = state { open.hidden.micros } else { 0 };
+        self.states.values().map(hidden).max().unwrap_or(0)
+    }
+
+    /// A pending delivery that would come late if the shard's time began anew at a restart.
+    pub(super) fn needing_clock(&self, listed: &BTreeSet<u64>, times: &Times<'_>) -> Option<u64> {
+        let waits = |open: &Open| open.hidden.needs_clock && !open.hidden.is_over(times);
+        self.open().find(|(offset, open)| waits(open) && listed.contains(offset)).map(|(offset, _)| offset)
+    }
+
+    fn open(&self) -> impl Iterator<Item = (u64, &Open)> {
+        self.states
+            .iter()
+            .filter_map(|(offset, state)| if let State::Open(open) = state { Some((*offset, open)) } else { None })
+    }
+
+    fn has_room_for_dead(&self) -> bool {
+        (self.states.values().filter(|state| matches!(state, State::Dead)).count() as u64) < DEAD_MAX
+    }
+
+    /// Forgets the messages that are gone, unless a consumer has them.
+    pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &Times<'_>) {
+        self.states.retain(|offset, state| match state {
+            State::Open(open) if open.is_running(times) => true,
+            State::Aside(_) => true,
+            State::Open(_) | State::Dead => rules.listed.contains(offset),
+        });
+    }
+
+    /// Demands that a claim has got the messages that were next, and as many as it could.
+    pub(super) fn claimed(
+        &mut self,
+        claimed: &Claimed,
+        count: u32,
+        visibility: Ttl,
+        rules: Rules<'_>,
+        times: &Times<'_>,
+    ) -> Judged {
+        let is_spared = |open: &Open| times.has_timers && open.due() == LogTime(0);
+        let dying =
+            self.open().filter(|(_, open)| open.hidden.is_over(times) && open.is_last(rules) && !is_spared(open));
+        for offset in dying.map(|(offset, _)| offset).collect::<Vec<_>>() {
+            if self.has_room_for_dead() {
+                self.states.insert(offset, State::Dead);
             }
         }
-        ready
+
+        for &(offset, attempts) in &claimed.deliveries {
+            if let Some(State::Open(Open { token, hidden, .. })) = self.states.get(&offset) {
+                demand(hidden.has_passed(times), ONE_CONSUMER, || {
+                    format!("{offset} is delivered again within {hidden:?}")
+                })?;
+                demand(*token != Some(claimed.token), NO_LATE_ACK, || {
+                    format!("two deliveries of {offset} have one token")
+                })?;
+            }
+            self.judge_choice((offset, attempts), rules, times)?;
+
+            if offset >= self.next {
+                self.make_place(times);
+                self.next = offset + 1;
+            }
+            let hidden = Hidden::new(visibility, times);
+            self.states
+                .insert(offset, State::Open(Open { token: Some(claimed.token), attempts, hidden, ..Open::default() }));
+        }
+
+        let length = claimed.deliveries.len();
+        let is_whole = length == count as usize || (length < count as usize && !self.can_claim(rules, times));
+        demand(is_whole, IN_ORDER, || format!("the claim could go on with {:?}", self.choice(rules, times)))
     }
 
-    pub(super) fn claimed(&mut self, claimed: &Claimed, visibility: Ttl, times: &Times<'_>) -> Judged {
-        for &(offset, attempts) in &claimed.deliveries {
-            let new = State::Open { token: Some(claimed.token), attempts, hidden: Hidden::new(visibility, times) };
-            let Some(State::Open { token, hidden, .. }) = self.0.insert(offset, new) else { continue };
-            let passed = times.expiry.passed_at_most(hidden.called_micros, times.ran_micros, times.rate_ppm);
-            demand(hidden.is_over(times) && passed >= hidden.micros, ONE_CONSUMER, || {
-                format!("{offset} is delivered again after at most {passed} us of {hidden:?}")
-            })?;
-            demand(token != Some(claimed.token), NO_LATE_ACK, || format!("two deliveries of {offset} have one token"))?;
+    fn judge_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &Times<'_>) -> Judged {
+        let choice = self.choice(rules, times);
+        let is_new_first = choice.compete && self.is_turn_of_new;
+        let right = if is_new_first { choice.new } else { choice.retry.or(choice.new) };
+        self.is_turn_of_new ^= choice.compete;
+
+        let is_unfair = choice.compete && [choice.retry, choice.new].contains(&Some(delivery));
+        demand(right == Some(delivery), if is_unfair { FAIR } else { IN_ORDER }, || {
+            format!("a claim gets {delivery:?}, and not {right:?} of {choice:?}")
+        })
+    }
+
+    pub(super) fn can_claim(&self, rules: Rules<'_>, times: &Times<'_>) -> bool {
+        let choice = self.choice(rules, times);
+        choice.retry.or(choice.new).is_some()
+    }
+
+    fn choice(&self, rules: Rules<'_>, times: &Times<'_>) -> Choice {
+        let is_due = |(_, open): &(u64, &Open)| open.hidden.is_over(times);
+        let pending = self.open().count();
+        let running = self.open().filter(|(_, open)| open.is_running(times)).count();
+
+        let (retry, has_place) = if rules.is_ordered {
+            (self.open().next().filter(|first| is_due(first) && running == 0), pending == 0)
+        } else if times.has_timers {
+            (self.open().filter(is_due).min_by_key(|(_, open)| open.due()), running < PENDING_MAX)
+        } else {
+            (self.open().find(is_due), pending < PENDING_MAX)
+        };
+
+        let new = rules.listed.range(self.next..).next().filter(|_| has_place).map(|offset| (*offset, 1));
+        let compete = times.has_timers && new.is_some() && retry.is_some_and(|(_, open)| open.due() > LogTime(0));
+        Choice { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
+    }
+
+    /// If all places are taken, the idle delivery that is due last leaves for a new message.
+    fn make_place(&mut self, times: &Times<'_>) {
+        let idle = self.open().filter(|(_, open)| !open.is_running(times));
+        if self.open().count() >= PENDING_MAX
+            && let Some((offset, &open)) = idle.max_by_key(|(_, open)| open.due())
+        {
+            self.states.insert(offset, State::Aside(open));
         }
+    }
+
+    fn held(&self, offset: u64, token: u64) -> Result<Open, (&'static str, String)> {
+        match self.states.get(&offset) {
+            Some(State::Open(open)) if open.token == Some(token) => Ok(*open),
+            state => {
+                Err((NO_LATE_ACK, format!("a verdict on {offset} with {token} commits, and the message is {state:?}")))
+            }
+        }
+    }
+
+    pub(super) fn settle(&mut self, settlement: &Settlement, rules: Rules<'_>, times: &Times<'_>) -> Judged {
+        let Settlement { offset, token, verdict } = *settlement;
+        let open = self.held(offset, token)?;
+        match verdict {
+            Verdict::Done => self.states.remove(&offset),
+            Verdict::RetryAfter(pause) => {
+                return self.fail(offset, token, &Failure { pause: Some(pause), ..Failure::default() }, rules, times);
+            }
+            Verdict::Release => {
+                self.states.insert(offset, State::Open(Open { attempts: open.attempts - 1, ..Open::default() }))
+            }
+            Verdict::Extend(time) => {
+                self.states.insert(offset, State::Open(Open { hidden: Hidden::new(time, times), ..open }))
+            }
+        };
         Ok(())
     }
 
-    pub(super) fn settle(&mut self, settlement: &Settlement, attempts_max: u32, times: &Times<'_>) -> Judged {
-        let state = self.0.get(&settlement.offset).copied();
-        let Some(State::Open { token, attempts, .. }) = state.filter(|_| self.is_held(settlement)) else {
-            return Err((NO_LATE_ACK, format!("{settlement:?} commits, and the message is {state:?}")));
-        };
-        let next = match settlement.verdict {
-            Verdict::Done => State::Settled,
-            Verdict::RetryAfter(_) if is_last(attempts, attempts_max) => State::Dead,
-            Verdict::RetryAfter(pause) => State::Open { token: None, attempts, hidden: Hidden::new(pause, times) },
-            Verdict::Release => State::Open { token: None, attempts: attempts - 1, hidden: Hidden::default() },
-            Verdict::Extend(time) => State::Open { token, attempts, hidden: Hidden::new(time, times) },
-        };
-        self.0.insert(settlement.offset, next);
+    pub(super) fn fail(
+        &mut self,
+        offset: u64,
+        token: u64,
+        failure: &Failure,
+        rules: Rules<'_>,
+        times: &Times<'_>,
+    ) -> Judged {
+        let open = self.held(offset, token)?;
+        let Tuning { backoff_min, backoff_max, .. } = rules.tuning;
+        let backoff = (1..open.attempts).fold(backoff_min.millis(), |pause, _| backoff_max.millis().min(2 * pause));
+        let hidden = Hidden::new(failure.pause.unwrap_or(Ttl::clamped(backoff)), times);
+
+        let dies = (failure.is_final || open.is_last(rules)) && self.has_room_for_dead();
+        self.states.insert(offset, if dies { State::Dead } else { State::Open(Open { token: None, hidden, ..open }) });
         Ok(())
     }
 
     /// Gives the dead ones among these offsets new attempts, or settles them.
     pub(super) fn end_dead(&mut self, offsets: &[u64], retries: bool) {
-        let fresh = State::Open { token: None, attempts: 0, hidden: Hidden::default() };
         for &offset in offsets {
-            if self.is_dead(offset) {
-                self.0.insert(offset, if retries { fresh } else { State::Settled });
+            match self.is_dead(offset) {
+                true if !retries => _ = self.states.remove(&offset),
+                true if self.open().count() < PENDING_MAX => {
+                    _ = self.states.insert(offset, State::Open(Open::default()))
+                }
+                _ => {}
             }
         }
+    }
+
+    pub(super) fn rewind(&mut self, offset: u64) {
+        self.next = self.next.min(offset);
+        let later = self.states.split_off(&self.next).into_iter();
+        for (offset, state) in later.filter(|(_, state)| matches!(state, State::Aside(_))) {
+            self.states.insert(offset, state);
+            self.rewound.insert(offset);
+        }
+    }
+
+    /// An operator has deleted a retry.
+    pub(super) fn cancel(&mut self, offset: u64) {
+        if self.is_aside(offset) {
+            self.states.remove(&offset);
+        }
+    }
+
+    /// Takes the group's new record. The shard chooses which retries wait in timers, and the judge only demands that it
+    /// sends no running delivery there, and that none comes back early or unknown.
+    pub(super) fn written(
+        &mut self,
+        record: &Group,
+        stored: &BTreeSet<u64>,
+        rules: Rules<'_>,
+        times: &Times<'_>,
+    ) -> Judged {
+        let in_record: BTreeMap<_, _> =
+            record.pending.iter().map(|pending| (pending.offset, pending.attempts)).collect();
+        let left: Vec<_> =
+            self.open().filter(|(offset, _)| !in_record.contains_key(offset)).map(|(at, open)| (at, *open)).collect();
+        for (offset, open) in left {
+            let may_leave = !stored.contains(&offset) || (times.has_timers && !rules.is_ordered);
+            demand(may_leave && !open.is_running(times), KEPT, || format!("the group forgets {offset}: {open:?}"))?;
+            self.states.insert(offset, State::Aside(open));
+        }
+        self.states.retain(|offset, state| !matches!(state, State::Aside(_)) || stored.contains(offset));
+
+        for (offset, attempts) in in_record {
+            let hidden = match self.states.get(&offset) {
+                Some(State::Open(_)) => continue,
+                None | Some(State::Aside(_)) if self.rewound.contains(&offset) => Hidden::default(),
+                Some(State::Aside(open)) if open.attempts == attempts && open.hidden.has_passed(times) => open.hidden,
+                state => {
+                    return Err((
+                        ONE_CONSUMER,
+                        format!("{offset} comes back after {attempts} attempts, and was {state:?}"),
+                    ));
+                }
+            };
+            self.states.insert(offset, State::Open(Open { token: None, attempts, hidden, returned: times.shard }));
+        }
+        Ok(())
     }
 }

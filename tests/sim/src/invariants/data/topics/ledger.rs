@@ -4,48 +4,87 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
     refusal::Refusal,
-    topic::{Head, Limits, Name, TopicAction, TopicResult},
-    types::Value,
+    topic::{
+        Head, KeyKind, Limits, Name, Partition, Publication, Publishing, Slot, Timer, TopicAction, TopicResult, Tuning,
+    },
+    types::{Ttl, Value},
     watch::{Event, EventKind},
 };
 
-use super::{COUNTED, IN_ORDER, Judged, KEPT, NO_GAP, STORED_ONCE, Times, deliveries::Deliveries, demand};
-use crate::invariants::facts::TopicRun;
+use super::{
+    COUNTED, IN_ORDER, Judged, KEPT, NO_GAP, ON_TIME, OWN_LEVEL, STORED_ONCE, TIME_RUNS, Times,
+    deliveries::{Deliveries, Hidden, Rules},
+    demand,
+    records::Records,
+};
+use crate::invariants::facts::{TopicRun, TopicStep};
 
 /// The judge's own account of a partition.
 #[derive(Debug, Default)]
 pub struct Ledger {
     /// The head as the shard has last written it. It is judged, and never believed.
     pub(super) head: Head,
+    pub(super) records: Records,
+    /// Whether a head was written, and whether a step has run since.
+    pub(super) exists: bool,
+    has_begun: bool,
     limits: Limits,
+    tuning: Tuning,
+    is_ordered: bool,
     /// All messages, by their offsets.
     published: Vec<Value>,
+    /// The offsets whose keys are there, and those of them that are not parked.
     stored: BTreeSet<u64>,
+    listed: BTreeSet<u64>,
+    delayed: Vec<(Value, Hidden)>,
+    ids: BTreeMap<Vec<u8>, Publication>,
     dropped: u64,
     groups: BTreeMap<Name, Deliveries>,
-    /// The puts and deletes of the command that is told next.
+    /// The puts and deletes of the step that is told next.
     written: Vec<(u64, Value)>,
     deleted: Vec<u64>,
-    /// The simulated time of the last command.
+    /// The simulated time of the last step.
     pub last_micros: u64,
 }
 
 impl Ledger {
-    pub(super) fn new(head: &Head) -> Self {
-        let groups = head.groups.iter().map(|name| (name.clone(), Deliveries::default())).collect();
-        Self { limits: head.limits, groups, ..Self::default() }
-    }
-
     /// The offset of the next message.
     #[must_use]
     pub fn next(&self) -> u64 {
         self.published.len() as u64
     }
 
+    /// Whether messages wait for their delay.
+    #[must_use]
+    pub fn has_delayed(&self) -> bool {
+        !self.delayed.is_empty()
+    }
+
+    /// The longest delay or pause that a message is in, in microseconds.
+    #[must_use]
+    pub fn longest_wait(&self) -> u64 {
+        let delays = self.delayed.iter().map(|(_, hidden)| hidden.micros);
+        delays.chain(self.groups.values().map(Deliveries::longest_wait)).max().unwrap_or(0)
+    }
+
+    /// The time for which the partition remembers a deduplication id.
+    #[must_use]
+    pub fn dedup_window(&self) -> Ttl {
+        self.tuning.dedup_window
+    }
+
+    /// The places in which delayed messages and retries wait.
+    pub fn slots(&self) -> impl Iterator<Item = Slot> {
+        self.records.slots.keys().copied()
+    }
+
     /// A stored message that a group has neither settled nor given up as dead.
     #[must_use]
     pub fn owed_to(&self, group: &Name) -> Option<u64> {
-        self.stored.iter().copied().find(|offset| self.groups.get(group).is_none_or(|group| group.is_owed(*offset)))
+        let Some(group) = self.groups.get(group) else { return self.listed.first().copied() };
+        let is_new_or_open =
+            |offset| self.listed.contains(&offset) && !group.has_settled(offset) && !group.is_dead(offset);
+        self.stored.iter().copied().find(|offset| group.is_aside(*offset) || is_new_or_open(*offset))
     }
 
     /// The stored messages that are dead for a group.
@@ -59,12 +98,12 @@ impl Ledger {
     /// A subscriber moves on between two offsets. It has got the last message before `to`, if any, and no other.
     ///
     /// # Errors
-    /// If that is another message, or it has passed over one that is stored.
+    /// If that is another message, or it has passed over one that is stored and was never parked.
     pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> Judged {
         let passed = from..to - u64::from(last.is_some());
         let is_right = (from..=self.next()).contains(&passed.end)
             && last.is_none_or(|last| self.published.get(passed.end as usize) == Some(last))
-            && self.stored.range(passed).next().is_none();
+            && self.stored.range(passed).all(|offset| self.records.ever_parked.contains(offset));
         demand(is_right, IN_ORDER, || {
             format!("a subscriber goes from {from} to {to} with {last:?}, of {:?}", self.stored)
         })
@@ -73,71 +112,191 @@ impl Ledger {
     pub(super) fn changed(&mut self, offset: u64, change: &Event) {
         match change.kind {
             // The judge of expiry knows whether it is old enough.
-            EventKind::Expired => self.dropped += u64::from(self.stored.remove(&offset)),
+            EventKind::Expired => {
+                self.dropped += u64::from(self.stored.remove(&offset));
+                self.listed.remove(&offset);
+            }
             EventKind::Delete => self.deleted.push(offset),
             _ => self.written.push((offset, change.value.clone())),
         }
     }
 
-    pub(super) fn ran(&mut self, run: &TopicRun, times: &mut Times<'_>) -> Judged {
+    /// The first head has made the partition, with the options and the groups that it has then.
+    pub(super) fn create(&mut self) {
+        self.exists = true;
+        self.limits = self.head.limits;
+        self.groups = self.head.groups.iter().map(|name| (name.clone(), Deliveries::default())).collect();
+    }
+
+    fn begin(&mut self, step: &TopicStep, times: &mut Times<'_>) -> Judged {
+        if !std::mem::replace(&mut self.has_begun, true) {
+            self.is_ordered = self.records.extra.is_ordered;
+            self.tuning = self.records.first_tuning.unwrap_or_default();
+        }
         self.last_micros = times.ran_micros;
-        let new = if let TopicAction::Append(messages) = &run.command.action { &messages[..] } else { &[] };
+        std::mem::take(&mut self.records.expired_ids).iter().for_each(|id| _ = self.ids.remove(id));
+
+        for (key, ttl) in &step.timed {
+            let ttl = match Partition::of_key(key.as_bytes()) {
+                Some((_, KeyKind::Message(_))) => self.limits.age_max,
+                Some((_, KeyKind::Id)) => Some(self.tuning.dedup_window),
+                _ => Some(*ttl),
+            };
+            ttl.into_iter().for_each(|ttl| times.expiry.timed(key.clone(), ttl, times.called_micros));
+        }
+
+        let kinds = step.writes.iter().filter_map(|(key, _)| Some(Partition::of_key(key.as_bytes())?.1));
+        let mut newer = kinds.filter(|kind| !matches!(kind, KeyKind::Head | KeyKind::Message(_) | KeyKind::Group));
+        let too_new = newer.next().filter(|_| !times.has_timers);
+        demand(too_new.is_none(), OWN_LEVEL, || format!("it writes a key of {too_new:?}"))
+    }
+
+    pub(super) fn ran(&mut self, run: &TopicRun, times: &mut Times<'_>) -> Judged {
+        self.begin(&run.step, times)?;
+        let action = &run.command.action;
+        let is_duplicate = matches!(run.result, Ok(TopicResult::Published(Publication { is_duplicate: true, .. })));
+        let new = action.messages().filter(|_| !is_duplicate).unwrap_or_default();
+
         match &run.result {
-            Ok(result) => self.done(&run.command.action, result, times)?,
-            Err(refusal) => self.refused(&run.command.action, *refusal, new)?,
+            Ok(result) => self.done(action, result, times)?,
+            Err(refusal) => self.refused(action, *refusal, new)?,
         }
-        std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, new))?;
-        if let Ok(TopicResult::Appended(first)) = run.result {
-            self.append(first, new)?;
-            for (offset, age) in (first..self.next()).filter_map(|offset| Some((offset, self.limits.age_max?))) {
-                times.expiry.timed(run.command.partition.message(offset), age, times.called_micros);
+        self.take_parked();
+        std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, Some(action), new))?;
+
+        match (action, &run.result) {
+            (_, Ok(TopicResult::Appended(first))) => self.append(*first, new)?,
+            (TopicAction::Publish(publishing), Ok(TopicResult::Published(told))) => {
+                self.publish(publishing, *told, times)?
             }
+            _ => {}
         }
-        demand(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
-        self.judge_head()
+        self.end(times)?;
+
+        // Only the next claim shows whether entries of the return queue still have their messages.
+        if let (Some(name), Ok(TopicResult::Claimed(claimed))) = (action.group(), &run.result) {
+            let can_claim = self.groups[name].can_claim(self.rules(times), times);
+            let has_returns = self.records.extra.group(name).is_some_and(|group| group.returns.count() > 0);
+            let is_right = claimed.has_more == can_claim || (claimed.has_more && has_returns);
+            demand(is_right, IN_ORDER, || format!("whether another claim gets something is {can_claim}"))?;
+        }
+        Ok(())
+    }
+
+    /// Keys of the partition have expired, and the shard has done what follows from that.
+    pub(super) fn expired(&mut self, step: &TopicStep, times: &mut Times<'_>) -> Judged {
+        self.begin(step, times)?;
+        std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, None, &[]))?;
+
+        for (offset, message) in std::mem::take(&mut self.written) {
+            let at = self.delayed.iter().position(|(delayed, _)| *delayed == message);
+            let (_, hidden) =
+                at.map(|at| self.delayed.remove(at)).ok_or((STORED_ONCE, format!("{message:?} is not delayed")))?;
+            demand(hidden.has_passed(times), ON_TIME, || format!("{message:?} comes within {hidden:?}"))?;
+            demand(offset == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
+            self.store(message);
+        }
+        self.end(times)
+    }
+
+    fn rules(&self, times: &Times<'_>) -> Rules<'_> {
+        let is_ordered = self.is_ordered && times.has_timers;
+        Rules { listed: &self.listed, attempts_max: self.limits.attempts_max, tuning: self.tuning, is_ordered }
+    }
+
+    /// Changes the deliveries of a group.
+    fn with_group(
+        &mut self,
+        name: &Name,
+        times: &Times<'_>,
+        change: impl FnOnce(&mut Deliveries, &Self) -> Judged,
+    ) -> Judged {
+        let mut group = self.groups.remove(name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))?;
+        group.forget_dropped(self.rules(times), times);
+        let judged = change(&mut group, self);
+        self.groups.insert(name.clone(), group);
+        judged
     }
 
     fn done(&mut self, action: &TopicAction, result: &TopicResult, times: &Times<'_>) -> Judged {
-        let attempts_max = self.limits.attempts_max;
         match (action, result) {
-            (TopicAction::Append(_), TopicResult::Appended(_)) | (TopicAction::Sweep, _) => {}
+            (TopicAction::Append(_), TopicResult::Appended(_))
+            | (TopicAction::Publish(_), TopicResult::Published(_))
+            | (TopicAction::Sweep | TopicAction::Purge(_), _) => {}
             (TopicAction::Configure(limits), _) => self.limits = *limits,
+            (TopicAction::Tune(tuning), _) => self.tuning = *tuning,
             (TopicAction::RemoveGroup(name), _) => drop(self.groups.remove(name)),
+            (TopicAction::Cancel { end, slots }, _) => self.cancel(*end, slots),
             (TopicAction::Claim { group, count, visibility }, TopicResult::Claimed(claimed)) => {
-                let group = self.groups.entry(group.clone()).or_default();
-                let ready = group.ready(&self.stored, attempts_max, times);
-                group.claimed(claimed, *visibility, times)?;
-                let (first, rest) = ready.split_at(ready.len().min(*count as usize));
-                let is_right = claimed.deliveries == first && claimed.has_more != rest.is_empty();
-                demand(is_right, IN_ORDER, || format!("the next offsets and attempts are {ready:?}"))?;
+                self.groups.entry(group.clone()).or_default();
+                self.with_group(group, times, |group, ledger| {
+                    group.claimed(claimed, *count, *visibility, ledger.rules(times), times)
+                })?;
             }
-            (TopicAction::Ack(name, settlements), _) => {
-                let group = self.group(name)?;
-                settlements.iter().try_for_each(|settlement| group.settle(settlement, attempts_max, times))?;
+            (TopicAction::Ack(name, settlements), _) => self.with_group(name, times, |group, ledger| {
+                settlements.iter().try_for_each(|settlement| group.settle(settlement, ledger.rules(times), times))
+            })?,
+            (TopicAction::Fail(name, deliveries, failure), _) => self.with_group(name, times, |group, ledger| {
+                deliveries
+                    .iter()
+                    .try_for_each(|&(offset, token)| group.fail(offset, token, failure, ledger.rules(times), times))
+            })?,
+            (TopicAction::RetryDead(name, offsets) | TopicAction::DiscardDead(name, offsets), _) => {
+                self.with_group(name, times, |group, _| {
+                    group.end_dead(offsets, matches!(action, TopicAction::RetryDead(..)));
+                    Ok(())
+                })?;
             }
-            (TopicAction::RetryDead(name, offsets), _) => self.group(name)?.end_dead(offsets, true),
-            (TopicAction::DiscardDead(name, offsets), _) => self.group(name)?.end_dead(offsets, false),
+            (TopicAction::Rewind(name, offset), _) => self.with_group(name, times, |group, _| {
+                group.rewind(*offset);
+                Ok(())
+            })?,
             _ => return Err((COUNTED, "the result is that of another command".to_owned())),
         }
         Ok(())
     }
 
-    fn group(&mut self, name: &Name) -> Result<&mut Deliveries, (&'static str, String)> {
-        self.groups.get_mut(name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))
+    /// Forgets what a cancellation was allowed to delete. If the shard has deleted more, the counts will show it.
+    fn cancel(&mut self, end: u64, slots: &[Slot]) {
+        for (_, timer) in self.records.emptied.iter().filter(|(slot, _)| slots.contains(slot)) {
+            match timer {
+                Timer::Message(message) => self.delayed.retain(|(delayed, _)| delayed != message),
+                Timer::Retry(retry) if retry.offset < end => {
+                    let group = self.records.name_of(retry.group_id).and_then(|name| self.groups.get_mut(name));
+                    group.into_iter().for_each(|group| group.cancel(retry.offset));
+                }
+                Timer::Retry(_) => {}
+            }
+        }
     }
 
     fn refused(&self, action: &TopicAction, refusal: Refusal, new: &[Value]) -> Judged {
         let group = action.group().and_then(|name| self.groups.get(name));
+        let is_late =
+            |offset, token| group.is_some_and(|group| !group.is_held(offset, token) || !self.stored.contains(&offset));
+        let is_repeated =
+            matches!(action, TopicAction::Publish(Publishing { id: Some(id), .. }) if self.ids.contains_key(&id[..]));
+
+        // A sweep of the refused command would have parked more, so those may be in the way too.
+        let kept = self.stored.iter().filter(|offset| !self.listed.contains(offset) || self.head.needs_sweep);
+        let kept =
+            kept.map(|offset| &self.published[*offset as usize]).chain(self.delayed.iter().map(|(message, _)| message));
         let has_reason = match (refusal, action) {
-            (Refusal::Full, TopicAction::Append(_)) => !self.limits.drops_oldest && !self.has_room(new),
-            (Refusal::Again, TopicAction::Append(_)) => !self.deleted.is_empty() && !self.has_room(new),
-            (Refusal::NeverFits, _) => !self.fits(new.iter()),
-            (Refusal::Late, TopicAction::Ack(_, settlements)) => group.is_some_and(|group| {
-                settlements.iter().any(|one| !group.is_held(one) || !self.stored.contains(&one.offset))
-            }),
-            (Refusal::NoGroup, TopicAction::Ack(..) | TopicAction::RetryDead(..) | TopicAction::DiscardDead(..)) => {
-                group.is_none()
+            _ if is_repeated => false,
+            (Refusal::Full, _) if self.limits.drops_oldest => {
+                !self.fits(kept.chain(new)) && !self.records.slots.is_empty()
             }
+            (Refusal::Full, _) => !new.is_empty() && !self.has_room(new),
+            (Refusal::Again, _) => (!self.deleted.is_empty() || self.records.has_swept()) && !self.has_room(new),
+            (Refusal::NeverFits, _) => !self.fits(new.iter()),
+            (Refusal::Late, TopicAction::Ack(_, settlements)) => {
+                settlements.iter().any(|one| is_late(one.offset, one.token))
+            }
+            (Refusal::Late, TopicAction::Fail(_, deliveries, _)) => {
+                deliveries.iter().any(|&(offset, token)| is_late(offset, token))
+            }
+            (Refusal::NoGroup, TopicAction::Claim { .. } | TopicAction::RemoveGroup(_)) => false,
+            (Refusal::NoGroup, _) => action.group().is_some() && group.is_none(),
             _ => false,
         };
         demand(has_reason, COUNTED, || {
@@ -145,26 +304,77 @@ impl Ledger {
         })
     }
 
-    fn append(&mut self, first: u64, new: &[Value]) -> Judged {
-        demand(first == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
-        let written = std::mem::take(&mut self.written);
-        let is_once = written.iter().cloned().eq((first..).zip(new.iter().cloned()))
-            && !new.iter().any(|message| self.published.contains(message));
-        demand(is_once, STORED_ONCE, || format!("{written:?} are other messages, or were stored before"))?;
-        demand(self.has_room(new), COUNTED, || format!("they exceed {:?}", self.limits))?;
-        self.published.extend_from_slice(new);
-        self.stored.extend(first..self.next());
+    fn publish(&mut self, publishing: &Publishing, told: Publication, times: &Times<'_>) -> Judged {
+        let Publishing { messages, delay, id } = publishing;
+        let first = Publication { offset: self.next(), is_delayed: delay.is_some(), is_duplicate: false };
+        let earlier = id.as_ref().and_then(|id| self.ids.get(&id[..]));
+        let right = earlier.map_or(first, |earlier| Publication { is_duplicate: true, ..*earlier });
+        demand(told == right, STORED_ONCE, || format!("the result should be {right:?}"))?;
+        if told.is_duplicate {
+            return Ok(());
+        }
+
+        self.ids.extend(id.as_ref().map(|id| (id.to_vec(), first)));
+        delay.map_or(Ok(()), |delay| self.delay(messages, delay, times))?;
+        if delay.is_none() { self.append(told.offset, messages) } else { Ok(()) }
+    }
+
+    fn delay(&mut self, new: &[Value], delay: Ttl, times: &Times<'_>) -> Judged {
+        self.judge_new(new)?;
+        self.delayed.extend(new.iter().map(|message| (message.clone(), Hidden::new(delay, times))));
         Ok(())
     }
 
-    /// A message is deleted by a command that brings these new ones.
-    fn delete(&mut self, offset: u64, new: &[Value]) -> Judged {
-        if !self.is_spent(offset) {
+    fn append(&mut self, first: u64, new: &[Value]) -> Judged {
+        demand(first == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
+        let written = std::mem::take(&mut self.written);
+        let is_own = written.iter().cloned().eq((first..).zip(new.iter().cloned()));
+        demand(is_own, STORED_ONCE, || format!("{written:?} are other messages"))?;
+
+        self.judge_new(new)?;
+        new.iter().for_each(|message| self.store(message.clone()));
+        Ok(())
+    }
+
+    fn judge_new(&self, new: &[Value]) -> Judged {
+        let is_known =
+            |message| self.published.contains(message) || self.delayed.iter().any(|(delayed, _)| delayed == message);
+        demand(!new.iter().any(is_known), STORED_ONCE, || format!("{new:?} were stored before"))?;
+        demand(self.has_room(new), COUNTED, || format!("they exceed {:?}", self.limits))
+    }
+
+    fn store(&mut self, message: Value) {
+        self.stored.insert(self.next());
+        self.listed.insert(self.next());
+        self.published.push(message);
+    }
+
+    /// Notes the messages that a step has parked. [`Self::end`] judges them.
+    fn take_parked(&mut self) {
+        let Self { listed, head, deleted, records, .. } = self;
+        let parked: Vec<_> = listed
+            .iter()
+            .copied()
+            .filter(|offset| !head.stored.contains(*offset) && !deleted.contains(offset))
+            .collect();
+        for offset in parked {
+            listed.remove(&offset);
+            records.newly_parked.push(offset);
+        }
+    }
+
+    /// A message is deleted by an expiry, or by a command that brings these new ones.
+    fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> Judged {
+        let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
+        let is_abandoned = !self.listed.contains(&offset) && !self.groups.values().any(|group| group.is_aside(offset));
+
+        if !(self.is_spent(offset) && !self.records.is_pinned(offset) || is_purged || is_abandoned) {
             let makes_room = self.limits.drops_oldest && !new.is_empty() && !self.has_room(new);
-            demand(makes_room && self.stored.first() == Some(&offset), KEPT, || format!("{offset} is deleted"))?;
+            demand(makes_room && self.listed.first() == Some(&offset), KEPT, || format!("{offset} is deleted"))?;
             self.dropped += 1;
         }
         self.stored.remove(&offset);
+        self.listed.remove(&offset);
         Ok(())
     }
 
@@ -173,12 +383,12 @@ impl Ledger {
         self.limits.is_queue && !self.groups.is_empty() && self.groups.values().all(|group| group.has_settled(offset))
     }
 
-    fn messages(&self) -> impl Iterator<Item = &Value> {
-        self.stored.iter().map(|offset| &self.published[*offset as usize])
+    fn messages<'a>(&'a self, offsets: &'a BTreeSet<u64>) -> impl Iterator<Item = &'a Value> {
+        offsets.iter().map(|offset| &self.published[*offset as usize])
     }
 
     fn has_room(&self, new: &[Value]) -> bool {
-        self.fits(self.messages().chain(new))
+        self.fits(self.messages(&self.stored).chain(self.delayed.iter().map(|(message, _)| message)).chain(new))
     }
 
     fn fits<'a>(&self, messages: impl Iterator<Item = &'a Value>) -> bool {
@@ -188,16 +398,62 @@ impl Ledger {
             .all(|(has, most)| *most == 0 || has <= most)
     }
 
+    /// Judges the records after a step.
+    fn end(&mut self, times: &Times<'_>) -> Judged {
+        demand(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
+        self.records.emptied.clear();
+
+        // A parked message that the head names again has a retry that came back.
+        self.listed.extend(self.stored.iter().filter(|offset| self.head.stored.contains(**offset)));
+        for (name, record) in std::mem::take(&mut self.records.groups) {
+            let mut group = self.groups.remove(&name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))?;
+            group.written(&record, &self.stored, self.rules(times), times)?;
+            self.groups.insert(name, group);
+        }
+        for offset in std::mem::take(&mut self.records.newly_parked) {
+            let is_free = self.limits.is_queue && self.groups.values().all(|group| group.can_do_without(offset));
+            demand(is_free && self.records.is_pinned(offset), KEPT, || format!("the head no longer names {offset}"))?;
+            self.records.ever_parked.insert(offset);
+        }
+
+        self.judge_head()?;
+        self.judge_timers(times)
+    }
+
     fn judge_head(&self) -> Judged {
         let head = &self.head;
         demand(head.next == self.next(), NO_GAP, || format!("{head:?} follows {} messages", self.next()))?;
-        let counts = (size_of_all(self.messages()).1, self.dropped, self.limits);
+        let counts = (size_of_all(self.messages(&self.listed)).1, self.dropped, self.limits);
         let is_true = (head.bytes, head.dropped, head.limits) == counts
-            && head.stored.from(0).eq(self.stored.iter().copied())
+            && head.stored.from(0).eq(self.listed.iter().copied())
             && BTreeSet::from_iter(&head.groups).into_iter().eq(self.groups.keys());
-        demand(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.stored))?;
-        let spent = self.stored.iter().find(|offset| self.is_spent(**offset));
+        demand(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
+
+        let spent = self.listed.iter().find(|offset| self.is_spent(**offset));
         demand(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
+    }
+
+    fn judge_timers(&self, times: &Times<'_>) -> Judged {
+        let records = &self.records;
+        let parked = self.stored.difference(&self.listed).map(|offset| (*offset, &self.published[*offset as usize]));
+        records.judge_counts(&parked.collect())?;
+        let has_options = (records.extra.tuning, records.extra.is_ordered) == (self.tuning, self.is_ordered);
+        demand(has_options, COUNTED, || format!("{:?} should have {:?}", records.extra, self.tuning))?;
+
+        let has_timers = records.delayed().eq(self.delayed.iter().map(|(message, _)| message));
+        demand(has_timers, ON_TIME, || format!("the timers are not those of {:?}", self.delayed))?;
+
+        for (name, group) in &self.groups {
+            let retried = records.retried_by(name);
+            let lost = group.aside().find(|offset| self.stored.contains(offset) && !retried.contains(offset));
+            demand(lost.is_none(), KEPT, || format!("{name} has no retry for {lost:?}"))?;
+
+            let waiting = group.needing_clock(&self.listed, times).filter(|_| !records.has_clock);
+            demand(waiting.is_none(), TIME_RUNS, || {
+                format!("no key has a deadline, and {name} waits for {waiting:?}")
+            })?;
+        }
+        Ok(())
     }
 }
 

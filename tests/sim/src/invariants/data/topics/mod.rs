@@ -7,11 +7,12 @@
 //! [`super::atomic`] and [`super::spread`] add that a command runs once, within its call, and that its caller hears that
 //! result. So the order of offsets is that of the calls.
 //!
-//! *Left out*: the bounds of pending and dead messages, which no run reaches.
+//! *Left out*: the reasons of dead messages.
 
 mod backup;
 mod deliveries;
 mod ledger;
+mod records;
 mod restore;
 #[cfg(test)]
 mod tests;
@@ -19,22 +20,32 @@ mod tests;
 use std::collections::BTreeMap;
 
 use kv_core::{
+    level::Level,
     refusal::Refusal,
-    topic::{Head, Name, Partition, TopicCommand},
+    topic::{Head, KeyKind, Name, Partition, TopicCommand},
     types::{Entry, Key, LogTime},
     watch::Event,
 };
 
 pub use self::{backup::judge_backup, ledger::Ledger};
 use super::expiry::Expiry;
-use crate::invariants::facts::TopicRun;
+use crate::invariants::facts::{TopicRun, TopicStep};
 
 /// An append writes its own messages and no others, and none that was stored before.
 pub const STORED_ONCE: &str = "a publish is stored once";
 /// An append begins where the last one has ended.
 pub const NO_GAP: &str = "offsets have no gap";
-/// A claim gets the messages that are due again, and then the oldest new ones. A subscriber skips none that is stored.
+/// A claim gets the retry that is due longest, or the oldest new message; in an ordered topic, one at a time. A subscriber
+/// skips none that is stored.
 pub const IN_ORDER: &str = "messages come in order";
+/// From level 4 on, whenever a claim could take either.
+pub const FAIR: &str = "retries and new messages take turns";
+/// Its timer fires once, and not before its delay has passed.
+pub const ON_TIME: &str = "a delayed message comes once, after its delay";
+/// Otherwise a rolling restart would begin its visibility time or its pause anew.
+pub const TIME_RUNS: &str = "a shard keeps its time while a delivery is not due";
+/// Older builds apply the same entries, and know no other keys.
+pub const OWN_LEVEL: &str = "a partition follows the rules of its shard's level";
 /// Only age and limits drop a message earlier.
 pub const KEPT: &str = "a message stays until all groups have settled it";
 /// It refuses only what does not fit, and its head counts all that it stores and drops.
@@ -68,6 +79,8 @@ pub struct TopicJudge {
 /// The times of a command.
 struct Times<'a> {
     shard: LogTime,
+    /// Whether the shard has level 4.
+    has_timers: bool,
     called_micros: u64,
     ran_micros: u64,
     /// The rate of the fastest clock.
@@ -75,11 +88,18 @@ struct Times<'a> {
     expiry: &'a mut Expiry,
 }
 
+impl<'a> Times<'a> {
+    fn of(step: &TopicStep, called_micros: u64, ran_micros: u64, rate_ppm: u64, expiry: &'a mut Expiry) -> Self {
+        let has_timers = step.moment.level >= Level::TOPIC_TIMERS;
+        Self { shard: step.moment.time, has_timers, called_micros, ran_micros, rate_ppm, expiry }
+    }
+}
+
 impl TopicJudge {
     /// The ledger of a partition that exists.
     #[must_use]
     pub fn ledger(&self, partition: &Partition) -> Option<&Ledger> {
-        self.ledgers.get(partition)
+        self.ledgers.get(partition).filter(|ledger| ledger.exists)
     }
 
     /// A caller is about to send a command.
@@ -92,15 +112,23 @@ impl TopicJudge {
     /// # Errors
     /// If a head is no record, or a message has no head.
     pub fn changed(&mut self, change: &Event) -> Judged {
-        if let Some(partition) = Partition::of_head(change.key.as_bytes().clone()) {
-            let head = Head::decode(Entry { revision: change.revision, value: change.value.clone() })
-                .map_err(|error| (COUNTED, format!("{change:?}: {error}")))?;
-            let ledger = self.ledgers.entry(partition).or_insert_with(|| Ledger::new(&head));
-            ledger.head = head;
-        } else if let Some((partition, offset)) = Partition::of_message(change.key.as_bytes()) {
-            let ledger =
-                self.ledgers.get_mut(&partition).ok_or_else(|| (COUNTED, format!("{change:?} has no head")))?;
-            ledger.changed(offset, change);
+        let Some((partition, kind)) = Partition::of_key(change.key.as_bytes()) else { return Ok(()) };
+        let rest = &change.key.as_bytes()[partition.prefix().len()..];
+        let ledger = self.ledgers.entry(partition).or_default();
+
+        match kind {
+            KeyKind::Head => {
+                ledger.head = Head::decode(Entry { revision: change.revision, value: change.value.clone() })
+                    .map_err(|error| (COUNTED, format!("{change:?}: {error}")))?;
+                if !ledger.exists {
+                    ledger.create();
+                }
+            }
+            KeyKind::Message(offset) => {
+                demand(ledger.exists, COUNTED, || format!("{change:?} has no head"))?;
+                ledger.changed(offset, change);
+            }
+            _ => ledger.records.changed(kind, rest, change)?,
         }
         Ok(())
     }
@@ -112,13 +140,29 @@ impl TopicJudge {
     /// If its result or its changes break a promise.
     pub fn ran(&mut self, run: &TopicRun, ran_micros: u64, rate_ppm: u64, expiry: &mut Expiry) -> Judged {
         let called_micros = self.calls.get(&format!("{:?}", run.command)).copied().unwrap_or(0);
-        let judged = match self.ledgers.get_mut(&run.command.partition) {
-            Some(ledger) => {
-                ledger.ran(run, &mut Times { shard: run.time, called_micros, ran_micros, rate_ppm, expiry })
-            }
+        let judged = match self.ledgers.get_mut(&run.command.partition).filter(|ledger| ledger.exists) {
+            Some(ledger) => ledger.ran(run, &mut Times::of(&run.step, called_micros, ran_micros, rate_ppm, expiry)),
             None => demand(run.result == Err(Refusal::NoTopic), COUNTED, || "there is no such topic".to_owned()),
         };
         judged.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
+    }
+
+    /// The same after keys of a partition have expired.
+    ///
+    /// # Errors
+    /// If the changes break a promise.
+    pub fn expired(
+        &mut self,
+        partition: &Partition,
+        step: &TopicStep,
+        ran_micros: u64,
+        rate_ppm: u64,
+        expiry: &mut Expiry,
+    ) -> Judged {
+        // No call shows when the leader has read its clock for an expiry.
+        let mut times = Times::of(step, 0, ran_micros, rate_ppm, expiry);
+        let judged = self.ledgers.entry(partition.clone()).or_default().expired(step, &mut times);
+        judged.map_err(|(property, what)| (property, format!("{what}, in the expiry {step:?}")))
     }
 }
 

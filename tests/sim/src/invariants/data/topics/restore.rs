@@ -4,14 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
+    level::Level,
     refusal::Refusal,
     topic::{
-        Group, Moment, Name, Partition, PlannedWrite, Settlement, TopicAction, TopicCommand, TopicResult, Verdict,
+        Expired, Group, KeyKind, Moment, Name, Partition, PlannedWrite, Settlement, Slot, TopicAction, TopicCommand,
+        TopicResult, Verdict, after_expiry,
     },
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
 use super::{Judged, RESTORED, demand};
+
+/// The offsets that a group must get after a restore.
+#[derive(Debug)]
+pub(super) struct Owed {
+    /// Those that it had not settled, and the delayed ones.
+    pub(super) once: BTreeSet<u64>,
+    /// Those of its timers and its return queue. After a rewind they may come twice, and they may have no attempt left.
+    pub(super) retried: BTreeSet<u64>,
+    /// Those that it gets only if the retry of another group brings them back in time.
+    pub(super) parked: BTreeSet<u64>,
+}
 
 pub(super) struct Restored<'a> {
     partition: &'a Partition,
@@ -20,50 +33,75 @@ pub(super) struct Restored<'a> {
 }
 
 impl<'a> Restored<'a> {
+    /// Writes the keys of a backup, and lets all timers of the partition fire.
     pub(super) fn new(partition: &'a Partition, backup: &[(Key, Entry)]) -> Self {
         let revision = backup.iter().map(|(_, entry)| entry.revision).max().unwrap_or_default();
         let mut restored = Self { partition, entries: BTreeMap::new(), revision };
         backup.iter().for_each(|(key, entry)| restored.put(key.clone(), entry.value.clone()));
+
+        let mut fired = Vec::new();
+        restored.entries.retain(|key, entry| match Partition::of_key(key.as_bytes()) {
+            Some((home, kind @ KeyKind::Slot(Slot::Timer { .. }))) if home == *partition => {
+                fired.push(Expired::of(kind, entry.clone()));
+                false
+            }
+            _ => true,
+        });
+        let writes = after_expiry(partition, &fired, restored.moment(), &mut |key| restored.entries.get(key).cloned());
+        restored.write(writes);
         restored
     }
 
     /// Demands that no consumer of the old cluster can settle a message, and that a new one gets exactly those that the
-    /// group had not settled, unless they are dead.
-    pub(super) fn consume(&mut self, name: &Name, before: &Group, stored: impl Iterator<Item = u64>) -> Judged {
+    /// group is owed. That includes one which was in its last attempt.
+    pub(super) fn consume(&mut self, name: &Name, before: &Group, owed: &Owed) -> Judged {
         let ack =
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);
         for old in &before.pending {
             let result = self.run(ack(old.offset, old.token));
             demand(result == Err(Refusal::Late), RESTORED, || format!("{old:?} is acknowledged: {result:?}"))?;
         }
-        let mut owed: BTreeSet<u64> = stored.filter(|offset| !before.has_settled(*offset)).collect();
-        let visibility = Ttl::from_millis(1_000).expect("it is within bounds");
-        while let Ok(TopicResult::Claimed(claimed)) =
-            self.run(TopicAction::Claim { group: name.clone(), count: 16, visibility })
-            && !claimed.deliveries.is_empty()
+
+        let mut got = BTreeSet::new();
+        let claim = TopicAction::Claim { group: name.clone(), count: 16, visibility: Ttl::clamped(1_000) };
+        while let Ok(TopicResult::Claimed(claimed)) = self.run(claim.clone())
+            && (claimed.has_more || !claimed.deliveries.is_empty())
         {
             for (offset, _) in claimed.deliveries {
                 let is_there = self.entries.contains_key(&self.partition.message(offset));
-                let is_right = is_there && owed.remove(&offset) && self.run(ack(offset, claimed.token)).is_ok();
+                let is_first = got.insert(offset) && (owed.once.contains(&offset) || owed.parked.contains(&offset));
+                let is_right = is_there
+                    && (is_first || owed.retried.contains(&offset))
+                    && self.run(ack(offset, claimed.token)).is_ok();
                 demand(is_right, RESTORED, || format!("{name} gets {offset}, after {before:?}"))?;
             }
         }
+
         let after = self.entries.get(&self.partition.group(name)).and_then(|entry| Group::decode(entry.clone()).ok());
-        owed.retain(|offset| after.as_ref().is_none_or(|after| !after.dead.contains(*offset)));
-        demand(owed.is_empty(), RESTORED, || format!("{name} never gets {owed:?}, after {before:?}"))
+        let living =
+            owed.retried.iter().filter(|offset| after.as_ref().is_none_or(|after| !after.dead.contains(**offset)));
+        let missed: Vec<_> = owed.once.iter().chain(living).filter(|offset| !got.contains(offset)).collect();
+        demand(missed.is_empty(), RESTORED, || format!("{name} never gets {missed:?}, after {before:?}"))
+    }
+
+    fn moment(&self) -> Moment {
+        Moment { time: LogTime(1), revision: self.revision.next(), level: Level::NEWEST }
     }
 
     fn run(&mut self, action: TopicAction) -> Result<TopicResult, Refusal> {
         let command = TopicCommand { partition: self.partition.clone(), topic_id: 0, action };
-        let moment = Moment { time: LogTime(1), revision: self.revision.next() };
-        let plan = command.plan(moment, &mut |key| self.entries.get(key).cloned());
-        for write in plan.writes {
+        let plan = command.plan(self.moment(), &mut |key| self.entries.get(key).cloned());
+        self.write(plan.writes);
+        plan.result
+    }
+
+    fn write(&mut self, writes: Vec<PlannedWrite>) {
+        for write in writes {
             match write {
                 PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => self.put(key, value),
                 PlannedWrite::Delete(key) => drop(self.entries.remove(&key)),
             }
         }
-        plan.result
     }
 
     fn put(&mut self, key: Key, value: Value) {

@@ -1,7 +1,10 @@
 //! Wrong histories of a queue with the groups `a` and `b`. The core's rules make each right step, and a test forges the last.
 
 use kv_core::{
-    topic::{Claimed, Limits, Moment, Plan, PlannedWrite, Settlement, TopicAction, TopicResult, Verdict},
+    topic::{
+        Claimed, Expired, Limits, Moment, Plan, PlannedWrite, Publication, Publishing, Settlement, Slot, TopicAction,
+        TopicResult, Verdict, after_expiry,
+    },
     types::{Revision, Ttl, Value},
     watch::EventKind,
 };
@@ -17,6 +20,7 @@ struct Story {
     entries: BTreeMap<Key, Entry>,
     revision: Revision,
     time: LogTime,
+    level: Level,
     micros: u64,
 }
 
@@ -58,7 +62,7 @@ impl Story {
     fn new() -> Self {
         let limits = Limits { messages_max: 3, drops_oldest: true, is_queue: true, ..Limits::default() };
         let head = Head { limits, groups: vec![name("a"), name("b")], ..Head::default() };
-        let mut story = Self::default();
+        let mut story = Self { level: Level::NEWEST, ..Self::default() };
         story.change(EventKind::Put, partition().head().clone(), Value::new(head.encode()).unwrap());
         story.run(append("x")).unwrap();
         story.run(append("y")).unwrap();
@@ -74,20 +78,52 @@ impl Story {
     }
 
     fn forge(&mut self, action: TopicAction, forge: impl FnOnce(&mut Plan)) -> Result<(), &'static str> {
-        let (command, time) = (TopicCommand { partition: partition(), topic_id: 0, action }, self.time);
-        let mut plan =
-            command.plan(Moment { time, revision: self.revision.next() }, &mut |key| self.entries.get(key).cloned());
+        let command = TopicCommand { partition: partition(), topic_id: 0, action };
+        let mut plan = command.plan(self.moment(), &mut |key| self.entries.get(key).cloned());
         forge(&mut plan);
-        for write in plan.writes {
-            match write {
-                PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => {
-                    self.change(EventKind::Put, key, value)
-                }
-                PlannedWrite::Delete(key) => self.change(EventKind::Delete, key, Value::default()),
-            }
-        }
-        let run = TopicRun { command, result: plan.result, time, writes: Vec::new() };
+        let run = TopicRun { command, result: plan.result, step: self.write(plan.writes) };
         self.judge.ran(&run, self.micros, 1_000_000, &mut Expiry::default()).map_err(|(property, _)| property)
+    }
+
+    /// Expires the first key of this kind.
+    fn expire(
+        &mut self,
+        is_it: fn(KeyKind) -> bool,
+        forge: impl FnOnce(&mut Vec<PlannedWrite>),
+    ) -> Result<(), &'static str> {
+        let kind_of = |key: &Key| Partition::of_key(key.as_bytes()).unwrap().1;
+        let (key, entry) = self.entries.clone().into_iter().find(|(key, _)| is_it(kind_of(key))).unwrap();
+        self.change(EventKind::Expired, key.clone(), Value::default());
+
+        let expired = [Expired::of(kind_of(&key), entry)];
+        let mut writes = after_expiry(&partition(), &expired, self.moment(), &mut |key| self.entries.get(key).cloned());
+        forge(&mut writes);
+        let step = self.write(writes);
+        self.judge
+            .expired(&partition(), &step, self.micros, 1_000_000, &mut Expiry::default())
+            .map_err(|(property, _)| property)
+    }
+
+    fn moment(&self) -> Moment {
+        Moment { time: self.time, revision: self.revision.next(), level: self.level }
+    }
+
+    fn write(&mut self, writes: Vec<PlannedWrite>) -> TopicStep {
+        let mut step = TopicStep { moment: self.moment(), writes: Vec::new(), timed: Vec::new() };
+        for write in writes {
+            let (kind, key, value) = match write {
+                PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => (EventKind::Put, key, value),
+                PlannedWrite::Delete(key) => (EventKind::Delete, key, Value::default()),
+            };
+            self.change(kind, key.clone(), value);
+            step.writes.push((key, self.revision));
+        }
+        step
+    }
+
+    fn pass(&mut self, micros: u64) {
+        self.time.0 += micros;
+        self.micros += micros;
     }
 
     fn run(&mut self, action: TopicAction) -> Result<(), &'static str> {
@@ -194,4 +230,60 @@ fn a_backup_with_keys_of_two_moments_is_refused() {
         mixed.insert(key.clone(), story.entries[&key].clone());
         assert_eq!(judge_backup(&Vec::from_iter(mixed)).unwrap_err().0, BACKED_UP, "{key:?}");
     }
+}
+
+fn publish(text: &'static str, delay: Option<Ttl>, id: Option<&'static str>) -> TopicAction {
+    TopicAction::Publish(Publishing { messages: vec![value(text)], delay, id: id.map(Into::into) })
+}
+
+#[test]
+fn a_retry_that_takes_the_turn_of_a_new_message_is_refused() {
+    let mut story = Story::new();
+    for _ in 0..2 {
+        story.claim("a");
+        story.pass(SECOND);
+    }
+    assert_eq!(story.forge(claim("a"), delivers(0, 3)), Err(FAIR));
+}
+
+#[test]
+fn a_timer_that_fires_early_or_in_vain_is_refused() {
+    let fire = |micros, forge: fn(&mut Vec<PlannedWrite>)| {
+        let mut story = Story::new();
+        story.run(publish("later", Some(Ttl::clamped(1_000)), None)).unwrap();
+        story.pass(micros);
+        story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), forge)
+    };
+    assert_eq!(fire(SECOND, |_| {}), Ok(()));
+    assert_eq!(fire(SECOND - 1, |_| {}), Err(ON_TIME));
+    assert_eq!(fire(SECOND, Vec::clear), Err(COUNTED));
+    assert_eq!(fire(SECOND, |writes| writes.insert(0, writes[0].clone())), Err(STORED_ONCE));
+}
+
+#[test]
+fn a_repeated_id_that_counts_as_new_is_refused() {
+    let mut story = Story::new();
+    story.run(publish("z", None, Some("id"))).unwrap();
+    assert_eq!(story.run(publish("again", None, Some("id"))), Ok(()));
+
+    let anew = TopicResult::Published(Publication { offset: 3, is_delayed: false, is_duplicate: false });
+    assert_eq!(story.forge(publish("again", None, Some("id")), |plan| plan.result = Ok(anew)), Err(STORED_ONCE));
+}
+
+#[test]
+fn a_clock_that_stops_while_a_delivery_runs_is_refused() {
+    let expire_clock = |forge: fn(&mut Vec<PlannedWrite>)| {
+        let mut story = Story::new();
+        story.claim("a");
+        story.expire(|kind| kind == KeyKind::Clock, forge)
+    };
+    assert_eq!(expire_clock(|_| {}), Ok(()));
+    assert_eq!(expire_clock(Vec::clear), Err(TIME_RUNS));
+}
+
+#[test]
+fn a_key_of_level_4_is_refused_at_level_3() {
+    let mut story = Story { level: Level::TOPICS, ..Story::new() };
+    story.claim("a");
+    assert_eq!(story.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
 }

@@ -1,4 +1,4 @@
-//! Increments in transactions, commands on topics, and the expiry of messages in the model.
+//! Increments in transactions, commands on topics, and expiries in topics in the model.
 
 use std::collections::BTreeMap;
 
@@ -7,13 +7,16 @@ use kv_core::{
     counter,
     level::Level,
     refusal::Refusal,
-    topic::{Moment, Partition, PlannedWrite, TopicCommand, TopicResult, after_expiry},
+    topic::{Expired, Moment, Partition, PlannedWrite, TopicCommand, TopicResult, after_expiry},
     types::{Entry, Key, LogTime, Revision, Value},
     watch::EventKind,
 };
 
 use super::Shard;
-use crate::invariants::{facts::TopicRun, model::Effect};
+use crate::invariants::{
+    facts::{TopicRun, TopicStep},
+    model::Effect,
+};
 
 impl Shard {
     /// Whether one of its keys is locked, or any key of its partition.
@@ -45,33 +48,61 @@ impl Shard {
     }
 
     fn run_on_topic(&mut self, command: &TopicCommand) -> Result<TopicResult, Refusal> {
-        let time = self.header.time;
-        let plan = command.plan(Moment { time, revision: self.header.revision.next() }, &mut |key| self.entry(key));
-        let writes = plan.writes.into_iter().filter_map(|write| self.write_planned(write)).collect();
-        let run = TopicRun { command: command.clone(), result: plan.result.clone(), time, writes };
-        self.effects.push(Effect::OnTopic(Box::new(run)));
+        let plan = command.plan(self.moment(), &mut |key| self.entry(key));
+        let step = self.write_step(plan.writes);
+        self.effects.push(Effect::OnTopic(Box::new(TopicRun {
+            command: command.clone(),
+            result: plan.result.clone(),
+            step,
+        })));
         plan.result
     }
 
-    /// Expires keys, and takes those that are messages out of their heads.
+    /// Expires keys, and then does what follows in their partitions.
     pub(super) fn expire_all(&mut self, due: &[(LogTime, Key)]) -> Vec<Revision> {
-        let (mut revisions, mut expired) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        let mut revisions = Vec::new();
+        let mut expired = BTreeMap::<_, Vec<_>>::new();
+        let is_paused = self.level() >= Level::RESTORES_WITHOUT_EXPIRY && self.header.notes.restore.is_running();
         for (deadline, key) in due {
-            let message = Partition::of_message(key.as_bytes()).filter(|_| self.level() >= Level::GENERATIONS);
-            let is_held = message.as_ref().is_some_and(|(partition, _)| self.locks.contains_key(partition.head()));
-            let bytes = self.entry(key).map_or(0, |entry| entry.value.as_bytes().len());
-            let revision = if is_held { Revision(0) } else { self.expire(*deadline, key) };
-            if let Some((partition, offset)) = message.filter(|_| revision > Revision(0)) {
-                expired.entry(partition).or_default().push((offset, bytes));
+            let of_topic = Expired::concerns(key, self.level());
+            let is_held = of_topic.as_ref().is_some_and(|(partition, _)| self.holds_expiries_of(partition));
+            let entry = self.entry(key);
+
+            let revision = if is_held || is_paused { Revision(0) } else { self.expire(*deadline, key) };
+            if let Some(((partition, kind), entry)) = of_topic.zip(entry).filter(|_| revision > Revision(0)) {
+                expired.entry(partition).or_default().push(Expired::of(kind, entry));
             }
             revisions.push(revision);
         }
-        for (partition, messages) in expired {
-            if let Some(write) = after_expiry(&partition, &messages, &mut |key| self.entry(key)) {
-                self.write_planned(write);
-            }
+
+        for (partition, keys) in expired {
+            let writes = after_expiry(&partition, &keys, self.moment(), &mut |key| self.entry(key));
+            let step = self.write_step(writes);
+            self.effects.push(Effect::ExpiredInTopic(partition, Box::new(step)));
         }
         revisions
+    }
+
+    fn holds_expiries_of(&self, partition: &Partition) -> bool {
+        if self.level() >= Level::TOPIC_TIMERS {
+            self.locks.keys().any(|locked| locked.as_bytes().starts_with(partition.prefix()))
+        } else {
+            self.locks.contains_key(partition.head())
+        }
+    }
+
+    fn moment(&self) -> Moment {
+        Moment { time: self.header.time, revision: self.header.revision.next(), level: self.level() }
+    }
+
+    fn write_step(&mut self, writes: Vec<PlannedWrite>) -> TopicStep {
+        let moment = self.moment();
+        let timed = writes.iter().filter_map(|write| match write {
+            PlannedWrite::Put(key, _, Some(ttl)) => Some((key.clone(), *ttl)),
+            _ => None,
+        });
+        let timed = timed.collect();
+        TopicStep { moment, timed, writes: writes.into_iter().filter_map(|write| self.write_planned(write)).collect() }
     }
 
     fn entry(&self, key: &Key) -> Option<Entry> {

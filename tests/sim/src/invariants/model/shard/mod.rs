@@ -7,6 +7,7 @@ mod writes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
+    backup::Noted,
     command::{Command, CommandOutcome, two_phase::LockId},
     configuration::ConfigurationChange,
     level::Level,
@@ -183,7 +184,12 @@ impl Shard {
                 self.header.last_session.0 += if leap.is_none() { RECOVERY_LEAP } else { 0 };
                 CommandOutcome::Recovered
             }
-            Command::Note(_) | Command::Restore(..) => unreachable!("no run restores a backup"),
+            Command::Note(note) => {
+                self.header.notes.take(note.notes);
+                self.header.revision = self.header.revision.max(note.floor);
+                CommandOutcome::Noted(Box::new(Noted { arc: self.header.arc, notes: self.header.notes }))
+            }
+            Command::Restore(..) => unreachable!("no run writes the entries of a backup"),
             Command::Split(split) => self.split(split),
             Command::Settle(shard) => {
                 let before = self.header.offshoots.len();

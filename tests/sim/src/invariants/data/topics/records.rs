@@ -1,0 +1,122 @@
+//! The records of a partition beside its head and its messages, as the shard has last written them. They are judged,
+//! and never believed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    topic::{Amount, Extra, Group, KeyKind, Name, Pin, Retry, Slot, Timer, Tuning},
+    types::{Entry, Value},
+    watch::{Event, EventKind},
+};
+
+use super::{COUNTED, Judged, demand, group_of, ledger::size_of_all};
+
+/// The records of one partition.
+#[derive(Debug, Default)]
+pub(super) struct Records {
+    pub(super) extra: Extra,
+    pub(super) slots: BTreeMap<Slot, Timer>,
+    pins: BTreeMap<u64, Pin>,
+    pub(super) has_clock: bool,
+    /// The options with which the partition was created, if it has any.
+    pub(super) first_tuning: Option<Tuning>,
+    pub(super) ever_parked: BTreeSet<u64>,
+    /// The changes of the step that is judged next: the groups that it has written, the slots that a command has
+    /// emptied, the deduplication ids that have expired, and the messages that it has parked.
+    pub(super) newly_parked: Vec<u64>,
+    pub(super) groups: Vec<(Name, Group)>,
+    pub(super) emptied: Vec<(Slot, Timer)>,
+    pub(super) expired_ids: Vec<Vec<u8>>,
+}
+
+impl Records {
+    /// A key has changed. `rest` is all that follows the prefix of its partition.
+    pub(super) fn changed(&mut self, kind: KeyKind, rest: &[u8], change: &Event) -> Judged {
+        let entry = Entry { revision: change.revision, value: change.value.clone() };
+        let is_put = change.kind == EventKind::Put;
+        let unreadable = |error| (COUNTED, format!("{change:?}: {error}"));
+
+        match kind {
+            KeyKind::Extra if is_put => {
+                self.extra = Extra::decode(entry).map_err(unreadable)?;
+                self.first_tuning.get_or_insert(self.extra.tuning);
+            }
+            KeyKind::Slot(slot) if is_put => drop(self.slots.insert(slot, Timer::decode(entry).map_err(unreadable)?.1)),
+            KeyKind::Slot(slot) => {
+                let timer = self.slots.remove(&slot).filter(|_| change.kind == EventKind::Delete);
+                self.emptied.extend(timer.map(|timer| (slot, timer)));
+            }
+            KeyKind::Pin(offset) if is_put => _ = self.pins.insert(offset, Pin::decode(entry).map_err(unreadable)?.1),
+            KeyKind::Pin(offset) => _ = self.pins.remove(&offset),
+            KeyKind::Clock => self.has_clock = is_put,
+            KeyKind::Id if !is_put => self.expired_ids.push(rest["i/".len()..].to_vec()),
+            KeyKind::Group if is_put => {
+                let group = Group::decode(entry).map_err(unreadable)?;
+                self.groups.extend(group_of(&change.key).map(|(_, name)| (name, group)));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_pinned(&self, offset: u64) -> bool {
+        self.pins.contains_key(&offset)
+    }
+
+    /// Whether the step has spent deletions on something other than messages.
+    pub(super) fn has_swept(&self) -> bool {
+        !self.emptied.is_empty() || !self.pins.is_empty() || !self.extra.retired.is_empty()
+    }
+
+    pub(super) fn delayed(&self) -> impl Iterator<Item = &Value> {
+        self.slots.values().filter_map(|timer| if let Timer::Message(message) = timer { Some(message) } else { None })
+    }
+
+    fn retries(&self) -> impl Iterator<Item = &Retry> {
+        self.slots.values().filter_map(|timer| if let Timer::Retry(retry) = timer { Some(retry) } else { None })
+    }
+
+    /// The group that has this id.
+    pub(super) fn name_of(&self, group_id: u64) -> Option<&Name> {
+        self.extra.groups.iter().find(|group| group.returns.group_id == group_id).map(|group| &group.name)
+    }
+
+    /// The offsets for which a group has a retry in a timer, or in its return queue.
+    pub(super) fn retried_by(&self, name: &Name) -> BTreeSet<u64> {
+        self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
+    }
+
+    /// Demands that all counts are those of the keys. These messages are there, and the head does not name them.
+    pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> Judged {
+        let extra = &self.extra;
+        let amount = |(count, bytes)| Amount { count, bytes };
+        let delayed = amount(size_of_all(self.delayed()));
+        demand(extra.delayed == delayed, COUNTED, || format!("{extra:?} has timers for {delayed:?}"))?;
+        let is_counted = extra.parked == amount(size_of_all(parked.values().copied()));
+        demand(is_counted, COUNTED, || format!("{extra:?} has parked {:?}", parked.keys()))?;
+
+        let mut pins = BTreeMap::<_, Pin>::new();
+        for retry in self.retries() {
+            pins.entry(retry.offset).or_default().retries += 1;
+        }
+        for (offset, message) in parked {
+            pins.entry(*offset).or_default().parked_bytes = Some(message.as_bytes().len() as u64);
+        }
+        demand(pins == self.pins, COUNTED, || format!("the pins are {:?}, and should be {pins:?}", self.pins))?;
+
+        let count =
+            |of: Option<u64>| self.retries().filter(|retry| of.is_none_or(|id| id == retry.group_id)).count() as u64;
+        let is_counted = extra.retries == count(None)
+            && extra.groups.iter().all(|group| group.retries == count(Some(group.returns.group_id)));
+        demand(is_counted, COUNTED, || format!("{extra:?} has {} retries", count(None)))?;
+
+        let queues = || extra.groups.iter().map(|group| &group.returns).chain(&extra.retired);
+        let stranded = self.slots.keys().find(|slot| match slot {
+            Slot::Return { group_id, position } => {
+                !queues().any(|queue| queue.group_id == *group_id && queue.positions.contains(position))
+            }
+            Slot::Timer { .. } => false,
+        });
+        demand(stranded.is_none(), COUNTED, || format!("{stranded:?} is in no queue of {extra:?}"))
+    }
+}
