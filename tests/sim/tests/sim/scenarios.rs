@@ -49,6 +49,7 @@ fn backups_under_faults_are_complete_and_tear_no_transaction() {
 #[test]
 fn topics_under_faults_keep_their_promises() {
     let mut unseen = vec!["appended", "redelivered", "acknowledged", "late", "full", "dead"];
+    unseen.extend(["delayed", "fired", "duplicate", "failed", "pinned", "returned", "rewound", "purged"]);
     for seed in 1..=8 {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_topics();

@@ -66,6 +66,7 @@ const PROMISES: &[(&str, &str)] = &[
     ("the work of a turn is bounded", "A scan or an expiry takes small steps, so that other requests go on."),
     ("a watch that is read keeps its place", "A watch never loses its history only because its keys do not change."),
     ("no key stays much longer than its time", "A change of the leader does not give a key its time to live again."),
+    ("no key expires during a restore", "A timer of a topic fires only when its partition is whole."),
     ("of transactions that meet, some commit", "Transactions that abort each other wait for different times."),
     ("in quiet, no table outlives its checkpoint", "A shard holds nothing for a scan between two pages."),
     ("queues stay within their bounds", "What waits for a shard has a bound, past which a request is refused."),

@@ -10,9 +10,11 @@ use kv_core::{
         Command, Transaction, decode_batch, encode_batch,
         two_phase::{Decision, NotDone, StepAnswer, decode_step_result, encode_step_result},
     },
+    level::Level,
     topic::{
-        Awaited, Group, Head, Limits, Moment, Name, OFFSETS_MAX, Partition, Plan, PlannedWrite, Settlement,
-        TopicAction, TopicCommand, TopicResult, Verdict, after_expiry,
+        Awaited, Expired, Extra, Failure, Group, Head, KeyKind, Limits, Moment, Name, OFFSETS_MAX, Partition, Pin,
+        Plan, PlannedWrite, Publishing, Reasons, Settlement, Slot, Timer, TopicAction, TopicCommand, TopicResult,
+        Tuning, Verdict, after_expiry,
     },
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
@@ -21,7 +23,7 @@ use kv_judge::fuzz::Target;
 use crate::fuzz::{bounded, codecs::COMMAND_TIMES, mode, with_mode};
 
 /// All records have this revision, so that no group counts as restored.
-const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9) };
+const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9), level: Level::NEWEST };
 /// The smallest range of offsets takes 2 bytes, and 16 in memory.
 const RECORD_TIMES: u64 = 8;
 
@@ -40,7 +42,7 @@ fn entry(bytes: &[u8]) -> Entry {
 }
 
 /// One command of each kind. The first three leave messages that are settled, dead, pending and new.
-fn commands(token: u64) -> [TopicCommand; 9] {
+fn commands(token: u64) -> [TopicCommand; 16] {
     let time = Ttl::from_millis(300).unwrap();
     let verdicts = (0..).zip([Verdict::Release, Verdict::Done, Verdict::RetryAfter(time), Verdict::Extend(time)]);
     let limits = Limits { messages_max: 2, bytes_max: 900, age_max: Some(time), is_queue: true, ..Limits::default() };
@@ -54,6 +56,20 @@ fn commands(token: u64) -> [TopicCommand; 9] {
         TopicAction::Configure(limits),
         TopicAction::Sweep,
         TopicAction::Close,
+        TopicAction::Publish(Publishing { messages: vec![Value::new("later").unwrap()], delay: Some(time), id: None }),
+        TopicAction::Publish(Publishing {
+            messages: vec![Value::new("once").unwrap()],
+            delay: None,
+            id: Some("id".into()),
+        }),
+        TopicAction::Fail(name("g"), vec![(3, token)], Failure::default().because("no luck")),
+        TopicAction::Tune(Tuning::default()),
+        TopicAction::Rewind(name("g"), 1),
+        TopicAction::Purge(4),
+        TopicAction::Cancel {
+            end: 300,
+            slots: vec![Slot::Timer { number: 1, bytes: 0 }, Slot::Return { group_id: 0, position: 0 }],
+        },
     ];
     actions.map(|action| TopicCommand { partition: partition(), topic_id: 0, action })
 }
@@ -61,17 +77,55 @@ fn commands(token: u64) -> [TopicCommand; 9] {
 /// Plans a command. Its writes must be few, and its records readable.
 fn plan(command: &TopicCommand, entries: &Entries) -> Plan {
     let plan = command.plan(MOMENT, &mut |key| entries.get(key).cloned());
-    assert!(plan.writes.len() <= 2 * OFFSETS_MAX + 2, "{} writes", plan.writes.len());
-    for write in &plan.writes {
+    check_writes(&plan.writes);
+    plan
+}
+
+/// A sweep and the command itself may each touch a message, its pin and a slot for each of 128 offsets.
+fn check_writes(writes: &[PlannedWrite]) {
+    assert!(writes.len() <= 8 * OFFSETS_MAX + 6, "{} writes", writes.len());
+    for write in writes {
         match write {
             PlannedWrite::PutGroup(_, record) => drop(Group::decode(entry(record.as_bytes())).unwrap()),
-            PlannedWrite::Put(key, record, _) if key == command.partition.head() => {
-                drop(Head::decode(entry(record.as_bytes())).unwrap())
-            }
-            _ => {}
+            PlannedWrite::Put(key, record, _) => decode(key, entry(record.as_bytes())).unwrap(),
+            PlannedWrite::Delete(_) => {}
         }
     }
-    plan
+}
+
+fn decode(key: &Key, record: Entry) -> Result<(), CodecError> {
+    match Partition::of_key(key.as_bytes()).unwrap().1 {
+        KeyKind::Head => Head::decode(record).map(drop),
+        KeyKind::Group => Group::decode(record).map(drop),
+        KeyKind::Extra => Extra::decode(record).map(drop),
+        KeyKind::Slot(_) => Timer::decode(record).map(drop),
+        KeyKind::Pin(_) => Pin::decode(record).map(drop),
+        KeyKind::Reasons => Reasons::decode(record).map(drop),
+        KeyKind::Message(_) | KeyKind::Id | KeyKind::Clock => Ok(()),
+    }
+}
+
+/// Each record keeps the revision that it names, so that no group counts as restored.
+fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
+    for write in writes {
+        match write {
+            PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => {
+                entries.insert(key, entry(value.as_bytes()))
+            }
+            PlannedWrite::Delete(key) => entries.remove(&key),
+        };
+    }
+}
+
+/// The writes after the expiry of these keys.
+fn expire(entries: &Entries, keys: &[Key]) -> Vec<PlannedWrite> {
+    let expired = |key: &Key| Some(Expired::of(Expired::concerns(key, MOMENT.level)?.1, entries[key].clone()));
+    let expired: Vec<_> = keys.iter().filter_map(expired).collect();
+    let writes = after_expiry(&partition(), &expired, MOMENT, &mut |key| {
+        entries.get(key).filter(|_| !keys.contains(key)).cloned()
+    });
+    check_writes(&writes);
+    writes
 }
 
 /// A queue after each of the first three commands, and the token of its deliveries.
@@ -85,14 +139,7 @@ fn queues() -> (Vec<Entries>, u64) {
         if let TopicResult::Claimed(claimed) = result.unwrap() {
             token = claimed.token;
         }
-        for write in writes {
-            match write {
-                PlannedWrite::Put(key, value, _) | PlannedWrite::PutGroup(key, value) => {
-                    entries.insert(key, entry(value.as_bytes()))
-                }
-                PlannedWrite::Delete(key) => entries.remove(&key),
-            };
-        }
+        write(&mut entries, writes);
         queues.push(entries.clone());
     }
     (queues, token)
@@ -124,9 +171,75 @@ fn topic_records() {
             assert!(claim.result.is_err() && claim.writes.is_empty(), "a damaged record gives {claim:?}");
             return error.to_string();
         }
-        after_expiry(&partition, &[(3, 7)], &mut |key| entries.get(key).cloned());
-        Awaited::Claimable(name("g")).outlook(&partition, 0, MOMENT.time, &mut |key| entries.get(key).cloned());
+        expire(&entries, &[partition.message(3)]);
+        Awaited::Claimable(name("g")).outlook(&partition, 0, MOMENT, &mut |key| entries.get(key).cloned());
         commands.iter().map(|command| outcome(command, &entries)).collect()
+    });
+}
+
+/// A queue with a record of each kind of level 4, and the token of a delivery.
+fn queue_with_timers() -> (Entries, u64) {
+    let head = Head { limits: Limits { is_queue: true, ..Limits::default() }, ..Head::default() };
+    let mut entries = Entries::from([(partition().head().clone(), entry(&head.encode()))]);
+    let run = |entries: &mut Entries, action| {
+        let Plan { writes, result } = plan(&TopicCommand { partition: partition(), topic_id: 0, action }, entries);
+        write(entries, writes);
+        if let TopicResult::Claimed(claimed) = result.unwrap() { claimed.token } else { 0 }
+    };
+
+    // 128 deliveries are due, so that a retry which fires finds no place.
+    let mut token = 0;
+    for count in [128, 4] {
+        run(&mut entries, TopicAction::Append(vec![Value::new("m").unwrap(); count]));
+        token = run(&mut entries, TopicAction::Claim { group: name("g"), count: 128, visibility: Ttl::clamped(300) });
+    }
+    let release = |offset| Settlement { offset, token, verdict: Verdict::Release };
+    run(&mut entries, TopicAction::Ack(name("g"), (0..128).map(release).collect()));
+    run(&mut entries, TopicAction::Fail(name("g"), vec![(128, token), (129, token)], Failure::default()));
+    run(
+        &mut entries,
+        TopicAction::Fail(
+            name("g"),
+            vec![(130, token)],
+            Failure { is_final: true, ..Failure::default() }.because("no"),
+        ),
+    );
+    let messages = vec![Value::new("later").unwrap()];
+    run(
+        &mut entries,
+        TopicAction::Publish(Publishing { messages, delay: Some(Ttl::clamped(300)), id: Some("id".into()) }),
+    );
+
+    let timer = partition().slot(Slot::Timer { number: 2, bytes: 0 });
+    let writes = expire(&entries, std::slice::from_ref(&timer));
+    entries.remove(&timer);
+    write(&mut entries, writes);
+    (entries, token)
+}
+
+/// A record of level 4. The first byte chooses its key.
+#[test]
+fn topic_timers() {
+    let (queue, token) = queue_with_timers();
+    let commands = commands(token);
+    let kind_of = |key: &Key| Partition::of_key(key.as_bytes()).unwrap().1;
+    let keys: Vec<_> =
+        queue.keys().filter(|key| !matches!(kind_of(key), KeyKind::Message(_) | KeyKind::Group)).cloned().collect();
+    assert_eq!(keys.len(), 10, "{keys:?}");
+
+    let seeds = (0..).zip(&keys).map(|(mode, key)| with_mode(mode, queue[key].value.as_bytes())).collect();
+    Target { name: "topic_timers", runs: 4_000, bytes_max: 4 * 1024, seeds }.run(|input| {
+        let (mode, rest) = mode(input);
+        let key = &keys[usize::from(mode) % keys.len()];
+        let decoded = bounded(4 * RECORD_TIMES, input.len(), || decode(key, entry(rest)));
+
+        let mut entries = queue.clone();
+        entries.insert(key.clone(), entry(rest));
+        expire(
+            &entries,
+            &keys.iter().filter(|key| Expired::concerns(key, MOMENT.level).is_some()).cloned().collect::<Vec<_>>(),
+        );
+        format!("{decoded:?} {}", commands.iter().map(|command| outcome(command, &entries)).collect::<String>())
     });
 }
 

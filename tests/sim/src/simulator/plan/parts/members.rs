@@ -17,6 +17,8 @@ pub struct Members {
     pub older: u64,
     /// How many of those, and of the nodes that go back, have release 0.1.1. The others have 0.1.0.
     pub second: u64,
+    /// How many of them have release 0.1.2 instead: none, or all.
+    pub third: u64,
     /// How many nodes get another build in a simulated minute, on average.
     pub upgrades: f64,
     /// Percentage of them that go back to the older build, among those that could.
@@ -48,6 +50,7 @@ impl Default for Members {
             level: Level::NEWEST.0,
             older: 0,
             second: 0,
+            third: 0,
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
@@ -103,7 +106,12 @@ impl Members {
     /// The older build of the founder with this number.
     #[must_use]
     pub fn older_build(&self, node: u64) -> Level {
-        if node <= self.second { Level::MEMBERS.min(self.newest()) } else { Level::FIRST }
+        let build = match node {
+            _ if node <= self.third => Level::GENERATIONS,
+            _ if node <= self.second => Level::MEMBERS,
+            _ => Level::FIRST,
+        };
+        build.min(self.newest())
     }
 
     /// The newest build.
@@ -123,7 +131,7 @@ impl Plan {
     /// The highest level by which founders choose the layout. The checks need that in advance, so it must not depend on
     /// whether upgrades come first.
     pub(crate) fn founders_level(&self) -> Level {
-        if self.members.older > 0 { Level::MEMBERS } else { self.members.newest() }
+        if self.members.older > 0 && self.members.third == 0 { Level::MEMBERS } else { self.members.newest() }
     }
 
     /// The highest number that a shard can get.

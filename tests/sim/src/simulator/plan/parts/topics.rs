@@ -19,5 +19,12 @@ impl Plan {
             publish_millis: [100, 400][rng.usize(..2)],
             ..self.data
         };
+
+        // The level rises from 3 to 4 while the topic is in use.
+        if rng.u32(..3) == 0 {
+            self.members.older = rng.u64(1..=self.nodes);
+            self.members.third = self.nodes;
+            self.members.upgrades = 6.0 + 30.0 * rng.f64();
+        }
     }
 }

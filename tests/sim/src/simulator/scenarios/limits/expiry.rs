@@ -3,6 +3,7 @@
 use std::{cell::Cell, collections::BTreeMap};
 
 use kv_core::{
+    backup::{BackupNotes, BackupRequest, Note, Restore},
     command::{Action, Command, Lifetime, Mutation, Transaction, decode_batch},
     io::Operation,
     level::Level,
@@ -146,6 +147,32 @@ pub(crate) fn deposed_leader(stage: &mut Stage) -> Reached {
     stage.pass(2 * SECOND);
     transfer(stage, old)?;
     judge_gone_at(stage, due.max(first_due + 8 * SECOND) + 2 * SECOND);
+    Ok(())
+}
+
+/// A restore writes in any order. So no key may expire while it runs, or a timer of a topic would fire too soon.
+pub(crate) fn during_a_restore(stage: &mut Stage) -> Reached {
+    let note = |stage: &mut Stage, progress| {
+        let restore = Restore { number: 1, backup: 1, progress };
+        let note = Note { notes: BackupNotes { restore, ..BackupNotes::default() }, ..Note::default() };
+        let leader = leader(stage)?;
+        stage.world.ask_for(leader, SHARD, Operation::Backup(Box::new(BackupRequest::Note(note))));
+        stage.until("the restore is noted", |world| {
+            world.observer.header(SHARD).is_some_and(|header| header.notes.restore == restore)
+        })
+    };
+    stage
+        .until("the shard has level 4", |world| world.observer.level(SHARD) >= Some(Level::RESTORES_WITHOUT_EXPIRY))?;
+    let due = write_timed(stage, 0, 5)?;
+    stage.pass(2 * SECOND);
+    note(stage, Restore::CHECKING)?;
+
+    stage.world.run_until(due + 3 * SECOND);
+    if stage.world.observer.key_with_deadline().is_none() {
+        stage.world.fail("no key expires during a restore", "the key is gone".to_owned());
+    }
+    note(stage, Restore::ENDED)?;
+    judge_gone_at(stage, stage.world.now + SECOND);
     Ok(())
 }
 

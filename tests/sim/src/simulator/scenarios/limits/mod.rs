@@ -33,6 +33,7 @@ const SCENARIOS: &[Scenario] = &[
     ("transactions lock two keys in opposite orders", transactions::two_shards, transactions::opposite_orders),
     ("one node after the other crashes while a key has a deadline", usual, expiry::restarts_in_turn),
     ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_give_way),
+    ("a key is due during a restore", usual, expiry::during_a_restore),
 ];
 
 /// So many seeds in a row play each scenario once.

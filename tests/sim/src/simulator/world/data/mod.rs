@@ -225,12 +225,17 @@ impl World {
                     self.data.backups.ran(&decide.transaction, outcome);
                     is_spread = decide.transaction.topic.is_some();
                 }
-                Effect::OnTopic(run) if std::mem::take(&mut is_spread) => self.data.backups.also_wrote(&run.writes),
+                Effect::OnTopic(run) if std::mem::take(&mut is_spread) => {
+                    self.data.backups.also_wrote(&run.step.writes)
+                }
                 Effect::Changed(change) | Effect::Freed(_, Some(change)) => self.judge_topic_change(change),
                 _ => {}
             }
             match effect {
                 Effect::OnTopic(run) => self.judge_topic_run(&run, at.micros, rate_ppm),
+                Effect::ExpiredInTopic(partition, step) => {
+                    self.judge_topic_expiry(&partition, &step, at.micros, rate_ppm)
+                }
                 Effect::Timed(key, ttl) => timed.push((key, ttl)),
                 Effect::Ran(command, outcome) => match self.data.atomic.ran(&command, outcome) {
                     Ok(called) => timed

@@ -4,12 +4,13 @@
 //! They rest while the quiet phase judges the cluster. Then they *drain* the topic: each publisher sends a last message,
 //! and consumers acknowledge at once. Their waits are so long then that one which misses a message is noticed.
 //!
-//! *Never produced*: the deletion of a topic, plain writes to its keys, and a group at its bounds. Nor a command on a
+//! *Never produced*: the deletion of a topic, and plain writes to its keys. Nor a command on a
 //! group in the entry that creates its partition: a shard does not foresee the group's key then, and may wait for the disk.
 
+mod draw;
 mod roles;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use fastrand::Rng;
 use kv_core::{
@@ -18,17 +19,20 @@ use kv_core::{
     io::{Answer, Operation},
     level::Level,
     refusal::Refusal,
-    topic::{Name, Partition, TopicAction, TopicResult},
-    types::META_SHARD,
+    topic::{KeyKind, Name, Partition, Publication, Slot, TopicAction, TopicResult},
+    types::{Key, META_SHARD, Ttl},
     watch,
 };
 
-use self::roles::{Draw, Role, group};
+use self::{
+    draw::{Draw, Style, TIME_MILLIS_MAX, group},
+    roles::Role,
+};
 use super::DataEvent;
 use crate::{
     invariants::{
-        data::topics::{DELIVERED, Judged},
-        facts::TopicRun,
+        data::topics::{DELIVERED, Judged, Ledger},
+        facts::{TopicRun, TopicStep},
     },
     simulator::{
         plan::Plan,
@@ -54,6 +58,7 @@ struct User {
     partition: Partition,
     /// The number of groups that have consumers there.
     groups: usize,
+    style: Style,
     role: Role,
     /// Whether it has no call under way, and none scheduled.
     rests: bool,
@@ -62,13 +67,15 @@ struct User {
 impl TopicUsers {
     pub(super) fn new(plan: &Plan) -> Self {
         let (mut rng, mut users) = (plan.stream("topic users"), Vec::new());
+        let mut styles = plan.stream("topic styles");
         // The name decides the positions on the ring, and so whether a split takes a partition along.
         let topic = Name::new(format!("t{}", rng.u8(..))).expect("it is a name");
         for number in 0..plan.data.partitions {
             let (partition, groups) = (Partition::new(&topic, number).expect("a plan has few"), rng.usize(1..=3));
+            let style = Style::draw(&mut styles, plan);
             let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
             let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
-            users.extend(roles.map(|role| User { partition: partition.clone(), groups, role, rests: true }));
+            users.extend(roles.map(|role| User { partition: partition.clone(), groups, style, role, rests: true }));
         }
         Self { rng, users, open: BTreeMap::new(), is_draining: false }
     }
@@ -99,13 +106,21 @@ impl World {
     }
 
     fn role_of(&mut self, user: usize) -> (&mut Role, Draw<'_>) {
+        let has_timers = self.observer.level(META_SHARD) >= Some(Level::TOPIC_TIMERS);
+        let will_have_timers = self.plan.members.newest() >= Level::TOPIC_TIMERS;
         let TopicUsers { rng, users, is_draining, .. } = &mut self.data.topics;
-        let User { partition, groups, role, .. } = &mut users[user];
+        let User { partition, groups, style, role, .. } = &mut users[user];
+
+        // A few calls are enough to show that a cluster at level 3 refuses them.
+        let is_early =
+            will_have_timers && !has_timers && self.data.topic_judge.ledger(partition).is_some() && rng.u32(..10) == 0;
         let draw = Draw {
             rng,
             ledger: self.data.topic_judge.ledger(partition),
             partition,
             groups: *groups,
+            style: *style,
+            uses_timers: has_timers || is_early,
             number: self.data.last,
             plan: self.plan.data,
             may_grow: self.plan.slice_records_max >= SLICE_RECORDS_MAX,
@@ -115,7 +130,7 @@ impl World {
     }
 
     fn has_topics(&self) -> bool {
-        self.observer.level(META_SHARD) >= Some(Level::GENERATIONS)
+        self.observer.level(META_SHARD) >= Some(Level::TOPICS)
     }
 
     pub(super) fn use_topic(&mut self, user: usize) {
@@ -160,7 +175,10 @@ impl World {
         let Some((user, _)) = self.data.topics.open.remove(&number) else { return false };
         let now = self.now;
         let (role, mut draw) = self.role_of(user);
-        let idle = draw.ledger.filter(|ledger| draw.is_draining && ledger.last_micros + OVERSLEPT_MICROS < now);
+        let is_idle = |ledger: &&Ledger| {
+            ledger.last_micros + OVERSLEPT_MICROS < now && ledger.longest_wait() <= 1_000 * TIME_MILLIS_MAX
+        };
+        let idle = draw.ledger.filter(|_| draw.is_draining).filter(is_idle);
         let judged = match (result, idle.and_then(|ledger| role.lacking(ledger))) {
             (Ok(Answer::Awaited(false)), Some(offset)) => {
                 Err(("in quiet, a wait ends when its message is there", format!("{operation:?} misses {offset}")))
@@ -180,8 +198,28 @@ impl World {
 
     pub(super) fn judge_topic_run(&mut self, run: &TopicRun, micros: u64, rate_ppm: u64) {
         *self.counts.operations.entry(("topic", kind_of(run))).or_default() += 1;
+        self.count_topic_writes(&run.step, None);
         let judged = self.data.topic_judge.ran(run, micros, rate_ppm, &mut self.data.expiry);
         self.demand(judged);
+    }
+
+    pub(super) fn judge_topic_expiry(&mut self, partition: &Partition, step: &TopicStep, micros: u64, rate_ppm: u64) {
+        self.count_topic_writes(step, Some("fired"));
+        let judged = self.data.topic_judge.expired(partition, step, micros, rate_ppm, &mut self.data.expiry);
+        self.demand(judged);
+    }
+
+    /// Counts the steps that have touched the rarer keys. `appended` is the word for one that has written a message.
+    fn count_topic_writes(&mut self, step: &TopicStep, appended: Option<&'static str>) {
+        let words = step.writes.iter().filter_map(|(key, _)| match Partition::of_key(key.as_bytes())?.1 {
+            KeyKind::Message(_) => appended,
+            KeyKind::Pin(_) => Some("pinned"),
+            KeyKind::Slot(Slot::Return { .. }) => Some("returned"),
+            _ => None,
+        });
+        for word in words.collect::<BTreeSet<_>>() {
+            *self.counts.operations.entry(("topic", word)).or_default() += 1;
+        }
     }
 
     fn demand(&mut self, judged: Judged) {
@@ -212,13 +250,20 @@ impl World {
 
 /// The word under which the report counts a command.
 fn kind_of(run: &TopicRun) -> &'static str {
+    let is_timer = |(key, _): &(Key, Ttl)| matches!(Partition::of_key(key.as_bytes()), Some((_, KeyKind::Slot(_))));
     match (&run.command.action, &run.result) {
-        (_, Ok(TopicResult::Appended(_))) => "appended",
+        (_, Ok(TopicResult::Published(Publication { is_duplicate: true, .. }))) => "duplicate",
+        (_, Ok(TopicResult::Published(Publication { is_delayed: true, .. }))) => "delayed",
+        (_, Ok(TopicResult::Appended(_) | TopicResult::Published(_))) => "appended",
+        (_, Ok(TopicResult::Claimed(_))) if run.step.timed.iter().any(is_timer) => "evicted",
         (_, Ok(TopicResult::Claimed(claimed))) if claimed.deliveries.iter().any(|(_, attempts)| *attempts > 1) => {
             "redelivered"
         }
         (_, Ok(TopicResult::Claimed(_))) => "claimed",
         (TopicAction::Ack(..), Ok(_)) => "acknowledged",
+        (TopicAction::Fail(..), Ok(_)) => "failed",
+        (TopicAction::Rewind(..), Ok(_)) => "rewound",
+        (TopicAction::Purge(_) | TopicAction::Cancel { .. }, Ok(TopicResult::Done { count: 1.., .. })) => "purged",
         (TopicAction::RetryDead(..) | TopicAction::DiscardDead(..), Ok(TopicResult::Done { count: 1.., .. })) => "dead",
         (_, Ok(_)) => "operated",
         (_, Err(Refusal::Late)) => "late",

@@ -1,0 +1,317 @@
+//! Draws the calls that the users of a topic make.
+
+use fastrand::Rng;
+use kv_core::{
+    checkpoint::SLICE_RECORDS_MAX,
+    command::{Lifetime, Mutation, Transaction},
+    io::Operation,
+    ring,
+    topic::{
+        Awaited, Extra, Failure, Head, Limits, Name, OFFSETS_MAX, Partition, Publishing, Settlement, TopicAction,
+        TopicCommand, Tuning, Verdict, WAIT_MILLIS_MAX, Wait,
+    },
+    types::{Key, Revision, Ttl, Value},
+};
+
+use crate::{
+    invariants::data::topics::Ledger,
+    simulator::{
+        plan::{Data, Plan},
+        world::data::{KEYS, key},
+    },
+};
+
+const TOPIC_ID: u64 = 7;
+/// The longest visibility time, delay or pause, but for the long pauses of [`Style::Patient`].
+pub(super) const TIME_MILLIS_MAX: u64 = 4_000;
+/// Longer than the key `clock` lasts at least, so that the shard has to renew that.
+const LONG_PAUSE_MILLIS: u64 = 62_000;
+
+/// The way in which a partition is used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Style {
+    Plain,
+    /// It is created as ordered.
+    Ordered,
+    /// A few messages are postponed for long.
+    Patient,
+    /// It gets more messages than a group has pending places, and most attempts fail or are abandoned.
+    Stormy,
+}
+
+impl Style {
+    pub(super) fn draw(rng: &mut Rng, plan: &Plan) -> Self {
+        let can_storm = plan.slice_records_max >= SLICE_RECORDS_MAX && plan.data.publish_millis <= 400;
+        match rng.u32(..10) {
+            0 => Self::Ordered,
+            1 => Self::Patient,
+            2..6 if can_storm => Self::Stormy,
+            _ => Self::Plain,
+        }
+    }
+
+    /// Publishers pause at this offset. An ordered partition drains one message at a time.
+    pub(super) fn published_max(self) -> u64 {
+        match self {
+            Self::Ordered => 60,
+            Self::Plain | Self::Patient => 900,
+            Self::Stormy => 1_400,
+        }
+    }
+}
+
+/// All that a user's next call is drawn from.
+pub(super) struct Draw<'a> {
+    pub(super) rng: &'a mut Rng,
+    pub(super) partition: &'a Partition,
+    /// `None` until the partition exists.
+    pub(super) ledger: Option<&'a Ledger>,
+    pub(super) groups: usize,
+    pub(super) style: Style,
+    /// Whether the call may need level 4.
+    pub(super) uses_timers: bool,
+    /// The number of the call. The judges need calls that differ, so most have it somewhere.
+    pub(super) number: u64,
+    pub(super) plan: Data,
+    /// Whether the checkpoints of the run are fast enough for hundreds of messages.
+    pub(super) may_grow: bool,
+    pub(super) is_draining: bool,
+}
+
+pub(super) fn group(number: usize) -> Name {
+    Name::new(format!("g{number}")).expect("it is a name")
+}
+
+impl Draw<'_> {
+    pub(super) fn command(&mut self, action: TopicAction) -> Transaction {
+        let topic_id = if self.rng.u32(..8) == 0 { 0 } else { TOPIC_ID };
+        let command = TopicCommand { partition: self.partition.clone(), topic_id, action };
+        Transaction { topic: Some(Box::new(command)), ..Transaction::default() }
+    }
+
+    /// Whether this call is one of the many in a stormy partition that are large, or fail.
+    fn is_storming(&mut self) -> bool {
+        self.style == Style::Stormy && !self.is_draining && self.rng.u32(..5) > 0
+    }
+
+    fn is_spread(&mut self) -> bool {
+        !self.is_draining && self.rng.u32(..100) < self.plan.spread_percent
+    }
+
+    /// A put of one of the keys that the other data clients use.
+    fn put(&mut self) -> Mutation {
+        let value = Value::new(format!("o{}.", self.number)).expect("it is short");
+        Mutation {
+            key: key(self.rng.usize(..KEYS.0), self.rng.usize(1..KEYS.1)),
+            put: Some((value, Lifetime::Forever)),
+        }
+    }
+
+    /// Half of the commands come with an increment in their own shard, and some of those with writes to other shards.
+    fn with_writes(&mut self, action: TopicAction) -> Transaction {
+        let mut transaction = self.command(action);
+        let by = self.number as i64;
+        if self.rng.bool() {
+            let tag = ring::hash_tag(self.partition.head().as_bytes()).escape_ascii();
+            transaction.increments.push((Key::new(format!("{{{tag}}}total")).expect("it is short"), by));
+            if self.is_spread() {
+                let total = Key::new(format!("{{t{}}}total", self.rng.usize(..KEYS.0))).expect("it is short");
+                transaction.increments.extend(self.rng.bool().then_some((total, by)));
+                transaction.mutations.push(self.put());
+            }
+        }
+        transaction
+    }
+
+    /// An offset that no message has, and no other call names.
+    fn unused_offset(&self) -> u64 {
+        (1 << 40) + self.number
+    }
+
+    pub(super) fn time(&mut self) -> Ttl {
+        let millis = if self.is_draining {
+            3_000..=TIME_MILLIS_MAX
+        } else {
+            1..=(4 * self.plan.publish_millis).clamp(1, TIME_MILLIS_MAX)
+        };
+        Ttl::from_millis(self.rng.u64(millis)).expect("it is short")
+    }
+
+    pub(super) fn count(&mut self) -> u32 {
+        if self.is_draining || self.is_storming() {
+            OFFSETS_MAX as u32
+        } else {
+            [0, 1, 1, 2, 3, 5, 8, OFFSETS_MAX as u32][self.rng.usize(..8)]
+        }
+    }
+
+    pub(super) fn wait(&mut self, awaited: Awaited) -> Operation {
+        let millis = if self.is_draining { WAIT_MILLIS_MAX } else { self.time().millis() };
+        let partition = self.partition.clone();
+        let count = self.count();
+        Operation::AwaitMessages(Box::new(Wait { partition, topic_id: TOPIC_ID, awaited, count, millis }))
+    }
+
+    fn tuning(&mut self) -> Tuning {
+        let [one, other, window] = [(); 3].map(|()| self.time().millis());
+        Tuning {
+            backoff_min: Ttl::clamped(one.min(other)),
+            backoff_max: Ttl::clamped(one.max(other)),
+            dedup_window: Ttl::clamped(3 * window),
+        }
+    }
+
+    fn limits(&mut self) -> Limits {
+        if self.is_storming() {
+            return Limits {
+                messages_max: [0, 0, 300, 1_200][self.rng.usize(..4)],
+                age_max: (self.rng.u32(..6) == 0).then(|| Ttl::clamped(3 * self.time().millis())),
+                attempts_max: [0, 0, 1, 4][self.rng.usize(..4)],
+                drops_oldest: self.rng.bool(),
+                is_queue: self.rng.u32(..5) > 0,
+                ..Limits::default()
+            };
+        }
+        Limits {
+            messages_max: if self.may_grow && self.rng.bool() { 0 } else { self.rng.u64(2..=16) },
+            bytes_max: if self.rng.u32(..4) == 0 { self.rng.u64(60..600) } else { 0 },
+            age_max: (self.rng.u32(..3) == 0).then(|| self.time()),
+            attempts_max: self.rng.u32(..4),
+            drops_oldest: self.rng.bool(),
+            is_queue: self.rng.u32(..3) > 0,
+        }
+    }
+
+    pub(super) fn create(&mut self) -> Transaction {
+        let groups = (0..self.rng.usize(..=self.groups)).map(group).collect();
+        let head = Head { topic_id: TOPIC_ID, limits: self.limits(), groups, ..Head::default() };
+        let key = self.partition.head().clone();
+        let record = Value::new(head.encode()).expect("it is short");
+        let mut transaction = self.inspect(key.clone());
+        transaction.requirements.push((key.clone(), Revision(0)));
+        transaction.mutations.push(Mutation { key, put: Some((record, Lifetime::Forever)) });
+
+        if self.uses_timers && (self.style == Style::Ordered || self.rng.bool()) {
+            let is_ordered = self.style == Style::Ordered;
+            let extra = Extra { topic_id: TOPIC_ID, tuning: self.tuning(), is_ordered, ..Extra::default() };
+            let record = Value::new(extra.encode()).expect("it is short");
+            transaction
+                .mutations
+                .push(Mutation { key: self.partition.extra(), put: Some((record, Lifetime::Forever)) });
+        }
+        transaction
+    }
+
+    /// Reads a key of the partition. If the transaction's primary shard is another, it locks that key.
+    fn inspect(&mut self, key: Key) -> Transaction {
+        let reads = vec![key, self.partition.message(self.unused_offset())];
+        Transaction { reads, mutations: Vec::from_iter(self.is_spread().then(|| self.put())), ..Transaction::default() }
+    }
+
+    /// A rare large batch leaves more messages than one command may delete.
+    pub(super) fn publish(&mut self) -> Transaction {
+        let is_rare = self.rng.u32(..60) == 0 && self.ledger.is_some_and(|ledger| ledger.next() < 150);
+        let is_large = (is_rare && self.style != Style::Ordered) || self.is_storming();
+        let count = if is_large { OFFSETS_MAX } else { [1, 1, 2, 3][self.rng.usize(..4)] };
+        let message = |at| {
+            let padding = ".".repeat([1, 1, 10, 60][self.rng.usize(..4)]);
+            Value::new(format!("m{}-{at}{padding}", self.number)).expect("it is short")
+        };
+        let messages = (0..count).map(message).collect();
+
+        // The last messages are often delayed, so that nothing but their timers wakes the consumers.
+        let is_delayed = self.uses_timers && self.rng.u32(..4) < if self.is_draining { 3 } else { 1 };
+        let delay = is_delayed.then(|| self.time());
+
+        // An id with the default window would outlast the quiet phase.
+        let is_tuned = self.ledger.is_some_and(|ledger| ledger.dedup_window() != Tuning::default().dedup_window);
+        if self.uses_timers && is_tuned && self.rng.u32(..3) == 0 {
+            let id = Some(format!("id{}", self.rng.u32(..4)).into());
+            self.command(TopicAction::Publish(Publishing { messages, delay, id }))
+        } else if is_delayed {
+            self.with_writes(TopicAction::Publish(Publishing { messages, delay, id: None }))
+        } else {
+            self.with_writes(TopicAction::Append(messages))
+        }
+    }
+
+    /// Settles some deliveries. It keeps those that it extends, now and then one that it has settled, and may forget the rest.
+    pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
+        let is_storming = self.is_storming();
+        if is_storming && self.rng.bool() {
+            // The consumer crashes with all its deliveries but one.
+            held.truncate(1);
+        }
+        if self.uses_timers && !self.is_draining && self.rng.u32(..6) < if is_storming { 3 } else { 1 } {
+            return self.fail(group, std::mem::take(held));
+        }
+
+        self.rng.shuffle(held);
+        let kept = if self.is_draining || self.rng.bool() { 0 } else { self.rng.usize(..held.len()) };
+        let chosen = held.split_off(kept);
+        let mut settlements = Vec::new();
+        if self.rng.u32(..4) == 0 {
+            held.clear();
+        }
+        for (offset, token) in chosen {
+            let (verdict, keeps) = match self.rng.u32(..16) {
+                _ if self.is_draining => (Verdict::Done, false),
+                _ if is_storming => (Verdict::RetryAfter(self.time()), false),
+                2 if self.style == Style::Patient && self.uses_timers && self.rng.u32(..4) == 0 => {
+                    (Verdict::RetryAfter(Ttl::clamped(LONG_PAUSE_MILLIS)), false)
+                }
+                0 | 1 => (Verdict::Extend(self.time()), true),
+                2 | 3 => (Verdict::RetryAfter(self.time()), self.rng.u32(..8) == 0),
+                4 => (Verdict::Release, self.rng.u32(..8) == 0),
+                _ => (Verdict::Done, self.rng.u32(..30) == 0),
+            };
+            held.extend(keeps.then_some((offset, token)));
+            settlements.push(Settlement { offset, token, verdict });
+        }
+        self.with_writes(TopicAction::Ack(group.clone(), settlements))
+    }
+
+    fn fail(&mut self, group: &Name, deliveries: Vec<(u64, u64)>) -> Transaction {
+        let pause = self.rng.bool().then(|| self.time());
+        let failure = Failure { pause, is_final: self.rng.u32(..8) == 0, ..Failure::default() };
+        self.command(TopicAction::Fail(group.clone(), deliveries, failure.because(&format!("r{}", self.number))))
+    }
+
+    /// An operator's command of level 4.
+    fn tend(&mut self, group: Name) -> TopicAction {
+        let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
+        match self.rng.u32(..6) {
+            0 => TopicAction::Tune(self.tuning()),
+            1..3 => TopicAction::Rewind(group, offset),
+            3 => TopicAction::Purge(offset),
+            _ => {
+                let slots =
+                    self.ledger.into_iter().flat_map(Ledger::slots).skip(self.rng.usize(..2) * self.rng.usize(..300));
+                TopicAction::Cancel { end: offset, slots: slots.take(self.rng.usize(1..=OFFSETS_MAX)).collect() }
+            }
+        }
+    }
+
+    pub(super) fn operate(&mut self) -> Transaction {
+        let group = group(self.rng.usize(..self.groups));
+        if self.uses_timers && self.rng.u32(..3) == 0 {
+            let action = self.tend(group);
+            return self.command(action);
+        }
+
+        let dead = self.ledger.iter().flat_map(|ledger| ledger.dead_for(&group)).take(20);
+        let recent = self.ledger.map_or(0, Ledger::next).saturating_sub(self.rng.u64(..4));
+        let offsets = dead.chain([recent, self.unused_offset()]).collect();
+        let action = match self.rng.u32(..12) {
+            0..3 => TopicAction::Configure(self.limits()),
+            3 | 4 => TopicAction::RetryDead(group, offsets),
+            5 | 6 => TopicAction::DiscardDead(group, offsets),
+            7 => TopicAction::RemoveGroup(group),
+            8 => TopicAction::Sweep,
+            9 => return self.inspect(self.partition.head().clone()),
+            10 => return self.inspect(self.partition.group(&group)),
+            _ => return self.inspect(self.partition.message(recent)),
+        };
+        self.command(action)
+    }
+}
