@@ -8,7 +8,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use kv_core::{error::Error as CoreError, shard_map::ShardMap, topic::Wait, watch::WatchToken};
+use kv_core::{error::Error as CoreError, level::Level, shard_map::ShardMap, topic::Wait, watch::WatchToken};
 use kv_proto::{limits, v1};
 use tokio::{sync::OnceCell, time::Instant};
 
@@ -76,6 +76,9 @@ pub trait Relay: Debug + Send + Sync {
         call: v1::op::Operation,
         time: Duration,
     ) -> BoxFuture<'_, std::result::Result<v1::result::Result, CoreError>>;
+
+    /// The level of the node's cluster.
+    fn level(&self) -> Level;
 }
 
 /// A cluster that the client has found, with the parts of the client that depend on it.
@@ -212,6 +215,15 @@ impl Backend {
             }
             Store::Local(store) => store.subscribe(watch),
             Store::Relayed(_) => Err(Error::not_applied(ErrorKind::Invalid, "a relayed client has no watches")),
+        }
+    }
+
+    /// The level of the cluster, as far as the client has heard. Levels only rise.
+    pub(super) async fn level(&self) -> Result<Level> {
+        match &self.shared.store {
+            Store::Cluster(_) => self.with_map(None, |map| map.members.level).await,
+            Store::Local(_) => Ok(Level::NEWEST),
+            Store::Relayed(relay) => Ok(relay.level()),
         }
     }
 

@@ -103,6 +103,13 @@ impl Error {
         self.is_transient() && self.outcome == Outcome::NotApplied
     }
 
+    /// Whether the cause may pass, as an outage does. A consumer or a subscriber can be read on after such an error.
+    /// A write that has failed with it may have happened all the same: see [`Self::outcome`].
+    #[must_use]
+    pub fn may_pass(&self) -> bool {
+        self.is_transient() || matches!(self.kind, ErrorKind::SessionExpired | ErrorKind::Corrupt)
+    }
+
     /// Whether the cause may go away with time.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self.kind, ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Timeout)

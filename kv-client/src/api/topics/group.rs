@@ -1,18 +1,16 @@
-//! A group of consumers: the end of its deliveries, its dead messages, and its removal.
+//! A group of consumers: the end of its deliveries, its place in the topic, and its removal.
 
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
-use futures_util::{Stream, StreamExt, TryStreamExt, future::try_join_all, stream};
+use futures_util::future::try_join_all;
 use kv_core::{
+    level::Level,
     refusal::Refusal,
-    topic::{self, Name, PARTITIONS_MAX, Partition, Settlement, TopicAction, TopicCommand},
+    topic::{self, Failure, PARTITIONS_MAX, Partition, Settlement, TopicAction, TopicCommand, Tuning},
+    types::Ttl,
 };
 
-use super::{
-    BATCH_MAX, Message, READS_AT_ONCE, Topic, TopicPart, invalid,
-    lifecycle::{Layout, unless},
-    name_of, time_of, unfinished,
-};
+use super::{BATCH_MAX, Nack, Start, Topic, TopicPart, invalid, lifecycle::unless, name_of, time_of, unfinished};
 use crate::{
     api::operations::transaction::Transaction,
     model::error::{Error, ErrorKind, Result},
@@ -48,6 +46,28 @@ pub enum Verdict {
     Release,
 }
 
+/// A consumer's word, as a shard takes it.
+#[derive(Clone, Debug)]
+pub(super) enum Ending {
+    Verdict(topic::Verdict),
+    Failure(Failure),
+}
+
+impl Ending {
+    pub(super) fn of(verdict: Verdict) -> Result<Self> {
+        Ok(Self::Verdict(match verdict {
+            Verdict::Done => topic::Verdict::Done,
+            Verdict::Release => topic::Verdict::Release,
+            Verdict::RetryAfter(pause) => topic::Verdict::RetryAfter(pause_of(pause)?),
+            Verdict::Extend(time) => topic::Verdict::Extend(time_of("a visibility time", time)?),
+        }))
+    }
+}
+
+fn pause_of(pause: Duration) -> Result<Ttl> {
+    time_of("a pause", pause.max(Duration::from_millis(1)))
+}
+
 impl Topic {
     /// The group with this name. Its first consumer creates it.
     #[must_use]
@@ -72,15 +92,94 @@ impl Group {
         deliveries: impl IntoIterator<Item = DeliveryId>,
         verdict: Verdict,
     ) -> Result<Vec<DeliveryId>> {
-        let (mut ids, mut late) = (Vec::from_iter(deliveries), Vec::new());
+        self.end_all(Vec::from_iter(deliveries), &Ending::of(verdict)?).await
+    }
+
+    /// The same for [failed attempts](super::Delivery::fail).
+    ///
+    /// # Errors
+    /// As [`Self::settle`].
+    pub async fn fail(
+        &self,
+        deliveries: impl IntoIterator<Item = DeliveryId>,
+        nack: impl Into<Nack>,
+    ) -> Result<Vec<DeliveryId>> {
+        let ids = Vec::from_iter(deliveries);
+        let nack = nack.into();
+        self.end_all(ids, &self.ending_of(&nack).await?).await
+    }
+
+    /// Adds the group, and returns whether it is new. From now on a queue keeps its messages for it.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic; `Invalid` if that has 32 other groups.
+    pub async fn add(&self) -> Result<bool> {
+        let name = name_of(&self.name)?;
+        let layout = self.topic.read_layout(None).await?;
+        let mut is_new = false;
+        for partition in &layout.partitions {
+            if !self.topic.head(partition, layout.id).await?.groups.contains(&name) {
+                let claim = TopicAction::Claim { group: name.clone(), count: 0, visibility: Ttl::clamped(1) };
+                self.topic.run(partition, layout.id, claim).await.map_err(|error| unfinished(error, is_new))?;
+                is_new = true;
+            }
+        }
+        Ok(is_new)
+    }
+
+    /// Lets the group begin again at an earlier place, and returns the number of messages that it gets again. From there
+    /// on it forgets which messages are pending or dead. A queue has only the messages that some group has not settled.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic or the group; `Invalid` below level 4. After an unknown outcome, call it again.
+    pub async fn rewind(&self, start: impl Into<Start>) -> Result<u64> {
+        let start = start.into();
+        let name = name_of(&self.name)?;
+        let position = self.topic.subscribe().from(start).await?.position().clone();
+
+        let mut again = None;
+        for (number, cursor) in (0..).zip(&position.cursors) {
+            let partition = Partition::new(&name_of(self.topic.name())?, number)?;
+            if self.topic.head(&partition, position.topic_id).await?.groups.contains(&name) {
+                let rewind = TopicAction::Rewind(name.clone(), cursor.next);
+                let done = self.topic.run_and_sweep(&partition, position.topic_id, rewind).await;
+                again = Some(again.unwrap_or(0) + done.map_err(|error| unfinished(error, again.is_some()))?);
+            }
+        }
+        again.ok_or_else(|| self.topic.refused(Refusal::NoGroup))
+    }
+
+    /// Removes the group, and returns whether it existed. A queue deletes all that its other groups have settled, and the
+    /// messages of this group's waiting retries beyond the first 128, unless another group had yet to get them when they
+    /// failed. Stop the group's consumers first: their next claim would add it again.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic.
+    pub async fn remove(&self) -> Result<bool> {
+        Ok(self.topic.run_everywhere(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0)
+    }
+
+    /// Below level 4 a cluster keeps no reasons, and each topic has the default backoff.
+    pub(super) async fn ending_of(&self, nack: &Nack) -> Result<Ending> {
+        let pause = nack.pause.map(pause_of).transpose()?;
+        if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {
+            return Ok(Ending::Verdict(topic::Verdict::RetryAfter(pause.unwrap_or(Tuning::default().backoff_min))));
+        }
+        Ok(Ending::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
+    }
+
+    async fn end_all(&self, mut ids: Vec<DeliveryId>, ending: &Ending) -> Result<Vec<DeliveryId>> {
         ids.sort_unstable();
         ids.dedup();
         let by_partition =
             ids.chunk_by(|one, other| (one.topic_id, one.partition) == (other.topic_id, other.partition));
         let batches: Vec<_> = by_partition.flat_map(|ids| ids.chunks(BATCH_MAX)).collect();
+
+        // One late delivery makes the shard refuse its whole batch.
+        let mut late = Vec::new();
         for (done, batch) in batches.into_iter().enumerate() {
-            if self.is_late(batch, verdict).await.map_err(|error| unfinished(error, done > 0))? {
-                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, verdict)))
+            if self.is_late(batch, ending).await.map_err(|error| unfinished(error, done > 0))? {
+                let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, ending)))
                     .await
                     .map_err(|error| unfinished(error, true))?;
                 late.extend(batch.iter().zip(each).filter(|(_, is_late)| *is_late).map(|(id, _)| *id));
@@ -89,102 +188,29 @@ impl Group {
         Ok(late)
     }
 
-    /// Its dead messages, by partition and offset. They stay, and count for the topic's limits, until they are retried or discarded.
-    ///
-    /// # Errors
-    /// `NotFound` without the topic or the group.
-    pub async fn dead(&self) -> Result<impl Stream<Item = Result<Message>> + Send + Unpin + use<>> {
-        let ((layout, dead), topic) = (self.dead_offsets().await?, self.topic.clone());
-        let places = dead
-            .into_iter()
-            .enumerate()
-            .flat_map(|(number, offsets)| offsets.into_iter().map(move |offset| (number, offset)));
-        let reads = stream::iter(places).map(move |(number, offset)| {
-            let (topic, partition) = (topic.clone(), layout.partitions[number].clone());
-            async move {
-                Ok(topic
-                    .read(&partition.message(offset), None)
-                    .await?
-                    .map(|entry| Message::of(&partition, offset, &entry)))
-            }
-        });
-        Ok(reads.buffered(READS_AT_ONCE).try_filter_map(|found| std::future::ready(Ok(found))).boxed())
+    async fn is_late(&self, ids: &[DeliveryId], ending: &Ending) -> Result<bool> {
+        Ok(unless(ErrorKind::Conflict, self.end_together(ids, ending).await)?.is_none())
     }
 
-    /// Gives its dead messages new attempts, and returns their number. Those stay dead for which a partition has no room
-    /// among its 1,024 pending ones.
-    ///
-    /// # Errors
-    /// `NotFound` without the topic or the group.
-    pub async fn retry_dead(&self) -> Result<u64> {
-        self.change_dead(TopicAction::RetryDead).await
-    }
-
-    /// Settles its dead messages, and returns their number.
-    ///
-    /// # Errors
-    /// `NotFound` without the topic or the group.
-    pub async fn discard_dead(&self) -> Result<u64> {
-        self.change_dead(TopicAction::DiscardDead).await
-    }
-
-    /// Removes the group, and returns whether it existed. A queue deletes all that its other groups have settled. Stop
-    /// the group's consumers first: their next claim would add it again.
-    ///
-    /// # Errors
-    /// `NotFound` without the topic.
-    pub async fn remove(&self) -> Result<bool> {
-        Ok(self.topic.run_everywhere(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0)
-    }
-
-    async fn is_late(&self, ids: &[DeliveryId], verdict: Verdict) -> Result<bool> {
-        Ok(unless(ErrorKind::Conflict, self.settle_together(ids, verdict).await)?.is_none())
-    }
-
-    pub(super) async fn settle_together(&self, ids: &[DeliveryId], verdict: Verdict) -> Result<()> {
-        self.topic.client().transact(Transaction::new().on_topic(self.settling(ids, verdict))).await.map(drop)
+    pub(super) async fn end_together(&self, ids: &[DeliveryId], ending: &Ending) -> Result<()> {
+        self.topic.client().transact(Transaction::new().on_topic(self.command(ids, ending))).await.map(drop)
     }
 
     /// The command for one or more deliveries of one partition.
-    pub(super) fn settling(&self, ids: &[DeliveryId], verdict: Verdict) -> Result<TopicPart> {
-        let verdict = match verdict {
-            Verdict::Done => topic::Verdict::Done,
-            Verdict::Release => topic::Verdict::Release,
-            Verdict::RetryAfter(pause) => {
-                topic::Verdict::RetryAfter(time_of("a pause", pause.max(Duration::from_millis(1)))?)
+    pub(super) fn command(&self, ids: &[DeliveryId], ending: &Ending) -> Result<TopicPart> {
+        let name = name_of(&self.name)?;
+        let action = match ending {
+            &Ending::Verdict(verdict) => TopicAction::Ack(
+                name,
+                ids.iter().map(|id| Settlement { offset: id.offset, token: id.token, verdict }).collect(),
+            ),
+            Ending::Failure(failure) => {
+                TopicAction::Fail(name, ids.iter().map(|id| (id.offset, id.token)).collect(), failure.clone())
             }
-            Verdict::Extend(time) => topic::Verdict::Extend(time_of("a visibility time", time)?),
         };
-        let settlements = ids.iter().map(|id| Settlement { offset: id.offset, token: id.token, verdict }).collect();
+
         let partition = Partition::new(&name_of(self.topic.name())?, ids[0].partition)?;
-        let action = TopicAction::Ack(name_of(&self.name)?, settlements);
         Ok(TopicPart::Command(self.topic.clone(), TopicCommand { partition, topic_id: ids[0].topic_id, action }))
-    }
-
-    async fn change_dead(&self, action: fn(Name, Vec<u64>) -> TopicAction) -> Result<u64> {
-        let ((layout, dead), mut changed) = (self.dead_offsets().await?, 0);
-        for (partition, offsets) in layout.partitions.iter().zip(dead) {
-            for offsets in offsets.chunks(BATCH_MAX) {
-                let action = action(name_of(&self.name)?, offsets.to_vec());
-                changed += self
-                    .topic
-                    .run_and_sweep(partition, layout.id, action)
-                    .await
-                    .map_err(|error| unfinished(error, changed > 0))?;
-            }
-        }
-        Ok(changed)
-    }
-
-    /// Those of each partition.
-    async fn dead_offsets(&self) -> Result<(Arc<Layout>, Vec<Vec<u64>>)> {
-        let (name, layout) = (name_of(&self.name)?, self.topic.read_layout(None).await?);
-        let (mut dead, mut exists) = (Vec::new(), false);
-        for partition in &layout.partitions {
-            exists = exists || self.topic.head(partition, layout.id).await?.groups.contains(&name);
-            dead.push(self.topic.read_group(partition, &name).await?.dead.from(0).collect());
-        }
-        if exists { Ok((layout, dead)) } else { Err(self.topic.refused(Refusal::NoGroup)) }
     }
 }
 

@@ -25,8 +25,10 @@ pub struct Message {
     pub key: Option<Bytes>,
     /// Its content.
     pub value: Bytes,
-    /// When it was published, by the publisher's clock.
+    /// When it was published, or a delayed one was due, by the publisher's clock.
     pub time: Option<SystemTime>,
+    /// Of a [dead](super::Group::dead) message: why its last attempt has failed, if its consumer has said so.
+    pub reason: Option<String>,
     home: Partition,
 }
 
@@ -48,6 +50,6 @@ impl Message {
         let time =
             (1..TIME_MILLIS_END).contains(&stored.time_ms).then(|| UNIX_EPOCH + Duration::from_millis(stored.time_ms));
         let key = Some(stored.key).filter(|key| !key.is_empty());
-        Self { partition: home.name().1, home: home.clone(), offset, key, value: stored.value, time }
+        Self { partition: home.name().1, home: home.clone(), offset, key, value: stored.value, time, reason: None }
     }
 }

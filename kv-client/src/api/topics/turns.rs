@@ -22,7 +22,7 @@ use crate::{
 /// A wait is renewed after this time. A leader that falls silent delays messages by up to a second more than this.
 const WAIT: Duration = Duration::from_secs(3);
 /// The pause after a failure, so that one which comes at once is not repeated in a busy loop.
-const PAUSE: Duration = Duration::from_millis(200);
+pub(super) const PAUSE: Duration = Duration::from_millis(200);
 
 /// Each partition is either ready, waited for, or being read.
 #[derive(Default)]
@@ -49,6 +49,11 @@ impl Turns {
     /// The same without any wait.
     pub(super) fn next_ready(&mut self) -> Option<usize> {
         self.ready.pop_front()
+    }
+
+    /// Whether [`Self::next`] would not wait.
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     /// Takes a partition back that may have more.
@@ -81,23 +86,20 @@ pub(super) fn ended() -> Error {
 
 /// Reads a topic batch by batch.
 pub(super) trait Reader: Send + Sized + 'static {
-    type Item: Send;
+    type Batch: Send;
 
     /// The next batch, which may be empty.
-    fn read(&mut self) -> impl Future<Output = Result<Vec<Self::Item>>> + Send;
+    fn read(&mut self) -> impl Future<Output = Result<Self::Batch>> + Send;
 
     /// All batches. The stream goes on after an error that may pass, and ends after any other.
-    fn into_stream(self) -> BoxStream<'static, Result<Vec<Self::Item>>> {
+    fn into_stream(self) -> BoxStream<'static, Result<Self::Batch>> {
         let next = |state: Option<(Self, bool)>| async move {
             let (mut reader, has_failed) = state?;
             if has_failed {
                 sleep(PAUSE).await;
             }
             let batch = reader.read().await;
-            let may_pass = |error: &Error| {
-                error.is_transient() || matches!(error.kind(), ErrorKind::SessionExpired | ErrorKind::Corrupt)
-            };
-            let state = batch.as_ref().err().is_none_or(may_pass).then_some((reader, batch.is_err()));
+            let state = batch.as_ref().err().is_none_or(Error::may_pass).then_some((reader, batch.is_err()));
             Some((batch, state))
         };
         stream::unfold(Some((self, false)), next).fuse().boxed()

@@ -1,0 +1,240 @@
+//! Claims: each waits until its group can claim something, claims offsets, and reads their messages.
+//!
+//! Invariant: a message that is claimed and never reaches the application is given back, so it loses no attempt.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use futures_util::future::{join_all, try_join_all};
+use kv_core::{
+    topic::{Awaited, Claimed, Name, TopicAction, TopicResult},
+    types::{Ttl, VALUE_BYTES_MAX},
+};
+use tokio::{runtime, time::Instant};
+
+use super::{
+    BATCH_MAX, Consume, Delivery, DeliveryId, Group, Message, READS_AT_ONCE, Verdict, invalid,
+    lifecycle::Layout,
+    name_of, time_of,
+    turns::{Reader, Turns, ended},
+    unexpected_result,
+};
+use crate::model::error::{Outcome, Result};
+
+/// The deliveries of one claim that the application has not got yet. If this is dropped, they are released.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub(super) deliveries: VecDeque<Delivery>,
+    /// Their visibility time has begun after this moment.
+    pub(super) since: Instant,
+}
+
+impl Batch {
+    pub(super) fn empty() -> Self {
+        Self { deliveries: VecDeque::new(), since: Instant::now() }
+    }
+
+    pub(super) fn take_all(&mut self) -> Vec<Delivery> {
+        std::mem::take(&mut self.deliveries).into()
+    }
+
+    /// Gives the deliveries a verdict, and forgets those for which it is too late.
+    pub(super) async fn settle(&mut self, verdict: Verdict) -> Result<()> {
+        let Some(first) = self.deliveries.front() else { return Ok(()) };
+        let ids: Vec<_> = self.deliveries.iter().map(Delivery::id).collect();
+        let late = first.group.settle(ids, verdict).await?;
+        self.deliveries.retain(|delivery| !late.contains(&delivery.id()));
+        Ok(())
+    }
+}
+
+impl Drop for Batch {
+    fn drop(&mut self) {
+        let Some(first) = self.deliveries.front() else { return };
+        let group = first.group.clone();
+        let ids: Vec<_> = self.deliveries.iter().map(Delivery::id).collect();
+
+        // Without a runtime, or if the release fails, the messages come again after their visibility time.
+        if let Ok(runtime) = runtime::Handle::try_current() {
+            runtime.spawn(async move { group.settle(ids, Verdict::Release).await });
+        }
+    }
+}
+
+/// The claims of one consumer in all partitions.
+pub(super) struct Claims {
+    claimer: Arc<Claimer>,
+    pub(super) turns: Turns,
+}
+
+impl Reader for Claims {
+    type Batch = Batch;
+
+    async fn read(&mut self) -> Result<Batch> {
+        let number = self.turns.next().await?;
+        self.claim(number, self.claimer.count).await
+    }
+}
+
+impl Claims {
+    /// Adds the group to all partitions at once, so that a queue keeps their messages for it.
+    pub(super) async fn join(consume: Consume) -> Result<Self> {
+        let Consume { group, visibility, batch, bytes_max } = consume;
+        if !(1..=BATCH_MAX).contains(&batch) {
+            return Err(invalid(format!("a consumer claims 1 to {BATCH_MAX} messages at once")));
+        }
+        let claimer = Arc::new(Claimer {
+            name: name_of(group.name())?,
+            visibility: time_of("a visibility time", visibility)?,
+            layout: group.topic.read_layout(None).await?,
+            group,
+            count: batch,
+            bytes_max,
+            usual_bytes: AtomicUsize::new(0),
+        });
+
+        let mut numbers: Vec<_> = (0..claimer.layout.partitions.len()).collect();
+        fastrand::shuffle(&mut numbers);
+        let found = try_join_all(numbers.iter().map(|number| claimer.join(*number))).await?;
+
+        let mut claims = Self { claimer, turns: Turns::default() };
+        numbers.into_iter().zip(found).for_each(|(number, may_have_more)| claims.give_back(number, may_have_more));
+        Ok(claims)
+    }
+
+    /// Claims up to so many messages in a partition that [`Self::turns`] has given out.
+    pub(super) async fn claim(&mut self, number: usize, count: usize) -> Result<Batch> {
+        // In a task, since a write that nobody polls would hold up the later ones of its session. If the caller is gone
+        // by its end, the task drops the batch.
+        let claimed = tokio::spawn(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
+
+        // After a failure it waits too, so that a shard without a leader does not hold up the other partitions.
+        self.give_back(number, matches!(claimed, Ok((_, true))));
+        Ok(claimed?.0)
+    }
+
+    fn give_back(&mut self, number: usize, may_have_more: bool) {
+        let Claimer { group, name, layout, count, .. } = &*self.claimer;
+        if may_have_more {
+            self.turns.again(number);
+        } else {
+            self.turns.wait(&group.topic, layout, number, Awaited::Claimable(name.clone()), *count as u32);
+        }
+    }
+}
+
+struct Claimer {
+    group: Group,
+    name: Name,
+    layout: Arc<Layout>,
+    visibility: Ttl,
+    count: usize,
+    bytes_max: usize,
+    /// The bytes that it expects of a message; 0 until it has seen one.
+    usual_bytes: AtomicUsize,
+}
+
+/// The offsets of a claim, as far as their messages are read.
+struct Reading {
+    batch: Batch,
+    bytes: usize,
+    /// The deliveries whose messages are gone.
+    gone: Vec<DeliveryId>,
+    unread: VecDeque<(DeliveryId, u32)>,
+}
+
+impl Claimer {
+    fn action(&self, count: usize) -> TopicAction {
+        TopicAction::Claim { group: self.name.clone(), count: count as u32, visibility: self.visibility }
+    }
+
+    /// Adds the group to a partition that lacks it. Returns whether a claim may get something.
+    async fn join(&self, number: usize) -> Result<bool> {
+        let topic = &self.group.topic;
+        let partition = &self.layout.partitions[number];
+        let head = topic.head(partition, self.layout.id).await?;
+        if !head.groups.contains(&self.name) {
+            topic.run(partition, self.layout.id, self.action(0)).await?;
+        }
+
+        let average = head.bytes.checked_div(head.stored.count()).unwrap_or(0);
+        self.usual_bytes.fetch_max(average.try_into().unwrap_or(usize::MAX), Ordering::Relaxed);
+
+        let group = topic.read_group(partition, &self.name).await?;
+        if !group.pending.is_empty() || head.stored.count_from(group.next) > 0 {
+            return Ok(true);
+        }
+
+        // Retries may be due behind others whose messages are gone.
+        let extra = topic.extra(partition, self.layout.id).await?;
+        Ok(extra.group(&self.name).is_some_and(|group| group.returns.count() > 0))
+    }
+
+    /// The deliveries, and whether the partition has more.
+    async fn claim(self: Arc<Self>, number: usize, count: usize) -> Result<(Batch, bool)> {
+        let batch = Batch::empty();
+        let partition = &self.layout.partitions[number];
+        let result = self.group.topic.run(partition, self.layout.id, self.action(count)).await?;
+        let TopicResult::Claimed(claimed) = result else { return Err(unexpected_result()) };
+
+        let id =
+            |offset| DeliveryId { topic_id: self.layout.id, partition: number as u32, offset, token: claimed.token };
+        let unread = claimed.deliveries.iter().map(|&(offset, attempts)| (id(offset), attempts)).collect();
+        let mut reading = Reading { batch, bytes: 0, gone: Vec::new(), unread };
+        let read = self.read(number, &claimed, &mut reading).await;
+
+        let Reading { batch, gone, unread, .. } = reading;
+        let has_more = claimed.has_more || !unread.is_empty();
+        let _or_at_their_next_claim = self.group.settle(gone, Verdict::Done).await;
+        let unread: Vec<_> = unread.into_iter().map(|(id, _)| id).collect();
+        let released = self.group.settle(unread, Verdict::Release).await;
+
+        match read {
+            Err(error) if batch.deliveries.is_empty() => {
+                Err(error.with_outcome(released.map_or(Outcome::Unknown, |_| Outcome::NotApplied)))
+            }
+            _ => Ok((batch, has_more)),
+        }
+    }
+
+    /// Reads the messages of a claim until its bound of bytes is reached. Each round asks for as many as should fit, so
+    /// that little is read in vain.
+    async fn read(&self, number: usize, claimed: &Claimed, reading: &mut Reading) -> Result<()> {
+        let partition = &self.layout.partitions[number];
+        while !reading.unread.is_empty() {
+            let usual_bytes = Some(self.usual_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
+            let fitting = self.bytes_max.saturating_sub(reading.bytes) / usual_bytes.unwrap_or(VALUE_BYTES_MAX);
+            let round = reading.unread.iter().take(fitting.clamp(1, READS_AT_ONCE));
+            let keys: Vec<_> = round.map(|(id, _)| partition.message(id.offset)).collect();
+            let entries = join_all(keys.iter().map(|key| self.group.topic.read(key, None))).await;
+
+            let longest = entries.iter().flatten().flatten().map(|entry| entry.value.as_bytes().len()).max();
+            self.usual_bytes.store(longest.or(usual_bytes).unwrap_or(0), Ordering::Relaxed);
+
+            for entry in entries {
+                let entry = entry?;
+                reading.bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
+                if reading.bytes > self.bytes_max && !reading.batch.deliveries.is_empty() {
+                    return Ok(());
+                }
+
+                let (id, attempts) = reading.unread.pop_front().expect("a round reads only unread messages");
+                match entry {
+                    Some(entry) if entry.revision < claimed.revision => {
+                        let message = Message::of(partition, id.offset, &entry);
+                        reading.batch.deliveries.push_back(Delivery::new(message, attempts, id, self.group.clone()));
+                    }
+                    // The topic was created anew, or restored, since the claim.
+                    Some(_) => {}
+                    None => reading.gone.push(id),
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,160 @@
+//! A message that a consumer has, and the ways to end that delivery.
+
+use std::{
+    fmt,
+    ops::Deref,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Ending};
+use crate::model::error::Result;
+
+/// A [`Message`] that a consumer has for its visibility time. Unless it is acknowledged, it is delivered again.
+///
+/// Its calls fail with `Conflict` once it is settled, or has gone to another consumer.
+#[derive(Clone, Debug)]
+#[must_use = "a message that is not acknowledged is delivered again"]
+pub struct Delivery {
+    /// The number of the message's deliveries to this group, from 1.
+    pub attempts: u32,
+    message: Message,
+    id: DeliveryId,
+    pub(super) group: Group,
+    /// Whether the application has begun to end it. A worker must not take that for the loss of the delivery.
+    has_verdict: Arc<AtomicBool>,
+}
+
+impl Deref for Delivery {
+    type Target = Message;
+
+    fn deref(&self) -> &Message {
+        &self.message
+    }
+}
+
+impl Delivery {
+    pub(super) fn new(message: Message, attempts: u32, id: DeliveryId, group: Group) -> Self {
+        Self { attempts, message, id, group, has_verdict: Arc::default() }
+    }
+
+    /// The same as the field `attempts`.
+    #[must_use]
+    pub fn attempts(&self) -> u32 {
+        self.attempts
+    }
+
+    /// Its name, for [`Group::settle`].
+    #[must_use]
+    pub fn id(&self) -> DeliveryId {
+        self.id
+    }
+
+    /// Settles the message for this group. [`Transaction::ack`](crate::Transaction::ack) writes a result with it.
+    ///
+    /// # Errors
+    /// `Conflict` if it comes too late; otherwise as a put.
+    pub async fn ack(&self) -> Result<()> {
+        self.end(Ending::of(Verdict::Done)?).await
+    }
+
+    /// Reports a failed attempt, with its reason or as a [`Nack`]. The message comes again after the topic's backoff.
+    /// After its last attempt it is dead, and [`Group::dead`] shows the reason.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub async fn fail(&self, nack: impl Into<Nack>) -> Result<()> {
+        let nack = nack.into();
+        self.end(self.group.ending_of(&nack).await?).await
+    }
+
+    /// Gives the message back, for another attempt after this pause. After the last attempt it is dead at once.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub async fn retry_after(&self, pause: Duration) -> Result<()> {
+        self.end(Ending::of(Verdict::RetryAfter(pause))?).await
+    }
+
+    /// Gives the message back untried, as before a stop. It is due at once, and this delivery counts as no attempt.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub async fn release(&self) -> Result<()> {
+        self.end(Ending::of(Verdict::Release)?).await
+    }
+
+    /// Keeps the message for this time from now.
+    ///
+    /// # Errors
+    /// As [`Self::ack`].
+    pub async fn extend(&self, time: Duration) -> Result<()> {
+        self.group.end_together(&[self.id], &Ending::of(Verdict::Extend(time))?).await
+    }
+
+    async fn end(&self, ending: Ending) -> Result<()> {
+        self.has_verdict.store(true, Ordering::Relaxed);
+        self.group.end_together(&[self.id], &ending).await
+    }
+
+    pub(crate) fn ack_part(&self) -> Result<TopicPart> {
+        self.has_verdict.store(true, Ordering::Relaxed);
+        self.group.command(&[self.id], &Ending::of(Verdict::Done)?)
+    }
+
+    pub(super) fn has_verdict(&self) -> bool {
+        self.has_verdict.load(Ordering::Relaxed)
+    }
+}
+
+/// A negative acknowledgement: the reason of a failed attempt, and what becomes of the message.
+///
+/// [`Delivery::fail`] takes one, and the handler of a [worker](super::Work) may return one as its error.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct Nack {
+    pub(super) reason: String,
+    pub(super) pause: Option<Duration>,
+    pub(super) is_final: bool,
+}
+
+impl Nack {
+    /// A failure for this reason. If the message dies, its group keeps the first 200 bytes.
+    pub fn new(reason: impl fmt::Display) -> Self {
+        Self { reason: reason.to_string(), pause: None, is_final: false }
+    }
+
+    /// Sets the pause before the next attempt, in place of the topic's backoff.
+    pub fn retry_after(self, pause: Duration) -> Self {
+        Self { pause: Some(pause), ..self }
+    }
+
+    /// Declares the message dead at once, since no further attempt can succeed. A cluster below level 4 refuses that,
+    /// and a worker then reports an ordinary failure.
+    pub fn dead(self) -> Self {
+        Self { is_final: true, ..self }
+    }
+}
+
+impl From<&str> for Nack {
+    fn from(reason: &str) -> Self {
+        Self::new(reason)
+    }
+}
+
+impl From<String> for Nack {
+    fn from(reason: String) -> Self {
+        Self::new(reason)
+    }
+}
+
+impl fmt::Display for Nack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.reason)
+    }
+}
+
+impl std::error::Error for Nack {}
