@@ -18,8 +18,12 @@
 //!
 //! A publish that succeeds is stored once. Each partition keeps the order of its messages. A [`Subscriber`] gets each
 //! message once, or hears that it is gone. A [`Group`] gets each at least once, unless age or a limit drops it.
+//! A service takes its jobs by [`Consume::work`], which runs several at once and outlasts outages.
 
+mod claims;
 mod consumer;
+mod dead;
+mod delivery;
 mod describe;
 mod group;
 #[cfg(any(feature = "backup", feature = "cli"))]
@@ -31,9 +35,11 @@ mod message;
 mod options;
 mod position;
 mod publish;
+mod purge;
 mod refusals;
 mod subscriber;
 mod turns;
+mod worker;
 
 use std::{
     sync::{Arc, Mutex, atomic::AtomicU32},
@@ -43,14 +49,16 @@ use std::{
 use bytes::Bytes;
 use kv_core::{
     refusal::Refusal,
-    topic::{Head, Name, Partition, TOPICS, TopicAction, TopicCommand, TopicResult},
+    topic::{Extra, Head, Name, Partition, TOPICS, TopicAction, TopicCommand, TopicResult},
     types::{self, Key, Value},
 };
 
 use self::lifecycle::Layout;
 pub(crate) use self::publish::TopicPart;
 pub use self::{
-    consumer::{Consume, Consumer, Delivery, VISIBILITY_DEFAULT},
+    consumer::{Consume, Consumer, VISIBILITY_DEFAULT},
+    dead::DeadMessages,
+    delivery::{Delivery, Nack},
     describe::{GroupStatus, PartitionStatus, TopicStatus},
     group::{DeliveryId, Group, Verdict},
     message::Message,
@@ -58,6 +66,7 @@ pub use self::{
     position::{Position, Start},
     publish::{Publish, Published},
     subscriber::{Received, Subscribe, Subscriber},
+    worker::{CONCURRENCY_MAX, Job, JobError, Trouble, Work, Worked},
 };
 use super::{client::Client, operations::transaction::Transaction};
 use crate::model::{
@@ -127,6 +136,11 @@ impl Topic {
         let head = self.read(partition.head(), None).await?.map(Head::decode).transpose();
         let head = head.map_err(|_| self.refused(Refusal::Damaged))?;
         head.filter(|head| head.topic_id == topic_id).ok_or_else(|| self.refused(Refusal::NoTopic))
+    }
+
+    async fn extra(&self, partition: &Partition, topic_id: u64) -> Result<Extra> {
+        Extra::of_topic(topic_id, self.read(&partition.extra(), None).await?)
+            .map_err(|_| self.refused(Refusal::Damaged))
     }
 
     async fn run(&self, partition: &Partition, topic_id: u64, action: TopicAction) -> Result<TopicResult> {

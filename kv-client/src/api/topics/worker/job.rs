@@ -1,0 +1,262 @@
+//! One job of a worker, from its claim to its verdict.
+//!
+//! Invariant: a message is acknowledged only after its handler has succeeded. Any other verdict is sent only after the
+//! handler has ended, so that the next attempt does not run beside it.
+
+use std::{
+    any::Any,
+    ops::Deref,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, future::BoxFuture};
+use kv_core::{level::Level, types::Ttl};
+use tokio::{
+    sync::watch,
+    task::{JoinError, JoinSet},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{JobError, Signal, Trouble};
+use crate::{
+    api::topics::{Delivery, Nack, Verdict, group::Ending, turns::PAUSE},
+    model::{
+        error::{Error, ErrorKind, Outcome, Result},
+        poison::lock,
+    },
+};
+
+pub(super) type Handler = Box<dyn Fn(Job) -> BoxFuture<'static, std::result::Result<(), JobError>> + Send + Sync>;
+
+/// A [`Delivery`] in the hands of a worker's handler. The handler's result settles it, unless the handler has done that
+/// itself, as in a [transaction](crate::Transaction::ack).
+#[derive(Clone, Debug)]
+pub struct Job {
+    delivery: Delivery,
+    is_cancelled: watch::Receiver<bool>,
+}
+
+impl Deref for Job {
+    type Target = Delivery;
+
+    fn deref(&self) -> &Delivery {
+        &self.delivery
+    }
+}
+
+impl Job {
+    /// Waits until the worker cancels this job. The handler then has its [grace](super::Work::grace) to clean up.
+    pub async fn cancelled(&self) {
+        // An error means that the worker is gone, which ends the job too.
+        drop(self.is_cancelled.clone().wait_for(|is_cancelled| *is_cancelled).await);
+    }
+}
+
+/// All that the jobs of one worker share.
+pub(super) struct Rules {
+    pub(super) handler: Handler,
+    pub(super) visibility: Duration,
+    pub(super) hold: Duration,
+    pub(super) grace: Duration,
+    pub(super) outlasts_outages: bool,
+    /// The worker claims nothing more.
+    pub(super) stop: Signal,
+    /// The drain is over.
+    pub(super) cancel: Signal,
+    pub(super) report: Box<dyn Fn(Trouble<'_>) + Send + Sync>,
+}
+
+/// The end of a job.
+pub(super) enum End {
+    Done,
+    Failed,
+    Released,
+    Lost,
+}
+
+/// The end of a handler.
+enum Handled {
+    Succeeded,
+    Failed(Nack),
+    /// The worker stops, and the message is not at fault.
+    Stopped,
+    /// The group has taken the message back.
+    Lost,
+}
+
+/// A delivery that the worker holds.
+pub(super) struct Lease {
+    delivery: Delivery,
+    /// Its visibility time has begun after this moment.
+    since: Mutex<Instant>,
+}
+
+impl Lease {
+    pub(super) fn new(delivery: Delivery, since: Instant) -> Self {
+        Self { delivery, since: Mutex::new(since) }
+    }
+
+    fn age(&self) -> Duration {
+        lock(&self.since).elapsed()
+    }
+
+    /// Whether its visibility time is nearly over, as after an outage.
+    pub(super) fn is_running_out(&self, visibility: Duration) -> bool {
+        !self.delivery.has_verdict() && self.age() > visibility / 4 * 3
+    }
+}
+
+pub(super) async fn run(lease: Arc<Lease>, rules: Arc<Rules>) -> Result<End> {
+    let delivery = &lease.delivery;
+
+    // The claim may have taken so long that another consumer has the message by now.
+    let is_held = tokio::select! {
+        biased;
+        () = rules.stop.clone() => None,
+        is_held = async { if lease.age() < rules.visibility / 2 { Ok(true) } else { extend(&lease, &rules).await } } => Some(is_held?),
+    };
+    let handled = match is_held {
+        Some(true) => handle(&lease, &rules).await?,
+        Some(false) => Handled::Lost,
+        None => Handled::Stopped,
+    };
+
+    let (ending, end) = match handled {
+        Handled::Succeeded => (Ending::of(Verdict::Done)?, End::Done),
+        Handled::Stopped => (Ending::of(Verdict::Release)?, End::Released),
+        Handled::Failed(nack) => {
+            (rules.report)(Trouble::Failed(delivery, &nack.reason));
+            (delivery.group.ending_of(&acceptable(nack, delivery).await?).await?, End::Failed)
+        }
+        Handled::Lost => {
+            (rules.report)(Trouble::Lost(delivery));
+            return Ok(End::Lost);
+        }
+    };
+    settle(delivery, &ending, end, &rules).await
+}
+
+/// The nearest failure that the cluster takes. A refusal would end the whole worker because of one message.
+async fn acceptable(nack: Nack, delivery: &Delivery) -> Result<Nack> {
+    let level = delivery.group.topic.client().backend.level().await?;
+    let pause = nack.pause.map(|pause| pause.min(Duration::from_millis(Ttl::MILLIS_MAX)));
+    Ok(Nack { pause, is_final: nack.is_final && level >= Level::TOPIC_TIMERS, ..nack })
+}
+
+fn has_come(signal: &Signal) -> bool {
+    signal.clone().now_or_never().is_some()
+}
+
+/// Runs the handler to its end, and keeps its message meanwhile.
+async fn handle(lease: &Lease, rules: &Arc<Rules>) -> Result<Handled> {
+    // In a task of its own, the handler can neither hold up the extensions nor end the worker by a panic.
+    let (cancel, is_cancelled) = watch::channel(false);
+    let job = Job { delivery: lease.delivery.clone(), is_cancelled };
+    let mut task = JoinSet::new();
+    let shared = Arc::clone(rules);
+    task.spawn(async move { (shared.handler)(job).await });
+
+    let mut keeping = std::pin::pin!(keep(lease, rules).fuse());
+    let cause = tokio::select! {
+        biased;
+        Some(ended) = task.join_next() => return Ok(match nack_of(ended) {
+            None => Handled::Succeeded,
+            // The stop may be the cause, as when one signal has reached a whole group of processes.
+            Some(_) if has_come(&rules.stop) => Handled::Stopped,
+            Some(nack) => Handled::Failed(nack),
+        }),
+        () = rules.cancel.clone() => Ok(Handled::Stopped),
+        kept = &mut keeping => kept.map(|()| Handled::Lost),
+        () = sleep(rules.hold) => Ok(Handled::Failed(Nack::new(format!("the job was cancelled after {:?}", rules.hold)))),
+    };
+
+    cancel.send_replace(true);
+    let cleaning = async {
+        loop {
+            tokio::select! {
+                ended = task.join_next() => return ended,
+                _ = &mut keeping => {}
+            }
+        }
+    };
+    let ended = timeout(rules.grace, cleaning).await.ok().flatten();
+    task.shutdown().await;
+
+    let has_succeeded = ended.is_some_and(|ended| nack_of(ended).is_none());
+    cause.map(|cause| if has_succeeded { Handled::Succeeded } else { cause })
+}
+
+/// `None` if the handler has succeeded.
+fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinError>) -> Option<Nack> {
+    let text_of = |panic: Box<dyn Any + Send>| {
+        let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
+        format!("the handler has panicked: {}", text.unwrap_or("no message"))
+    };
+    match ended {
+        Ok(result) => result.err().map(|error| error.downcast().map_or_else(Nack::new, |nack| *nack)),
+        Err(error) => Some(error.try_into_panic().map_or_else(Nack::new, |panic| Nack::new(text_of(panic)))),
+    }
+}
+
+/// Extends the visibility time. It ends only when the delivery is lost.
+async fn keep(lease: &Lease, rules: &Rules) -> Result<()> {
+    loop {
+        sleep((rules.visibility / 3).saturating_sub(lease.age())).await;
+        match extend(lease, rules).await? {
+            true => {}
+            // The handler has settled the message itself, and may have more to do.
+            false if lease.delivery.has_verdict() => return std::future::pending().await,
+            false => return Ok(()),
+        }
+    }
+}
+
+/// Extends the visibility time once, and tries until an outage is over. Returns false if it is too late.
+async fn extend(lease: &Lease, rules: &Rules) -> Result<bool> {
+    loop {
+        let sent = Instant::now();
+        match lease.delivery.extend(rules.visibility).await {
+            Ok(()) => {
+                *lock(&lease.since) = sent;
+                return Ok(true);
+            }
+            Err(error) if is_late(&error) => return Ok(false),
+            Err(error) if error.may_pass() => (rules.report)(Trouble::Outage(&error)),
+            Err(error) => return Err(error),
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Sends a verdict until the cluster takes it. It counts even after the visibility time, unless another consumer has
+/// claimed the message. So a job that has ended during an outage does not run again.
+async fn settle(delivery: &Delivery, ending: &Ending, end: End, rules: &Rules) -> Result<End> {
+    let began = Instant::now();
+    // After an unknown outcome, it may be this very verdict that makes the next try late.
+    let mut may_be_settled = delivery.has_verdict();
+    loop {
+        let error = match delivery.group.end_together(&[delivery.id()], ending).await {
+            Ok(()) => return Ok(end),
+            Err(error) if is_late(&error) && may_be_settled => return Ok(end),
+            Err(error) if is_late(&error) => {
+                (rules.report)(Trouble::Lost(delivery));
+                return Ok(End::Lost);
+            }
+            Err(error) if error.may_pass() => error,
+            Err(error) => return Err(error),
+        };
+
+        may_be_settled |= error.outcome() == Outcome::Unknown;
+        (rules.report)(Trouble::Outage(&error));
+        if has_come(&rules.cancel) || (!rules.outlasts_outages && began.elapsed() > rules.visibility) {
+            (rules.report)(Trouble::Unsettled(delivery));
+            return Ok(End::Lost);
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+fn is_late(error: &Error) -> bool {
+    error.kind() == ErrorKind::Conflict
+}
