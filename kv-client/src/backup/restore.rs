@@ -17,11 +17,12 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
-use kv_client::{Client, Consistency, KeyEntry, Keys, admin::backup_calls::Nodes, text::shown};
+use kv_client::{Client, Consistency, KeyEntry, Keys, admin::backup_calls::Nodes, import::needs_timers, text::shown};
 use kv_core::{
     backup::{Restore, cover_the_ring},
     error::{Error as CoreError, ErrorKind},
     leap::Leap,
+    level::Level,
     ring,
     shard_map::Arc,
     types::{META_SHARD, ShardId},
@@ -141,6 +142,7 @@ impl Verified {
     async fn restore_shard(&self, nodes: &Nodes, restore: Restore, at: usize, wants: &Filter) -> Result<u64> {
         let write = |batch: Vec<KeyEntry>| async move {
             let keys = batch.len() as u64;
+            check_timers(nodes, &batch)?;
             put(nodes, restore, batch).await.map(|()| keys)
         };
         let writes = self.batches(at, wants).map_ok(write).try_buffer_unordered(AT_ONCE);
@@ -296,6 +298,21 @@ async fn note(nodes: &Nodes, shard: ShardId, restore: Restore, floor: u64) -> Re
             Err(error) => retries.after(error).await?,
         }
     }
+}
+
+/// Refuses the timers of topics in a cluster that would let them expire without a trace.
+fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
+    let Some(timer) = batch.iter().find(|entry| needs_timers(&entry.key, &entry.value)) else { return Ok(()) };
+    let level = nodes.with_map(|map| Some(map.map().members.level))?;
+    if level >= Level::TOPIC_TIMERS {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "the key \"{}\" is of a topic that is ordered, or has delayed messages or retries. That needs level {}, and the \
+         cluster has level {level}. Finish its upgrade and run the restore again, or give up with `kv restore --cancel`",
+        shown(&timer.key),
+        Level::TOPIC_TIMERS
+    )))
 }
 
 /// Writes a batch. After a failure it is divided anew, since a shard may have been split.

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use kv_core::topic::{Name, TOPICS};
 
 pub use self::catalog::{Catalog, Chosen};
+pub use crate::api::topics::import::needs_timers;
 use crate::{
     api::{
         client::Client,

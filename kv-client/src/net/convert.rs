@@ -146,7 +146,10 @@ fn items_in(request: &v1::ExecuteRequest) -> usize {
     use v1::topic_command::Action;
     let messages = match request.topic.as_ref().and_then(|command| command.action.as_ref()) {
         Some(Action::Append(append)) => append.messages.len(),
+        Some(Action::Publish(publish)) => publish.messages.len(),
         Some(Action::Ack(ack)) => ack.settlements.len(),
+        Some(Action::Fail(fail)) => fail.deliveries.len(),
+        Some(Action::Cancel(cancel)) => cancel.keys.len(),
         _ => 0,
     };
     let keys =

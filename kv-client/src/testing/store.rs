@@ -13,10 +13,11 @@ use kv_core::{
     command::{Action, Condition, Lifetime, Transacted, Transaction, transaction::TRANSACTION_BYTES_MAX},
     counter,
     error::Error as CoreError,
+    level::Level,
     range::{KeyRange, successor},
     refusal::Refusal,
     scan::{Found, Page, PageRequest},
-    topic::{Moment, Partition, PlannedWrite, TopicCommand, TopicResult, Wait, after_expiry},
+    topic::{Expired, Moment, PlannedWrite, TopicCommand, TopicResult, Wait, after_expiry},
     types::{self, ClusterId, Key, LogIndex, LogTime, Term, Ttl, Value},
     watch::{Event, EventKind},
 };
@@ -103,21 +104,22 @@ impl Store {
     }
 
     fn expire_key(&mut self, key: Key) {
-        let (message, bytes) =
-            (Partition::of_message(key.as_bytes()), self.entry(&key).map_or(0, |entry| entry.value.len()));
+        let of_topic = Expired::concerns(&key, Level::NEWEST).zip(self.stored(&key));
         self.remove(key, EventKind::Expired);
-        let head = message
-            .and_then(|(partition, offset)| after_expiry(&partition, &[(offset, bytes)], &mut |key| self.stored(key)));
-        head.into_iter().for_each(|write| self.write_planned(write));
+
+        let Some(((partition, kind), entry)) = of_topic else { return };
+        let writes = after_expiry(&partition, &[Expired::of(kind, entry)], self.moment(), &mut |key| self.stored(key));
+        writes.into_iter().for_each(|write| self.write_planned(write));
     }
 
     /// The time after which a wait must look again even without a change; `None` if it is over.
     pub(super) fn time_to_wait(&mut self, wait: &Wait) -> Option<Duration> {
-        self.expire();
-        let now = self.log_time();
-        let outlook = wait.awaited.outlook(&wait.partition, wait.topic_id, now, &mut |key| self.stored(key));
-        (outlook.ready == 0)
-            .then(|| Duration::from_micros(outlook.next_due.map_or(1_000 * wait.millis, |due| due.0 - now.0)))
+        let next_expiry = self.expire().unwrap_or(Duration::MAX);
+        let moment = self.moment();
+        let outlook = wait.awaited.outlook(&wait.partition, wait.topic_id, moment, &mut |key| self.stored(key));
+
+        let next_due = Duration::from_micros(outlook.next_due.map_or(1_000 * wait.millis, |due| due.0 - moment.time.0));
+        (outlook.ready == 0).then_some(next_due.min(next_expiry))
     }
 
     pub(super) fn forget_history(&mut self) {
@@ -221,8 +223,7 @@ impl Store {
     }
 
     fn run_on_topic(&mut self, command: &TopicCommand) -> std::result::Result<TopicResult, Refusal> {
-        let plan =
-            command.plan(Moment { time: self.log_time(), revision: self.revision.next() }, &mut |key| self.stored(key));
+        let plan = command.plan(self.moment(), &mut |key| self.stored(key));
         plan.writes.into_iter().for_each(|write| self.write_planned(write));
         plan.result
     }
@@ -298,8 +299,9 @@ impl Store {
         self.held(key).map(|held| held.entry.clone())
     }
 
-    fn log_time(&self) -> LogTime {
-        LogTime(u64::try_from(self.now().as_micros()).unwrap_or(u64::MAX))
+    fn moment(&self) -> Moment {
+        let time = LogTime(u64::try_from(self.now().as_micros()).unwrap_or(u64::MAX));
+        Moment { time, revision: self.revision.next(), level: Level::NEWEST }
     }
 
     fn revision_of(&self, key: &Key) -> Revision {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::SystemTime};
 use futures_util::future::try_join_all;
 use kv_core::{
     refusal::Refusal,
-    topic::{self, Head, Name, Partition},
+    topic::{self, Extra, Head, Name, Partition},
 };
 
 use super::{Message, Topic, TopicOptions};
@@ -37,6 +37,10 @@ pub struct PartitionStatus {
     pub bytes: u64,
     /// The number of messages that age or a limit has dropped.
     pub dropped: u64,
+    /// The number of delayed messages that are not due yet. They count for the limits, but not in `messages`.
+    pub delayed: u64,
+    /// Their bytes.
+    pub delayed_bytes: u64,
     /// When the oldest stored message was published.
     pub oldest: Option<SystemTime>,
     /// Its groups.
@@ -64,6 +68,12 @@ impl TopicStatus {
         self.partitions.iter().fold(0, |sum, partition| sum.saturating_add(partition.messages))
     }
 
+    /// The number of delayed messages that are not due yet.
+    #[must_use]
+    pub fn delayed(&self) -> u64 {
+        self.partitions.iter().fold(0, |sum, partition| sum.saturating_add(partition.delayed))
+    }
+
     /// Each group, over all partitions.
     #[must_use]
     pub fn groups(&self) -> Vec<GroupStatus> {
@@ -72,7 +82,7 @@ impl TopicStatus {
                 self.partitions.iter().flat_map(|partition| &partition.groups).filter(|part| part.name == *name);
             parts.fold(GroupStatus { name: name.clone(), ..GroupStatus::default() }, |sum, part| GroupStatus {
                 waiting: sum.waiting.saturating_add(part.waiting),
-                pending: sum.pending + part.pending,
+                pending: sum.pending.saturating_add(part.pending),
                 dead: sum.dead + part.dead,
                 ..sum
             })
@@ -89,29 +99,45 @@ impl Topic {
     pub async fn describe(&self) -> Result<TopicStatus> {
         let layout = self.read_layout(None).await?;
         let heads = try_join_all(layout.partitions.iter().map(|partition| self.head(partition, layout.id))).await?;
+        let extras = try_join_all(layout.partitions.iter().map(|partition| self.extra(partition, layout.id))).await?;
+
         let groups: BTreeSet<_> = heads.iter().flat_map(|head| &head.groups).map(Name::to_string).collect();
-        let options = TopicOptions::of(heads.len() as u32, heads[0].limits, groups.into_iter().collect());
-        let statuses = layout.partitions.iter().zip(&heads).map(|(partition, head)| self.status_of(partition, head));
+        let options = TopicOptions::of(heads.len() as u32, heads[0].limits, &extras[0], groups.into_iter().collect());
+        let statuses = (0..heads.len()).map(|at| self.status_of(&layout.partitions[at], &heads[at], &extras[at]));
         Ok(TopicStatus { name: self.name().to_owned(), options, partitions: try_join_all(statuses).await? })
     }
 
-    async fn status_of(&self, partition: &Partition, head: &Head) -> Result<PartitionStatus> {
+    async fn status_of(&self, partition: &Partition, head: &Head, extra: &Extra) -> Result<PartitionStatus> {
         let first = head.stored.first().unwrap_or(head.next);
-        let oldest = self
-            .read(&partition.message(first), None)
-            .await?
-            .and_then(|entry| Message::of(partition, first, &entry).time);
-        let (&Head { next, bytes, dropped, .. }, groups) = (head, self.groups_of(partition, head).await?);
-        Ok(PartitionStatus { first, next, messages: head.stored.count(), bytes, dropped, oldest, groups })
+        let oldest = self.read(&partition.message(first), None).await?;
+        Ok(PartitionStatus {
+            first,
+            next: head.next,
+            messages: head.stored.count() + extra.parked.count,
+            bytes: head.bytes + extra.parked.bytes,
+            dropped: head.dropped,
+            delayed: extra.delayed.count,
+            delayed_bytes: extra.delayed.bytes,
+            oldest: oldest.and_then(|entry| Message::of(partition, first, &entry).time),
+            groups: self.groups_of(partition, head, extra).await?,
+        })
     }
 
-    pub(super) async fn groups_of(&self, partition: &Partition, head: &Head) -> Result<Vec<GroupStatus>> {
+    pub(super) async fn groups_of(
+        &self,
+        partition: &Partition,
+        head: &Head,
+        extra: &Extra,
+    ) -> Result<Vec<GroupStatus>> {
         let groups = try_join_all(head.groups.iter().map(|name| self.read_group(partition, name))).await?;
-        let status = |(name, group): (&Name, topic::Group)| GroupStatus {
-            name: name.to_string(),
-            waiting: head.stored.count_from(group.next),
-            pending: group.pending.iter().filter(|pending| head.stored.contains(pending.offset)).count() as u64,
-            dead: group.dead.from(0).filter(|offset| head.stored.contains(*offset)).count() as u64,
+        let status = |(name, group): (&Name, topic::Group)| {
+            let in_record = group.pending.iter().filter(|pending| head.stored.contains(pending.offset)).count() as u64;
+            GroupStatus {
+                name: name.to_string(),
+                waiting: head.stored.count_from(group.next),
+                pending: in_record + extra.group(name).map_or(0, |extra| extra.retries),
+                dead: group.dead.from(0).filter(|offset| head.stored.contains(*offset)).count() as u64,
+            }
         };
         Ok(head.groups.iter().zip(groups).map(status).collect())
     }

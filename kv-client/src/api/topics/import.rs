@@ -1,13 +1,13 @@
 //! Writes the keys of a topic that come from an export or a backup, so that the topic appears whole or not at all.
 //!
-//! Heads, groups and messages of two moments don't fit together. So a topic that exists is never written to. Messages and
-//! groups are written as they come, since no client finds them without the settings. One transaction writes settings and heads last.
+//! Heads, groups and messages of two moments don't fit together. So a topic that exists is never written to. All other
+//! keys are written as they come, since no client finds them without the settings. One transaction writes settings and heads last.
 //!
 //! Before its first write to a partition, an import *claims* it: it writes a head of no topic, and deletes what another import
 //! has left there. Each later write requires that head. So of two imports that overlap, the earlier one writes no more.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -16,13 +16,13 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, future::try_join_all};
 use kv_core::{
     command::transaction::TRANSACTION_KEYS_MAX,
-    topic::{Head, Name, PARTITIONS_MAX, Partition, TOPICS},
+    topic::{Extra, Head, KeyKind, Name, PARTITIONS_MAX, Partition, ReturnQueue, Slot, TOPICS, TopicAction},
     types::{Entry, Revision, Value},
 };
 use tokio::sync::OnceCell;
 
 use super::{
-    Topic,
+    Topic, invalid,
     lifecycle::{SETTINGS, parse_settings, partitions_of, unless},
 };
 use crate::{
@@ -37,28 +37,21 @@ use crate::{
 /// The role of a key in its topic.
 pub(crate) enum TopicKey {
     Settings,
-    Head(Partition),
-    Group(Partition),
-    Message(Partition, u64),
+    OfPartition(Partition, KeyKind),
 }
 
 impl TopicKey {
     /// The topic of an entry, and its role there. Applications may have keys of their own below `topics/`.
     pub(crate) fn of(key: &[u8], value: &[u8]) -> Option<(Name, Self)> {
-        let (name, rest) = str::from_utf8(key.strip_prefix(TOPICS.as_bytes())?).ok()?.split_once('/')?;
-        let name = Name::new(name.to_owned()).ok()?;
-        if rest == SETTINGS {
+        // A deduplication id makes a key of any bytes.
+        let mut parts = key.strip_prefix(TOPICS.as_bytes())?.splitn(2, |byte| *byte == b'/');
+        let name = Name::new(Bytes::copy_from_slice(parts.next()?)).ok()?;
+        if parts.next()? == SETTINGS.as_bytes() {
             return parse_settings(&name, value).map(|_| (name, Self::Settings));
         }
 
-        let tag_end = key.iter().position(|byte| *byte == b'}')?;
-        let partition = Partition::of_head([&key[..=tag_end], b"head"].concat().into())?;
-        let role = match () {
-            () if partition.head().as_bytes() == key => Self::Head(partition),
-            () if Partition::is_group(key) => Self::Group(partition),
-            () => Self::Message(partition, Partition::of_message(key)?.1),
-        };
-        Some((name, role))
+        let (partition, kind) = Partition::of_key(key)?;
+        Some((name, Self::OfPartition(partition, kind)))
     }
 }
 
@@ -69,6 +62,9 @@ pub(crate) struct TopicParts {
     heads: BTreeMap<Partition, Bytes>,
     /// The number of each partition's messages, and their highest offset.
     messages: BTreeMap<Partition, (u64, u64)>,
+    extras: BTreeMap<Partition, Bytes>,
+    /// The number of each partition's timers.
+    timers: BTreeMap<Partition, u64>,
     pub(crate) keys: u64,
 }
 
@@ -77,13 +73,19 @@ impl TopicParts {
         self.keys += 1;
         match role {
             TopicKey::Settings => self.settings = Some(value.clone()),
-            TopicKey::Head(partition) => _ = self.heads.insert(partition.clone(), value.clone()),
-            TopicKey::Message(partition, offset) => {
+            TopicKey::OfPartition(partition, KeyKind::Head) => _ = self.heads.insert(partition.clone(), value.clone()),
+            TopicKey::OfPartition(partition, KeyKind::Extra) => {
+                _ = self.extras.insert(partition.clone(), value.clone())
+            }
+            TopicKey::OfPartition(partition, KeyKind::Slot(Slot::Timer { .. })) => {
+                *self.timers.entry(partition.clone()).or_default() += 1;
+            }
+            TopicKey::OfPartition(partition, KeyKind::Message(offset)) => {
                 let (count, highest) = self.messages.entry(partition.clone()).or_default();
                 *count += 1;
                 *highest = (*offset).max(*highest);
             }
-            TopicKey::Group(_) => {}
+            TopicKey::OfPartition(..) => {}
         }
     }
 
@@ -100,17 +102,45 @@ impl TopicParts {
             // An export leaves out the messages that expire while it runs, which are the oldest.
             let (count, highest) = self.messages.get(partition).copied().unwrap_or_default();
             let lacks_newest = head.stored.count_from(if count == 0 { 0 } else { highest.saturating_add(1) }) > 0;
-            let lacks_others = head.limits.age_max.is_none() && count < head.stored.count();
+            let extra = self.extra(partition).unwrap_or_default();
+            let lacks_others = head.limits.age_max.is_none() && count < head.stored.count() + extra.parked.count;
             if counts_messages && (lacks_newest || lacks_others) {
                 return Some(format!("messages of its partition {number}"));
+            }
+
+            // An export also misses a timer that fires while it runs.
+            let queues = extra.groups.iter().map(|group| &group.returns).chain(&extra.retired);
+            let returns = queues.map(ReturnQueue::count).fold(0, u64::saturating_add);
+            let timers = self.timers.get(partition).copied().unwrap_or(0);
+            if counts_messages && timers < extra.delayed.count + extra.retries.saturating_sub(returns) {
+                return Some(format!("delayed messages or retries of its partition {number}"));
             }
         }
         None
     }
+
+    fn extra(&self, partition: &Partition) -> Option<Extra> {
+        Extra::decode(entry_of(self.extras.get(partition)?)?).ok()
+    }
+}
+
+fn entry_of(value: &Bytes) -> Option<Entry> {
+    Some(Entry { revision: Revision(0), value: Value::new(value.clone()).ok()? })
 }
 
 fn decode_head(value: &Bytes) -> Option<Head> {
-    Head::decode(Entry { revision: Revision(0), value: Value::new(value.clone()).ok()? }).ok()
+    Head::decode(entry_of(value)?).ok()
+}
+
+/// Whether an entry needs a cluster at level 4. Below it, timers would vanish, and an ordered topic would lose its order.
+pub fn needs_timers(key: &[u8], value: &Bytes) -> bool {
+    match Partition::of_key(key) {
+        Some((_, KeyKind::Slot(_))) => true,
+        Some((_, KeyKind::Extra)) => entry_of(value)
+            .and_then(|entry| Extra::decode(entry).ok())
+            .is_some_and(|extra| extra.is_ordered || extra.delayed.count + extra.retries > 0),
+        _ => false,
+    }
 }
 
 /// No topic has the id 0.
@@ -140,13 +170,22 @@ pub(crate) struct TopicImport {
     /// The revision of each claim; `None` if a topic or another import was quicker.
     claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
+    /// The partitions whose shards are known to have level 4.
+    with_timers: Mutex<BTreeSet<Partition>>,
 }
 
 impl TopicImport {
     pub(crate) fn new(client: &Client, name: Name, counts_messages: bool) -> Self {
         let topic = client.topic(name.as_str());
-        let (is_free, claims, parts) = Default::default();
-        Self { name, topic, counts_messages, is_free, claims, parts }
+        Self {
+            name,
+            topic,
+            counts_messages,
+            is_free: OnceCell::new(),
+            claims: Mutex::default(),
+            parts: Mutex::default(),
+            with_timers: Mutex::default(),
+        }
     }
 
     /// Whether the cluster has the topic, or so much of it that it may be in use.
@@ -165,7 +204,13 @@ impl TopicImport {
     /// Writes a key, or keeps it for [`Self::finish`].
     pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, ttl: Option<Duration>) -> Result<()> {
         lock(&self.parts).note(&role, &value);
-        let (TopicKey::Group(partition) | TopicKey::Message(partition, _)) = role else { return Ok(()) };
+        let partition = match role {
+            TopicKey::Settings | TopicKey::OfPartition(_, KeyKind::Head) => return Ok(()),
+            TopicKey::OfPartition(partition, _) => partition,
+        };
+        if needs_timers(key, &value) {
+            self.check_level(&partition).await?;
+        }
         let Some(claim) = self.own_claim(&partition).await? else { return Ok(()) };
 
         // If the claim is gone, the last transaction fails too.
@@ -175,6 +220,25 @@ impl TopicImport {
             None => guarded.put(key, value),
         };
         self.commit(put).await.map(drop)
+    }
+
+    /// Sends a command that only a shard at level 4 takes. It names no topic, so it changes nothing.
+    async fn check_level(&self, partition: &Partition) -> Result<()> {
+        if lock(&self.with_timers).contains(partition) {
+            return Ok(());
+        }
+        match self.topic.run(partition, fastrand::u64(1..), TopicAction::Purge(0)).await {
+            Err(error) if error.kind() == ErrorKind::Invalid => Err(invalid(format!(
+                "the topic {} is ordered, or has delayed messages or retries: {}",
+                self.name,
+                error.message()
+            ))),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => {
+                lock(&self.with_timers).insert(partition.clone());
+                Ok(())
+            }
+        }
     }
 
     /// Makes the topic exist, if all of it has come.

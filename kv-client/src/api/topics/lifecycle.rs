@@ -5,10 +5,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use futures_util::{TryStreamExt, future::join_all};
+use futures_util::{
+    TryStreamExt,
+    future::{join_all, try_join_all},
+};
 use kv_core::{
     command::transaction::TRANSACTION_KEYS_MAX,
-    topic::{GROUPS_MAX, Head, Name, PARTITIONS_MAX, Partition, TOPICS, TopicAction},
+    topic::{Extra, GROUPS_MAX, Head, Name, PARTITIONS_MAX, Partition, TOPICS, TopicAction, Tuning},
 };
 
 use super::{Topic, TopicOptions, invalid, name_of, unfinished};
@@ -32,6 +35,8 @@ const FORMAT: &str = "topic/1 id=";
 /// A listing reads so many keys before it leaps to the next topic.
 const LISTED_KEYS: u64 = 256;
 const DELETIONS_AT_ONCE: usize = 8;
+/// One transaction writes the settings, and then two keys for each partition.
+const PARTITIONS_WITH_EXTRA_MAX: usize = (TRANSACTION_KEYS_MAX - 1) / 2;
 
 /// The part of a topic that never changes.
 #[derive(Debug)]
@@ -92,32 +97,70 @@ impl Topic {
         if groups.len() > GROUPS_MAX {
             return Err(invalid(format!("a topic has at most {GROUPS_MAX} groups")));
         }
-        let (topic_id, settings) = (fastrand::u64(1..), self.prefix() + SETTINGS);
+
+        let topic_id = fastrand::u64(1..);
         let head =
             Head { topic_id, limits: options.limits()?, groups: groups.into_iter().collect(), ..Head::default() };
-        let exists = || Error::not_applied(ErrorKind::Conflict, format!("the topic {} exists already", self.name()));
-        if let Some(other) = self.client().keys_below(self.prefix()).limit(1).await?.pop() {
-            return Err(match self.read_layout(None).await {
-                // An interrupted deletion leaves the settings.
-                Ok(layout) => self.head(&layout.partitions[0], layout.id).await.err().unwrap_or_else(exists),
-                Err(error) if error.kind() != ErrorKind::NotFound => error,
-                Err(_) => invalid(format!(
-                    "keys such as {} are in the way; delete them, or choose another name",
-                    shown(&other.key)
-                )),
-            });
+        let extra = Extra { topic_id, tuning: options.tuning()?, is_ordered: options.is_ordered, ..Extra::default() };
+        let has_extra = extra.is_ordered || extra.tuning != Tuning::default();
+        if has_extra && partitions.len() > PARTITIONS_WITH_EXTRA_MAX {
+            return Err(invalid(format!(
+                "a new topic that is ordered, or has a backoff or a window of its own, has at most {PARTITIONS_WITH_EXTRA_MAX} partitions"
+            )));
         }
-        // Older nodes would take the transaction, and then refuse to use or delete the topic. They refuse this too.
-        let probe = unless(ErrorKind::NotFound, self.run(&partitions[0], topic_id, TopicAction::Sweep).await);
-        probe.map_err(|error| error.with_outcome(Outcome::NotApplied))?;
+        self.check_name_is_free().await?;
+
+        // Older nodes would take the transaction, and then refuse to use the topic or ignore its options. They refuse
+        // these commands too. Each shard raises its level by itself.
+        let (probed, probe) = if has_extra {
+            (&partitions[..], TopicAction::Tune(extra.tuning))
+        } else {
+            (&partitions[..1], TopicAction::Sweep)
+        };
+        for probed in join_all(probed.iter().map(|partition| self.run(partition, topic_id, probe.clone()))).await {
+            unless(ErrorKind::NotFound, probed).map_err(|error| error.with_outcome(Outcome::NotApplied))?;
+        }
+
+        let settings = self.prefix() + SETTINGS;
         let text = format!("{FORMAT}{topic_id:016x} partitions={}", partitions.len());
         let mut transaction = Transaction::new().require_absent(&settings).put(&settings, text);
-        for key in partitions.iter().map(|partition| partition.head().as_bytes()) {
+        for partition in &partitions {
+            let key = partition.head().as_bytes();
             transaction = transaction.require_absent(key).put(key, head.encode());
+            if has_extra {
+                transaction = transaction.put(partition.extra().as_bytes(), extra.encode());
+            }
         }
+
         let created = self.client().transact(transaction).await;
         *lock(&self.0.layout) = None;
-        created.map(drop).map_err(|error| if error.kind() == ErrorKind::Conflict { exists() } else { error })
+        created.map(drop).map_err(|error| if error.kind() == ErrorKind::Conflict { self.exists() } else { error })
+    }
+
+    fn exists(&self) -> Error {
+        Error::not_applied(ErrorKind::Conflict, format!("the topic {} exists already", self.name()))
+    }
+
+    async fn check_name_is_free(&self) -> Result<()> {
+        let Some(other) = self.client().keys_below(self.prefix()).limit(1).await?.pop() else { return Ok(()) };
+        let Some(layout) = unless(ErrorKind::NotFound, self.read_layout(None).await)? else {
+            let key = shown(&other.key);
+            return Err(invalid(format!("keys such as {key} are in the way; delete them, or choose another name")));
+        };
+        if unless(ErrorKind::NotFound, self.head(&layout.partitions[0], layout.id).await)?.is_some() {
+            return Err(self.exists());
+        }
+
+        // An interrupted deletion leaves the settings. But another caller may have created the topic anew meanwhile, and
+        // nobody must be told to delete that one.
+        match unless(ErrorKind::NotFound, self.read_layout(None).await)? {
+            None => Ok(()),
+            Some(anew) if anew.id != layout.id => Err(self.exists()),
+            Some(_) => {
+                let message = format!("the deletion of the topic {} has not ended; delete it again", self.name());
+                Err(Error::not_applied(ErrorKind::NotFound, message))
+            }
+        }
     }
 
     /// Creates the topic unless it exists, and returns whether it did. One that exists keeps its options.
@@ -128,13 +171,23 @@ impl Topic {
         unless(ErrorKind::Conflict, self.create(options).await).map(|created| created.is_some())
     }
 
-    /// Sets all options but `partitions` and `groups`. Begin with those of [`Self::describe`]. Stored messages keep
+    /// Sets all options but `partitions`, `groups` and `is_ordered`. Begin with those of [`Self::describe`]. Stored messages keep
     /// their time to live, and lower limits drop nothing before the next publish.
     ///
     /// # Errors
     /// `NotFound` without the topic. After an error with an unknown outcome, some partitions may have the old options.
     pub async fn configure(&self, options: &TopicOptions) -> Result<()> {
-        self.run_everywhere(TopicAction::Configure(options.limits()?)).await.map(drop)
+        let limits = options.limits()?;
+        let tuning = options.tuning()?;
+        let layout = self.read_layout(None).await?;
+
+        // A cluster below level 4 refuses this step. So it comes first, and only if it changes something.
+        let extras = try_join_all(layout.partitions.iter().map(|partition| self.extra(partition, layout.id))).await?;
+        let is_tuned = extras.iter().any(|extra| extra.tuning != tuning);
+        if is_tuned {
+            self.run_everywhere(TopicAction::Tune(tuning)).await?;
+        }
+        self.run_everywhere(TopicAction::Configure(limits)).await.map(drop).map_err(|error| unfinished(error, is_tuned))
     }
 
     /// Deletes the topic with its messages and groups. Its consumers and subscribers end with `NotFound`.

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use kv_core::topic::Limits;
+use kv_core::{
+    topic::{Extra, Limits, Tuning},
+    types::Ttl,
+};
 
 use super::{invalid, time_of};
 use crate::model::error::Result;
@@ -28,6 +31,17 @@ pub struct TopicOptions {
     pub when_full: WhenFull,
     /// Groups that exist from the start. A group that joins a queue later misses all that the others have settled.
     pub groups: Vec<String>,
+    /// The pause after the first [failed](super::Delivery::fail) attempt; 10 seconds by default. It doubles with each
+    /// further one. Another value here or in the following options needs a cluster at level 4.
+    pub min_backoff: Duration,
+    /// The longest such pause; 10 seconds by default.
+    pub max_backoff: Duration,
+    /// The time for which a partition remembers a [deduplication id](super::Publish::id): five minutes by default, and at
+    /// most a day.
+    pub dedup_window: Duration,
+    /// Whether a group gets the messages of each partition one at a time, in their order. A message that fails then
+    /// holds up its partition until it is done or dead. It never changes.
+    pub is_ordered: bool,
 }
 
 /// The fate of a publish to a partition that is at a limit.
@@ -43,7 +57,8 @@ pub enum WhenFull {
 /// One partition that keeps its messages, and refuses more at 1 GiB.
 impl Default for TopicOptions {
     fn default() -> Self {
-        Self::of(1, Limits { bytes_max: 1 << 30, attempts_max: 10, ..Limits::default() }, Vec::new())
+        let limits = Limits { bytes_max: 1 << 30, attempts_max: 10, ..Limits::default() };
+        Self::of(1, limits, &Extra::default(), Vec::new())
     }
 }
 
@@ -89,6 +104,37 @@ impl TopicOptions {
         self
     }
 
+    /// Adds several such groups.
+    pub fn groups(self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        names.into_iter().fold(self, Self::group)
+    }
+
+    /// Sets the pause after a failed attempt: `min` at first, and twice as long each time up to `max`.
+    pub fn backoff(self, min: Duration, max: Duration) -> Self {
+        Self { min_backoff: min, max_backoff: max, ..self }
+    }
+
+    /// Sets the time for which a deduplication id is remembered.
+    pub fn dedup_window(self, window: Duration) -> Self {
+        Self { dedup_window: window, ..self }
+    }
+
+    /// Gives each group the messages of a partition one at a time, in their order.
+    pub fn ordered(self) -> Self {
+        Self { is_ordered: true, ..self }
+    }
+
+    pub(super) fn tuning(&self) -> Result<Tuning> {
+        let tuning = Tuning {
+            backoff_min: time_of("a pause of the backoff", self.min_backoff)?,
+            backoff_max: time_of("a pause of the backoff", self.max_backoff)?,
+            dedup_window: time_of("", self.dedup_window)
+                .map_err(|_| invalid("the window of deduplication is between 1 millisecond and one day"))?,
+        };
+        tuning.check()?;
+        Ok(tuning)
+    }
+
     pub(super) fn limits(&self) -> Result<Limits> {
         if [self.max_messages, self.max_bytes, self.max_attempts.map(u64::from)].contains(&Some(0)) {
             return Err(invalid("a limit of a topic is at least 1"));
@@ -103,16 +149,21 @@ impl TopicOptions {
         })
     }
 
-    pub(super) fn of(partitions: u32, limits: Limits, groups: Vec<String>) -> Self {
+    pub(super) fn of(partitions: u32, limits: Limits, extra: &Extra, groups: Vec<String>) -> Self {
+        let duration = |time: Ttl| Duration::from_millis(time.millis());
         Self {
             partitions,
             is_queue: limits.is_queue,
             max_messages: Some(limits.messages_max).filter(|most| *most > 0),
             max_bytes: Some(limits.bytes_max).filter(|most| *most > 0),
-            max_age: limits.age_max.map(|age| Duration::from_millis(age.millis())),
+            max_age: limits.age_max.map(duration),
             max_attempts: Some(limits.attempts_max).filter(|most| *most > 0),
             when_full: if limits.drops_oldest { WhenFull::DropOldest } else { WhenFull::Refuse },
             groups,
+            min_backoff: duration(extra.tuning.backoff_min),
+            max_backoff: duration(extra.tuning.backoff_max),
+            dedup_window: duration(extra.tuning.dedup_window),
+            is_ordered: extra.is_ordered,
         }
     }
 }

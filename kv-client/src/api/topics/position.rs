@@ -1,11 +1,14 @@
 //! The place of a subscriber in a topic.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, time::SystemTime};
 
 use kv_core::topic::Cursor;
 
 use super::invalid;
-use crate::model::error::{Error, Result};
+use crate::{
+    model::error::{Error, Result},
+    text,
+};
 
 /// The place of a subscriber in all partitions. Store its text, to go on from there later.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +17,8 @@ pub struct Position {
     pub(super) cursors: Vec<Cursor>,
 }
 
-/// The place at which a subscriber begins. It parses from `start`, `now`, or the text of a position.
+/// The place at which a subscriber begins, or to which a group is rewound. It parses from `start`, `now`, `offset:17`,
+/// `time:2027-01-31T08:00:00Z`, `ago:15m`, or the text of a position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
@@ -25,6 +29,10 @@ pub enum Start {
     Now,
     /// The first message that an earlier subscriber has not got.
     At(Position),
+    /// This offset in each partition, or the end of a partition that has not reached it.
+    Offset(u64),
+    /// The first message from this time on. The times are those of the publishers' clocks, so the place is approximate.
+    Time(SystemTime),
 }
 
 impl From<Position> for Start {
@@ -37,15 +45,33 @@ impl FromStr for Start {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        match text.trim() {
-            "start" => Ok(Self::Oldest),
-            "now" => Ok(Self::Now),
-            text => text
-                .parse()
-                .map(Self::At)
-                .map_err(|_| invalid("a subscriber begins at `start`, `now`, or the whole text of a position")),
-        }
+        let text = text.trim();
+        let (start, advice) = match text.split_once(':') {
+            _ if text == "start" => return Ok(Self::Oldest),
+            _ if text == "now" => return Ok(Self::Now),
+            Some(("offset", offset)) => {
+                (offset.parse().ok().map(Self::Offset), "write a whole number, as in offset:17")
+            }
+            Some(("time", time)) => {
+                (utc_time(time).map(Self::Time), "write a time in UTC, as in time:2027-01-31T08:00")
+            }
+            Some(("ago", span)) => {
+                let time = text::duration(span).ok().and_then(|span| SystemTime::now().checked_sub(span));
+                (time.map(Self::Time), "write a time with its unit, as in ago:15m")
+            }
+            _ => (
+                text.parse().ok().map(Self::At),
+                "a start is `start`, `now`, `offset:N`, `time:TIME`, `ago:DURATION`, or the whole text of a position",
+            ),
+        };
+        start.ok_or_else(|| invalid(advice))
     }
+}
+
+/// Reads a time of RFC 3339 in UTC. Its seconds, or its whole time of day, may be left out.
+fn utc_time(text: &str) -> Option<SystemTime> {
+    let time = text.trim_end_matches("+00:00").trim_end_matches('Z');
+    ["", ":00", "T00:00:00"].iter().find_map(|rest| humantime::parse_rfc3339_weak(&format!("{time}{rest}")).ok())
 }
 
 impl fmt::Display for Position {

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use kv_core::{
     refusal::Refusal,
     ring,
-    topic::{TopicAction, TopicCommand},
+    topic::{Partition, Publishing, TopicAction, TopicCommand},
 };
 use kv_proto::{convert::message_to_value, v1::TopicMessage};
 use tokio::time::{Instant, timeout_at};
 
-use super::{BATCH_MAX, Topic, invalid, unexpected_result};
+use super::{BATCH_MAX, Topic, invalid, lifecycle::Layout, time_of, unexpected_result};
 use crate::{
     api::operations::{Call, transaction::Transaction},
     model::{
@@ -29,6 +29,8 @@ use crate::{
 pub struct Publish {
     topic: Topic,
     messages: Vec<TopicMessage>,
+    delay: Option<Duration>,
+    id: Option<Bytes>,
     deadline: Option<Duration>,
 }
 
@@ -40,11 +42,15 @@ pub struct Published {
     pub partition: u32,
     /// Its offset. The further messages of a batch follow it.
     pub offset: u64,
+    /// Whether it waits for its delay. It will get this offset or a higher one.
+    pub is_delayed: bool,
+    /// Whether an earlier publish had the same id. This is the place of that one, and nothing new is stored.
+    pub is_duplicate: bool,
 }
 
 impl Topic {
     /// Publishes a message of up to 1 MiB, less its key and 16 bytes. The client's own retries store it once; another
-    /// call after an unknown outcome may store it again.
+    /// call after an unknown outcome may store it again, unless both have one [id](Publish::id).
     ///
     /// # Errors
     /// `NotFound` without the topic, `Full` at its limits; otherwise as a put.
@@ -57,16 +63,34 @@ impl Topic {
         let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
         let messages = values.into_iter().map(|value| TopicMessage { value: value.into(), key: Bytes::new(), time_ms });
         // One too many is enough for a refusal.
-        Publish { topic: self.clone(), messages: messages.take(BATCH_MAX + 1).collect(), deadline: None }
+        let messages = messages.take(BATCH_MAX + 1).collect();
+        Publish { topic: self.clone(), messages, delay: None, id: None, deadline: None }
     }
 }
 
 impl Publish {
-    /// Sets the key. Messages with one key go to one partition; those without take turns. An empty key is none.
+    /// Sets the key. Messages with one key go to one partition; those without take turns, and pass over a
+    /// partition that is full. An empty key is none.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         let key = Bytes::copy_from_slice(key.as_ref());
         self.messages.iter_mut().for_each(|message| message.key = key.clone());
         self
+    }
+
+    /// Lets nobody get the messages before this time has passed, 1 millisecond to 100 years. They get their offsets when
+    /// they are due, and count for the topic's limits from now on. Each must fit into 1 MiB less its key and 80 bytes.
+    ///
+    /// This needs a cluster at level 4.
+    pub fn delay(self, delay: Duration) -> Self {
+        Self { delay: Some(delay), ..self }
+    }
+
+    /// Sets a deduplication id of 1 to 128 bytes. Within the topic's [window](super::TopicOptions::dedup_window), a further
+    /// publish with this id and the same key stores nothing, whatever its messages are, and gets the first result.
+    ///
+    /// This needs a cluster at level 4.
+    pub fn id(self, id: impl AsRef<[u8]>) -> Self {
+        Self { id: Some(Bytes::copy_from_slice(id.as_ref())), ..self }
     }
 
     /// Sets the deadline of the call.
@@ -75,22 +99,48 @@ impl Publish {
         self
     }
 
-    async fn command(&self, deadline: Duration) -> Result<TopicCommand> {
+    async fn command(&self, full: &[Partition], deadline: Duration) -> Result<TopicCommand> {
+        let action = self.action()?;
+        let layout = self.topic.layout(Some(deadline)).await?;
+        Ok(TopicCommand { partition: self.partition(&layout, full)?.clone(), topic_id: layout.id, action })
+    }
+
+    fn action(&self) -> Result<TopicAction> {
         if self.messages.is_empty() {
             return Err(invalid("the batch has no message"));
         }
-        let action =
-            TopicAction::Append(self.messages.iter().map(message_to_value).collect::<std::result::Result<_, _>>()?);
-        let layout = self.topic.layout(Some(deadline)).await?;
-        let count = layout.partitions.len() as u64;
+        let delay = self.delay.map(|delay| time_of("a delay", delay)).transpose()?;
+        let stored = |message: &TopicMessage| match delay {
+            Some(delay) => {
+                message_to_value(&TopicMessage { time_ms: message.time_ms + delay.millis(), ..message.clone() })
+            }
+            None => message_to_value(message),
+        };
+        let messages = self.messages.iter().map(stored).collect::<std::result::Result<_, _>>()?;
+
+        // A plain publish also works in a cluster below level 4.
+        Ok(match (delay, self.id.clone()) {
+            (None, None) => TopicAction::Append(messages),
+            (delay, id) => TopicAction::Publish(Publishing { messages, delay, id }),
+        })
+    }
+
+    /// Only the partition that has stored a publish knows its id, so a repetition must go to the same one.
+    fn partition<'a>(&self, layout: &'a Layout, full: &[Partition]) -> Result<&'a Partition> {
+        let at = |number: u64| &layout.partitions[(number % layout.partitions.len() as u64) as usize];
         let keys = self.messages.iter().map(|message| &message.key).filter(|key| !key.is_empty());
-        let mut chosen = keys.map(|key| ring::position(key).0 % count);
-        let number =
-            chosen.next().unwrap_or_else(|| u64::from(self.topic.0.turn.fetch_add(1, Ordering::Relaxed)) % count);
-        if chosen.any(|other| other != number) {
-            return Err(one_partition());
+        let mut chosen = keys.map(|key| at(ring::position(key).0));
+
+        match (chosen.next(), &self.id) {
+            (Some(first), _) if chosen.any(|other| other != first) => Err(one_partition()),
+            (Some(first), _) => Ok(first),
+            (None, Some(id)) => Ok(at(ring::position(id).0)),
+            (None, None) => {
+                let turn = u64::from(self.topic.0.turn.fetch_add(1, Ordering::Relaxed));
+                let mut in_turn = (turn..).take(layout.partitions.len()).map(at);
+                Ok(in_turn.find(|partition| !full.contains(partition)).unwrap_or(at(turn)))
+            }
         }
-        Ok(TopicCommand { partition: layout.partitions[number as usize].clone(), topic_id: layout.id, action })
     }
 }
 
@@ -133,9 +183,10 @@ impl TopicPart {
         Ok(self)
     }
 
-    pub(crate) async fn command(&self, deadline: Instant) -> Result<TopicCommand> {
+    /// Its command. These partitions have refused it as full.
+    pub(crate) async fn command(&self, full: &[Partition], deadline: Instant) -> Result<TopicCommand> {
         match self {
-            Self::Publish(publish) => publish.command(deadline.saturating_duration_since(Instant::now())).await,
+            Self::Publish(publish) => publish.command(full, deadline.saturating_duration_since(Instant::now())).await,
             Self::Command(_, command) => Ok(command.clone()),
         }
     }
@@ -146,14 +197,29 @@ impl TopicPart {
     }
 
     /// Takes the refusal of its command. `Ok` if the transaction is to be sent again.
-    pub(crate) async fn refused(&self, command: &TopicCommand, refusal: Refusal, deadline: Instant) -> Result<()> {
+    pub(crate) async fn refused(
+        &self,
+        command: &TopicCommand,
+        refusal: Refusal,
+        full: &mut Vec<Partition>,
+        deadline: Instant,
+    ) -> Result<()> {
         let (Self::Publish(Publish { topic, .. }) | Self::Command(topic, _)) = self;
         let error = topic.refused(refusal);
         match refusal {
             Refusal::Again if Instant::now() < deadline => Ok(()),
             // A publisher goes on with a topic that was created anew.
-            Refusal::NoTopic if self.command(deadline).await?.topic_id != command.topic_id => Ok(()),
-            Refusal::Full => Err(timeout_at(deadline, topic.why_full(command)).await.ok().flatten().unwrap_or(error)),
+            Refusal::NoTopic if self.command(full, deadline).await?.topic_id != command.topic_id => Ok(()),
+            Refusal::NoTopic if matches!(command.action, TopicAction::Ack(..) | TopicAction::Fail(..)) => {
+                Err(topic.foreign_delivery())
+            }
+            Refusal::Full => {
+                full.push(command.partition.clone());
+                if !full.contains(&self.command(full, deadline).await?.partition) {
+                    return Ok(());
+                }
+                Err(timeout_at(deadline, topic.why_full(command)).await.ok().flatten().unwrap_or(error))
+            }
             Refusal::Late => Err(error.with_key(command.partition.head().as_bytes())),
             _ => Err(error),
         }

@@ -19,7 +19,7 @@ impl Error {
         let (kind, message) = match refusal {
             Refusal::NoNumber => return CoreError::from(NotCounted::NoNumber).into(),
             Refusal::Overflow => return CoreError::from(NotCounted::Overflow).into(),
-            Refusal::NoTopic => (ErrorKind::NotFound, "was deleted; if it is still listed, delete it again".to_owned()),
+            Refusal::NoTopic => (ErrorKind::NotFound, "was deleted; a new topic of that name has none of its messages".to_owned()),
             Refusal::Damaged => (
                 ErrorKind::Invalid,
                 format!("is damaged: somebody has written other data below topics/{topic}/; delete the topic, or restore it"),
@@ -45,12 +45,28 @@ impl Topic {
         Error::of_refusal(refusal, self.name())
     }
 
+    /// The error for a verdict on a delivery that has the id of another topic.
+    pub(super) fn foreign_delivery(&self) -> Error {
+        let name = self.name();
+        let message =
+            format!("this delivery is of another topic, or the topic {name} was deleted since; check the name");
+        Error::not_applied(ErrorKind::NotFound, message)
+    }
+
     /// The error for a full partition, with the group that keeps most of its messages.
     pub(super) async fn why_full(&self, command: &TopicCommand) -> Option<Error> {
         let head = self.head(&command.partition, command.topic_id).await.ok()?;
-        let groups =
-            if head.limits.is_queue { self.groups_of(&command.partition, &head).await.ok()? } else { Vec::new() };
+        let extra = self.extra(&command.partition, command.topic_id).await.ok()?;
+        let groups = if head.limits.is_queue {
+            self.groups_of(&command.partition, &head, &extra).await.ok()?
+        } else {
+            Vec::new()
+        };
+
         let advice = match groups.iter().max_by_key(|group| group.waiting + group.pending + group.dead) {
+            _ if extra.delayed.count > head.stored.count() + extra.parked.count => {
+                format!("{} of its messages are delayed; wait until they are due", extra.delayed.count)
+            }
             Some(group) => format!(
                 "its slowest group is {}, with {} waiting, {} pending and {} dead; let that catch up or remove it",
                 group.name, group.waiting, group.pending, group.dead

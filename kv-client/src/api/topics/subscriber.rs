@@ -10,6 +10,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
+    time::SystemTime,
 };
 
 use futures_util::{
@@ -65,7 +66,7 @@ impl Topic {
 }
 
 impl Subscribe {
-    /// Begins elsewhere: at [`Start::Oldest`], or at a [`Position`].
+    /// Begins elsewhere: at [`Start::Oldest`], an offset, a time, or a [`Position`].
     pub fn from(self, start: impl Into<Start>) -> Self {
         Self { start: start.into(), ..self }
     }
@@ -79,23 +80,28 @@ impl Subscribe {
                 return Err(invalid("the position is cut short; give its whole text"));
             }
             Start::At(position) => position.cursors.clone(),
-            Start::Oldest | Start::Now => vec![Cursor::default(); count],
+            Start::Oldest | Start::Now | Start::Offset(_) | Start::Time(_) => vec![Cursor::default(); count],
         };
         let mut reads = Reads { topic, layout, cursors, turns: Turns::default() };
         let heads = try_join_all((0..count).map(|number| reads.checked_head(number))).await?;
+        let end = heads.iter().map(|head| head.next).max().unwrap_or(0);
+        if matches!(self.start, Start::Offset(offset) if offset > end) {
+            return Err(invalid(format!("no partition has reached that offset; the highest next one is {end}")));
+        }
+
         for (number, head) in heads.iter().enumerate() {
-            if self.start == Start::Now {
-                let last = head.next.saturating_sub(1);
-                let message = reads
-                    .topic
-                    .read(&reads.layout.partitions[number].message(last), None)
-                    .await?
-                    .filter(|_| head.next > 0);
-                reads.cursors[number] =
-                    message.map_or(Cursor { next: head.next, last_hash: 0 }, |message| Cursor::behind(last, &message));
+            let next = match self.start {
+                Start::Oldest | Start::At(_) => None,
+                Start::Now => Some(head.next),
+                Start::Offset(offset) => Some(offset.min(head.next)),
+                Start::Time(time) => Some(reads.first_since(number, head, time).await?),
+            };
+            if let Some(next) = next {
+                reads.cursors[number] = reads.cursor_before(number, next).await?;
             }
             reads.turns.again(number);
         }
+
         let position = Position { topic_id, cursors: reads.cursors.clone() };
         Ok(Subscriber { batches: reads.into_stream(), read: VecDeque::new(), position })
     }
@@ -121,7 +127,7 @@ struct Reads {
 type Item = (Received, Cursor);
 
 impl Reader for Reads {
-    type Item = Item;
+    type Batch = Vec<Item>;
 
     async fn read(&mut self) -> Result<Vec<Item>> {
         let number = self.turns.next().await?;
@@ -140,6 +146,35 @@ impl Reader for Reads {
 }
 
 impl Reads {
+    /// The place before an offset.
+    async fn cursor_before(&self, number: usize, next: u64) -> Result<Cursor> {
+        let Some(last) = next.checked_sub(1) else { return Ok(Cursor::default()) };
+        let message = self.topic.read(&self.layout.partitions[number].message(last), None).await?;
+        Ok(message.map_or(Cursor { next, last_hash: 0 }, |message| Cursor::behind(last, &message)))
+    }
+
+    /// The first stored offset whose message is not older than this time, by a binary search. A message that is gone by
+    /// now, or has no time, counts as older.
+    async fn first_since(&self, number: usize, head: &Head, time: SystemTime) -> Result<u64> {
+        let partition = &self.layout.partitions[number];
+        let mut open = 0..head.next;
+        while !open.is_empty() {
+            let middle = open.start.midpoint(open.end);
+            let Some(offset) = head.stored.from(middle).next().filter(|offset| open.contains(offset)) else {
+                open.end = middle;
+                continue;
+            };
+
+            let entry = self.topic.read(&partition.message(offset), None).await?;
+            if entry.and_then(|entry| Message::of(partition, offset, &entry).time) < Some(time) {
+                open.start = offset + 1;
+            } else {
+                open.end = middle;
+            }
+        }
+        Ok(head.stored.from(open.start).next().unwrap_or(head.next))
+    }
+
     /// The next items of a partition, and the offset at which it ends.
     async fn batch(&self, number: usize) -> Result<(Vec<Item>, u64)> {
         let (topic, partition, mut next) = (&self.topic, &self.layout.partitions[number], self.cursors[number].next);

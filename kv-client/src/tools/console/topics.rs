@@ -5,7 +5,8 @@ use std::{str::FromStr, time::Duration};
 use super::{shown, time_left};
 use crate::{
     admin::format::{count, size},
-    api::topics::{Message, Received, Start, TopicOptions, TopicStatus, WhenFull},
+    api::topics::{Message, Published, Received, Start, TopicOptions, TopicStatus, WhenFull},
+    text,
 };
 
 /// Creates a topic.
@@ -22,6 +23,9 @@ pub struct Create {
     /// Groups that exist from the start; one that joins a queue later misses all that the others have settled
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     pub group: Vec<String>,
+    /// Give each group the messages of a partition one at a time, in their order; one that fails holds up the others
+    #[arg(long)]
+    pub ordered: bool,
     /// Its limits.
     #[command(flatten)]
     pub limits: Limits,
@@ -30,8 +34,13 @@ pub struct Create {
 impl Create {
     /// The options of the new topic.
     pub fn options(&self) -> TopicOptions {
-        let (partitions, is_queue, groups) = (self.partitions, self.queue, self.group.clone());
-        self.limits.over(TopicOptions { partitions, is_queue, groups, ..TopicOptions::default() })
+        self.limits.over(TopicOptions {
+            partitions: self.partitions,
+            is_queue: self.queue,
+            groups: self.group.clone(),
+            is_ordered: self.ordered,
+            ..TopicOptions::default()
+        })
     }
 }
 
@@ -56,12 +65,22 @@ pub struct Limits {
     /// At a limit: refuse new messages, as a new topic does, or drop-oldest
     #[arg(long, value_name = "POLICY", value_parser = when_full)]
     pub when_full: Option<WhenFull>,
+    /// The pause after a failed attempt, which doubles from MIN up to MAX, as in 1s..10m; a new topic has 10s..10s
+    #[arg(long, value_name = "MIN..MAX", value_parser = backoff)]
+    pub backoff: Option<(Duration, Duration)>,
+    /// Remember the id of a publish for this time, at most a day; a new topic has 5m
+    #[arg(long, value_name = "DURATION", value_parser = text::duration)]
+    pub dedup_window: Option<Duration>,
 }
 
 impl Limits {
     /// These limits in place of those of the options.
     pub fn over(&self, options: TopicOptions) -> TopicOptions {
+        let (min_backoff, max_backoff) = self.backoff.unwrap_or((options.min_backoff, options.max_backoff));
         TopicOptions {
+            min_backoff,
+            max_backoff,
+            dedup_window: self.dedup_window.unwrap_or(options.dedup_window),
             max_messages: self.max_messages.unwrap_or(options.max_messages),
             max_bytes: self.max_bytes.unwrap_or(options.max_bytes),
             max_age: self.max_age.unwrap_or(options.max_age),
@@ -77,7 +96,7 @@ impl Limits {
 pub struct Subscribe {
     /// The topic
     pub topic: String,
-    /// start, now, or the position at which an earlier subscriber has ended
+    /// start, now, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an earlier subscriber has ended
     #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: Start,
 }
@@ -101,7 +120,7 @@ pub fn number_limit<T: FromStr + Default + PartialOrd>(text: &str) -> Result<Lim
 /// Reads a size from 1, or `none`.
 pub fn size_limit(text: &str) -> Result<Limit<u64>, String> {
     or_none(text, |text| {
-        let bytes = crate::text::size(text).ok().filter(|bytes| *bytes > 0);
+        let bytes = text::size(text).ok().filter(|bytes| *bytes > 0);
         bytes.ok_or_else(|| "write a whole number from 1 with B, KiB, MiB, GiB or TiB, as in 64MiB".to_owned())
     })
 }
@@ -109,6 +128,13 @@ pub fn size_limit(text: &str) -> Result<Limit<u64>, String> {
 /// Reads a time, or `none`.
 pub fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
     or_none(text, super::ttl)
+}
+
+/// Reads the first and the longest pause of a backoff. One time stands for both.
+pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
+    let (min, max) = typed.split_once("..").unwrap_or((typed, typed));
+    let pause = |pause| text::duration(pause).map_err(|why| format!("{why}; a backoff looks like 1s..10m"));
+    Ok((pause(min)?, pause(max)?))
 }
 
 /// Reads the fate of a publish at a limit.
@@ -131,7 +157,17 @@ pub fn when_full_name(when_full: WhenFull) -> &'static str {
 #[must_use]
 pub fn message_line(message: &Message) -> String {
     let key = message.key.as_ref().map(|key| format!("key {}  ", shown(key))).unwrap_or_default();
-    format!("partition {}  offset {}  {key}{}", message.partition, message.offset, shown(&message.value))
+    let reason = message.reason.as_ref().map(|reason| format!("reason \"{}\"  ", shown(reason.as_bytes())));
+    let reason = reason.unwrap_or_default();
+    format!("partition {}  offset {}  {reason}{key}{}", message.partition, message.offset, shown(&message.value))
+}
+
+/// The same for the result of a publish.
+#[must_use]
+pub fn published_line(published: &Published) -> String {
+    let place = if published.is_delayed { "delayed".to_owned() } else { format!("offset {}", published.offset) };
+    let duplicate = if published.is_duplicate { "  published before with this id" } else { "" };
+    format!("partition {}  {place}{duplicate}", published.partition)
 }
 
 /// The same for any item of a subscriber.
@@ -145,28 +181,52 @@ pub fn received_line(received: &Received) -> String {
     }
 }
 
+/// The options that `kv topic change` sets, each with its name: the limits, and then the times.
+#[must_use]
+pub fn changeable_options(options: &TopicOptions) -> [String; 7] {
+    let limit = |limit: Option<String>| limit.unwrap_or_else(|| "none".to_owned());
+    let time = |time: Duration| match time.subsec_millis() {
+        0 => time_left(Some(time)),
+        _ => format!("{}ms", time.as_millis()),
+    };
+    [
+        format!("max-messages {}", limit(options.max_messages.map(|most| most.to_string()))),
+        format!("max-bytes {}", limit(options.max_bytes.map(size))),
+        format!("max-age {}", time_left(options.max_age)),
+        format!("max-attempts {}", limit(options.max_attempts.map(|most| most.to_string()))),
+        format!("when-full {}", when_full_name(options.when_full)),
+        format!("backoff {}..{}", time(options.min_backoff), time(options.max_backoff)),
+        format!("dedup-window {}", time(options.dedup_window)),
+    ]
+}
+
 /// The state of a topic for people: its settings, then a line for each partition and each group.
 #[must_use]
 pub fn status_lines(status: &TopicStatus) -> Vec<String> {
-    let (options, limit) = (&status.options, |limit: Option<String>| limit.unwrap_or_else(|| "none".to_owned()));
+    let options = &status.options;
     let kind = if options.is_queue { "queue" } else { "topic" };
+    let delayed = |delayed: u64| if delayed == 0 { String::new() } else { format!("  {delayed} delayed") };
+    let changeable = changeable_options(options);
+    let (limits, times) = changeable.split_at(5);
+
     let mut lines = vec![
-        format!("{kind} {}  {}", status.name, count(status.messages(), "message")),
-        format!(
-            "max-messages {}  max-bytes {}  max-age {}  max-attempts {}  when-full {}",
-            limit(options.max_messages.map(|most| most.to_string())),
-            limit(options.max_bytes.map(size)),
-            time_left(options.max_age),
-            limit(options.max_attempts.map(|most| most.to_string())),
-            when_full_name(options.when_full)
-        ),
+        format!("{kind} {}  {}{}", status.name, count(status.messages(), "message"), delayed(status.delayed())),
+        limits.join("  "),
     ];
+
+    // Scripts that read these lines by their numbers keep working for topics that use nothing of level 4.
+    if options.is_ordered || *times != changeable_options(&TopicOptions::default())[5..] {
+        lines.push(times.join("  ") + if options.is_ordered { "  ordered" } else { "" });
+    }
+
     lines.extend(status.partitions.iter().enumerate().map(|(number, partition)| {
         let age = time_left(partition.oldest.map(|time| time.elapsed().unwrap_or_default()));
         let stored = format!("{}  {}", count(partition.messages, "message"), size(partition.bytes));
         format!(
-            "partition {number}  {stored}  oldest {age}  next offset {}  {} dropped",
-            partition.next, partition.dropped
+            "partition {number}  {stored}  oldest {age}  next offset {}  {} dropped{}",
+            partition.next,
+            partition.dropped,
+            delayed(partition.delayed)
         )
     }));
     lines.extend(status.groups().iter().map(|group| {

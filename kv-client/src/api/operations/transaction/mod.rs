@@ -11,7 +11,7 @@ use std::{future::IntoFuture, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     command::{self, Lifetime, Mutation, Transacted},
-    topic::{TopicCommand, TopicResult},
+    topic::{Publication, TopicCommand, TopicResult},
     types::{Key, Value},
 };
 use tokio::time::Instant;
@@ -203,9 +203,10 @@ impl Transaction {
     /// `None` if the cluster has aborted it.
     async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
         let backend = backend.relying_on(&self.claims);
+        let mut full = Vec::new();
         loop {
             let on_topic =
-                if let Some(part) = &self.topic { Some((part, part.command(deadline).await?)) } else { None };
+                if let Some(part) = &self.topic { Some((part, part.command(&full, deadline).await?)) } else { None };
             let command = on_topic.as_ref().map(|(_, command)| command);
             let steps = Box::new(command::Transaction { topic: command.cloned().map(Box::new), ..self.steps.clone() });
             steps.check()?;
@@ -219,7 +220,7 @@ impl Transaction {
                 }
                 Answer::Transacted(Transacted::Refused(refusal)) => {
                     let (part, command) = on_topic.ok_or_else(|| Error::of_refusal(refusal, ""))?;
-                    Box::pin(part.refused(&command, refusal, deadline)).await?;
+                    Box::pin(part.refused(&command, refusal, &mut full, deadline)).await?;
                     continue;
                 }
                 Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
@@ -260,8 +261,12 @@ pub struct Committed {
 }
 
 fn published(command: &TopicCommand, result: &TopicResult) -> Option<Published> {
-    let TopicResult::Appended(offset) = *result else { return None };
-    Some(Published { partition: command.partition.name().1, offset })
+    let Publication { offset, is_delayed, is_duplicate } = match *result {
+        TopicResult::Appended(offset) => Publication { offset, is_delayed: false, is_duplicate: false },
+        TopicResult::Published(publication) => publication,
+        _ => return None,
+    };
+    Some(Published { partition: command.partition.name().1, offset, is_delayed, is_duplicate })
 }
 
 /// The run of a [`Transaction`]; made by [`Client::transact`](crate::Client::transact).

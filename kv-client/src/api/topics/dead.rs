@@ -1,0 +1,178 @@
+//! The dead messages of a group: those that have used up their attempts.
+
+use std::{
+    fmt,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use futures_util::{
+    Stream, StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
+use kv_core::{
+    refusal::Refusal,
+    topic::{Name, Partition, Reasons, TopicAction},
+    types::Ttl,
+};
+
+use super::{
+    BATCH_MAX, Group, Message, READS_AT_ONCE, invalid,
+    lifecycle::{Layout, unless},
+    name_of, unfinished,
+};
+use crate::model::error::{ErrorKind, Result};
+
+/// An action on some dead offsets of a group.
+type OnDead = fn(Name, Vec<u64>) -> TopicAction;
+
+impl Group {
+    /// Its dead messages, by partition and offset, each with the [reason](Message::reason) of its last failure. They stay,
+    /// and count for the topic's limits, until they are retried or discarded.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic or the group.
+    pub async fn dead(&self) -> Result<DeadMessages> {
+        let (layout, dead) = self.dead_offsets().await?;
+        let mut places = Vec::new();
+        for (partition, offsets) in layout.partitions.iter().zip(dead).filter(|(_, offsets)| !offsets.is_empty()) {
+            let mut reasons = self.reasons(partition, layout.id).await?.0;
+            places.extend(offsets.into_iter().map(|offset| (partition.clone(), offset, reasons.remove(&offset))));
+        }
+
+        let topic = self.topic.clone();
+        let reads = stream::iter(places).map(move |(partition, offset, reason)| {
+            let topic = topic.clone();
+            async move {
+                let Some(entry) = topic.read(&partition.message(offset), None).await? else { return Ok(None) };
+                let mut message = Message::of(&partition, offset, &entry);
+                message.reason = reason.map(|reason| String::from_utf8_lossy(&reason).into_owned());
+                Ok(Some(message))
+            }
+        });
+        Ok(DeadMessages(reads.buffered(READS_AT_ONCE).try_filter_map(|found| std::future::ready(Ok(found))).boxed()))
+    }
+
+    /// Gives its dead messages new attempts, and returns their number. Those stay dead for which a partition has no room
+    /// among its 1,024 pending ones.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic or the group.
+    pub async fn retry_dead(&self) -> Result<u64> {
+        self.change_all_dead(TopicAction::RetryDead).await
+    }
+
+    /// Settles its dead messages, and returns their number.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic or the group.
+    pub async fn discard_dead(&self) -> Result<u64> {
+        self.change_all_dead(TopicAction::DiscardDead).await
+    }
+
+    /// Gives one dead message new attempts. Returns false if it is not dead, or if 1,024 others of its partition are pending.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic or the group; `Invalid` without the partition.
+    pub async fn retry_message(&self, partition: u32, offset: u64) -> Result<bool> {
+        self.change_one_dead(TopicAction::RetryDead, partition, offset).await
+    }
+
+    /// Settles one dead message. Returns false if it is not dead.
+    ///
+    /// # Errors
+    /// As [`Self::retry_message`].
+    pub async fn discard_message(&self, partition: u32, offset: u64) -> Result<bool> {
+        self.change_one_dead(TopicAction::DiscardDead, partition, offset).await
+    }
+
+    async fn change_all_dead(&self, action: OnDead) -> Result<u64> {
+        let (layout, dead) = self.dead_offsets().await?;
+        let mut changed = 0;
+        for (partition, offsets) in layout.partitions.iter().zip(dead) {
+            for offsets in offsets.chunks(BATCH_MAX) {
+                let action = action(name_of(self.name())?, offsets.to_vec());
+                let done = self.topic.run_and_sweep(partition, layout.id, action).await;
+                changed += done.map_err(|error| unfinished(error, changed > 0))?;
+            }
+        }
+        Ok(changed)
+    }
+
+    async fn change_one_dead(&self, action: OnDead, number: u32, offset: u64) -> Result<bool> {
+        let name = name_of(self.name())?;
+        let layout = self.topic.read_layout(None).await?;
+        let Some(partition) = layout.partitions.get(number as usize) else {
+            return Err(invalid(format!("the topic {} has no partition {number}", self.topic.name())));
+        };
+
+        self.dead_in(partition, layout.id).await?;
+        Ok(self.topic.run_and_sweep(partition, layout.id, action(name, vec![offset])).await? > 0)
+    }
+
+    /// Those of each partition.
+    async fn dead_offsets(&self) -> Result<(Arc<Layout>, Vec<Vec<u64>>)> {
+        name_of(self.name())?;
+        let layout = self.topic.read_layout(None).await?;
+        let mut dead = Vec::new();
+        for partition in &layout.partitions {
+            dead.push(self.dead_in(partition, layout.id).await?);
+        }
+
+        if dead.iter().all(Option::is_none) {
+            return Err(self.topic.refused(Refusal::NoGroup));
+        }
+        Ok((layout, dead.into_iter().map(Option::unwrap_or_default).collect()))
+    }
+
+    /// The dead offsets in one partition; `None` if that lacks the group.
+    async fn dead_in(&self, partition: &Partition, topic_id: u64) -> Result<Option<Vec<u64>>> {
+        let name = name_of(self.name())?;
+        let head = self.topic.head(partition, topic_id).await?;
+        if !head.groups.contains(&name) {
+            return Ok(None);
+        }
+        let mut group = self.topic.read_group(partition, &name).await?;
+
+        // If a consumer has crashed in a last attempt, only the group's next claim declares that message dead. A caller
+        // who may only read does without it.
+        if group.pending.iter().any(|pending| (1..=pending.attempts).contains(&head.limits.attempts_max)) {
+            let claim = TopicAction::Claim { group: name.clone(), count: 0, visibility: Ttl::clamped(1) };
+            unless(ErrorKind::Denied, self.topic.run(partition, topic_id, claim).await)?;
+            group = self.topic.read_group(partition, &name).await?;
+        }
+        Ok(Some(group.dead.from(0).collect()))
+    }
+
+    async fn reasons(&self, partition: &Partition, topic_id: u64) -> Result<Reasons> {
+        let entry = self.topic.read(&partition.reasons(&name_of(self.name())?), None).await?;
+        let found = entry.map(Reasons::decode).transpose().map_err(|_| self.topic.refused(Refusal::Damaged))?;
+        Ok(found.filter(|(id, _)| *id == topic_id).map(|(_, reasons)| reasons).unwrap_or_default())
+    }
+}
+
+/// The dead messages of a group, as a [`Stream`]; made by [`Group::dead`].
+#[must_use = "nothing is read until the stream is"]
+pub struct DeadMessages(BoxStream<'static, Result<Message>>);
+
+impl DeadMessages {
+    /// The next message; `None` after the last.
+    pub async fn next(&mut self) -> Option<Result<Message>> {
+        self.0.next().await
+    }
+}
+
+impl Stream for DeadMessages {
+    type Item = Result<Message>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+impl fmt::Debug for DeadMessages {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DeadMessages").finish_non_exhaustive()
+    }
+}
