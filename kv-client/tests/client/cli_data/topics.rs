@@ -165,7 +165,7 @@ fn a_consumer_that_stops_gives_its_message_back_and_costs_it_no_attempt() {
     let (cluster, consume) = (with_topic("--queue --max-attempts 1"), "consume t --group g --visibility 1h");
     cluster.run(&words("publish t"), b"a\nb\n").ok();
     cluster.kv(&format!("{consume} -- /no/such/program")).fails(127, "/no/such/program");
-    let stopped = cluster.spawn(&format!("{consume} -- sh -c"), Some("cat; echo; exec sleep 100"));
+    let stopped = cluster.spawn(&format!("{consume} --drain 10ms -- sh -c"), Some("cat; echo; exec sleep 100"));
     assert_eq!(stopped.line(), "a");
     stopped.signal(Signal::SIGTERM);
     assert_eq!(stopped.end(), (0, String::new()));
@@ -211,4 +211,115 @@ fn a_transaction_adds_to_counters_or_changes_nothing() {
     txn(r#"{"op":"incr","key":"{a}n"}"#).fails(2, "\"by\" is missing");
     txn(r#"{"op":"del","key":"{a}n","by":1}"#).fails(2, "\"by\" belongs");
     assert_eq!(cluster.ok("get {a}n"), "2");
+}
+
+#[test]
+fn messages_are_delayed_deduplicated_rewound_and_purged() {
+    let cluster = with_topic("--backoff 1ms..1m --dedup-window 1h");
+    cluster.ok("publish t first --id a");
+    assert_eq!(json(&cluster.ok("publish t again --id a -o json"))["duplicate"], true);
+    cluster.run(&words("publish t --delay 1h"), b"late\nlater\n").ok();
+    cluster.ok("publish t second --delay 1ms");
+    assert_eq!(cluster.ok("consume t --group g --limit 2"), "first\nsecond\n");
+    let shown = cluster.ok("topic show t");
+    assert!(shown.starts_with("topic t  2 messages  2 delayed\n"), "{shown}");
+    assert!(shown.contains("\nbackoff 1ms..1m  dedup-window 1h\n"), "{shown}");
+
+    assert_eq!(cluster.ok("subscribe t --from offset:1 --limit 1"), "second\n");
+    assert_eq!(cluster.ok("subscribe t --from time:2020-01-31 --limit 1"), "first\n");
+    assert_eq!(cluster.ok("topic rewind t --group g --to ago:1h --yes"), "2\n");
+    assert_eq!(cluster.ok("consume t --group g --limit 1"), "first\n");
+    cluster.kv("topic purge t").fails(2, "--yes");
+    assert_eq!(cluster.ok("topic purge t --yes"), "4\n");
+
+    for (line, code, cause) in [
+        ("publish t v --delay 0", 2, "between 1 millisecond and 100 years"),
+        ("publish t --id a", 2, "one message"),
+        ("topic change t --backoff 1m..1s", 2, "must not be longer"),
+        ("topic change t --dedup-window 2d", 2, "one day"),
+        ("topic create u --ordered --partitions 64", 2, "at most 63"),
+        ("subscribe t --from offset:3", 2, "no partition has reached"),
+        ("subscribe t --from time:noon", 2, "UTC"),
+        ("topic rewind t --group h --to start -y", 3, "no such group"),
+        ("consume t --group g --jobs 2", 2, "COMMAND"),
+    ] {
+        cluster.kv(line).fails(code, cause);
+    }
+    assert_eq!(cluster.ok("topic list"), "t\n");
+    assert_eq!(progress(&cluster), [0, 0, 0]);
+}
+
+#[test]
+fn single_dead_messages_are_tended_and_show_their_reasons() {
+    let cluster = with_topic("--queue --max-attempts 1");
+    cluster.run(&words("publish t"), b"a\nb\n").ok();
+    cluster.kv("consume t --group g --wait 0 -- false").fails(1, "2 attempts failed");
+    let dead = cluster.ok("topic dead t -o json");
+    assert_eq!(json(dead.lines().next().unwrap())["reason"], "the command ended with status 1");
+
+    assert_eq!(cluster.ok("topic retry t --message 0-1"), "1\n");
+    cluster.kv("topic discard t --message 0-1 --yes").fails(3, "no message 0-1 is dead");
+    cluster.kv("topic retry t --message 1-0").fails(2, "no partition 1");
+    assert_eq!(cluster.ok("topic discard t --message 0-0 --yes"), "1\n");
+    assert_eq!(cluster.ok("consume t --group g --wait 0"), "b\n");
+}
+
+#[test]
+fn a_new_group_other_options_and_a_new_age_are_pointed_out() {
+    let cluster = with_topic("--queue --group workers");
+    cluster.ok("publish t job");
+    let said = |line: &str| {
+        let ran = cluster.kv(line);
+        assert_eq!(ran.code, 0, "{ran:?}");
+        ran.err
+    };
+
+    assert_eq!(said("topic create t --queue --if-absent"), "");
+    let other = said("topic create t --if-absent --group audit --max-attempts 3");
+    assert!(other.contains("max-attempts 10, a queue, no group audit"), "{other}");
+    assert!(said("topic change t --max-age 1d").contains("only to new messages"));
+    assert!(said("consume t --group wrokers --wait 0").contains("is new; t had only workers"));
+    assert_eq!(said("consume t --group workers --wait 0"), "");
+    assert_eq!(
+        [cluster.ok("topic add-group t --group audit"), cluster.ok("topic add-group t --group audit")],
+        ["1\n", "0\n"]
+    );
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn jobs_run_side_by_side_and_a_failed_one_takes_only_its_own_processes_along() {
+    let cluster = with_topic("--queue --max-attempts 1");
+    let folder = tempfile::tempdir().unwrap();
+    cluster.run(&words("publish t"), b"good\nbad\n").ok();
+
+    // Each job leaves an orphan. The good one goes on until the orphan of the bad one has been ended.
+    let script = format!(
+        "cd {}; job=$(cat); (sleep 100 >/dev/null 2>&1 & echo $! >$job.new; mv $job.new $job)
+         until [ -e good ] && [ -e bad ]; do sleep 0.05; done
+         [ $job = good ] || exit 1
+         while kill -0 $(cat bad) 2>/dev/null; do sleep 0.05; done
+         kill $(cat good) && echo survived",
+        folder.path().display()
+    );
+    let consumer = cluster.spawn("consume t --group g --jobs 2 --limit 2 -- sh -c", Some(&script));
+    assert_eq!(consumer.line(), "survived");
+    assert_eq!(consumer.end().0, 1);
+    assert_eq!(progress(&cluster), [0, 0, 1]);
+}
+
+#[test]
+fn sigterm_lets_a_running_command_finish() {
+    let cluster = with_topic("--queue");
+    let folder = tempfile::tempdir().unwrap();
+    let go = folder.path().join("go");
+    cluster.run(&words("publish t"), b"a\nb\n").ok();
+
+    let script = format!("kill -TERM $PPID; cat; echo; until [ -e {} ]; do sleep 0.05; done", go.display());
+    let consumer = cluster.spawn("consume t --group g --drain 1h -- sh -c", Some(&script));
+    assert_eq!(consumer.line(), "a");
+    assert_eq!(progress(&cluster), [1, 1, 0]);
+    std::fs::write(go, "").unwrap();
+    assert_eq!(consumer.end(), (0, String::new()));
+    assert_eq!(progress(&cluster), [1, 0, 0]);
 }

@@ -2,6 +2,9 @@
 
 use std::{fs, io::Write};
 
+use kv_core::level::Level;
+use kv_server::testing::TestCluster;
+
 use super::{Cluster, files, flip_a_bit, until};
 use crate::cli_data::Ran;
 
@@ -170,7 +173,8 @@ fn keys_of_an_application_below_the_same_prefixes_are_ordinary() {
 
 #[test]
 fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
-    let (cluster, new) = (with_all_kinds(), Cluster::start());
+    let cluster = with_all_kinds();
+    let new = Cluster::start();
     let url = cluster.path("store");
     cluster.fill(100, 10);
     cluster.back_up(&url);
@@ -185,4 +189,58 @@ fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
     assert_eq!(new.ok("scan topics/ --keys-only"), "");
     assert_eq!(new.ok("scan blobs/ --keys-only"), "");
     assert!(!new.content().is_empty());
+}
+
+/// A cluster whose queue `jobs` has a delayed message, with an id that is no text.
+fn with_a_timer() -> Cluster {
+    let cluster = Cluster::start();
+    until(|| cluster.kv("topic create jobs --queue --group workers --dedup-window 1h").code == 0);
+    assert!(!cluster.publish_late());
+    cluster
+}
+
+impl Cluster {
+    /// Returns whether the publish was a duplicate.
+    fn publish_late(&self) -> bool {
+        let arguments: [&[u8]; 9] =
+            [b"publish", b"jobs", b"late", b"--delay", b"1h", b"--id", b"\xff/id", b"-o", b"json"];
+        self.run(&arguments, b"").ok().contains("duplicate")
+    }
+}
+
+#[test]
+fn delayed_messages_and_ids_come_back_by_a_restore_and_by_an_import() {
+    let cluster = with_a_timer();
+    let url = cluster.path("store");
+    cluster.back_up(&url);
+    let export = cluster.ok("export");
+
+    let restored = Cluster::start();
+    restored.ok(&format!("restore {url}"));
+    cluster.ok("topic delete jobs --yes");
+    cluster.import(export.lines().filter(|line| !line.contains("}t/"))).fails(4, "delayed messages");
+    assert_eq!(cluster.ok("scan topics/"), "");
+    cluster.import(export.lines().rev()).ok();
+
+    for cluster in [cluster, restored] {
+        assert!(cluster.publish_late());
+        assert!(cluster.ok("topic show jobs").starts_with("queue jobs  0 messages  1 delayed\n"));
+        assert_eq!(cluster.ok("topic purge jobs --yes"), "1\n");
+    }
+}
+
+#[test]
+fn a_cluster_below_level_4_refuses_the_timers_that_it_would_lose() {
+    let cluster = with_a_timer();
+    let url = cluster.path("store");
+    cluster.back_up(&url);
+
+    let older = Cluster::of(TestCluster::start_with(1, None, |config| config.settings.level = Level::TOPICS));
+    until(|| older.kv("upgrade hold").code == 0);
+    let imported = older.import(cluster.ok("export").lines());
+    assert!(imported.code != 0 && imported.err.contains("needs level 4"), "{imported:?}");
+    assert_eq!(older.ok("topic list"), "");
+
+    older.ok("del --prefix topics/ --yes");
+    older.kv(&format!("restore {url}")).fails(2, "needs level 4");
 }

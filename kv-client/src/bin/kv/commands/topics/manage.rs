@@ -2,19 +2,21 @@
 
 use std::io::{self, IsTerminal};
 
-use futures_util::TryStreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome,
     admin::format::count,
     console::{
         millis,
-        topics::{Create, Limits, status_lines, when_full_name},
+        topics::{Create, Limits, changeable_options, status_lines, when_full_name},
     },
-    topics::{GroupStatus, PartitionStatus, Topic, TopicStatus},
+    topics::{GroupStatus, PartitionStatus, Start, Topic, TopicOptions, TopicStatus},
 };
 use serde_json::{Value, json};
 
-use super::{add_message, time_ms};
+use super::{
+    dead::{self, Chosen, Fate, Groups},
+    time_ms,
+};
 use crate::{
     input,
     output::{Format, Output, exit::Exit, shown},
@@ -42,7 +44,7 @@ pub(crate) enum TopicCommand {
         /// The topic
         topic: String,
     },
-    /// Change limits; the others stay
+    /// Change limits, the backoff or the window of deduplication; the others stay
     Change {
         /// The topic
         topic: String,
@@ -57,19 +59,49 @@ pub(crate) enum TopicCommand {
         #[arg(short, long)]
         yes: bool,
     },
-    /// List the messages that have used up their attempts
-    Dead(Groups),
-    /// Give dead messages new attempts
-    Retry(Groups),
-    /// Settle dead messages unprocessed
-    Discard {
-        #[command(flatten)]
-        groups: Groups,
+    /// Delete all messages, also delayed, pending and dead ones; options and groups stay
+    Purge {
+        /// The topic
+        topic: String,
         /// Do not ask
         #[arg(short, long)]
         yes: bool,
     },
-    /// Remove a group, after its consumers have ended; a queue deletes the messages that only it has kept
+    /// List the messages that have used up their attempts, with the reasons
+    Dead(Groups),
+    /// Give dead messages new attempts
+    Retry(Chosen),
+    /// Settle dead messages unprocessed
+    Discard {
+        #[command(flatten)]
+        chosen: Chosen,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Add a group; from now on a queue keeps its messages for it
+    AddGroup {
+        /// The topic
+        topic: String,
+        /// The group
+        #[arg(long)]
+        group: String,
+    },
+    /// Let a group begin again at an earlier place
+    Rewind {
+        /// The topic
+        topic: String,
+        /// The group
+        #[arg(long)]
+        group: String,
+        /// start, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
+        #[arg(long, value_name = "POSITION")]
+        to: Start,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Remove a group, after its consumers have ended; a queue deletes the messages that only it has kept, and most of its waiting retries
     RemoveGroup {
         /// The topic
         topic: String,
@@ -80,24 +112,6 @@ pub(crate) enum TopicCommand {
         #[arg(short, long)]
         yes: bool,
     },
-}
-
-/// One group of a topic, or all.
-#[derive(Debug, clap::Args)]
-pub(crate) struct Groups {
-    /// The topic
-    topic: String,
-    /// Only this group
-    #[arg(long)]
-    group: Option<String>,
-}
-
-impl Groups {
-    async fn find(self, client: &Client) -> Result<(Topic, Vec<String>), Exit> {
-        let topic = client.topic(self.topic);
-        let all = topic.describe().await?.options.groups;
-        Ok((topic, self.group.map_or(all, |one| vec![one])))
-    }
 }
 
 /// Runs a subcommand.
@@ -114,11 +128,7 @@ pub(crate) async fn run(client: Client, command: TopicCommand, output: &Output) 
 
 async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Result<(), Exit> {
     match command {
-        TopicCommand::New { topic, if_absent } => match client.topic(&topic.topic).create(topic.options()).await {
-            Ok(()) => report(1, "topic", "created", output),
-            Err(error) if if_absent && error.kind() == ErrorKind::Conflict => report(0, "topic", "created", output),
-            Err(error) => Err(error.into()),
-        },
+        TopicCommand::New { topic, if_absent } => create(client, &topic, if_absent, output).await,
         TopicCommand::List { prefix } => match client.topics_with_prefix(&prefix.unwrap_or_default()).await? {
             names if output.format == Format::Json => output.line(json!({ "topics": names })),
             names => names.iter().try_for_each(|name| output.line(name)),
@@ -127,34 +137,29 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
             status if output.format == Format::Json => output.line(as_json(&status)),
             status => output.line(status_lines(&status).join("\n")),
         },
-        TopicCommand::Change { limits, .. } if limits == Limits::default() => {
-            Err(Exit::Usage("name a limit to change, as in --max-age 7d".to_owned()))
-        }
-        TopicCommand::Change { topic, limits } => {
-            let topic = client.topic(topic);
-            topic.configure(&limits.over(topic.describe().await?.options)).await?;
-            report(1, "topic", "changed", output)
-        }
+        TopicCommand::Change { topic, limits } => change(client.topic(topic), &limits, output).await,
         TopicCommand::Delete { topic, yes } => {
             confirm(yes, &format!("Delete the topic {topic} with all its messages?"))?;
             client.topic(topic).delete().await?;
             report(1, "topic", "deleted", output)
         }
-        TopicCommand::Dead(groups) => list_dead(client, groups, output).await,
-        TopicCommand::Retry(groups) => {
-            let ((topic, names), mut retried) = (groups.find(client).await?, 0);
-            for name in names {
-                retried += topic.group(name).retry_dead().await?;
-            }
-            report(retried, "message", "retried", output)
+        TopicCommand::Purge { topic, yes } => {
+            confirm(yes, &format!("Delete all messages of {topic}, also those that no group has had?"))?;
+            report(client.topic(topic).purge().await?, "message", "purged", output)
         }
-        TopicCommand::Discard { groups, yes } => {
-            let ((topic, names), mut discarded) = (groups.find(client).await?, 0);
-            confirm(yes || names.is_empty(), &format!("Discard the dead messages of {}?", names.join(", ")))?;
-            for name in names {
-                discarded += topic.group(name).discard_dead().await?;
-            }
-            report(discarded, "message", "discarded", output)
+
+        TopicCommand::Dead(groups) => dead::list(client, groups, output).await,
+        TopicCommand::Retry(chosen) => dead::change(client, chosen, Fate::Retry, output).await,
+        TopicCommand::Discard { chosen, yes } => {
+            dead::change(client, chosen, Fate::Discard { is_confirmed: yes }, output).await
+        }
+
+        TopicCommand::AddGroup { topic, group } => {
+            report(client.topic(topic).group(group).add().await?.into(), "group", "added", output)
+        }
+        TopicCommand::Rewind { topic, group, to, yes } => {
+            confirm(yes, &format!("Let the group {group} have messages again that it has had?"))?;
+            report(client.topic(topic).group(group).rewind(to).await?, "message", "rewound", output)
         }
         TopicCommand::RemoveGroup { topic, group, yes } => {
             confirm(yes, &format!("Remove the group {group} with its progress?"))?;
@@ -166,20 +171,65 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
     }
 }
 
-async fn list_dead(client: &Client, groups: Groups, output: &Output) -> Result<(), Exit> {
-    let (topic, names) = groups.find(client).await?;
-    for name in names {
-        let mut dead = topic.group(&name).dead().await?;
-        while let Some(message) = dead.try_next().await? {
-            let mut text = if output.format == Format::Table { format!("group {name}  ").into() } else { Vec::new() };
-            add_message(&mut text, &message, || json!({ "group": name }), output);
-            output.part(text).await?;
-        }
+async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Output) -> Result<(), Exit> {
+    let topic = client.topic(&wanted.topic);
+    match topic.create(wanted.options()).await {
+        Ok(()) => return report(1, "topic", "created", output),
+        Err(error) if if_absent && error.kind() == ErrorKind::Conflict => {}
+        Err(error) => return Err(error.into()),
     }
-    Ok(())
+
+    // The topic is there, which is all that was asked for. So a failure to read it is no failure of the command.
+    let differences = topic.describe().await.map(|status| differences(wanted, &status.options)).unwrap_or_default();
+    if !differences.is_empty() {
+        eprintln!(
+            "kv: the topic {} exists with other options, and keeps them: {}",
+            topic.name(),
+            differences.join(", ")
+        );
+        eprintln!("    `kv topic change` sets limits and times, and `kv topic add-group` adds a group.");
+    }
+    report(0, "topic", "created", output)
 }
 
-fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
+/// The options of a topic that are not as a command asks. Limits that the command does not name may be anything.
+fn differences(wanted: &Create, present: &TopicOptions) -> Vec<String> {
+    let asked = changeable_options(&wanted.limits.over(present.clone()));
+    let changeable = changeable_options(present).into_iter().zip(asked).filter(|(has, asked)| has != asked);
+    let mut differences: Vec<_> = changeable.map(|(has, _)| has).collect();
+
+    if wanted.partitions != present.partitions {
+        differences.push(count(present.partitions.into(), "partition"));
+    }
+    if wanted.queue != present.is_queue {
+        differences.push(if present.is_queue { "a queue" } else { "no queue" }.to_owned());
+    }
+    if wanted.ordered != present.is_ordered {
+        differences.push(if present.is_ordered { "ordered" } else { "not ordered" }.to_owned());
+    }
+    let missing = wanted.group.iter().filter(|group| !present.groups.contains(group));
+    differences.extend(missing.map(|group| format!("no group {group}")));
+    differences
+}
+
+async fn change(topic: Topic, limits: &Limits, output: &Output) -> Result<(), Exit> {
+    if *limits == Limits::default() {
+        return Err(Exit::Usage("name a limit to change, as in --max-age 7d".to_owned()));
+    }
+    let before = topic.describe().await?;
+    let options = limits.over(before.options.clone());
+    topic.configure(&options).await?;
+
+    if options.max_age != before.options.max_age && before.messages() > 0 {
+        let stored = count(before.messages(), "message");
+        eprintln!(
+            "kv: the new --max-age applies only to new messages. The limit stays as it was for the {stored} stored now."
+        );
+    }
+    report(1, "topic", "changed", output)
+}
+
+pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
     if !yes && !io::stdin().is_terminal() {
         return Err(Exit::Usage("nothing was changed: there is no terminal to ask on. Confirm with --yes".to_owned()));
     }
@@ -208,6 +258,8 @@ fn as_json(status: &TopicStatus) -> Value {
             "messages": partition.messages,
             "bytes": partition.bytes,
             "dropped": partition.dropped,
+            "delayed": partition.delayed,
+            "delayed_bytes": partition.delayed_bytes,
             "oldest_time_ms": time_ms(partition.oldest),
         })
     };
@@ -219,7 +271,12 @@ fn as_json(status: &TopicStatus) -> Value {
         "max_age_ms": status.options.max_age.map(millis),
         "max_attempts": status.options.max_attempts,
         "when_full": when_full_name(status.options.when_full),
+        "min_backoff_ms": millis(status.options.min_backoff),
+        "max_backoff_ms": millis(status.options.max_backoff),
+        "dedup_window_ms": millis(status.options.dedup_window),
+        "ordered": status.options.is_ordered,
         "messages": status.messages(),
+        "delayed": status.delayed(),
         "partitions": status.partitions.iter().map(partition).collect::<Value>(),
         "groups": status.groups().iter().map(group).collect::<Value>(),
     })

@@ -1,7 +1,7 @@
 //! Commands on topics.
 
 pub(crate) mod consume;
-mod handover;
+mod dead;
 pub(crate) mod manage;
 pub(crate) mod publish;
 pub(crate) mod subscribe;
@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt, stream::BoxStream};
 use kv_client::{
-    Error, ErrorKind,
+    Error,
     console::{millis, topics::message_line},
     topics::Message,
 };
@@ -32,8 +32,7 @@ fn signals() -> Result<Signals, Exit> {
 
 /// Reports an error that may pass, such as an outage, and returns any other.
 fn outlast(error: Error) -> Result<(), Error> {
-    use ErrorKind::{Corrupt, DiskFull, Overloaded, SessionExpired, Timeout, Unavailable};
-    if !matches!(error.kind(), Unavailable | Overloaded | DiskFull | Timeout | SessionExpired | Corrupt) {
+    if !error.may_pass() {
         return Err(error);
     }
     eprintln!("kv: {error}");

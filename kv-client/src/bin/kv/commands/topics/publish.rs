@@ -8,14 +8,16 @@ use std::{
     io::{IsTerminal, Read},
     path::{Path, PathBuf},
     thread,
+    time::Duration,
 };
 
 use bytes::Bytes;
 use futures_util::StreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome, VALUE_BYTES_MAX,
-    text::Decoder,
-    topics::{BATCH_MAX, Published, Topic},
+    console::topics::published_line,
+    text::{self, Decoder},
+    topics::{self, BATCH_MAX, Published, Topic},
 };
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -44,6 +46,12 @@ pub(crate) struct Publish {
     /// Messages with one key go to one partition, and so keep their order
     #[arg(long)]
     key: Option<OsString>,
+    /// Let nobody get the messages before this time has passed
+    #[arg(long, value_name = "DURATION", value_parser = text::duration)]
+    delay: Option<Duration>,
+    /// A deduplication id for a single message: a repetition within the topic's --dedup-window stores nothing
+    #[arg(long, conflicts_with = "from_line")]
+    id: Option<OsString>,
     /// Skip the lines before this one, to go on after a failure
     #[arg(long, value_name = "N", conflicts_with_all = ["value", "file"], value_parser = clap::value_parser!(u64).range(1..))]
     from_line: Option<u64>,
@@ -51,29 +59,56 @@ pub(crate) struct Publish {
 
 /// Publishes the message or the lines.
 pub(crate) async fn run(client: Client, wanted: Publish, output: &Output) -> Result<(), Exit> {
-    let (topic, key) = (client.topic(wanted.topic), wanted.key.unwrap_or_default().into_encoded_bytes());
+    let key = wanted.key.unwrap_or_default().into_encoded_bytes();
+    let target = Target { topic: client.topic(wanted.topic), key, delay: wanted.delay };
     if wanted.value.is_none() && wanted.file.is_none() {
-        let mut lines = Lines { topic, key, next: wanted.from_line.unwrap_or(1) };
+        if wanted.id.is_some() {
+            return Err(Exit::Usage("--id is for one message; give its value, - or --file".to_owned()));
+        }
+        let mut lines = Lines { target, next: wanted.from_line.unwrap_or(1) };
         return report(lines.publish_all().await?, "message", "published", output);
     }
+
     let value = input::value(wanted.value.as_deref(), wanted.file.as_deref())?;
-    let Published { partition, offset, .. } =
-        topic.publish(value).key(key).await.map_err(|error| match error.outcome() {
-            Outcome::Unknown => {
-                Exit::stopped(error, "The message is stored once or not at all; another run may add it again.")
-            }
-            Outcome::NotApplied => error.into(),
-        })?;
+    let mut publish = target.publish(vec![value.into()]);
+    let mut advice = "The message is stored once or not at all; another run may add it again.";
+    if let Some(id) = wanted.id {
+        publish = publish.id(id.as_encoded_bytes());
+        advice = "Run the command again soon: with its --id the message is stored once.";
+    }
+    let published = publish.await.map_err(|error| match error.outcome() {
+        Outcome::Unknown => Exit::stopped(error, advice),
+        Outcome::NotApplied => error.into(),
+    })?;
+
+    let Published { partition, offset, .. } = published;
     match output.format {
-        Format::Json => output.line(json!({ "partition": partition, "offset": offset })),
+        Format::Json => {
+            let mut object = json!({ "partition": partition, "offset": offset });
+            let flags = [("delayed", published.is_delayed), ("duplicate", published.is_duplicate)];
+            flags.into_iter().filter(|(_, is_so)| *is_so).for_each(|(name, _)| object[name] = json!(true));
+            output.line(object)
+        }
         Format::Raw => output.line(format!("{partition}\t{offset}")),
-        Format::Table => output.line(format!("OK  partition {partition}  offset {offset}")),
+        Format::Table => output.line(format!("OK  {}", published_line(&published))),
+    }
+}
+
+/// A topic, with the options that all messages share.
+struct Target {
+    topic: Topic,
+    key: Vec<u8>,
+    delay: Option<Duration>,
+}
+
+impl Target {
+    fn publish(&self, values: Vec<Bytes>) -> topics::Publish {
+        self.delay.into_iter().fold(self.topic.publish_batch(values).key(&self.key), topics::Publish::delay)
     }
 }
 
 struct Lines {
-    topic: Topic,
-    key: Vec<u8>,
+    target: Target,
     /// The number of the first line that is not stored.
     next: u64,
 }
@@ -82,7 +117,7 @@ impl Lines {
     /// Returns the number of messages.
     async fn publish_all(&mut self) -> Result<u64, Exit> {
         // A wrong name shows before any input is used up.
-        self.topic.describe().await?;
+        self.target.topic.describe().await?;
         let ((file, _), first, mut signals) = (input::open(Path::new("-"))?, self.next, signals()?);
         if file.is_terminal() {
             eprintln!("Each line is a message. Ctrl-D ends it.");
@@ -108,7 +143,7 @@ impl Lines {
         while !lines.is_empty() {
             let (batch, rest) = lines.split_at(at_once.min(lines.len()));
             let behind = self.next + batch.len() as u64;
-            match self.topic.publish_batch(batch.to_vec()).key(&self.key).await {
+            match self.target.publish(batch.to_vec()).await {
                 Ok(_) => (lines, self.next) = (rest, behind),
                 Err(error) if error.outcome() == Outcome::Unknown => {
                     let doubt = format!("That may store lines {} to {} twice.", self.next, behind - 1);

@@ -2,8 +2,15 @@
 //!
 //! On Linux `kv` adopts those whose parent ends, and /proc shows all. Elsewhere `ps` shows them, and a process is known only
 //! if its parent lived when `kv` last looked.
+//!
+//! Several commands may run at once. An adopted process then shows whose it is by a variable in its environment.
 
-use std::{collections::BTreeMap, fs, io, process::Command};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    process::Command,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+};
 
 use nix::{
     sys::signal::{Signal, kill},
@@ -11,15 +18,58 @@ use nix::{
 };
 use rustix::process::{WaitOptions, wait};
 
+/// The variable that tells the processes of one command from those of another.
+const MARK_VARIABLE: &str = "KV_COMMAND_ID";
+
+/// `wait` gives the end of any child, so all families share what it tells.
+static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(), started: 0, families: 0 });
+
+struct Commands {
+    /// The place for the fate of each command that runs, by its id.
+    running: BTreeMap<u32, Arc<OnceLock<Fate>>>,
+    /// The number of all commands so far, and of the families that are not dropped yet.
+    started: u64,
+    families: usize,
+}
+
+impl Commands {
+    fn lock() -> MutexGuard<'static, Self> {
+        COMMANDS.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes the fates of the commands that have ended, and clears adopted processes away. Returns whether a child is left.
+    fn reap(&mut self) -> bool {
+        loop {
+            let (id, status) = match wait(WaitOptions::NOHANG) {
+                Ok(Some(ended)) => ended,
+                Ok(None) => return true,
+                Err(_) => {
+                    std::mem::take(&mut self.running).into_values().for_each(|fate| _ = fate.set(Fate::Exited(1)));
+                    return false;
+                }
+            };
+            let ended = status.exit_status().map(Fate::Exited).or(status.terminating_signal().map(Fate::Killed));
+            if let Some(ended) = ended
+                && let Some(fate) = self.running.remove(&id.as_raw_nonzero().get().cast_unsigned())
+            {
+                fate.get_or_init(|| ended);
+            }
+        }
+    }
+}
+
 /// A command with all its descendants.
 #[derive(Debug)]
 pub(crate) struct Family {
     /// Its id is not given to another process while it has no fate.
     command: u32,
-    fate: Option<Fate>,
+    /// Its place among all commands, from 1.
+    number: u64,
+    fate: Arc<OnceLock<Fate>>,
     /// Ids with the start time of their process, which tells it from a later one with the same id.
     members: BTreeMap<u32, String>,
-    /// The children that `kv` had before, as after `exec` in a shell. `None` if it adopts no processes.
+    /// The children that `kv` had before, as after `exec` in a shell. `None` if it adopts no processes, or if another
+    /// command ran then.
     strangers: Option<BTreeMap<u32, Process>>,
 }
 
@@ -54,33 +104,29 @@ struct Process {
 
 impl Family {
     pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
-        let strangers = adopt_orphans().then(|| {
-            let has_none = wait(WaitOptions::NOHANG).is_err();
-            if has_none { BTreeMap::new() } else { all() }
-        });
-        Ok(Self { command: command.spawn()?.id(), fate: None, members: BTreeMap::new(), strangers })
+        let mut commands = Commands::lock();
+        let is_alone = adopt_orphans() && commands.families == 0;
+        let strangers = is_alone.then(|| if commands.reap() { all() } else { BTreeMap::new() });
+
+        let number = commands.started + 1;
+        let id = command.env(MARK_VARIABLE, mark(number)).spawn()?.id();
+        let fate = Arc::default();
+        commands.running.insert(id, Arc::clone(&fate));
+        commands.started = number;
+        commands.families += 1;
+        Ok(Self { command: id, number, fate, members: BTreeMap::new(), strangers })
     }
 
     /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
     pub(crate) fn fate(&mut self) -> Option<Fate> {
-        loop {
-            match wait(WaitOptions::NOHANG) {
-                Ok(Some((id, status))) if id.as_raw_nonzero().get().cast_unsigned() == self.command => {
-                    let fate = status.exit_status().map(Fate::Exited).or(status.terminating_signal().map(Fate::Killed));
-                    self.fate = self.fate.or(fate);
-                }
-                Ok(Some(_)) => {}
-                Ok(None) => return self.fate,
-                // No child is left.
-                Err(_) => return Some(*self.fate.get_or_insert(Fate::Exited(1))),
-            }
-        }
+        Commands::lock().reap();
+        self.fate.get().copied()
     }
 
     /// Sends a signal to the command. Its descendants are noted first, because the signal may make them orphans.
     pub(super) fn send_to_command(&mut self, signal: Signal) {
         self.look();
-        if self.fate.is_none() {
+        if self.fate.get().is_none() {
             send(self.command, signal);
         }
     }
@@ -99,17 +145,16 @@ impl Family {
     fn look(&mut self) -> bool {
         let all = all();
         self.members.retain(|id, started| all.get(id).is_some_and(|process| process.started == *started));
+
+        let adopted =
+            all.iter().filter(|(id, process)| process.parent == std::process::id() && self.is_own(**id, process));
+        let adopted: Vec<_> = adopted.map(|(id, process)| (*id, process.started.clone())).collect();
+        self.members.extend(adopted);
+
         loop {
             let known = self.members.len();
             for (id, process) in &all {
-                let is_new = |strangers: &BTreeMap<u32, Process>| {
-                    strangers.get(id).is_none_or(|old| old.started != process.started)
-                };
-                let is_child = process.parent == std::process::id() && self.strangers.as_ref().is_some_and(is_new);
-                if is_child
-                    || (*id == self.command && self.fate.is_none())
-                    || self.members.contains_key(&process.parent)
-                {
+                if (*id == self.command && self.fate.get().is_none()) || self.members.contains_key(&process.parent) {
                     self.members.insert(*id, process.started.clone());
                 }
             }
@@ -118,6 +163,31 @@ impl Family {
             }
         }
     }
+
+    /// Whether a child of `kv` comes from this command. If no other command has run beside it, every new child does, even
+    /// one that has cleared its environment.
+    fn is_own(&self, id: u32, process: &Process) -> bool {
+        match &self.strangers {
+            Some(strangers) if Commands::lock().started == self.number => {
+                strangers.get(&id).is_none_or(|old| old.started != process.started)
+            }
+            _ => {
+                let own = format!("{MARK_VARIABLE}={}", mark(self.number));
+                let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+                environment.split(|byte| *byte == 0).any(|variable| variable == own.as_bytes())
+            }
+        }
+    }
+}
+
+impl Drop for Family {
+    fn drop(&mut self) {
+        Commands::lock().families -= 1;
+    }
+}
+
+fn mark(number: u64) -> String {
+    format!("{}-{number}", std::process::id())
 }
 
 /// Returns whether this process is from now on the parent of descendants whose own parent ends.

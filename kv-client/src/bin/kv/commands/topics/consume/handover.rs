@@ -23,7 +23,9 @@ const KEY_BYTES_MAX: usize = 4 * 1024;
 const LOOK_MAX: Duration = Duration::from_millis(50);
 
 /// Starts a command with a message on its standard input.
-pub(super) fn start(program: &OsStr, arguments: &[OsString], delivery: &Delivery) -> Result<Family, Exit> {
+pub(super) fn start(command: &[OsString], delivery: &Delivery) -> Result<Family, Exit> {
+    let (program, arguments) = command.split_first().ok_or_else(|| Exit::Usage("the command is missing".to_owned()))?;
+
     // A file without a name. If `kv` were killed, a pipe would end early, and the command would take a part for the whole.
     let input = tempfile::tempfile()
         .and_then(|mut file| file.write_all(&delivery.value).and_then(|()| file.rewind()).map(|()| file))

@@ -1,0 +1,148 @@
+//! Runs a command for each message, by the client's worker.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::StreamExt;
+use kv_client::topics::{Job, JobError, Nack, Topic};
+use nix::sys::signal::Signal;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    time::{sleep, timeout},
+};
+
+use super::{
+    Consume,
+    handover::{self, Pipe},
+};
+use crate::{
+    commands::{data::lock, topics::signals},
+    output::exit::Exit,
+};
+
+/// The worker waits so long for a job that it has cancelled. That is longer than [`lock::end`] takes.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// All that the jobs share.
+struct Runner {
+    wanted: Consume,
+    pipe: Pipe,
+    /// The first reason to end for which no message is at fault.
+    exit: Mutex<Option<Exit>>,
+    has_exit: watch::Sender<bool>,
+}
+
+/// Returns the number of attempts that have failed. That is 0 after a signal.
+pub(super) async fn run(topic: &Topic, wanted: Consume) -> Result<u64, Exit> {
+    let consume = topic.consume(&wanted.group).visibility(wanted.visibility);
+    let runner = Arc::new(Runner {
+        wanted,
+        pipe: Pipe::of_output(),
+        exit: Mutex::default(),
+        has_exit: watch::Sender::new(false),
+    });
+    let wanted = &runner.wanted;
+
+    // The worker looks at these futures when a command has failed. Ctrl-C reaches the commands too, and `kv` must hear of
+    // its own signal before it blames a message.
+    let mut stops = signals()?;
+    let mut cancels = signals()?;
+    let mut heard = signals()?;
+    let stop = async move { stops.next().await };
+    let shared = Arc::clone(&runner);
+    let cancel = async move {
+        let is_impatient = async {
+            if cancels.next().await == Some(Signal::SIGTERM) {
+                cancels.next().await;
+            }
+        };
+        let mut has_exit = shared.has_exit.subscribe();
+        tokio::select! {
+            () = is_impatient => {}
+            _ = has_exit.wait_for(|has_exit| *has_exit) => {}
+            () = shared.pipe.closed() => shared.end_with(Exit::OutputClosed),
+        }
+    };
+
+    let shared = Arc::clone(&runner);
+    let mut work = consume
+        .work(move |job| Arc::clone(&shared).work(job))
+        .concurrency(wanted.jobs as usize)
+        .limit(wanted.limit.unwrap_or(u64::MAX))
+        .hold(Duration::MAX)
+        .stop(stop)
+        .drain(wanted.drain)
+        .cancel(cancel)
+        .grace(GRACE)
+        .on_trouble(|trouble| eprintln!("kv: {trouble}"));
+    if let Some(wait) = wanted.wait {
+        work = work.until_idle(wait);
+    }
+
+    let worked = work.await?;
+    let exit = runner.exit.lock().ok().and_then(|mut exit| exit.take());
+    let has_signal = timeout(Duration::ZERO, heard.next()).await.is_ok();
+    exit.map_or(Ok(if has_signal { 0 } else { worked.failed + worked.lost }), Err)
+}
+
+impl Runner {
+    async fn work(self: Arc<Self>, job: Job) -> Result<(), JobError> {
+        let reason = match self.supervise(&job).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(reason)) => reason,
+            Err(exit) => {
+                // The worker gives the message back once it has been cancelled.
+                self.end_with(exit);
+                job.cancelled().await;
+                "kv has ended".to_owned()
+            }
+        };
+        let nack = Nack::new(reason);
+        Err(self.wanted.retry_after.into_iter().fold(nack, Nack::retry_after).into())
+    }
+
+    /// Runs the command, and returns the reason if it has not succeeded.
+    async fn supervise(&self, job: &Job) -> Result<Option<String>, Exit> {
+        let failure = |error| Exit::Failure(format!("the command can't be watched: {error}"));
+        let mut children = signal(SignalKind::child()).map_err(failure)?;
+        let mut signals = signals()?;
+        let mut family = handover::start(&self.wanted.command, job)?;
+        let status = async {
+            loop {
+                // Waiting first lets `kv` hear of its own signal before the end of the command.
+                children.recv().await;
+                if let Some(fate) = family.fate() {
+                    return fate.code();
+                }
+            }
+        };
+
+        // Ctrl-C reaches the command too, which may end half done and still with 0. Only SIGTERM allows a drain.
+        let interrupted = async { while signals.next().await == Some(Signal::SIGTERM) {} };
+        let ended = tokio::select! {
+            biased;
+            () = interrupted => Ok("the command was interrupted".to_owned()),
+            status = status => match status {
+                0 => return Ok(None),
+                _ if timeout(Duration::ZERO, self.pipe.closed()).await.is_ok() => Err(Exit::OutputClosed),
+                _ => Ok(format!("the command ended with status {status}")),
+            },
+            () = job.cancelled() => Ok("the command was cancelled".to_owned()),
+            () = sleep(self.wanted.command_timeout) => Ok("the command was ended at its --command-timeout".to_owned()),
+        };
+
+        // No process of this attempt may work beside the next one.
+        lock::end(&mut family).await;
+        ended.map(Some)
+    }
+
+    fn end_with(&self, exit: Exit) {
+        if let Ok(mut first) = self.exit.lock() {
+            first.get_or_insert(exit);
+        }
+        self.has_exit.send_replace(true);
+    }
+}

@@ -1,0 +1,109 @@
+//! `consume`: takes messages for a group, and runs a [command](commands) for each, or [writes them out](printing).
+//!
+//! Invariant: a message is acknowledged only after its command has succeeded, or its reader has taken it. On every other
+//! way it is given back, or comes again after its visibility time.
+
+mod commands;
+mod handover;
+mod printing;
+
+use std::{ffi::OsString, time::Duration};
+
+use kv_client::{Client, admin::format::count, console, text, topics::Topic};
+
+use crate::output::{Output, exit::Exit, shown};
+
+/// Takes messages for a group.
+#[derive(Debug, clap::Args)]
+#[command(after_help = ENDS)]
+pub(crate) struct Consume {
+    /// The topic
+    topic: String,
+    /// The consumers of a group share the messages; a new group begins at the oldest
+    #[arg(long)]
+    group: String,
+    /// Run up to so many commands at once, 1 to 1024
+    #[arg(long, value_name = "N", default_value = "1", requires = "command", value_parser = clap::value_parser!(u64).range(1..=1024))]
+    jobs: u64,
+    /// A message goes to another consumer this long after this one has died; a living one extends the time
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = console::ttl)]
+    visibility: Duration,
+    /// The pause before the next attempt at a message whose command has failed; without it, the topic's backoff
+    #[arg(long, value_name = "DURATION", value_parser = pause)]
+    retry_after: Option<Duration>,
+    /// End a command that runs for longer, with its processes; the attempt has failed then
+    #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = console::ttl)]
+    command_timeout: Duration,
+    /// After SIGTERM, let running commands go on for this time
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = text::duration)]
+    drain: Duration,
+    /// Without a command: write up to so many messages at once, 1 to 128
+    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "command", value_parser = clap::value_parser!(u64).range(1..=128))]
+    batch: u64,
+    /// End after this many deliveries
+    #[arg(long, value_name = "N")]
+    limit: Option<u64>,
+    /// End once no message has come for this long; 0 takes those that are there
+    #[arg(long, value_name = "DURATION", value_parser = text::duration)]
+    wait: Option<Duration>,
+    /// The command and its arguments, behind --
+    #[arg(last = true)]
+    command: Vec<OsString>,
+}
+
+const ENDS: &str = "\
+The command gets the message on standard input, and KV_MESSAGE_KEY, KV_MESSAGE_PARTITION, KV_MESSAGE_OFFSET and
+KV_MESSAGE_ATTEMPTS. Its success acknowledges the message. Without a command, kv writes each message and acknowledges it.
+On Ctrl-C, or after SIGTERM and --drain, the commands get SIGTERM, and SIGKILL 2 s later. kv gives their messages back,
+and exits with 0. With --limit or --wait, kv exits with 1 if an attempt has failed.";
+
+/// Reads a pause, so that one out of bounds is refused before any command runs.
+fn pause(typed: &str) -> Result<Duration, String> {
+    let pause = text::duration(typed)?;
+    if pause < Duration::from_millis(1) {
+        Ok(pause)
+    } else {
+        console::ttl(typed).map_err(|_| "a pause is at most 100 years".to_owned())
+    }
+}
+
+/// Consumes until a signal, a refusal, a limit or the end of the reader. Without `--wait` it outlasts any outage.
+pub(crate) async fn run(client: Client, wanted: Consume, output: &Output) -> Result<(), Exit> {
+    let topic = client.topic(&wanted.topic);
+    add_group(&topic, &wanted).await?;
+
+    let failed = if wanted.command.is_empty() {
+        printing::run(&topic, &wanted, output).await?
+    } else {
+        commands::run(&topic, wanted).await?
+    };
+    match failed {
+        0 => Ok(()),
+        _ => Err(Exit::Failure(format!(
+            "{} failed; `kv topic show` counts pending and dead messages",
+            count(failed, "attempt")
+        ))),
+    }
+}
+
+/// Says so if the group is new. After a typing error it would otherwise take all messages a second time, and a queue
+/// would keep each later message for it.
+async fn add_group(topic: &Topic, wanted: &Consume) -> Result<(), Exit> {
+    let adding = async {
+        let is_new = topic.group(&wanted.group).add().await?;
+        if is_new { Ok(topic.describe().await?.options.groups) } else { Ok::<_, kv_client::Error>(Vec::new()) }
+    };
+    let mut others = match adding.await {
+        Err(error) if error.may_pass() && wanted.wait.is_none() => return Ok(()),
+        groups => groups?,
+    };
+
+    others.retain(|other| *other != wanted.group);
+    if !others.is_empty() {
+        let name = topic.name();
+        let group = shown(wanted.group.as_bytes());
+        eprintln!("kv: the group {group} is new; {name} had only {}", others.join(", "));
+        eprintln!("    If that is a mistake, run `kv topic remove-group {name} --group {group}`.");
+    }
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! Writes messages to standard output. They go batch by batch and not as the jobs of a worker, so that they keep their
+//! order and one command acknowledges many.
+
+use std::{pin::pin, time::Duration};
+
+use futures_util::StreamExt;
+use kv_client::{
+    Outcome,
+    topics::{self, Consumer, Delivery, Group, Topic, Trouble, Verdict},
+};
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::{Consume, handover::Pipe};
+use crate::{
+    commands::topics::{LAST_WRITE_MAX, Signals, add_message, outlast, signals},
+    output::{Output, exit::Exit},
+};
+
+/// At the end a claim that is under way may take so long, so that its messages can be given back.
+const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
+/// The pause after a failed call.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the number of batches that were written and may come again.
+pub(super) async fn run(topic: &Topic, wanted: &Consume, output: &Output) -> Result<u64, Exit> {
+    let consume = topic.consume(&wanted.group).visibility(wanted.visibility).batch(wanted.batch as usize);
+    let is_endless = wanted.limit.is_none() && wanted.wait.is_none();
+    let mut claims = Claims { consume, is_endless, stream: None, wait: wanted.wait };
+    let mut signals = signals()?;
+    let printer = Printer { group: topic.group(&wanted.group), wanted, pipe: Pipe::of_output(), output };
+
+    let mut left = wanted.limit.unwrap_or(u64::MAX);
+    let mut failed = 0;
+    while left > 0 {
+        let mut claiming = pin!(claims.next(left.min(wanted.batch) as usize));
+        let claimed = tokio::select! {
+            biased;
+            _ = signals.next() => Err(Ok(0)),
+            () = printer.pipe.closed() => Err(Err(Exit::OutputClosed)),
+            claimed = &mut claiming => Ok(claimed?),
+        };
+        let deliveries = match claimed {
+            Ok(deliveries) if deliveries.is_empty() => break,
+            Ok(deliveries) => deliveries,
+            Err(end) => {
+                let last = timeout(LAST_CLAIM_MAX, claiming).await.ok().and_then(Result::ok).unwrap_or_default();
+                printer.settle_once(&last, Verdict::Release).await?;
+                return end;
+            }
+        };
+
+        let Some(is_done) = printer.print(&deliveries, &mut signals).await? else { return Ok(0) };
+        left -= deliveries.len() as u64;
+        failed += u64::from(!is_done);
+    }
+    Ok(failed)
+}
+
+/// A consumer that ends by itself makes single claims. Each costs some reads, but none takes a message too many.
+struct Claims {
+    consume: topics::Consume,
+    is_endless: bool,
+    stream: Option<Consumer>,
+    wait: Option<Duration>,
+}
+
+impl Claims {
+    /// The next deliveries; none once the wait is over.
+    async fn next(&mut self, most: usize) -> kv_client::Result<Vec<Delivery>> {
+        loop {
+            let claimed = match &mut self.stream {
+                Some(stream) => stream.next_batch().await.unwrap_or(Ok(Vec::new())),
+                None if self.is_endless => match self.consume.clone().await {
+                    Ok(stream) => self.stream.insert(stream).next_batch().await.unwrap_or(Ok(Vec::new())),
+                    Err(error) => Err(error),
+                },
+                None => self.consume.clone().batch(most).claim(self.wait.unwrap_or(Duration::MAX)).await,
+            };
+            match claimed {
+                Err(error) if self.wait.is_none() => outlast(error)?,
+                Ok(none) if none.is_empty() && self.wait.is_none() && self.stream.is_none() => {}
+                claimed => return claimed,
+            }
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+struct Printer<'a> {
+    wanted: &'a Consume,
+    group: Group,
+    pipe: Pipe,
+    output: &'a Output,
+}
+
+impl Printer<'_> {
+    /// Writes and acknowledges a batch. Returns whether all of it is acknowledged; `None` after a signal.
+    async fn print(&self, deliveries: &[Delivery], signals: &mut Signals) -> Result<Option<bool>, Exit> {
+        let mut text = Vec::new();
+        for delivery in deliveries {
+            add_message(&mut text, delivery, || json!({ "attempts": delivery.attempts }), self.output);
+        }
+        let mut writing = pin!(async {
+            self.output.part(text).await?;
+            self.pipe.drained().await
+        });
+
+        // A write can't be called back, so it goes on if a delivery is lost.
+        let written = tokio::select! {
+            written = &mut writing => written,
+            Err(exit) = self.keep(deliveries) => Err(exit),
+            _ = signals.next() => {
+                let is_written = matches!(timeout(LAST_WRITE_MAX, writing).await, Ok(Ok(())));
+                self.settle_once(deliveries, if is_written { Verdict::Done } else { Verdict::Release }).await?;
+                return Ok(None);
+            }
+        };
+        if let Err(exit) = written {
+            self.settle_once(deliveries, Verdict::Release).await?;
+            return Err(exit);
+        }
+
+        let mut acknowledging = pin!(self.acknowledge(deliveries));
+        tokio::select! {
+            biased;
+            is_done = &mut acknowledging => is_done.map(Some),
+            _ = signals.next() => {
+                if timeout(LAST_WRITE_MAX, acknowledging).await.is_err() {
+                    report(deliveries, Trouble::Unsettled);
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    /// Extends the visibility time until a delivery is lost.
+    async fn keep(&self, deliveries: &[Delivery]) -> Result<(), Exit> {
+        loop {
+            sleep(self.wanted.visibility / 3).await;
+            match self.group.settle(deliveries.iter().map(Delivery::id), Verdict::Extend(self.wanted.visibility)).await
+            {
+                Ok(late) if late.is_empty() => {}
+                Ok(_) => return Ok(()),
+                Err(error) => outlast(error)?,
+            }
+        }
+    }
+
+    /// Returns whether all deliveries are acknowledged. Without `--wait` it tries until an outage is over, so that the
+    /// messages are not written again.
+    async fn acknowledge(&self, deliveries: &[Delivery]) -> Result<bool, Exit> {
+        let mut may_be_done = false;
+        loop {
+            match self.group.settle(deliveries.iter().map(Delivery::id), Verdict::Done).await {
+                Ok(late) if late.is_empty() || may_be_done => return Ok(true),
+                Ok(late) => {
+                    report(deliveries.iter().filter(|delivery| late.contains(&delivery.id())), Trouble::Lost);
+                    return Ok(false);
+                }
+                Err(error) => {
+                    may_be_done |= error.outcome() == Outcome::Unknown;
+                    outlast(error)?;
+                }
+            }
+
+            if self.wanted.wait.is_some() {
+                report(deliveries, Trouble::Unsettled);
+                return Ok(false);
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Gives a verdict before `kv` ends.
+    async fn settle_once(&self, deliveries: &[Delivery], verdict: Verdict) -> Result<(), Exit> {
+        if let Err(error) = self.group.settle(deliveries.iter().map(Delivery::id), verdict).await {
+            outlast(error)?;
+            report(deliveries, Trouble::Unsettled);
+        }
+        Ok(())
+    }
+}
+
+fn report<'a>(deliveries: impl IntoIterator<Item = &'a Delivery>, trouble: fn(&'a Delivery) -> Trouble<'a>) {
+    deliveries.into_iter().for_each(|delivery| eprintln!("kv: {}", trouble(delivery)));
+}

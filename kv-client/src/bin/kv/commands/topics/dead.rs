@@ -1,0 +1,121 @@
+//! `topic dead`, `retry` and `discard`: the messages that have used up their attempts.
+
+use kv_client::{
+    Client,
+    topics::{Group, Topic},
+};
+use serde_json::json;
+
+use super::{
+    add_message,
+    manage::{confirm, report},
+};
+use crate::output::{Format, Output, exit::Exit};
+
+/// One group of a topic, or all.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Groups {
+    /// The topic
+    topic: String,
+    /// Only this group
+    #[arg(long)]
+    group: Option<String>,
+}
+
+/// Dead messages of these groups.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Chosen {
+    #[command(flatten)]
+    groups: Groups,
+    /// Only these messages, as in 0-17,0-23
+    #[arg(long, value_name = "PARTITION-OFFSET", value_delimiter = ',', value_parser = place)]
+    message: Vec<(u32, u64)>,
+}
+
+/// The fate of dead messages.
+#[derive(Clone, Copy)]
+pub(super) enum Fate {
+    Retry,
+    Discard { is_confirmed: bool },
+}
+
+fn place(typed: &str) -> Result<(u32, u64), String> {
+    let parse = |(partition, offset): (&str, &str)| partition.parse().ok().zip(offset.parse().ok());
+    typed
+        .trim()
+        .split_once('-')
+        .and_then(parse)
+        .ok_or_else(|| "write the partition and the offset, as in 0-17".to_owned())
+}
+
+impl Groups {
+    async fn find(self, client: &Client) -> Result<(Topic, Vec<String>), Exit> {
+        let topic = client.topic(self.topic);
+        let all = topic.describe().await?.options.groups;
+        Ok((topic, self.group.map_or(all, |one| vec![one])))
+    }
+}
+
+pub(super) async fn list(client: &Client, groups: Groups, output: &Output) -> Result<(), Exit> {
+    let (topic, names) = groups.find(client).await?;
+    for name in names {
+        let mut dead = topic.group(&name).dead().await?;
+        while let Some(message) = dead.next().await.transpose()? {
+            let mut text = if output.format == Format::Table { format!("group {name}  ").into() } else { Vec::new() };
+            add_message(&mut text, &message, || json!({ "group": name, "reason": message.reason }), output);
+            output.part(text).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) async fn change(client: &Client, chosen: Chosen, fate: Fate, output: &Output) -> Result<(), Exit> {
+    let (topic, names) = chosen.groups.find(client).await?;
+    let groups: Vec<_> = names.iter().map(|name| topic.group(name)).collect();
+    if let Fate::Discard { is_confirmed } = fate {
+        let which = if chosen.message.is_empty() { "the" } else { "these" };
+        confirm(is_confirmed || names.is_empty(), &format!("Discard {which} dead messages of {}?", names.join(", ")))?;
+    }
+
+    let mut changed = 0;
+    if chosen.message.is_empty() {
+        for group in &groups {
+            changed += fate.of_all(group).await?;
+        }
+    }
+    let mut missed = Vec::new();
+    for &(partition, offset) in &chosen.message {
+        let before = changed;
+        for group in &groups {
+            changed += u64::from(fate.of_one(group, partition, offset).await?);
+        }
+        missed.extend((changed == before).then(|| format!("{partition}-{offset}")));
+    }
+
+    let (done, or_else) = match fate {
+        Fate::Retry => ("retried", " A retry also fails while the group has 1,024 pending messages in that partition."),
+        Fate::Discard { .. } => ("discarded", ""),
+    };
+    report(changed, "message", done, output)?;
+    if missed.is_empty() {
+        return Ok(());
+    }
+    let advice = format!("`kv topic dead {}` lists the dead messages.{or_else}", topic.name());
+    Err(Exit::Status(3, Some(format!("no message {} is dead\n    {advice}", missed.join(" or ")))))
+}
+
+impl Fate {
+    async fn of_all(self, group: &Group) -> kv_client::Result<u64> {
+        match self {
+            Self::Retry => group.retry_dead().await,
+            Self::Discard { .. } => group.discard_dead().await,
+        }
+    }
+
+    async fn of_one(self, group: &Group, partition: u32, offset: u64) -> kv_client::Result<bool> {
+        match self {
+            Self::Retry => group.retry_message(partition, offset).await,
+            Self::Discard { .. } => group.discard_message(partition, offset).await,
+        }
+    }
+}
