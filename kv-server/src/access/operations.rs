@@ -185,13 +185,15 @@ impl<'a> Admission<'a> {
 
 fn topic_label(action: &TopicAction) -> &'static str {
     match action {
-        TopicAction::Append(_) => "topic_append",
+        TopicAction::Append(_) | TopicAction::Publish(_) => "topic_append",
         TopicAction::Claim { .. } => "topic_claim",
-        TopicAction::Ack(..) => "topic_ack",
+        TopicAction::Ack(..) | TopicAction::Fail(..) => "topic_ack",
         TopicAction::RetryDead(..) => "topic_retry_dead",
         TopicAction::DiscardDead(..) => "topic_discard_dead",
         TopicAction::RemoveGroup(_) => "topic_remove_group",
-        TopicAction::Configure(_) => "topic_configure",
+        TopicAction::Configure(_) | TopicAction::Tune(_) => "topic_configure",
+        TopicAction::Rewind(..) => "topic_rewind",
+        TopicAction::Purge(_) | TopicAction::Cancel { .. } => "topic_purge",
         TopicAction::Sweep => "topic_sweep",
         TopicAction::Close => "topic_close",
     }

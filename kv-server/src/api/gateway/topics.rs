@@ -2,7 +2,8 @@
 //! of the caller. So rights, limits, metrics and the audit log apply as for a client.
 //!
 //! A subscription or a claim is a *reader*. It has one of the node's permits, and its messages count as unread responses
-//! of its connection.
+//! of its connection. A claim takes no long message while that memory is tight: if the node closed the connection for it,
+//! the message would lose an attempt unseen.
 
 use std::{
     fmt,
@@ -20,10 +21,11 @@ use futures_util::{
 };
 use kv_client::{
     Client, Relay,
-    topics::{BATCH_MAX, Delivery, DeliveryId, Group, Received, Start, Subscriber, VISIBILITY_DEFAULT, Verdict},
+    topics::{BATCH_MAX, Delivery, DeliveryId, Nack, Received, Start, Subscriber, VISIBILITY_DEFAULT},
 };
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
+    level::Level,
     topic::{Name, TOPICS},
 };
 use kv_proto::{
@@ -60,13 +62,19 @@ impl Gateway {
         Client::relayed(Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
     }
 
-    fn reading_client(&self, caller: Caller, time: Duration) -> Result<(Client, Arc<Reader>), Error> {
+    /// The level of the cluster, as far as this node knows.
+    pub(crate) fn level(&self) -> Level {
+        self.shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
+    }
+
+    fn reading_client(&self, caller: Caller, time: Duration, is_claim: bool) -> Result<(Client, Arc<Reader>), Error> {
         let permit = Arc::clone(&self.shared.clients.topic_readers).try_acquire_owned().map_err(|_| {
             let message =
                 format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; ask another");
             Error::overloaded(message, RETRY_MILLIS)
         })?;
-        let reader = Arc::new(Reader { unread: Mutex::new(Unread::new(caller.connection(), 0)), _permit: permit });
+        let unread = Mutex::new(Unread::new(caller.connection(), 0));
+        let reader = Arc::new(Reader { unread, is_claim, _permit: permit });
         let agent = Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
         Ok((Client::relayed(agent, time), reader))
     }
@@ -81,7 +89,7 @@ impl Gateway {
     ) -> kv_client::Result<BoxStream<'static, kv_client::Result<News>>> {
         let (revoked, closing) = (revoked(&self.shared, &caller), self.shared.lifecycle.closing.clone());
         let ended = async move { closing.run_until_cancelled(revoked).await.unwrap_or_else(stopping) }.boxed();
-        let (client, reader) = self.reading_client(caller, time)?;
+        let (client, reader) = self.reading_client(caller, time, false)?;
         let subscriber = client.topic(topic).subscribe().from(start).await?;
         let first = Ok((None, subscriber.position().to_string()));
         let rest = stream::try_unfold(Subscription { subscriber, reader, ended }, |mut open| async move {
@@ -91,31 +99,44 @@ impl Gateway {
         Ok(stream::iter([first]).chain(rest).boxed())
     }
 
-    /// Claims messages, and waits if there are none.
-    pub(crate) async fn claim(
+    /// Claims messages, and waits if there are none. They count as unread until `answer` has made the response.
+    pub(crate) async fn claim<T>(
         &self,
         caller: Caller,
         time: Duration,
         request: v1::ClaimRequest,
-    ) -> kv_client::Result<Vec<Delivery>> {
+        answer: impl FnOnce(&[Delivery]) -> T,
+    ) -> kv_client::Result<T> {
         // A claim that finds nothing only reads, and would hide from its caller that it lacks the right.
         let prefix = format!("{TOPICS}{}/", Name::new(request.topic.clone())?);
         Admission::new(&self.shared.security, &caller).check_write("topic_claim", prefix.as_bytes())?;
-        let (client, _) = self.reading_client(caller, time)?;
+
+        let (client, _reader) = self.reading_client(caller, time, true)?;
         let visibility = Some(request.visibility_ms).filter(|millis| *millis > 0).map(Duration::from_millis);
         let consume = client.topic(request.topic).consume(request.group).max_bytes(CLAIM_BYTES_MAX);
         let consume = consume.batch(request.count.max(1) as usize).visibility(visibility.unwrap_or(VISIBILITY_DEFAULT));
-        consume.claim(Duration::from_millis(request.wait_ms).min(DEADLINE_MAX)).await
+        let deliveries = consume.claim(Duration::from_millis(request.wait_ms).min(DEADLINE_MAX)).await?;
+        Ok(answer(&deliveries))
     }
 }
 
-/// Gives deliveries a verdict, and returns those for which it is too late.
-pub(crate) async fn settle(group: Group, ids: &[impl AsRef<str>], verdict: Verdict) -> kv_client::Result<Vec<String>> {
+/// Reads the ids of the deliveries in an acknowledgement.
+pub(crate) fn delivery_ids(ids: &[impl AsRef<str>]) -> kv_client::Result<Vec<DeliveryId>> {
     if !(1..=BATCH_MAX).contains(&ids.len()) {
         return Err(Error::invalid(format!("an acknowledgement has the ids of 1 to {BATCH_MAX} deliveries")).into());
     }
-    let ids: Vec<DeliveryId> = ids.iter().map(|id| id.as_ref().parse()).collect::<Result<_, _>>()?;
-    Ok(group.settle(ids, verdict).await?.iter().map(ToString::to_string).collect())
+    ids.iter().map(|id| id.as_ref().parse()).collect()
+}
+
+/// The texts of such ids.
+pub(crate) fn id_texts(ids: &[DeliveryId]) -> Vec<String> {
+    ids.iter().map(ToString::to_string).collect()
+}
+
+/// The failure that a request describes.
+pub(crate) fn nack(reason: &str, pause: Option<Duration>, is_dead: bool) -> Nack {
+    let nack = pause.into_iter().fold(Nack::new(reason), Nack::retry_after);
+    if is_dead { nack.dead() } else { nack }
 }
 
 /// A time in milliseconds since 1970.
@@ -150,6 +171,7 @@ pub(crate) fn wire_error(error: &kv_client::Error) -> Error {
 
 struct Reader {
     unread: Mutex<Unread>,
+    is_claim: bool,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -199,8 +221,8 @@ impl Agent {
                 closing.run_until_cancelled(wait).await.unwrap_or_else(|| Err(stopping()))
             }
             // This ends a claim that waits. One that has its offsets still reads their messages.
-            Operation::Execute(_) if self.reader.is_some() && closing.is_cancelled() => Err(stopping()),
-            // A reader drops the reads beyond its bound of bytes. In a task they end by themselves, and are no failures either.
+            Operation::Execute(request) if is_claim(&request) && closing.is_cancelled() => Err(stopping()),
+            // A subscriber drops the reads beyond its bound of bytes. In a task they end by themselves, and are no failures either.
             Operation::Get(_) if self.reader.is_some() => {
                 let (gateway, caller) = (gateway.clone(), self.caller.clone());
                 let read = tokio::spawn(async move { gateway.call(&caller, time, call).await });
@@ -220,6 +242,13 @@ impl Agent {
     }
 }
 
+fn is_claim(request: &v1::ExecuteRequest) -> bool {
+    matches!(
+        request.topic.as_ref().and_then(|command| command.action.as_ref()),
+        Some(v1::topic_command::Action::Claim(_))
+    )
+}
+
 impl Relay for Agent {
     fn call(&self, call: Operation, time: Duration) -> BoxFuture<'_, Result<Answered, Error>> {
         let end = Instant::now() + time;
@@ -235,12 +264,19 @@ impl Relay for Agent {
             };
             self.has_begun.store(true, Ordering::Relaxed);
             if let (Some(reader), Answered::Get(v1::GetResponse { entry: Some(entry), .. })) = (&self.reader, &answer) {
+                if reader.is_claim && self.gateway.shared.clients.memory.is_tight_for(entry.value.len()) {
+                    return Err(Error::overloaded("the node holds too many long answers; claim again", RETRY_MILLIS));
+                }
                 let mut unread = lock(&reader.unread);
                 let bytes = unread.bytes() + entry.value.len();
                 unread.set(bytes);
             }
             Ok(answer)
         })
+    }
+
+    fn level(&self) -> Level {
+        self.gateway.level()
     }
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use kv_client::{
     Client, Error, ErrorKind, Outcome,
-    topics::{Message, Received, Start, TopicOptions, TopicStatus, Verdict, WhenFull},
+    topics::{Delivery, Message, Published, Received, Start, TopicOptions, TopicStatus, Verdict, WhenFull},
 };
 use kv_proto::{
     limits::DEADLINE_DEFAULT,
@@ -19,7 +19,7 @@ use crate::{
     access::Caller,
     api::gateway::{
         Gateway,
-        topics::{News, settle, time_ms, wire_error},
+        topics::{News, delivery_ids, id_texts, nack, time_ms, wire_error},
     },
     convert::{error_to_status, refused_call},
 };
@@ -72,7 +72,19 @@ impl Topics for KvService {
     async fn publish(&self, request: Request<v1::PublishRequest>) -> Answer<v1::PublishResponse> {
         let (client, v1::PublishRequest { topic, values, key }) = self.client(request)?;
         let published = client.topic(topic).publish_batch(values).key(key).await.map_err(failed)?;
-        Ok(Response::new(v1::PublishResponse { partition: published.partition, offset: published.offset }))
+        Ok(Response::new(published_to_wire(published)))
+    }
+
+    async fn publish_with(&self, request: Request<v1::PublishWithRequest>) -> Answer<v1::PublishResponse> {
+        let (client, v1::PublishWithRequest { topic, values, key, delay_ms, id }) = self.client(request)?;
+        let mut publish = client.topic(topic).publish_batch(values).key(key);
+        if let Some(delay) = optional_time(delay_ms) {
+            publish = publish.delay(delay);
+        }
+        if !id.is_empty() {
+            publish = publish.id(id);
+        }
+        Ok(Response::new(published_to_wire(publish.await.map_err(failed)?)))
     }
 
     async fn subscribe(&self, request: Request<v1::SubscribeRequest>) -> Answer<Self::SubscribeStream> {
@@ -86,15 +98,9 @@ impl Topics for KvService {
         let wait_max = timeout_of(request.metadata()).map(|time| time - CLAIM_MARGIN.min(time / 2));
         let ((gateway, caller, time), mut request) = (self.begin(&request)?, request.into_inner());
         request.wait_ms = request.wait_ms.min(wait_max.map_or(u64::MAX, |wait| wait.as_millis() as u64));
-        let deliveries = gateway.claim(caller, time, request).await.map_err(failed)?;
-        let deliveries = deliveries.iter().map(|delivery| v1::TopicDelivery {
-            id: delivery.id().to_string(),
-            partition: delivery.partition,
-            offset: delivery.offset,
-            message: Some(message_to_wire(delivery)),
-            attempts: delivery.attempts(),
-        });
-        Ok(Response::new(v1::ClaimResponse { deliveries: deliveries.collect() }))
+        let answer = |deliveries: &[Delivery]| deliveries.iter().map(delivery_to_wire).collect();
+        let deliveries = gateway.claim(caller, time, request, answer).await.map_err(failed)?;
+        Ok(Response::new(v1::ClaimResponse { deliveries }))
     }
 
     async fn ack(&self, request: Request<v1::AckRequest>) -> Answer<v1::AckResponse> {
@@ -104,8 +110,17 @@ impl Topics for KvService {
             Some(ack_request::Verdict::RetryAfterMs(millis)) => Verdict::RetryAfter(Duration::from_millis(millis)),
             Some(ack_request::Verdict::ExtendMs(millis)) => Verdict::Extend(Duration::from_millis(millis)),
         };
-        let late = settle(client.topic(topic).group(group), &ids, verdict).await.map_err(failed)?;
-        Ok(Response::new(v1::AckResponse { late }))
+        let ids = delivery_ids(&ids).map_err(failed)?;
+        let late = client.topic(topic).group(group).settle(ids, verdict).await.map_err(failed)?;
+        Ok(Response::new(v1::AckResponse { late: id_texts(&late) }))
+    }
+
+    async fn fail(&self, request: Request<v1::FailRequest>) -> Answer<v1::AckResponse> {
+        let (client, v1::FailRequest { topic, group, ids, reason, retry_after_ms, dead }) = self.client(request)?;
+        let ids = delivery_ids(&ids).map_err(failed)?;
+        let nack = nack(&reason, retry_after_ms.map(Duration::from_millis), dead);
+        let late = client.topic(topic).group(group).fail(ids, nack).await.map_err(failed)?;
+        Ok(Response::new(v1::AckResponse { late: id_texts(&late) }))
     }
 }
 
@@ -120,11 +135,17 @@ fn failed(error: Error) -> Status {
 
 fn options_from_wire(settings: v1::TopicSettings) -> TopicOptions {
     let mut options = TopicOptions::default().partitions(settings.partitions.max(1));
-    (options.is_queue, options.groups) = (settings.queue, settings.groups);
+    options.is_queue = settings.queue;
+    options.groups = settings.groups;
     options.max_messages = Some(settings.messages_max).filter(|most| *most > 0);
     options.max_bytes = settings.bytes_max.or(options.max_bytes).filter(|most| *most > 0);
-    options.max_age = Some(Duration::from_millis(settings.age_ms_max)).filter(|age| !age.is_zero());
+    options.max_age = optional_time(settings.age_ms_max);
     options.max_attempts = settings.attempts_max.or(options.max_attempts).filter(|most| *most > 0);
+
+    options.min_backoff = optional_time(settings.backoff_ms_min).unwrap_or(options.min_backoff);
+    options.max_backoff = optional_time(settings.backoff_ms_max).unwrap_or(options.min_backoff);
+    options.dedup_window = optional_time(settings.dedup_window_ms).unwrap_or(options.dedup_window);
+    options.is_ordered = settings.ordered;
     options.when_full(if settings.drop_oldest { WhenFull::DropOldest } else { WhenFull::Refuse })
 }
 
@@ -139,6 +160,10 @@ fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
         attempts_max: options.max_attempts.or(Some(0)),
         drop_oldest: options.when_full == WhenFull::DropOldest,
         groups: options.groups.clone(),
+        backoff_ms_min: options.min_backoff.as_millis() as u64,
+        backoff_ms_max: options.max_backoff.as_millis() as u64,
+        dedup_window_ms: options.dedup_window.as_millis() as u64,
+        ordered: options.is_ordered,
     };
     let partitions = status.partitions.iter().map(|partition| v1::TopicPartitionStatus {
         first: partition.first,
@@ -147,6 +172,8 @@ fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
         bytes: partition.bytes,
         dropped: partition.dropped,
         oldest_time_ms: time_ms(partition.oldest).unwrap_or(0),
+        delayed: partition.delayed,
+        delayed_bytes: partition.delayed_bytes,
     });
     let groups = status.groups().into_iter().map(|group| v1::TopicGroupStatus {
         name: group.name,
@@ -155,6 +182,26 @@ fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
         dead: group.dead,
     });
     v1::DescribeTopicResponse { settings: Some(settings), partitions: partitions.collect(), groups: groups.collect() }
+}
+
+/// 0 stands for absent.
+fn optional_time(millis: u64) -> Option<Duration> {
+    (millis > 0).then(|| Duration::from_millis(millis))
+}
+
+fn published_to_wire(published: Published) -> v1::PublishResponse {
+    let Published { partition, offset, is_delayed, is_duplicate, .. } = published;
+    v1::PublishResponse { partition, offset, delayed: is_delayed, duplicate: is_duplicate }
+}
+
+fn delivery_to_wire(delivery: &Delivery) -> v1::TopicDelivery {
+    v1::TopicDelivery {
+        id: delivery.id().to_string(),
+        partition: delivery.partition,
+        offset: delivery.offset,
+        message: Some(message_to_wire(delivery)),
+        attempts: delivery.attempts,
+    }
 }
 
 fn message_to_wire(message: &Message) -> v1::TopicMessage {

@@ -45,7 +45,7 @@ const PREFLIGHT: [(&str, &str); 3] = [
     ("access-control-allow-methods", "GET, HEAD, PUT, PATCH, DELETE"),
     (
         "access-control-allow-headers",
-        "authorization, cache-control, content-type, if-match, if-none-match, last-event-id, traceparent, tracestate",
+        "authorization, cache-control, content-type, idempotency-key, if-match, if-none-match, last-event-id, traceparent, tracestate",
     ),
     ("access-control-max-age", "600"),
 ];

@@ -15,7 +15,7 @@ use kv_core::{
     range::KeyRange,
     scan::{PAGE_BYTES_MAX, PageRequest, Scan},
     shard_map,
-    topic::{Group, Head, Partition, TOPICS},
+    topic::{Extra, Group, Head, Partition, TOPICS},
     types::{Entry, Epoch, Key, RequestId, ShardId},
 };
 use kv_proto::{convert::message_from_value, limits::DEADLINE_DEFAULT, methods::Method};
@@ -120,12 +120,16 @@ impl Replica {
 
     async fn figures(&self, partition: &Partition) -> Option<TopicFigures> {
         let head = Head::decode(self.get(partition.head().clone()).await??).ok()?;
-        let (stored, limits) = (&head.stored, head.limits);
+        let extra = Extra::of_topic(head.topic_id, self.get(partition.extra()).await?).ok()?;
+        let stored = &head.stored;
+        let limits = head.limits;
+
         let (mut backlog, mut dead, mut unsettled) = (0, 0, Vec::new());
         for name in &head.groups {
             let group = self.get(partition.group(name)).await?.map_or(Ok(Group::default()), Group::decode).ok()?;
             let pending = group.pending.iter().map(|pending| pending.offset).filter(|offset| stored.contains(*offset));
-            backlog = u64::max(backlog, stored.count_from(group.next) + pending.clone().count() as u64);
+            let retries = extra.group(name).map_or(0, |group| group.retries);
+            backlog = u64::max(backlog, stored.count_from(group.next) + pending.clone().count() as u64 + retries);
             dead += group.dead.from(0).filter(|offset| stored.contains(*offset)).count();
             unsettled.extend(pending.chain(stored.from(group.next)).next());
         }
@@ -135,12 +139,17 @@ impl Replica {
         }
         let part =
             |used: u64, most: u64| if most == 0 || limits.drops_oldest { 0.0 } else { used as f64 / most as f64 };
+        let aside = extra.aside();
         Some(TopicFigures {
-            messages: stored.count() as f64,
-            bytes: head.bytes as f64,
+            messages: (stored.count() + extra.parked.count) as f64,
+            bytes: (head.bytes + extra.parked.bytes) as f64,
+            delayed: extra.delayed.count as f64,
             backlog: backlog as f64,
             dead: dead as f64,
-            fill: f64::max(part(stored.count(), limits.messages_max), part(head.bytes, limits.bytes_max)),
+            fill: f64::max(
+                part(stored.count() + aside.count, limits.messages_max),
+                part(head.bytes + aside.bytes, limits.bytes_max),
+            ),
             oldest_seconds: self.age_seconds(partition, stored.first()).await.unwrap_or(0.0),
             backlog_seconds: self.age_seconds(partition, unsettled.into_iter().min()).await.unwrap_or(0.0),
         })

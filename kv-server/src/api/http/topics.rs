@@ -17,11 +17,12 @@ use kv_client::{
     Client, ErrorKind, Outcome,
     console::{
         self, millis,
-        topics::{Create, Limits, age_limit, number_limit, size_limit, when_full, when_full_name},
+        topics::{Create, Limits, age_limit, backoff, number_limit, size_limit, when_full, when_full_name},
     },
     text,
-    topics::{BATCH_MAX, Delivery, GroupStatus, Message, PartitionStatus, Received, Start, Verdict},
+    topics::{BATCH_MAX, Delivery, DeliveryId, GroupStatus, Message, PartitionStatus, Received, Start, Verdict},
 };
+use kv_core::{level::Level, topic::ID_BYTES_MAX};
 use kv_proto::{
     limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
     v1,
@@ -34,7 +35,7 @@ use super::{
     json::{line, response},
     problem::Problem,
 };
-use crate::api::gateway::topics::{settle, time_ms, wire_error};
+use crate::api::gateway::topics::{delivery_ids, id_texts, nack, time_ms, wire_error};
 
 type Answer = Result<Response, Problem>;
 
@@ -49,6 +50,7 @@ pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: 
     match (action, &call.head.method) {
         ("", &Method::POST) => publish(&call, topic, body).await,
         ("ack", &Method::POST) => ack(&call, topic, &body).await,
+        ("fail", &Method::POST) => fail(&call, topic, &body).await,
         ("" | "claim" | "events", _) if !body.is_empty() => Err(Problem::invalid(
             "this request takes no body; parameters go behind a `?` in the address, and POST /v1/topics/TOPIC publishes",
         )),
@@ -69,10 +71,11 @@ pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: 
         ("events", &Method::GET) => subscribe(&call, topic).await,
         ("events", _) => Err(Problem::method("GET", "a subscription only reads")),
         ("claim", &Method::POST) => claim(&call, topic).await,
-        ("claim" | "ack", _) => Err(Problem::method("POST", "the request changes its group")),
-        _ => {
-            Err(Problem::refused(StatusCode::NOT_FOUND, "there is no such path; a topic has /events, /claim and /ack"))
-        }
+        ("claim" | "ack" | "fail", _) => Err(Problem::method("POST", "the request changes its group")),
+        _ => Err(Problem::refused(
+            StatusCode::NOT_FOUND,
+            "there is no such path; a topic has /events, /claim, /ack and /fail",
+        )),
     }
 }
 
@@ -87,6 +90,9 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
         "max_age",
         "max_attempts",
         "when_full",
+        "backoff",
+        "dedup_window",
+        "ordered",
         "timeout",
     ];
     query.allow("a new topic", &known)?;
@@ -95,12 +101,15 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
         partitions: query.read("partitions", number)?.unwrap_or(1),
         queue: query.switch("queue")?,
         group: text_of(call, "groups").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
+        ordered: query.switch("ordered")?,
         limits: Limits {
             max_messages: query.read("max_messages", number_limit)?,
             max_bytes: query.read("max_bytes", size_limit)?,
             max_age: query.read("max_age", age_limit)?,
             max_attempts: query.read("max_attempts", number_limit)?,
             when_full: query.read("when_full", when_full)?,
+            backoff: query.read("backoff", backoff)?,
+            dedup_window: query.read("dedup_window", text::duration)?,
         },
     };
     client(call)?.topic(topic).create(create.options()).await?;
@@ -118,6 +127,8 @@ async fn describe(call: &Call<'_>, topic: &str) -> Answer {
             "messages": partition.messages,
             "bytes": partition.bytes,
             "dropped": partition.dropped,
+            "delayed": partition.delayed,
+            "delayed_bytes": partition.delayed_bytes,
             "oldest_time_ms": time_ms(partition.oldest),
         })
     };
@@ -129,20 +140,53 @@ async fn describe(call: &Call<'_>, topic: &str) -> Answer {
         "max_age_ms": status.options.max_age.map(millis),
         "max_attempts": status.options.max_attempts,
         "when_full": when_full_name(status.options.when_full),
+        "min_backoff_ms": millis(status.options.min_backoff),
+        "max_backoff_ms": millis(status.options.max_backoff),
+        "dedup_window_ms": millis(status.options.dedup_window),
+        "ordered": status.options.is_ordered,
         "messages": status.messages(),
+        "delayed": status.delayed(),
         "partitions": status.partitions.iter().map(partition).collect::<Value>(),
         "groups": status.groups().iter().map(group).collect::<Value>(),
     })))
 }
 
 async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
-    call.query.allow("a publish", &["key", "timeout"])?;
+    call.query.allow("a publish", &["key", "delay", "id", "timeout"])?;
     if call.head.headers.get_all(header::CONTENT_ENCODING).iter().any(|coding| coding != "identity") {
         let message = "the node stores the body as it is and keeps no headers; leave Content-Encoding out";
         return Err(Problem::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
-    let published = client(call)?.topic(topic).publish(value).key(call.query.bytes("key").unwrap_or_default()).await?;
-    Ok(response(&json!({ "partition": published.partition, "offset": published.offset })))
+
+    let mut publish = client(call)?.topic(topic).publish(value).key(call.query.bytes("key").unwrap_or_default());
+    if let Some(delay) = call.query.read("delay", text::duration)? {
+        publish = publish.delay(delay);
+    }
+    if let Some(id) = deduplication_id(call) {
+        publish = publish.id(id);
+    }
+    let published = publish.await?;
+
+    let mut answer = json!({ "partition": published.partition, "offset": published.offset });
+    for (name, is_so) in [("delayed", published.is_delayed), ("duplicate", published.is_duplicate)] {
+        if is_so {
+            answer[name] = json!(true);
+        }
+    }
+    Ok(response(&answer))
+}
+
+/// Libraries send `Idempotency-Key` by themselves, and release 0.1.2 ignores it. So the header never makes a publish fail:
+/// it counts only from level 4 on, and a header that is too long for an id is replaced by its hash.
+fn deduplication_id(call: &Call<'_>) -> Option<Bytes> {
+    call.query.bytes("id").or_else(|| {
+        let header = call.head.headers.get("idempotency-key")?.as_bytes();
+        if header.is_empty() || call.gateway.level() < Level::TOPIC_TIMERS {
+            return None;
+        }
+        let hash = || ring::digest::digest(&ring::digest::SHA256, header).as_ref().to_vec();
+        Some(if header.len() > ID_BYTES_MAX { hash() } else { header.to_vec() }.into())
+    })
 }
 
 /// The id of each event is the position behind it.
@@ -173,17 +217,17 @@ async fn claim(call: &Call<'_>, topic: &str) -> Answer {
         visibility_ms: call.query.read("visibility", console::ttl)?.map_or(0, millis),
         wait_ms: call.query.read("wait", text::duration)?.map_or(0, millis),
     };
-    let deliveries = call.gateway.claim(call.caller.clone(), timeout(call)?, request).await?;
+
     let delivery = |delivery: &Delivery| {
         let mut object = as_json(delivery);
         object["id"] = json!(delivery.id().to_string());
         object["attempts"] = json!(delivery.attempts());
         object
     };
-    Ok(response(&json!({ "deliveries": deliveries.iter().map(delivery).collect::<Value>() })))
+    let answer = |all: &[Delivery]| response(&json!({ "deliveries": all.iter().map(delivery).collect::<Value>() }));
+    Ok(call.gateway.claim(call.caller.clone(), timeout(call)?, request, answer).await?)
 }
 
-/// The body has the ids, as words or as an array of JSON.
 async fn ack(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
     call.query.allow("an acknowledgement", &["group", "retry_after", "extend", "timeout"])?;
     let verdict = match (call.query.read("retry_after", text::duration)?, call.query.read("extend", text::duration)?) {
@@ -192,11 +236,24 @@ async fn ack(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
         (None, Some(time)) => Verdict::Extend(time),
         _ => return Err(Problem::invalid("the request has both `retry_after` and `extend`; leave one out")),
     };
+    let late = client(call)?.topic(topic).group(group(call)?).settle(ids_in(body)?, verdict).await?;
+    Ok(response(&json!({ "late": id_texts(&late) })))
+}
+
+async fn fail(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
+    call.query.allow("a failure", &["group", "reason", "retry_after", "dead", "timeout"])?;
+    let reason = text_of(call, "reason").unwrap_or_default();
+    let nack = nack(&reason, call.query.read("retry_after", text::duration)?, call.query.switch("dead")?);
+    let late = client(call)?.topic(topic).group(group(call)?).fail(ids_in(body)?, nack).await?;
+    Ok(response(&json!({ "late": id_texts(&late) })))
+}
+
+/// A body has the ids as words, or as an array of JSON.
+fn ids_in(body: &[u8]) -> kv_client::Result<Vec<DeliveryId>> {
     let body = String::from_utf8_lossy(body);
     let is_between = |one: char| one.is_whitespace() || "[\",]".contains(one);
     let ids: Vec<_> = body.split(is_between).filter(|id| !id.is_empty()).take(BATCH_MAX + 1).collect();
-    let late = settle(client(call)?.topic(topic).group(group(call)?), &ids, verdict).await?;
-    Ok(response(&json!({ "late": late })))
+    delivery_ids(&ids)
 }
 
 /// Control characters grow sixfold in JSON, so bytes with other ones than white space stand in base64 too.

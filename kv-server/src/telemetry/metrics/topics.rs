@@ -17,6 +17,7 @@ const OTHERS: &str = "(others)";
 pub(crate) struct TopicFigures {
     pub(crate) messages: f64,
     pub(crate) bytes: f64,
+    pub(crate) delayed: f64,
     pub(crate) backlog: f64,
     pub(crate) dead: f64,
     pub(crate) fill: f64,
@@ -28,6 +29,7 @@ impl TopicFigures {
     fn add(&mut self, other: Self) {
         self.messages += other.messages;
         self.bytes += other.bytes;
+        self.delayed += other.delayed;
         self.backlog += other.backlog;
         self.dead += other.dead;
         self.fill = self.fill.max(other.fill);
@@ -38,9 +40,10 @@ impl TopicFigures {
 
 type Family = (&'static str, &'static str, fn(&TopicFigures) -> f64);
 
-const FAMILIES: [Family; 7] = [
+const FAMILIES: [Family; 8] = [
     ("kv_topic_messages", "Stored messages.", |it| it.messages),
     ("kv_topic_bytes", "Bytes of the stored messages.", |it| it.bytes),
+    ("kv_topic_delayed_messages", "Delayed messages that are not due yet.", |it| it.delayed),
     ("kv_topic_backlog_messages", "Waiting and pending messages of each partition's slowest group.", |it| it.backlog),
     ("kv_topic_dead_messages", "Dead messages of all groups.", |it| it.dead),
     ("kv_topic_fill_ratio", "Used part of the limit at which the fullest partition refuses messages.", |it| it.fill),

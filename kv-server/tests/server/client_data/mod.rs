@@ -8,10 +8,12 @@ mod deadlines;
 mod faults;
 mod long_lived;
 mod near;
+mod queues;
 mod restores;
 mod scenarios;
 mod spread;
 mod topics;
+mod workers;
 
 use std::time::Duration;
 

@@ -17,30 +17,30 @@ use kv_server::testing::until;
 
 use super::*;
 
-const MOMENT: Duration = Duration::from_millis(1);
-const HOUR: Duration = Duration::from_secs(3_600);
+pub(super) const MOMENT: Duration = Duration::from_millis(1);
+pub(super) const HOUR: Duration = Duration::from_secs(3_600);
 
-async fn create(client: &Client, name: &str, options: TopicOptions) -> Topic {
+pub(super) async fn create(client: &Client, name: &str, options: TopicOptions) -> Topic {
     client.topic(name).create(options).await.unwrap();
     client.topic(name)
 }
 
-async fn consumer(topic: &Topic, group: &str) -> Consumer {
+pub(super) async fn consumer(topic: &Topic, group: &str) -> Consumer {
     topic.consume(group).visibility(HOUR).await.unwrap()
 }
 
-async fn delivery(consumer: &mut Consumer) -> Delivery {
+pub(super) async fn delivery(consumer: &mut Consumer) -> Delivery {
     soon(consumer.next()).await.unwrap().unwrap()
 }
 
-async fn message(subscriber: &mut Subscriber) -> Message {
+pub(super) async fn message(subscriber: &mut Subscriber) -> Message {
     match soon(subscriber.next()).await {
         Some(Ok(Received::Message(message))) => message,
         other => panic!("{other:?}"),
     }
 }
 
-async fn depth(topic: &Topic) -> u64 {
+pub(super) async fn depth(topic: &Topic) -> u64 {
     topic.describe().await.unwrap().messages()
 }
 
@@ -49,7 +49,7 @@ async fn value(client: &Client, key: &str) -> String {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(result: kv_client::Result<T>, kind: ErrorKind, words: &str) {
+pub(super) fn refused<T: std::fmt::Debug>(result: kv_client::Result<T>, kind: ErrorKind, words: &str) {
     let error = result.unwrap_err();
     assert!(
         (error.kind(), error.outcome()) == (kind, Outcome::NotApplied) && error.to_string().contains(words),

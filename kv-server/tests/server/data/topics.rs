@@ -197,3 +197,77 @@ async fn the_playground_publishes_subscribes_and_consumes() {
         ["created\nt\nOK partition 0", "subscribed", "key k  two words\nqueue t  0 messages", "there is no topic t"];
     assert!(ran.status.code() == Some(3) && parts.iter().all(|part| text.contains(part)), "{text}");
 }
+
+#[tokio::test]
+async fn a_publish_with_an_id_is_stored_once_and_a_failure_keeps_its_reason() {
+    let (cluster, client) = cluster(1, 1, |_| {}).await;
+    let mut node = topics(&cluster, 1).await;
+    let settings =
+        Some(v1::TopicSettings { backoff_ms_min: 1, backoff_ms_max: 2, ordered: true, ..Default::default() });
+    node.create_topic(patient(v1::CreateTopicRequest { topic: "t".into(), settings })).await.unwrap();
+
+    let mut publish = async |delay_ms, id: &str| {
+        let id = id.to_owned().into();
+        let request = v1::PublishWithRequest {
+            topic: "t".into(),
+            values: vec!["job".into()],
+            delay_ms,
+            id,
+            ..Default::default()
+        };
+        let answer = node.publish_with(patient(request)).await.map_err(|status| status.code())?.into_inner();
+        Ok((answer.delayed, answer.duplicate))
+    };
+    assert_eq!(publish(0, "a").await, Ok((false, false)));
+    assert_eq!(publish(0, "a").await, Ok((false, true)));
+    assert_eq!(publish(3_600_000, "").await, Ok((true, false)));
+    assert_eq!(publish(u64::MAX, "").await, Err(Code::InvalidArgument));
+    assert_eq!(publish(0, &"a".repeat(129)).await, Err(Code::InvalidArgument));
+
+    for dead in [false, true] {
+        let ids = vec![claim(node.clone(), 60_000).await.unwrap().remove(0).id];
+        let request = v1::FailRequest {
+            topic: "t".into(),
+            group: "g".into(),
+            ids,
+            reason: "no".into(),
+            retry_after_ms: None,
+            dead,
+        };
+        assert!(node.fail(patient(request)).await.unwrap().into_inner().late.is_empty());
+    }
+    let dead = client.topic("t").group("g").dead().await.unwrap().next().await.unwrap().unwrap();
+    assert_eq!(dead.reason.as_deref(), Some("no"));
+
+    let state =
+        node.describe_topic(patient(v1::DescribeTopicRequest { topic: "t".into() })).await.unwrap().into_inner();
+    assert_eq!((state.partitions[0].messages, state.partitions[0].delayed), (1, 1));
+    assert!(state.settings.unwrap().ordered);
+}
+
+#[tokio::test]
+async fn claims_that_want_more_memory_than_the_node_has_cost_no_message_its_attempt() {
+    let (cluster, client) = cluster(1, 1, |config| config.unread_bytes_max = 8 << 20).await;
+    let topic = client.topic("t");
+    topic.create(TopicOptions::queue().max_attempts(1)).await.unwrap();
+    for _ in 0..24 {
+        topic.publish(vec![7; 1_000_000]).await.unwrap();
+    }
+
+    let nodes = futures_util::future::join_all((0..6).map(|_| topics(&cluster, 1))).await;
+    let mut offsets = Vec::new();
+    until(async || {
+        for claimed in futures_util::future::join_all(nodes.iter().map(|node| claim(node.clone(), 0))).await {
+            match claimed {
+                Ok(deliveries) => {
+                    offsets.extend(deliveries.iter().map(|delivery| (delivery.offset, delivery.attempts)))
+                }
+                Err(status) => assert!(status.message().contains("claim again"), "{status}"),
+            }
+        }
+        offsets.len() == 24
+    })
+    .await;
+    offsets.sort_unstable();
+    assert_eq!(offsets, Vec::from_iter((0..24).map(|offset| (offset, 1))));
+}

@@ -201,3 +201,30 @@ async fn a_claim_may_need_more_operations_than_its_user_has_in_a_second() {
     client.admin().limit_user("slow", Limits { operations: Some(30), ..Limits::default() }).await.unwrap();
     assert_eq!(post(&user, "/claim?group=g&count=40", "").await["deliveries"][39]["offset"], 39);
 }
+
+#[tokio::test]
+async fn ids_delays_and_failures_work_over_http() {
+    let (cluster, caller) = start(1).await;
+    let client = client_of(&cluster).await;
+    caller.ask("PUT /v1/topics/t?backoff=1m..1s&timeout=60").await.refused(400, "must not be longer");
+    caller.ask("PUT /v1/topics/t?queue&backoff=1ms..2ms&dedup_window=1h&timeout=60").await.expect(201);
+    caller.ask("POST /v1/topics/t?delay=0&timeout=60").await.refused(400, "a delay is between");
+    caller.ask("POST /v1/topics/t?id=&timeout=60").await.refused(400, "1 to 128 bytes");
+
+    assert_eq!(post(&caller, "?id=a", "job").await, json!({ "partition": 0, "offset": 0 }));
+    assert_eq!(post(&caller.with("idempotency-key: a"), "?", "job").await["duplicate"], true);
+    let long = caller.with(&format!("idempotency-key: {}", "k".repeat(200)));
+    assert_eq!(post(&long, "?delay=1h", "later").await, json!({ "partition": 0, "offset": 1, "delayed": true }));
+    assert_eq!(post(&long, "?delay=1h", "later").await["duplicate"], true);
+
+    for rest in ["", "&dead"] {
+        let claimed = post(&caller, "/claim?group=g&wait=1m", "").await;
+        let id = claimed["deliveries"][0]["id"].as_str().unwrap();
+        assert_eq!(post(&caller, &format!("/fail?group=g&reason=no%20luck{rest}"), id).await, json!({ "late": [] }));
+    }
+    let dead = client.topic("t").group("g").dead().await.unwrap().next().await.unwrap().unwrap();
+    assert_eq!(dead.reason.as_deref(), Some("no luck"));
+
+    let state = caller.ask("GET /v1/topics/t?timeout=60").await.json();
+    assert_eq!([&state["messages"], &state["delayed"], &state["max_backoff_ms"]], [1, 1, 2]);
+}

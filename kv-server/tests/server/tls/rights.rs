@@ -44,6 +44,8 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Topics/ListTopics", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Topics/DeleteTopic", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Topics/Publish", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/PublishWith", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Topics/Fail", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Topics/Subscribe", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Topics/Claim", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Topics/Ack", "uuu+dd", "uuud--", "uuu++++"),

@@ -72,7 +72,13 @@ fn of_names(prefix: &[u8]) -> Option<String> {
 }
 
 pub(super) fn stored_size(topic: &TopicStatus) -> String {
-    format::size(topic.partitions.iter().map(|partition| partition.bytes).fold(0, u64::saturating_add))
+    format::size(
+        topic
+            .partitions
+            .iter()
+            .flat_map(|partition| [partition.bytes, partition.delayed_bytes])
+            .fold(0, u64::saturating_add),
+    )
 }
 
 pub(super) fn oldest_age(topic: &TopicStatus) -> String {

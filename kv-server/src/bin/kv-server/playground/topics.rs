@@ -12,7 +12,8 @@ use futures_util::{
 };
 use kv_client::{
     Client, Error,
-    console::topics::{Create, Subscribe, message_line, received_line, status_lines},
+    console::topics::{Create, Subscribe, message_line, published_line, received_line, status_lines},
+    topics::Publish,
 };
 
 use super::status;
@@ -33,6 +34,9 @@ pub(super) enum Topics {
         /// Messages with one key go to one partition
         #[arg(long)]
         key: Option<OsString>,
+        /// Nobody gets it before this time has passed
+        #[arg(long, value_name = "DURATION", value_parser = kv_client::text::duration)]
+        delay: Option<Duration>,
     },
     /// Show messages until `unwatch`
     Subscribe(Subscribe),
@@ -87,10 +91,11 @@ impl Topics {
                 client.topic(topic).delete().await?;
                 print_line("OK deleted");
             }
-            Self::Publish { topic, value, key } => {
+            Self::Publish { topic, value, key, delay } => {
                 let publish = client.topic(topic).publish(value.join(OsStr::new(" ")).into_encoded_bytes());
-                let published = publish.key(key.unwrap_or_default().as_encoded_bytes()).await?;
-                print_line(format_args!("OK partition {}  offset {}", published.partition, published.offset));
+                let publish = publish.key(key.unwrap_or_default().as_encoded_bytes());
+                let published = delay.into_iter().fold(publish, Publish::delay).await?;
+                print_line(format_args!("OK {}", published_line(&published)));
             }
             Self::Subscribe(Subscribe { topic, from }) => {
                 let lines = client.topic(&topic).subscribe().from(from).await?.map(move |received| match received {

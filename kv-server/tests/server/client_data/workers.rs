@@ -1,0 +1,163 @@
+//! The worker. It runs on the store in memory, with a clock that only moves while all tasks wait.
+
+use std::{
+    future::pending,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
+};
+
+use futures_util::TryStreamExt;
+use kv_client::{
+    ErrorKind, Transaction,
+    testing::Failure,
+    topics::{Nack, Start, Topic, TopicOptions, Worked},
+};
+use tokio::time::{Instant, sleep};
+
+use super::{
+    topics::{HOUR, create, depth, refused},
+    *,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+async fn queue(kv: &MemoryKv, jobs: &[&'static str]) -> Topic {
+    let topic = create(&kv.client(), "jobs", TopicOptions::queue().max_attempts(1)).await;
+    topic.publish_batch(jobs.iter().copied()).await.unwrap();
+    topic
+}
+
+/// The deliveries that are done, failed, released and lost.
+fn ends(worked: Worked) -> [u64; 4] {
+    [worked.done, worked.failed, worked.released, worked.lost]
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_jobs_run_side_by_side_and_once() {
+    let topic = queue(&MemoryKv::new(), &["job"; 8]).await;
+    let began = Instant::now();
+    let worker = || {
+        let work = topic.consume("g").visibility(3 * SECOND).work(|_| async {
+            sleep(60 * SECOND).await;
+            Ok(())
+        });
+        work.concurrency(2).until_idle(SECOND)
+    };
+
+    let (one, other) = tokio::try_join!(worker(), worker()).unwrap();
+    assert_eq!([ends(one), ends(other)], [[4, 0, 0, 0]; 2]);
+    assert_eq!((began.elapsed().as_secs(), depth(&topic).await), (121, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_error_a_panic_and_a_hanging_job_fail_with_their_reasons() {
+    let topic = queue(&MemoryKv::new(), &["error", "nack", "panic", "hang", "fine"]).await;
+    let work = topic.consume("g").work(|job| async move {
+        match job.text()? {
+            "error" => Err("no luck".into()),
+            "nack" => Err(Nack::new("hopeless").dead().into()),
+            "panic" => panic!("out of {}", job.offset),
+            "hang" => pending().await,
+            _ => Ok(()),
+        }
+    });
+    assert_eq!(ends(work.hold(60 * SECOND).until_idle(Duration::ZERO).await.unwrap()), [1, 4, 0, 0]);
+
+    let dead: Vec<_> = topic.group("g").dead().await.unwrap().try_collect().await.unwrap();
+    let reasons: Vec<_> = dead.into_iter().map(|message| message.reason.unwrap()).collect();
+    assert_eq!(
+        reasons,
+        ["no luck", "hopeless", "the handler has panicked: out of 2", "the job was cancelled after 60s"]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_drains_and_gives_the_rest_back() {
+    let topic = queue(&MemoryKv::new(), &["3", "100", "0"]).await;
+    let work = topic.consume("g").work(|job| async move {
+        sleep(job.text()?.parse::<u32>()? * SECOND).await;
+        Ok(())
+    });
+    assert_eq!(ends(work.concurrency(2).stop(sleep(SECOND)).drain(5 * SECOND).await.unwrap()), [1, 0, 1, 0]);
+
+    let left = topic.consume("g").batch(3).claim(Duration::ZERO).await.unwrap();
+    assert_eq!(Vec::from_iter(left.iter().map(|job| (job.offset, job.attempts))), [(1, 1), (2, 1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_ends_during_an_outage_does_not_run_again() {
+    let kv = MemoryKv::new();
+    let topic = queue(&kv, &["job"]).await;
+    let runs = Arc::new(AtomicU32::new(0));
+    let counted = Arc::clone(&runs);
+    let failing = kv.clone();
+    let work = topic.consume("g").visibility(3 * SECOND).work(move |_| {
+        counted.fetch_add(1, Ordering::Relaxed);
+        failing.fail(Failure::new(ErrorKind::Unavailable).transactions().times(100));
+        async { Ok(()) }
+    });
+
+    kv.fail(Failure::new(ErrorKind::Unavailable).times(3));
+    assert_eq!(ends(work.stop(sleep(HOUR)).await.unwrap()), [1, 0, 0, 0]);
+    assert_eq!((runs.load(Ordering::Relaxed), depth(&topic).await), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_delivery_cancels_its_handler_and_a_settled_one_does_not() {
+    let kv = MemoryKv::new();
+    let topic = queue(&kv, &["settled", "lost"]).await;
+    let said = Arc::new(Mutex::new(Vec::new()));
+    let shared = Arc::new((kv.client(), topic.clone(), Arc::clone(&said)));
+    let work = topic.consume("g").work(move |job| {
+        let shared = Arc::clone(&shared);
+        async move {
+            let (client, topic, said) = &*shared;
+            if job.offset == 0 {
+                client.transact(Transaction::new().ack(&job)).await?;
+            } else {
+                topic.group("g").rewind(Start::Oldest).await?;
+            }
+            let is_cancelled = tokio::time::timeout(60 * SECOND, job.cancelled()).await.is_ok();
+            said.lock().unwrap().push(is_cancelled);
+            if is_cancelled { Err("cancelled".into()) } else { Ok(()) }
+        }
+    });
+
+    assert_eq!(ends(work.grace(SECOND).limit(2).await.unwrap()), [1, 0, 0, 1]);
+    assert_eq!(*said.lock().unwrap(), [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_ends_with_its_topic_and_refuses_a_wrong_number_of_jobs() {
+    let topic = queue(&MemoryKv::new(), &["job"]).await;
+    let work = || topic.consume("g").work(|_| pending());
+    refused(work().concurrency(0).await, ErrorKind::Invalid, "1 to 1024");
+
+    let deleting = async {
+        sleep(SECOND).await;
+        topic.delete().await.unwrap();
+    };
+    refused(tokio::join!(work().concurrency(2).into_future(), deleting).0, ErrorKind::NotFound, "was deleted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_with_a_free_slot_does_not_take_its_own_job_again() {
+    let kv = MemoryKv::new();
+    let topic = create(&kv.client(), "jobs", TopicOptions::queue()).await;
+    topic.publish("job").await.unwrap();
+
+    // Claims and acknowledgements fail alike, far beyond the visibility time. Each length ends the outage at another call.
+    for failures in 40..44 {
+        let failing = kv.clone();
+        let work = topic.consume("g").visibility(SECOND).work(move |job| {
+            if job.attempts == 1 {
+                failing.fail(Failure::new(ErrorKind::Unavailable).transactions().times(failures));
+            }
+            async { Ok(()) }
+        });
+        assert_eq!(ends(work.concurrency(2).stop(sleep(60 * SECOND)).await.unwrap()), [1, 0, 0, 0]);
+        topic.publish("job").await.unwrap();
+    }
+}
