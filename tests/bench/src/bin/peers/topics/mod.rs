@@ -3,6 +3,8 @@
 //! Both take turns at each backlog. A round publishes messages and then settles as many, so the backlog stays. Redis
 //! deletes each settled message, as the queue does. It waits for its replica after `XADD` and `XACK`, but not after a read.
 
+mod timers;
+
 use std::{
     cell::Cell,
     error::Error,
@@ -210,5 +212,5 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
             (0..runs[0].len()).map(|at| format!("{:.1}", median(runs.iter().map(|costs| costs[at]).collect())));
         println!("| {state} | {} |", medians.collect::<Vec<_>>().join(" | "));
     }
-    Ok(())
+    timers::run(&kv, &client, 10 * small, args.repeat).await
 }

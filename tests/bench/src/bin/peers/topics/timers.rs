@@ -1,0 +1,120 @@
+//! The cost of delayed messages and of retries while they wait, and the speed of their timers. Redis has neither.
+
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
+
+use futures_util::future::try_join_all;
+use kv_client::{
+    Client,
+    topics::{BATCH_MAX, Delivery, Topic, TopicOptions, Verdict},
+};
+
+use super::{BATCH, Queue, ROUND, Result, VALUE, cost, median, take};
+use crate::systems::System;
+
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// So many callers fill a topic with full batches. Together they stay below the bound of running deliveries.
+const FILLERS: usize = 4;
+const SINGLE_SAMPLES: usize = 50;
+
+/// Measures with so many waiting messages.
+pub(super) async fn run(kv: &System, client: &Client, count: u64, repeat: u32) -> Result<()> {
+    let count = count.next_multiple_of(BATCH_MAX as u64);
+    let create = async |name: &str| {
+        let topic = client.topic(name);
+        topic.create(TopicOptions::queue().group("g")).await.map(|()| topic)
+    };
+
+    let topics = [create("nothing").await?, create("delays").await?, create("retries").await?];
+    publish_delayed(&topics[1], count, Instant::now() + DAY).await?;
+    postpone(&topics[2], count).await?;
+
+    // The topics take turns, so that background work of the nodes falls on all alike.
+    let mut runs = [(); 3].map(|()| Vec::new());
+    for _ in 0..repeat {
+        for (topic, runs) in topics.iter().zip(&mut runs) {
+            let queue = Queue::Kv(topic.clone());
+            let publish = cost(kv, queue.publish(2 * ROUND, 1)).await? / 2.0;
+            runs.push([publish, cost(kv, queue.settle(ROUND, 1)).await?, cost(kv, queue.settle(ROUND, BATCH)).await?]);
+        }
+    }
+
+    println!(
+        "\n| µs of server CPU beside {count} waiting | publish | settle | settle by {BATCH} | bytes of the head |"
+    );
+    println!("|{}", "---|".repeat(5));
+    for (topic, runs) in topics.iter().zip(runs) {
+        let [publish, settle, batched] = [0, 1, 2].map(|at| median(runs.iter().map(|costs| costs[at]).collect()));
+        let head =
+            client.get(format!("topics/{0}/{{{0}/0}}head", topic.name())).await?.ok_or("the topic has no head")?;
+        println!("| {} | {publish:.1} | {settle:.1} | {batched:.1} | {} |", topic.name(), head.value.len());
+    }
+
+    let late = lateness(&create("single").await?).await?;
+    let latest = late.iter().copied().fold(0.0, f64::max);
+    println!("\na single delayed message comes {:.0} ms late (p50), and at most {latest:.0} ms", median(late));
+    println!(
+        "{count} timers that are due at once fire at {:.0} a second",
+        burst(&create("burst").await?, count).await?
+    );
+    Ok(())
+}
+
+/// Publishes messages that are all due at one moment.
+async fn publish_delayed(topic: &Topic, count: u64, due: Instant) -> Result<()> {
+    let left = &Cell::new(count);
+    let callers = (0..FILLERS).map(|_| async move {
+        while take(left, BATCH_MAX as u64) > 0 {
+            let delay = due.checked_duration_since(Instant::now()).ok_or("the timers are due before all are set")?;
+            topic.publish_batch([VALUE; BATCH_MAX]).delay(delay).await?;
+        }
+        Ok(())
+    });
+    try_join_all(callers).await.map(drop)
+}
+
+/// Publishes twice so many messages, postpones every second one, and settles the others. That scatters the survivors.
+async fn postpone(topic: &Topic, count: u64) -> Result<()> {
+    let left = &Cell::new(2 * count);
+    let callers = (0..FILLERS).map(|_| async move {
+        let group = topic.group("g");
+        let mut consumer = topic.consume("g").batch(BATCH_MAX).await?;
+        while take(left, BATCH_MAX as u64) > 0 {
+            topic.publish_batch([VALUE; BATCH_MAX]).await?;
+            let deliveries = consumer.next_batch().await.ok_or("the consumer has ended")??;
+            let ids = |first| deliveries.iter().skip(first).step_by(2).map(Delivery::id).collect::<Vec<_>>();
+            group.settle(ids(0), Verdict::RetryAfter(DAY)).await?;
+            group.settle(ids(1), Verdict::Done).await?;
+        }
+        Ok(())
+    });
+    try_join_all(callers).await.map(drop)
+}
+
+/// Milliseconds from the end of a delay until a waiting consumer has the message.
+async fn lateness(topic: &Topic) -> Result<Vec<f64>> {
+    let mut consumer = topic.consume("g").await?;
+    let mut samples = Vec::new();
+    for _ in 0..SINGLE_SAMPLES {
+        let delay = Duration::from_millis(fastrand::u64(100..200));
+        let due = Instant::now() + delay;
+        topic.publish(VALUE).delay(delay).await?;
+        let delivery = consumer.next().await.ok_or("the consumer has ended")??;
+        samples.push(due.elapsed().as_secs_f64() * 1e3);
+        delivery.ack().await?;
+    }
+    Ok(samples)
+}
+
+/// The timers that fire in a second.
+async fn burst(topic: &Topic, count: u64) -> Result<f64> {
+    let due = Instant::now() + Duration::from_secs(5 + count / 25_000);
+    publish_delayed(topic, count, due).await?;
+    tokio::time::sleep_until(due.into()).await;
+    while topic.describe().await?.delayed() > 0 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(count as f64 / due.elapsed().as_secs_f64())
+}
