@@ -27,3 +27,8 @@ pub struct Tutorial;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/topics.md")]
 pub struct Topics;
+
+/// Compiles the code of the page on job queues.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/queues.md")]
+pub struct Queues;
