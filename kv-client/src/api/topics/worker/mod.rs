@@ -231,7 +231,7 @@ impl Work {
 }
 
 fn either(one: impl Future + Send + 'static, other: impl Future + Send + 'static) -> Signal {
-    async { drop(select(pin!(one.map(drop)), pin!(other.map(drop))).await) }.boxed().shared()
+    select(one.map(drop).boxed(), other.map(drop).boxed()).map(|_| ()).boxed().shared()
 }
 
 impl IntoFuture for Work {
