@@ -7,7 +7,8 @@
 //! [`super::atomic`] and [`super::spread`] add that a command runs once, within its call, and that its caller hears that
 //! result. So the order of offsets is that of the calls.
 //!
-//! *Left out*: the reasons of dead messages.
+//! *Left out*: the reasons of dead messages. The judge knows the bounds of pending and dead messages, but the drawn runs
+//! do not reach them.
 
 mod backup;
 mod deliveries;

@@ -35,7 +35,7 @@ pub(super) enum Style {
     Ordered,
     /// A few messages are postponed for long.
     Patient,
-    /// It gets more messages than a group has pending places, and most attempts fail or are abandoned.
+    /// It gets large batches, and most attempts fail or are abandoned. So retries wait in timers.
     Stormy,
 }
 
