@@ -10,11 +10,13 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr, ToSocketAddrs},
-    sync::{Arc, LazyLock, Mutex},
+    process,
+    sync::{Arc, Mutex},
     thread,
     time::{Duration, Instant},
 };
 
+use once_cell::race::OnceBox;
 use tokio::{sync::watch, time::timeout};
 
 use super::{NotConnected, host_of};
@@ -38,8 +40,32 @@ const NO_SUCH_NAME: [&str; 4] = [
     "Name has no usable address",
 ];
 
-/// The names of this process.
-static NAMES: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect())));
+/// The resolver of the first process that has needed one.
+static FIRST: OnceBox<ProcessResolver> = OnceBox::new();
+
+/// A link in the chain from the first process to this one, which may be a child of a fork.
+///
+/// A child has its parent's memory, but not its threads. An inherited lookup would never end, and an inherited mutex
+/// might stay locked. So each process has a resolver of its own, and finds it without a lock.
+struct ProcessResolver {
+    process_id: u32,
+    resolver: Resolver,
+    child: OnceBox<Self>,
+}
+
+fn resolver_of(first: &OnceBox<ProcessResolver>, process_id: u32) -> &Resolver {
+    let mut place = first;
+    loop {
+        let link = place.get_or_init(|| {
+            let resolver = Resolver::new(|host| Ok((host, 0).to_socket_addrs()?.collect()));
+            Box::new(ProcessResolver { process_id, resolver, child: OnceBox::new() })
+        });
+        if link.process_id == process_id {
+            return &link.resolver;
+        }
+        place = &link.child;
+    }
+}
 
 type Answer = Result<Vec<SocketAddr>, String>;
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
@@ -88,12 +114,16 @@ pub async fn resolve(address: &str) -> Result<(), NotConnected> {
     if host.parse::<IpAddr>().is_ok() || host.contains(':') {
         return Ok(());
     }
-    NAMES.addresses(host, Duration::ZERO).await.map(drop).map_err(NotConnected::Unreachable)
+    resolver_of(&FIRST, process::id())
+        .addresses(host, Duration::ZERO)
+        .await
+        .map(drop)
+        .map_err(NotConnected::Unreachable)
 }
 
 /// The addresses of a host, with port 0.
 pub(super) async fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
-    NAMES.addresses(host, NEWER_WAIT).await.map_err(io::Error::other)
+    resolver_of(&FIRST, process::id()).addresses(host, NEWER_WAIT).await.map_err(io::Error::other)
 }
 
 impl Resolver {
@@ -219,6 +249,19 @@ mod tests {
         assert_eq!(after(Ok(at(2))).await, Ok(at(2)));
         assert_eq!(after(Err(denial)).await, unresolved(denial));
         assert_eq!(after(Err(silence)).await, unresolved(silence));
+    }
+
+    #[tokio::test]
+    async fn a_child_of_a_fork_inherits_no_lookup_and_no_lock() {
+        let first = OnceBox::new();
+        let parent = resolver_of(&first, 1);
+        parent.name("127.0.0.1").send_modify(|name| name.is_looked_up = true);
+        std::mem::forget(parent.names.lock().unwrap());
+
+        let child = resolver_of(&first, 2);
+        assert!(child.names.try_lock().is_ok());
+        assert_eq!(child.addresses("127.0.0.1", FIRST_WAIT).await, Ok(at(1)));
+        assert!(std::ptr::eq(resolver_of(&first, 2), child));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use std::{future::IntoFuture, pin::pin, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use ring::rand;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::guard::LockGuard;
@@ -40,11 +41,12 @@ pub const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(15);
 /// The longest pause of a contender after a failure.
 const PAUSE_MILLIS_MAX: u64 = 400;
 
-/// A number that no other contender has. An application may seed `fastrand` alike in all its processes; the standard
-/// library's hash keys come from the operating system.
-fn unique() -> u128 {
-    use std::hash::{BuildHasher, RandomState};
-    u128::from(RandomState::new().hash_one(0)) << 64 | u128::from(RandomState::new().hash_one(1))
+/// A number that no other contender has; `None` if the system gives no random numbers.
+///
+/// Each comes from the operating system, since a generator in the process would repeat itself in the children of a fork.
+fn unique() -> Option<u128> {
+    let random = rand::generate(&rand::SystemRandom::new()).ok()?;
+    Some(u128::from_le_bytes(random.expose()))
 }
 
 /// A contender for a lock; made by [`Client::lock`](crate::Client::lock) and
@@ -63,11 +65,12 @@ pub struct Lock {
 
 impl Lock {
     pub(crate) fn new(backend: Backend, name: &[u8]) -> Self {
+        let unique = unique();
         Self {
             backend,
             name: Bytes::copy_from_slice(name),
-            value: format!("{:032x}", unique()).into(),
-            is_unique: true,
+            value: format!("{:032x}", unique.unwrap_or_default()).into(),
+            is_unique: unique.is_some(),
             ttl: LOCK_TTL_DEFAULT,
             wait: Duration::MAX,
         }
