@@ -4,10 +4,13 @@
 
 use std::{
     collections::VecDeque,
+    fmt,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
 
 use futures_util::future::{join_all, try_join_all};
@@ -15,7 +18,10 @@ use kv_core::{
     topic::{Awaited, Claimed, Name, TopicAction, TopicResult},
     types::{Ttl, VALUE_BYTES_MAX},
 };
-use tokio::{runtime, time::Instant};
+use tokio::{
+    runtime,
+    time::{Instant, sleep_until},
+};
 
 use super::{
     BATCH_MAX, Consume, Delivery, DeliveryId, Group, Message, READS_AT_ONCE, Verdict, invalid,
@@ -66,10 +72,28 @@ impl Drop for Batch {
     }
 }
 
-/// The claims of one consumer in all partitions.
-pub(super) struct Claims {
+/// The claims of one consumer in all partitions; made by [`Consume::claims`].
+///
+/// It holds no message. Each claim hands all its deliveries to the caller, who settles them or [keeps](Delivery::keep) them.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+/// # use {kv_client::topics::TopicOptions, std::time::Duration};
+/// # let jobs = kv_client::testing::MemoryKv::new().client().topic("jobs");
+/// # jobs.create(TopicOptions::queue()).await?;
+/// let mut claims = jobs.consume("workers").claims().await?;
+/// jobs.publish_batch(["a", "b", "c"]).await?;
+/// assert_eq!(claims.claim(2, Duration::from_secs(1)).await?.len(), 2);
+/// assert_eq!(claims.claim(2, Duration::ZERO).await?.len(), 1);
+/// # Ok(()) }
+/// ```
+pub struct Claims {
     claimer: Arc<Claimer>,
     pub(super) turns: Turns,
+    /// The size of the last claim. A leader wakes as many waiting consumers as it needs for its messages.
+    count: usize,
+    /// The partition of the claim under way. It stays here if the caller drops that claim.
+    claiming: Option<usize>,
 }
 
 impl Reader for Claims {
@@ -77,54 +101,134 @@ impl Reader for Claims {
 
     async fn read(&mut self) -> Result<Batch> {
         let number = self.turns.next().await?;
-        self.claim(number, self.claimer.count).await
+        self.claim_in(number, self.count).await
     }
 }
 
 impl Claims {
+    /// Claims up to `count` messages of one partition, 1 to 128. The result is empty if none comes within `wait`. If
+    /// the future is dropped, the messages that it has claimed are given back.
+    ///
+    /// # Errors
+    /// As [`Consume::claim`]. After an error that [may pass](crate::Error::may_pass), claim again.
+    pub async fn claim(&mut self, count: usize, wait: Duration) -> Result<Vec<Delivery>> {
+        check_count(count)?;
+        let end = self.claimer.group.topic.client().backend.end_of_call(Some(wait));
+
+        // Without time for the leaders to report new messages, it has to look for them.
+        if wait < Duration::from_millis(1) {
+            self.look().await?;
+        }
+        self.claim_unless(count, until(end)).await
+    }
+
+    /// The same, but it waits until `stop` completes. A claim that is under way then still reaches the caller.
+    ///
+    /// # Errors
+    /// As [`Self::claim`].
+    pub async fn claim_unless(&mut self, count: usize, stop: impl Future<Output = ()>) -> Result<Vec<Delivery>> {
+        check_count(count)?;
+        if let Some(number) = self.claiming.take() {
+            self.turns.again(number);
+        }
+
+        let mut stop = pin!(stop);
+        let mut is_stopped = false;
+        loop {
+            let number = match self.turns.next_ready() {
+                Some(number) => number,
+                None if is_stopped => return Ok(Vec::new()),
+                None => tokio::select! {
+                    biased;
+                    () = &mut stop => {
+                        is_stopped = true;
+                        continue;
+                    }
+                    number = self.turns.next() => number?,
+                },
+            };
+
+            let deliveries = self.claim_in(number, count).await?.take_all();
+            if !deliveries.is_empty() {
+                return Ok(deliveries);
+            }
+        }
+    }
+
     /// Adds the group to all partitions at once, so that a queue keeps their messages for it.
     pub(super) async fn join(consume: Consume) -> Result<Self> {
         let Consume { group, visibility, batch, bytes_max } = consume;
-        if !(1..=BATCH_MAX).contains(&batch) {
-            return Err(invalid(format!("a consumer claims 1 to {BATCH_MAX} messages at once")));
-        }
+        check_count(batch)?;
         let claimer = Arc::new(Claimer {
             name: name_of(group.name())?,
             visibility: time_of("a visibility time", visibility)?,
             layout: group.topic.read_layout(None).await?,
             group,
-            count: batch,
             bytes_max,
             usual_bytes: AtomicUsize::new(0),
         });
 
-        let mut numbers: Vec<_> = (0..claimer.layout.partitions.len()).collect();
-        fastrand::shuffle(&mut numbers);
-        let found = try_join_all(numbers.iter().map(|number| claimer.join(*number))).await?;
-
-        let mut claims = Self { claimer, turns: Turns::default() };
-        numbers.into_iter().zip(found).for_each(|(number, may_have_more)| claims.give_back(number, may_have_more));
+        let mut claims = Self { claimer, turns: Turns::default(), count: batch, claiming: None };
+        claims.look().await?;
         Ok(claims)
     }
 
+    /// Reads which partitions have messages for the group, and begins the turns anew.
+    async fn look(&mut self) -> Result<()> {
+        let mut numbers: Vec<_> = (0..self.claimer.layout.partitions.len()).collect();
+        fastrand::shuffle(&mut numbers);
+        let found = try_join_all(numbers.iter().map(|number| self.claimer.join(*number))).await?;
+
+        self.turns = Turns::default();
+        self.claiming = None;
+        for (number, may_have_more) in numbers.into_iter().zip(found) {
+            self.give_back(number, may_have_more);
+        }
+        Ok(())
+    }
+
     /// Claims up to so many messages in a partition that [`Self::turns`] has given out.
-    pub(super) async fn claim(&mut self, number: usize, count: usize) -> Result<Batch> {
+    pub(super) async fn claim_in(&mut self, number: usize, count: usize) -> Result<Batch> {
+        self.count = count;
+        self.claiming = Some(number);
+
         // In a task, since a write that nobody polls would hold up the later ones of its session. If the caller is gone
         // by its end, the task drops the batch.
         let claimed = tokio::spawn(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
 
         // After a failure it waits too, so that a shard without a leader does not hold up the other partitions.
+        self.claiming = None;
         self.give_back(number, matches!(claimed, Ok((_, true))));
         Ok(claimed?.0)
     }
 
     fn give_back(&mut self, number: usize, may_have_more: bool) {
-        let Claimer { group, name, layout, count, .. } = &*self.claimer;
+        let Claimer { group, name, layout, .. } = &*self.claimer;
         if may_have_more {
             self.turns.again(number);
         } else {
-            self.turns.wait(&group.topic, layout, number, Awaited::Claimable(name.clone()), *count as u32);
+            self.turns.wait(&group.topic, layout, number, Awaited::Claimable(name.clone()), self.count as u32);
         }
+    }
+}
+
+impl fmt::Debug for Claims {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Claims").field("group", &self.claimer.group.name()).finish_non_exhaustive()
+    }
+}
+
+fn check_count(count: usize) -> Result<()> {
+    if !(1..=BATCH_MAX).contains(&count) {
+        return Err(invalid(format!("a consumer claims 1 to {BATCH_MAX} messages at once")));
+    }
+    Ok(())
+}
+
+/// Waits until this moment. Unlike a timer, it is ready at once if the moment has passed.
+pub(super) async fn until(end: Instant) {
+    if Instant::now() < end {
+        sleep_until(end).await;
     }
 }
 
@@ -133,7 +237,6 @@ struct Claimer {
     name: Name,
     layout: Arc<Layout>,
     visibility: Ttl,
-    count: usize,
     bytes_max: usize,
     /// The bytes that it expects of a message; 0 until it has seen one.
     usual_bytes: AtomicUsize,
@@ -206,6 +309,7 @@ impl Claimer {
     /// that little is read in vain.
     async fn read(&self, number: usize, claimed: &Claimed, reading: &mut Reading) -> Result<()> {
         let partition = &self.layout.partitions[number];
+        let visibility = Duration::from_millis(self.visibility.millis());
         while !reading.unread.is_empty() {
             let usual_bytes = Some(self.usual_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
             let fitting = self.bytes_max.saturating_sub(reading.bytes) / usual_bytes.unwrap_or(VALUE_BYTES_MAX);
@@ -227,7 +331,9 @@ impl Claimer {
                 match entry {
                     Some(entry) if entry.revision < claimed.revision => {
                         let message = Message::of(partition, id.offset, &entry);
-                        reading.batch.deliveries.push_back(Delivery::new(message, attempts, id, self.group.clone()));
+                        let group = self.group.clone();
+                        let delivery = Delivery::new(message, attempts, id, group, visibility, reading.batch.since);
+                        reading.batch.deliveries.push_back(delivery);
                     }
                     // The topic was created anew, or restored, since the claim.
                     Some(_) => {}

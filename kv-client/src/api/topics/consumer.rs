@@ -10,11 +10,11 @@ use std::{
 };
 
 use futures_util::{FutureExt, Stream, StreamExt, future::BoxFuture, stream::BoxStream};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{
     Delivery, Group, Topic, Verdict,
-    claims::{Batch, Claims},
+    claims::{Batch, Claims, until},
     turns::{PAUSE, Reader, ended},
 };
 use crate::{api::operations::Call, model::error::Result};
@@ -69,19 +69,15 @@ impl Consume {
         let end = self.group.topic.client().backend.end_of_call(Some(wait));
         let count = self.batch;
         let mut claims = Claims::join(self).await?;
-        loop {
-            let mut number = claims.turns.next_ready();
-            if number.is_none() && Instant::now() < end {
-                // Only the wait is cut short: a claim that is under way must reach the caller.
-                number = timeout_at(end, claims.turns.next()).await.ok().transpose()?;
-            }
-            let Some(number) = number else { return Ok(Vec::new()) };
+        claims.claim_unless(count, until(end)).await
+    }
 
-            let deliveries = claims.claim(number, count).await?.take_all();
-            if !deliveries.is_empty() {
-                return Ok(deliveries);
-            }
-        }
+    /// Joins the group for claims of any size. That suits a consumer whose room for messages changes.
+    ///
+    /// # Errors
+    /// As [`Topic::consume`].
+    pub async fn claims(self) -> Result<Claims> {
+        Claims::join(self).await
     }
 }
 

@@ -4,14 +4,19 @@ use std::{
     fmt,
     ops::Deref,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
-use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Ending};
-use crate::model::error::Result;
+use tokio::time::{Instant, sleep};
+
+use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Ending, turns::PAUSE};
+use crate::model::{
+    error::{Error, ErrorKind, Result},
+    poison::lock,
+};
 
 /// A [`Message`] that a consumer has for its visibility time. Unless it is acknowledged, it is delivered again.
 ///
@@ -24,8 +29,17 @@ pub struct Delivery {
     message: Message,
     id: DeliveryId,
     pub(super) group: Group,
-    /// Whether the application has begun to end it. A worker must not take that for the loss of the delivery.
-    has_verdict: Arc<AtomicBool>,
+    lease: Arc<Lease>,
+}
+
+/// The consumer's hold on a message, which the clones of a delivery share.
+#[derive(Debug)]
+struct Lease {
+    visibility: Duration,
+    /// The visibility time has begun after this moment.
+    since: Mutex<Instant>,
+    /// Whether the application has begun to end the delivery. A worker must not take that for its loss.
+    has_verdict: AtomicBool,
 }
 
 impl Deref for Delivery {
@@ -37,8 +51,17 @@ impl Deref for Delivery {
 }
 
 impl Delivery {
-    pub(super) fn new(message: Message, attempts: u32, id: DeliveryId, group: Group) -> Self {
-        Self { attempts, message, id, group, has_verdict: Arc::default() }
+    /// A delivery whose claim was sent at `since`.
+    pub(super) fn new(
+        message: Message,
+        attempts: u32,
+        id: DeliveryId,
+        group: Group,
+        visibility: Duration,
+        since: Instant,
+    ) -> Self {
+        let lease = Arc::new(Lease { visibility, since: Mutex::new(since), has_verdict: AtomicBool::new(false) });
+        Self { attempts, message, id, group, lease }
     }
 
     /// The same as the field `attempts`.
@@ -95,18 +118,63 @@ impl Delivery {
         self.group.end_together(&[self.id], &Ending::of(Verdict::Extend(time))?).await
     }
 
+    /// Keeps the message for as long as this future is polled: it extends the visibility time after each third, and
+    /// outlasts outages. It ends at the first extension after the delivery is settled, or has gone to another consumer.
+    ///
+    /// # Errors
+    /// Only those that can't pass, such as `Denied`, or `NotFound` once the topic is deleted.
+    pub async fn keep(&self) -> Result<()> {
+        self.keep_and_report(&|error| tracing::warn!(%error, "a delivery could not be extended")).await
+    }
+
+    pub(super) async fn keep_and_report(&self, on_outage: &(impl Fn(&Error) + Sync)) -> Result<()> {
+        loop {
+            sleep((self.lease.visibility / 3).saturating_sub(self.age())).await;
+            if !self.renew(on_outage).await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Begins the visibility time anew, and tries until an outage is over. Returns false if it is too late.
+    pub(super) async fn renew(&self, on_outage: &(impl Fn(&Error) + Sync)) -> Result<bool> {
+        loop {
+            let sent = Instant::now();
+            match self.extend(self.lease.visibility).await {
+                Ok(()) => {
+                    *lock(&self.lease.since) = sent;
+                    return Ok(true);
+                }
+                Err(error) if error.kind() == ErrorKind::Conflict => return Ok(false),
+                Err(error) if error.may_pass() => on_outage(&error),
+                Err(error) => return Err(error),
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// The time since its claim or its last renewal was sent.
+    pub(super) fn age(&self) -> Duration {
+        lock(&self.lease.since).elapsed()
+    }
+
+    /// Whether its visibility time is nearly over, as after an outage.
+    pub(super) fn is_running_out(&self) -> bool {
+        !self.has_verdict() && self.age() > self.lease.visibility / 4 * 3
+    }
+
     async fn end(&self, ending: Ending) -> Result<()> {
-        self.has_verdict.store(true, Ordering::Relaxed);
+        self.lease.has_verdict.store(true, Ordering::Relaxed);
         self.group.end_together(&[self.id], &ending).await
     }
 
     pub(crate) fn ack_part(&self) -> Result<TopicPart> {
-        self.has_verdict.store(true, Ordering::Relaxed);
+        self.lease.has_verdict.store(true, Ordering::Relaxed);
         self.group.command(&[self.id], &Ending::of(Verdict::Done)?)
     }
 
     pub(super) fn has_verdict(&self) -> bool {
-        self.has_verdict.load(Ordering::Relaxed)
+        self.lease.has_verdict.load(Ordering::Relaxed)
     }
 }
 

@@ -56,6 +56,7 @@ use kv_core::{
 use self::lifecycle::Layout;
 pub(crate) use self::publish::TopicPart;
 pub use self::{
+    claims::Claims,
     consumer::{Consume, Consumer, VISIBILITY_DEFAULT},
     dead::DeadMessages,
     delivery::{Delivery, Nack},

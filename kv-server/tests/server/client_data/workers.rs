@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use futures_util::TryStreamExt;
+use futures_util::{FutureExt, TryStreamExt};
 use kv_client::{
     ErrorKind, Transaction,
     testing::Failure,
@@ -160,4 +160,42 @@ async fn a_worker_with_a_free_slot_does_not_take_its_own_job_again() {
         assert_eq!(ends(work.concurrency(2).stop(sleep(60 * SECOND)).await.unwrap()), [1, 0, 0, 0]);
         topic.publish("job").await.unwrap();
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn claims_have_any_size_and_find_new_messages_without_a_wait() {
+    let topic = queue(&MemoryKv::new(), &["a", "b", "c"]).await;
+    let mut claims = topic.consume("g").claims().await.unwrap();
+    assert_eq!(claims.claim(1, SECOND).await.unwrap().len(), 1);
+    assert_eq!(claims.claim(100, SECOND).await.unwrap().len(), 2);
+    assert_eq!(claims.claim(100, SECOND).await.unwrap().len(), 0);
+
+    topic.publish("d").await.unwrap();
+    assert_eq!(claims.claim(100, Duration::ZERO).await.unwrap()[0].value, "d");
+    assert_eq!(claims.claim(129, SECOND).await.unwrap_err().kind(), ErrorKind::Invalid);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_claim_that_is_dropped_loses_neither_its_messages_nor_its_partition() {
+    let topic = queue(&MemoryKv::new(), &["job"]).await;
+    let mut claims = topic.consume("g").claims().await.unwrap();
+    assert!(claims.claim(1, SECOND).now_or_never().is_none());
+    sleep(SECOND).await;
+
+    let deliveries = claims.claim(1, SECOND).await.unwrap();
+    assert_eq!(deliveries.iter().map(|delivery| delivery.attempts).collect::<Vec<_>>(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_delivery_that_is_kept_goes_to_no_other_consumer() {
+    let topic = create(&MemoryKv::new().client(), "jobs", TopicOptions::queue()).await;
+    topic.publish("job").await.unwrap();
+    let claim = |wait| topic.consume("g").visibility(3 * SECOND).claim(wait);
+    let delivery = claim(SECOND).await.unwrap().remove(0);
+
+    let rival = async {
+        assert!(claim(60 * SECOND).await.unwrap().is_empty());
+        delivery.ack().await
+    };
+    tokio::try_join!(delivery.keep(), rival).unwrap();
 }

@@ -3,12 +3,7 @@
 //! Invariant: a message is acknowledged only after its handler has succeeded. Any other verdict is sent only after the
 //! handler has ended, so that the next attempt does not run beside it.
 
-use std::{
-    any::Any,
-    ops::Deref,
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{any::Any, ops::Deref, sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, future::BoxFuture};
 use kv_core::{level::Level, types::Ttl};
@@ -21,10 +16,7 @@ use tokio::{
 use super::{JobError, Signal, Trouble};
 use crate::{
     api::topics::{Delivery, Nack, Verdict, group::Ending, turns::PAUSE},
-    model::{
-        error::{Error, ErrorKind, Outcome, Result},
-        poison::lock,
-    },
+    model::error::{Error, ErrorKind, Outcome, Result},
 };
 
 pub(super) type Handler = Box<dyn Fn(Job) -> BoxFuture<'static, std::result::Result<(), JobError>> + Send + Sync>;
@@ -85,39 +77,23 @@ enum Handled {
     Lost,
 }
 
-/// A delivery that the worker holds.
-pub(super) struct Lease {
-    delivery: Delivery,
-    /// Its visibility time has begun after this moment.
-    since: Mutex<Instant>,
-}
-
-impl Lease {
-    pub(super) fn new(delivery: Delivery, since: Instant) -> Self {
-        Self { delivery, since: Mutex::new(since) }
-    }
-
-    fn age(&self) -> Duration {
-        lock(&self.since).elapsed()
-    }
-
-    /// Whether its visibility time is nearly over, as after an outage.
-    pub(super) fn is_running_out(&self, visibility: Duration) -> bool {
-        !self.delivery.has_verdict() && self.age() > visibility / 4 * 3
-    }
-}
-
-pub(super) async fn run(lease: Arc<Lease>, rules: Arc<Rules>) -> Result<End> {
-    let delivery = &lease.delivery;
+pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<Rules>) -> Result<End> {
+    let delivery = &*delivery;
 
     // The claim may have taken so long that another consumer has the message by now.
+    let is_held = async {
+        if delivery.age() < rules.visibility / 2 {
+            return Ok(true);
+        }
+        delivery.renew(&|error| (rules.report)(Trouble::Outage(error))).await
+    };
     let is_held = tokio::select! {
         biased;
         () = rules.stop.clone() => None,
-        is_held = async { if lease.age() < rules.visibility / 2 { Ok(true) } else { extend(&lease, &rules).await } } => Some(is_held?),
+        is_held = is_held => Some(is_held?),
     };
     let handled = match is_held {
-        Some(true) => handle(&lease, &rules).await?,
+        Some(true) => handle(delivery, &rules).await?,
         Some(false) => Handled::Lost,
         None => Handled::Stopped,
     };
@@ -149,15 +125,15 @@ fn has_come(signal: &Signal) -> bool {
 }
 
 /// Runs the handler to its end, and keeps its message meanwhile.
-async fn handle(lease: &Lease, rules: &Arc<Rules>) -> Result<Handled> {
+async fn handle(delivery: &Delivery, rules: &Arc<Rules>) -> Result<Handled> {
     // In a task of its own, the handler can neither hold up the extensions nor end the worker by a panic.
     let (cancel, is_cancelled) = watch::channel(false);
-    let job = Job { delivery: lease.delivery.clone(), is_cancelled };
+    let job = Job { delivery: delivery.clone(), is_cancelled };
     let mut task = JoinSet::new();
     let shared = Arc::clone(rules);
     task.spawn(async move { (shared.handler)(job).await });
 
-    let mut keeping = std::pin::pin!(keep(lease, rules).fuse());
+    let mut keeping = std::pin::pin!(keep(delivery, rules).fuse());
     let cause = tokio::select! {
         biased;
         Some(ended) = task.join_next() => return Ok(match nack_of(ended) {
@@ -200,33 +176,14 @@ fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinErr
 }
 
 /// Extends the visibility time. It ends only when the delivery is lost.
-async fn keep(lease: &Lease, rules: &Rules) -> Result<()> {
-    loop {
-        sleep((rules.visibility / 3).saturating_sub(lease.age())).await;
-        match extend(lease, rules).await? {
-            true => {}
-            // The handler has settled the message itself, and may have more to do.
-            false if lease.delivery.has_verdict() => return std::future::pending().await,
-            false => return Ok(()),
-        }
-    }
-}
+async fn keep(delivery: &Delivery, rules: &Rules) -> Result<()> {
+    delivery.keep_and_report(&|error| (rules.report)(Trouble::Outage(error))).await?;
 
-/// Extends the visibility time once, and tries until an outage is over. Returns false if it is too late.
-async fn extend(lease: &Lease, rules: &Rules) -> Result<bool> {
-    loop {
-        let sent = Instant::now();
-        match lease.delivery.extend(rules.visibility).await {
-            Ok(()) => {
-                *lock(&lease.since) = sent;
-                return Ok(true);
-            }
-            Err(error) if is_late(&error) => return Ok(false),
-            Err(error) if error.may_pass() => (rules.report)(Trouble::Outage(&error)),
-            Err(error) => return Err(error),
-        }
-        sleep(PAUSE).await;
+    // The handler has settled the message itself, and may have more to do.
+    if delivery.has_verdict() {
+        std::future::pending::<()>().await;
     }
+    Ok(())
 }
 
 /// Sends a verdict until the cluster takes it. It counts even after the visibility time, unless another consumer has

@@ -25,7 +25,7 @@ use tokio::{
 };
 
 pub use self::job::Job;
-use self::job::{End, Handler, Lease, Rules};
+use self::job::{End, Handler, Rules};
 use super::{
     BATCH_MAX, Consume, Delivery,
     claims::{Batch, Claims},
@@ -215,7 +215,7 @@ impl Work {
             idle: self.idle,
             left: self.limit,
             jobs: JoinSet::new(),
-            leases: Vec::new(),
+            held: Vec::new(),
             worked: Worked::default(),
         };
 
@@ -251,7 +251,8 @@ struct Worker {
     /// The number of deliveries that it may still claim.
     left: u64,
     jobs: JoinSet<Result<End>>,
-    leases: Vec<Weak<Lease>>,
+    /// The deliveries of its jobs.
+    held: Vec<Weak<Delivery>>,
     worked: Worked,
 }
 
@@ -310,14 +311,14 @@ impl Worker {
 
     async fn claim(&mut self, claims: &mut Claims, number: usize, count: usize) -> Result<()> {
         // After an outage a claim could overtake the extension or the verdict of a job, and so start that job again.
-        self.leases.retain(|lease| lease.strong_count() > 0);
-        if self.leases.iter().filter_map(Weak::upgrade).any(|lease| lease.is_running_out(self.rules.visibility)) {
+        self.held.retain(|delivery| delivery.strong_count() > 0);
+        if self.held.iter().filter_map(Weak::upgrade).any(|delivery| delivery.is_running_out()) {
             claims.turns.again(number);
             sleep(PAUSE).await;
             return Ok(());
         }
 
-        let mut claiming = pin!(claims.claim(number, count));
+        let mut claiming = pin!(claims.claim_in(number, count));
         let claimed = tokio::select! {
             claimed = &mut claiming => claimed,
             () = self.rules.cancel.clone() => timeout(LAST_CLAIM_MAX, claiming).await.unwrap_or_else(|_| Ok(Batch::empty())),
@@ -329,9 +330,9 @@ impl Worker {
         };
         for delivery in batch.take_all() {
             self.left = self.left.saturating_sub(1);
-            let lease = Arc::new(Lease::new(delivery, batch.since));
-            self.leases.push(Arc::downgrade(&lease));
-            self.jobs.spawn(job::run(lease, Arc::clone(&self.rules)));
+            let delivery = Arc::new(delivery);
+            self.held.push(Arc::downgrade(&delivery));
+            self.jobs.spawn(job::run(delivery, Arc::clone(&self.rules)));
         }
         Ok(())
     }
