@@ -46,6 +46,9 @@ thread_local! {
     /// On the thread that writes the log: lines that this module logs itself. They are written in place and not at the
     /// end of the queue.
     static OWN_LINES: RefCell<Option<Vec<u8>>> = const { RefCell::new(None) };
+
+    /// The lines that this thread has printed within [`captured`].
+    static CAPTURED: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Starts the writing threads. Dropping the result at the end of the process waits a moment until the remaining output
@@ -87,12 +90,26 @@ fn block_output_signals() -> io::Result<()> {
 
 /// Prints a line to stdout.
 pub(crate) fn print_line(line: impl Display) {
-    STDOUT.push(format!("{line}\n").as_bytes(), PRINTED_BYTES_MAX);
+    print(&STDOUT, format!("{line}\n").as_bytes());
 }
 
 /// Prints a line to stderr that is not part of the log. It shows no token, and nothing that a terminal would obey.
 pub(crate) fn print_error(line: impl Display) {
-    STDERR.push(&tokens::hidden(shown_lines(&format!("{line}\n")).as_bytes()), PRINTED_BYTES_MAX);
+    print(&STDERR, &tokens::hidden(shown_lines(&format!("{line}\n")).as_bytes()));
+}
+
+fn print(outlet: &Outlet, line: &[u8]) {
+    CAPTURED.with_borrow_mut(|captured| match captured {
+        Some(text) => text.push_str(&String::from_utf8_lossy(line)),
+        None => outlet.push(line, PRINTED_BYTES_MAX),
+    });
+}
+
+/// Runs a future on this thread. Returns its result with the lines that it has printed, which reach no stream.
+pub(crate) async fn captured<T>(future: impl Future<Output = T>) -> (T, String) {
+    CAPTURED.set(Some(String::new()));
+    let result = future.await;
+    (result, CAPTURED.take().unwrap_or_default())
 }
 
 /// Waits until all output so far is written or lost.

@@ -23,6 +23,23 @@ fn a_script_ends_with_the_status_of_what_failed() {
 }
 
 #[test]
+fn a_program_gets_one_line_of_json_for_each_command() {
+    let mut command = Command::new(SERVER);
+    command.args(["playground", "--nodes", "1", "--shards", "1", "--json"]);
+    let mut running = Running(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    running.0.stdin.take().unwrap().write_all(b"put a b\nget a\n\\kill 9\n").unwrap();
+
+    let lines = BufReader::new(running.0.stdout.take().unwrap()).lines();
+    let answers: Vec<serde_json::Value> = lines.map(|line| serde_json::from_str(&line.unwrap()).unwrap()).collect();
+    assert_eq!(answers.len(), 4, "{answers:?}");
+    assert!(answers[0]["url"].as_str().unwrap().starts_with("kv://127.0.0.1:"), "{answers:?}");
+    assert_eq!(answers[2], serde_json::json!({ "status": 0, "output": "b" }));
+    assert_eq!(answers[3]["status"], 1);
+    assert!(answers[3]["output"].as_str().unwrap().contains("there is no node 9"), "{answers:?}");
+    assert!(running.0.wait().unwrap().success(), "it ends with its input");
+}
+
+#[test]
 fn the_playground_does_ranges_expiry_transactions_and_locks() {
     let script = |script: &str| {
         let ran = run(&["playground", "--nodes", "1", "--shards", "1", "--execute", script]);

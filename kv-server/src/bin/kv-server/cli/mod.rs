@@ -112,6 +112,9 @@ pub(crate) struct Playground {
     /// Run these commands, separated by `;`, and exit with their status.
     #[arg(long)]
     pub(crate) execute: Option<String>,
+    /// Serve a program: print one line of JSON with the cluster's `url`, then one with the `status` and `output` of each command.
+    #[arg(long, conflicts_with = "execute")]
+    pub(crate) json: bool,
     /// What to log: error, warn, info, debug, or a filter.
     #[arg(long, env = "KV_LOG_LEVEL", default_value = "error")]
     pub(crate) log_level: String,

@@ -5,6 +5,7 @@
 
 mod command;
 mod data;
+mod json;
 mod run;
 mod status;
 mod topics;
@@ -66,6 +67,12 @@ async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8
         session.open.close().await;
         return Ok(status);
     }
+    if arguments.json {
+        json::serve(&mut session).await;
+        session.open.close().await;
+        return Ok(0);
+    }
+
     print_line(format_args!("{} playground", cli::version()));
     print_line(format_args!(
         "{} nodes, {shards} shards, data in {}{}, ready in {:.1} s",
