@@ -1,0 +1,156 @@
+//! Blobs.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{
+    FutureExt, TryStreamExt,
+    future::{BoxFuture, Shared},
+    stream,
+};
+use kv_client::blobs::{self, Bucket, Collect, DeleteBlob, PutBlob};
+use pyo3::prelude::*;
+use tokio::sync::mpsc;
+
+use crate::{
+    arguments::{Text, Time, Unsigned, Value, With, condition},
+    client::Client,
+    connection::{Lifeline, Stop},
+    errors::{Error, Result},
+    results::{Data, timestamp},
+    runtime::{Cause, Owned},
+    stream::{Item, Stream},
+    waiter::Call,
+};
+
+/// So many chunks wait between Python and the upload.
+const CHUNKS_MAX: usize = 2;
+
+/// The name of a bucket, and its grace time.
+type Named = (Text, Option<Time>);
+
+fn bucket_of(client: &Client, (name, grace): Named) -> Result<Bucket> {
+    Ok(client.get()?.blobs(name.0).with(grace, |bucket, grace| bucket.grace(grace.0)))
+}
+
+/// Name, size, SHA-256, the time of its commit, and its revision.
+type Blob = (String, u64, Data, f64, u64);
+
+fn blob(blob: blobs::Blob) -> Blob {
+    (blob.name, blob.size, Data(Bytes::copy_from_slice(&blob.sha256)), timestamp(blob.modified), blob.revision.0)
+}
+
+#[pyfunction]
+pub(crate) fn head_blob(client: &Client, bucket: Named, name: Text) -> Result<Call> {
+    let bucket = bucket_of(client, bucket)?;
+    Ok(Call::new(async move { Ok(bucket.head(name.0).await?.map(blob)) }))
+}
+
+/// Returns the blob's description and the stream of its chunks; `None` if it is absent.
+#[pyfunction]
+pub(crate) fn get_blob(
+    client: &Client,
+    bucket: Named,
+    name: Text,
+    start: Unsigned,
+    end: Option<Unsigned>,
+) -> Result<Call> {
+    let connection = client.connection()?;
+    let bucket = bucket_of(client, bucket)?;
+    Ok(Call::new(async move {
+        let Some(download) = bucket.get(name.0).await? else { return Ok(None) };
+        let description = blob(download.blob().clone());
+        let download = download.range(start.0..end.map_or(u64::MAX, |end| end.0));
+        let chunks = download.map_ok(|chunk| Item::new(chunk.len(), Data(chunk)));
+        Ok(Some((description, Stream::until_error(&connection, chunks))))
+    }))
+}
+
+#[pyfunction]
+pub(crate) fn list_blobs(client: &Client, bucket: Named, prefix: Text) -> Result<Stream> {
+    let blobs = bucket_of(client, bucket)?.list(prefix.0).map_ok(|found| Item::new(found.name.len(), blob(found)));
+    Ok(Stream::until_error(&*client.connection()?, blobs))
+}
+
+#[pyfunction]
+pub(crate) fn delete_blob(client: &Client, bucket: Named, name: Text, if_revision: Option<Unsigned>) -> Result<Call> {
+    let delete =
+        bucket_of(client, bucket)?.delete(name.0).with(if_revision.map(Unsigned::revision), DeleteBlob::if_revision);
+    Ok(Call::new(async { Ok(delete.await?) }))
+}
+
+#[pyfunction]
+pub(crate) fn collect_garbage(client: &Client, bucket: Named, deep: bool) -> Result<Call> {
+    let collect = bucket_of(client, bucket)?.collect_garbage().when(deep, Collect::deep);
+    Ok(Call::new(async {
+        let collected = collect.await?;
+        Ok((collected.pieces, collected.uploads, collected.waiting))
+    }))
+}
+
+/// The put of a blob whose chunks come from Python. Only [`Self::commit`] makes the blob; any other end abandons it.
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Upload(Owned<Arc<Uploading>>);
+
+struct Uploading {
+    /// `None` is the explicit end.
+    chunks: mpsc::Sender<Option<Bytes>>,
+    result: Shared<BoxFuture<'static, Result<blobs::Blob>>>,
+    lifeline: Lifeline,
+}
+
+#[pymethods]
+impl Upload {
+    #[new]
+    fn new(client: &Client, bucket: Named, name: Text, if_absent: bool, if_revision: Option<Unsigned>) -> Result<Self> {
+        let connection = client.connection()?;
+        let condition = condition(if_absent, if_revision)?;
+        let lifeline = connection.lifeline();
+
+        let (chunks, received) = mpsc::channel(CHUNKS_MAX);
+        let source = stream::try_unfold((received, lifeline.stop()), next_chunk);
+        let put = bucket_of(client, bucket)?.put_stream(name.0, source).with(condition, PutBlob::if_revision);
+
+        // The source drops its stop at its end, but a close of the client must also wait for the commit or the clean-up.
+        let stop = lifeline.stop();
+        let task = connection.runtime.handle.spawn(put.into_future().inspect(|_| drop(stop)));
+        let result = task.map(|ended| Ok(ended.map_err(|_| Error::panicked())??)).boxed().shared();
+        Ok(Self(connection.own(Arc::new(Uploading { chunks, result, lifeline }))))
+    }
+
+    fn write(&self, chunk: Value) -> Result<Call> {
+        let upload = Arc::clone(self.0.get()?);
+        Ok(Call::with_bytes(chunk.0.len(), async move {
+            if upload.chunks.send(Some(chunk.0)).await.is_err() {
+                upload.result.clone().await?;
+                return Err(Error::invalid("the blob is committed already"));
+            }
+            Ok(None::<bool>)
+        }))
+    }
+
+    fn commit(&self) -> Result<Call> {
+        let upload = Arc::clone(self.0.get()?);
+        Ok(Call::new(async move {
+            let _or_the_result_has_the_cause = upload.chunks.send(None).await;
+            upload.result.clone().await.map(blob)
+        }))
+    }
+
+    fn abort(&self) {
+        if let Ok(upload) = self.0.get() {
+            upload.lifeline.cut();
+        }
+    }
+}
+
+type Source = (mpsc::Receiver<Option<Bytes>>, Stop);
+
+async fn next_chunk((mut chunks, mut stop): Source) -> std::result::Result<Option<(Bytes, Source)>, &'static str> {
+    let chunk = tokio::select! {
+        biased;
+        cause = stop.wait() => Err(if cause == Cause::Owner { "the upload was aborted" } else { "the client was closed" }),
+        Some(chunk) = chunks.recv() => Ok(chunk),
+    };
+    Ok(chunk?.map(|chunk| (chunk, (chunks, stop))))
+}

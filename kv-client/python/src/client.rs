@@ -1,0 +1,130 @@
+//! A client's settings, from which each process makes its own connection.
+
+use std::{
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
+
+use kv_client::{ClientBuilder, ErrorKind, Tls, testing::MemoryKv};
+use pyo3::prelude::*;
+
+use crate::{
+    arguments::{Consistency, Durability, Key, Text, Time, Unsigned, With},
+    connection::Connection,
+    errors::{Error, Result},
+    runtime::{Owned, Runtime, locked},
+    stream::within,
+    waiter::Call,
+};
+
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Client {
+    store: Store,
+    /// Only threads that hold the GIL lock it.
+    state: Mutex<State>,
+}
+
+enum Store {
+    Cluster(Box<ClientBuilder>),
+    Memory(Owned<MemoryKv>),
+}
+
+enum State {
+    Unused,
+    /// In the child of a fork this is the parent's connection, until the first call replaces it.
+    Open(Owned<Arc<Connection>>),
+    Closed,
+}
+
+impl Client {
+    pub(crate) fn in_memory(store: Owned<MemoryKv>) -> Self {
+        Self { store: Store::Memory(store), state: Mutex::new(State::Unused) }
+    }
+
+    /// The connection of this process.
+    pub(crate) fn connection(&self) -> Result<Arc<Connection>> {
+        let mut state = locked(&self.state);
+        match &*state {
+            State::Closed => return Err(Error::closed()),
+            State::Open(owned) => {
+                if let Ok(connection) = owned.get() {
+                    return Ok(Arc::clone(connection));
+                }
+            }
+            State::Unused => {}
+        }
+
+        let client = match &self.store {
+            Store::Cluster(builder) => builder.clone().connect_lazy()?,
+            Store::Memory(store) => store.get()?.client(),
+        };
+        let connection = Connection::new(Runtime::current()?, client);
+        *state = State::Open(connection.own(Arc::clone(&connection)));
+        Ok(connection)
+    }
+
+    /// The Rust client of this process.
+    pub(crate) fn get(&self) -> Result<kv_client::Client> {
+        Ok(self.connection()?.client.clone())
+    }
+
+    pub(crate) fn topic(&self, name: Text) -> Result<kv_client::topics::Topic> {
+        Ok(self.connection()?.topic(name.0))
+    }
+}
+
+#[pymethods]
+impl Client {
+    /// `tls` has the files of the authority, the certificate and its key.
+    #[new]
+    fn new(
+        url: Text,
+        token: Option<Text>,
+        tls: Option<(PathBuf, Option<(PathBuf, PathBuf)>)>,
+        timeout: Option<Time>,
+        consistency: Option<Consistency>,
+        durability: Option<Durability>,
+        near_caches: Vec<(Key, Unsigned)>,
+    ) -> Result<Self> {
+        let tls = tls.map(|(authority, own)| {
+            Tls::new(authority).with(own, |tls, (certificate, key)| tls.certificate(certificate, key))
+        });
+        let mut builder = kv_client::Client::builder()
+            .url(kv_client::text::pasted::bare(&url.0))?
+            .with(token, |builder, token| builder.token(token.0))
+            .with(tls, ClientBuilder::tls)
+            .with(timeout, |builder, timeout| builder.deadline(timeout.0))
+            .with(consistency, |builder, consistency| builder.consistency(consistency.0))
+            .with(durability, |builder, durability| builder.durability(durability.0));
+        for (prefix, bytes) in near_caches {
+            builder = builder.near_cache(prefix.0, bytes.size());
+        }
+
+        // A mistake in the settings shows now. This starts no thread, and asks no node.
+        builder.clone().connect_lazy()?;
+        Ok(Self { store: Store::Cluster(Box::new(builder)), state: Mutex::new(State::Unused) })
+    }
+
+    /// Finds the cluster. A store in memory has none.
+    fn connect(&self, timeout: Option<Time>) -> Result<Call> {
+        let client = self.get()?;
+        let has_cluster = matches!(self.store, Store::Cluster(_));
+        Ok(Call::done(async move {
+            if has_cluster {
+                let late = || Error::new(ErrorKind::Unavailable, "no node has answered in time; check the addresses");
+                within(timeout, client.cluster_id()).await.ok_or_else(late)??;
+            }
+            Ok(())
+        }))
+    }
+
+    /// Refuses further calls. The call that it returns releases locks and deliveries, if this process may have any.
+    fn close(&self, has_failed: bool) -> Option<Call> {
+        let State::Open(owned) = std::mem::replace(&mut *locked(&self.state), State::Closed) else { return None };
+        let connection = Arc::clone(owned.get().ok()?);
+        Some(Call::done(async move {
+            connection.close(has_failed).await;
+            Ok(())
+        }))
+    }
+}

@@ -1,0 +1,336 @@
+//! Groups, their consumers, and deliveries, which the runtime keeps even while Python holds the GIL.
+//!
+//! Invariant: a delivery that never reaches the application is given back, so it loses no attempt.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{FutureExt, TryStreamExt};
+use kv_client::{
+    ErrorKind,
+    topics::{self, Claims, DeliveryId, Group, Nack, Verdict},
+};
+use pyo3::{prelude::*, types::PyList};
+use tokio::{sync::Mutex, time::timeout};
+
+use crate::{
+    arguments::{Text, Time, Unsigned, With, items_of},
+    client::Client,
+    connection::{Connection, Lifeline, Stop},
+    errors::{Error, Result},
+    results::{Message, message},
+    runtime::{Cause, Owned},
+    stream::{Item, Stream, within},
+    topics::start_of,
+    waiter::Call,
+};
+
+/// The names of a topic and of its group.
+type Names = (Text, Text);
+
+fn group_of(client: &Client, (topic, group): Names) -> Result<Group> {
+    Ok(client.topic(topic)?.group(group.0))
+}
+
+#[pyfunction]
+pub(crate) fn add_group(client: &Client, names: Names) -> Result<Call> {
+    let group = group_of(client, names)?;
+    Ok(Call::new(async move { Ok(group.add().await?) }))
+}
+
+#[pyfunction]
+pub(crate) fn remove_group(client: &Client, names: Names) -> Result<Call> {
+    let group = group_of(client, names)?;
+    Ok(Call::new(async move { Ok(group.remove().await?) }))
+}
+
+#[pyfunction]
+pub(crate) fn rewind(client: &Client, names: Names, start: &Bound<'_, PyAny>) -> PyResult<Call> {
+    let start = start_of(start)?;
+    let group = group_of(client, names)?;
+    Ok(Call::new(async move { Ok(group.rewind(start).await?) }))
+}
+
+#[pyfunction]
+pub(crate) fn dead(client: &Client, names: Names) -> Result<Call> {
+    let connection = client.connection()?;
+    let group = group_of(client, names)?;
+    Ok(Call::new(async move {
+        let messages = group.dead().await?.map_ok(|dead| Item::new(dead.value.len(), message(dead)));
+        Ok(Stream::until_error(&connection, messages))
+    }))
+}
+
+/// Retries or discards all dead messages, or the one at a partition and an offset. Returns their number.
+#[pyfunction]
+pub(crate) fn tend_dead(
+    client: &Client,
+    names: Names,
+    retries: bool,
+    only: Option<(Unsigned, Unsigned)>,
+) -> Result<Call> {
+    let group = group_of(client, names)?;
+    Ok(Call::new(async move {
+        Ok(match only {
+            None if retries => group.retry_dead().await?,
+            None => group.discard_dead().await?,
+            Some((partition, offset)) if retries => group.retry_message(partition.small()?, offset.0).await?.into(),
+            Some((partition, offset)) => group.discard_message(partition.small()?, offset.0).await?.into(),
+        })
+    }))
+}
+
+/// Returns the ids for which the verdict comes too late.
+#[pyfunction]
+pub(crate) fn settle(
+    client: &Client,
+    names: Names,
+    ids: &Bound<'_, PyList>,
+    verdict: &str,
+    time: Time,
+) -> PyResult<Call> {
+    let verdict = verdict_of(verdict, time)?;
+    let (ids, bytes) = ids_of(ids)?;
+    let group = group_of(client, names)?;
+    Ok(Call::with_bytes(bytes, async move { Ok(texts(group.settle(ids, verdict).await?)) }))
+}
+
+#[pyfunction]
+pub(crate) fn fail(client: &Client, names: Names, ids: &Bound<'_, PyList>, failure: Failure) -> PyResult<Call> {
+    let (ids, bytes) = ids_of(ids)?;
+    let group = group_of(client, names)?;
+    Ok(Call::with_bytes(bytes, async move { Ok(texts(group.fail(ids, nack_of(failure)).await?)) }))
+}
+
+fn ids_of(ids: &Bound<'_, PyList>) -> PyResult<(Vec<DeliveryId>, usize)> {
+    let (ids, bytes) = items_of(ids, |id: &Text| id.0.len())?;
+    let ids = ids.iter().map(|id| id.0.parse()).collect::<kv_client::Result<_>>().map_err(Error::from)?;
+    Ok((ids, bytes))
+}
+
+fn texts(ids: Vec<DeliveryId>) -> Vec<String> {
+    ids.iter().map(DeliveryId::to_string).collect()
+}
+
+fn verdict_of(name: &str, time: Time) -> Result<Verdict> {
+    match name {
+        "ack" => Ok(Verdict::Done),
+        "release" => Ok(Verdict::Release),
+        "retry_after" => Ok(Verdict::RetryAfter(time.0)),
+        "extend" => Ok(Verdict::Extend(time.0)),
+        _ => Err(Error::invalid("there is no such verdict")),
+    }
+}
+
+/// The reason, the pause before the next attempt, and whether the message is dead at once.
+type Failure = (Text, Option<Time>, bool);
+
+fn nack_of((reason, pause, is_dead): Failure) -> Nack {
+    Nack::new(reason.0).with(pause, |nack, pause| nack.retry_after(pause.0)).when(is_dead, Nack::dead)
+}
+
+#[pyfunction]
+pub(crate) fn consume(
+    client: &Client,
+    names: Names,
+    visibility: Time,
+    hold: Time,
+    batch: Unsigned,
+    max_bytes: Option<Unsigned>,
+) -> Result<Call> {
+    let connection = client.connection()?;
+    let topic = connection.topic(names.0.0);
+    let group = topic.group(names.1.0);
+    let consume = topic
+        .consume(group.name())
+        .visibility(visibility.0)
+        .batch(batch.size())
+        .with(max_bytes, |consume, bytes| consume.max_bytes(bytes.size()));
+
+    Ok(Call::new(async move {
+        let claims = Arc::new(Mutex::new(Some(consume.claims().await?)));
+        let lifeline = connection.lifeline();
+
+        // Its waits at the leaders must end with it, or they would take wake-ups from other consumers.
+        let mut stop = lifeline.stop();
+        let ending = Arc::clone(&claims);
+        connection.spawn(async move {
+            stop.wait().await;
+            *ending.lock().await = None;
+        });
+
+        let claimer = Claimer { connection: Arc::clone(&connection), group, claims, hold: hold.0 };
+        Ok(Consumer(connection.own((claimer, Arc::new(lifeline)))))
+    }))
+}
+
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Consumer(Owned<(Claimer, Arc<Lifeline>)>);
+
+#[derive(Clone)]
+struct Claimer {
+    connection: Arc<Connection>,
+    group: Group,
+    /// `None` once the consumer is closed.
+    claims: Arc<Mutex<Option<Claims>>>,
+    hold: Duration,
+}
+
+#[pymethods]
+impl Consumer {
+    /// The result is empty if the time passes, or the consumer is closed.
+    fn claim(&self, count: Unsigned, wait: Option<Time>) -> Result<Call> {
+        let (claimer, lifeline) = self.0.get()?;
+        let claimer = claimer.clone();
+        let consumer = lifeline.stop();
+        Ok(Call::new(async move {
+            let connection = Arc::clone(&claimer.connection);
+            connection.stoppable(|caller| claimer.claim(count.size(), wait, [caller, consumer])).await
+        }))
+    }
+
+    /// Ends a wait at once. A claim that is under way finishes, and its deliveries are released.
+    fn close(&self) -> Option<Call> {
+        let lifeline = Arc::clone(&self.0.get().ok()?.1);
+        lifeline.cut();
+        Some(Call::done(async move {
+            lifeline.close().await;
+            Ok(())
+        }))
+    }
+}
+
+impl Claimer {
+    async fn claim(self, count: usize, wait: Option<Time>, mut stops: [Stop; 2]) -> Result<Vec<Delivery>> {
+        let deliveries = self.claim_unless_stopped(count, wait, &mut stops).await?;
+
+        let Some(cause) = either(&mut stops).now_or_never() else {
+            return Ok(deliveries.into_iter().map(|delivery| self.keep(delivery)).collect());
+        };
+        let ids: Vec<_> = deliveries.iter().map(topics::Delivery::id).collect();
+        let _or_after_their_visibility_time = self.group.settle(ids, Verdict::Release).await;
+        if cause == Cause::Owner { Ok(Vec::new()) } else { Err(Error::closed()) }
+    }
+
+    async fn claim_unless_stopped(
+        &self,
+        count: usize,
+        wait: Option<Time>,
+        stops: &mut [Stop; 2],
+    ) -> Result<Vec<topics::Delivery>> {
+        let mut end = std::pin::pin!(async { _ = within(wait, either(stops)).await });
+
+        // Several threads may share a consumer. They take turns.
+        let mut claims = tokio::select! {
+            biased;
+            claims = self.claims.lock() => claims,
+            () = &mut end => return Ok(Vec::new()),
+        };
+        let Some(claims) = claims.as_mut() else { return Ok(Vec::new()) };
+
+        Ok(match wait {
+            Some(Time(wait)) if wait < Duration::from_millis(1) => claims.claim(count, wait).await?,
+            _ => claims.claim_unless(count, end).await?,
+        })
+    }
+
+    /// Starts the task that extends a delivery.
+    fn keep(&self, delivery: topics::Delivery) -> Delivery {
+        let held = Arc::new(Held { delivery, is_handed_out: AtomicBool::new(false) });
+        let lifeline = Arc::new(self.connection.lifeline());
+
+        let kept = Arc::clone(&held);
+        let mut stop = lifeline.stop();
+        let hold = self.hold;
+        self.connection.spawn(async move {
+            let cause = tokio::select! {
+                biased;
+                cause = stop.wait() => cause,
+                _ = timeout(hold, kept.delivery.keep()) => return,
+            };
+            // One that the application has dropped, or has failed on, counts as an attempt. Otherwise a message that
+            // crashes its consumers would never die.
+            if cause == Cause::ClientClosed || !kept.is_handed_out.load(Ordering::Relaxed) {
+                let _or_after_its_visibility_time = kept.delivery.release().await;
+            }
+        });
+        Delivery(self.connection.own((held, lifeline)))
+    }
+}
+
+/// Waits for the first of two stops.
+async fn either([one, other]: &mut [Stop; 2]) -> Cause {
+    tokio::select! {
+        biased;
+        cause = one.wait() => cause,
+        cause = other.wait() => cause,
+    }
+}
+
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Delivery(Owned<(Arc<Held>, Arc<Lifeline>)>);
+
+struct Held {
+    delivery: topics::Delivery,
+    is_handed_out: AtomicBool,
+}
+
+impl Delivery {
+    pub(crate) fn get(&self) -> Result<&topics::Delivery> {
+        Ok(&self.0.get()?.0.delivery)
+    }
+
+    /// A call that ends the delivery. After any other error than `Conflict` it is still kept, so the caller can try again.
+    fn end<Ending>(&self, end: impl FnOnce(topics::Delivery) -> Ending) -> Result<Call>
+    where
+        Ending: Future<Output = kv_client::Result<()>> + Send + 'static,
+    {
+        let (held, lifeline) = self.0.get()?;
+        let lifeline = Arc::clone(lifeline);
+        let ending = end(held.delivery.clone());
+        Ok(Call::done(async move {
+            let ended = ending.await;
+            if ended.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Conflict) {
+                lifeline.cut();
+            }
+            Ok(ended?)
+        }))
+    }
+}
+
+#[pymethods]
+impl Delivery {
+    /// Marks it as the application's, and returns its message, attempts and id.
+    fn hand_out(&self) -> Result<(Message, u32, String)> {
+        let (held, _) = self.0.get()?;
+        held.is_handed_out.store(true, Ordering::Relaxed);
+        Ok((message((*held.delivery).clone()), held.delivery.attempts, held.delivery.id().to_string()))
+    }
+
+    /// Whether the runtime still extends it.
+    #[getter]
+    fn is_kept(&self) -> Result<bool> {
+        Ok(!self.0.get()?.1.is_over())
+    }
+
+    fn settle(&self, verdict: &str, time: Time) -> Result<Call> {
+        match verdict_of(verdict, time)? {
+            Verdict::Done => self.end(async |delivery| delivery.ack().await),
+            Verdict::RetryAfter(pause) => self.end(async move |delivery| delivery.retry_after(pause).await),
+            Verdict::Extend(time) => {
+                let delivery = self.get()?.clone();
+                Ok(Call::done(async move { Ok(delivery.extend(time).await?) }))
+            }
+            _ => self.end(async |delivery| delivery.release().await),
+        }
+    }
+
+    fn fail(&self, failure: Failure) -> Result<Call> {
+        self.end(async |delivery| delivery.fail(nack_of(failure)).await)
+    }
+}

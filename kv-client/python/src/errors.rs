@@ -1,0 +1,82 @@
+//! Errors on their way to Python, where they become the exceptions of `kv_client.errors`.
+
+use kv_client::{ErrorKind, Outcome};
+use pyo3::prelude::*;
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+/// An error of the client or of this crate. It holds no Python object, so the runtime's thread may have it.
+#[derive(Clone, Debug)]
+pub(crate) struct Error {
+    kind: ErrorKind,
+    outcome: Outcome,
+    message: String,
+    /// The client's own error, which may know more.
+    cause: Option<Box<kv_client::Error>>,
+}
+
+impl Error {
+    /// An error of a call that has had no effect.
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, outcome: Outcome::NotApplied, message: message.into(), cause: None }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::invalid("the client is closed; make a new one")
+    }
+
+    pub(crate) fn panicked() -> Self {
+        Self::new(ErrorKind::Internal, "the client has panicked; please report this").with_unknown_outcome("")
+    }
+
+    /// The same error for a call that may have had an effect. The remark continues its message.
+    pub(crate) fn with_unknown_outcome(mut self, remark: &str) -> Self {
+        self.outcome = Outcome::Unknown;
+        self.message.push_str(remark);
+        self
+    }
+
+    fn exception<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        let classes = py.import("kv_client.errors")?;
+        let kind = format!("{:?}", self.kind);
+
+        let exception = match self.outcome {
+            Outcome::Unknown => {
+                let message = format!("{} (it is not known whether the operation took effect)", self.message);
+                classes.getattr("OutcomeUnknown")?.call1((message,))?
+            }
+            // The base class takes a kind that is newer than this package.
+            Outcome::NotApplied => {
+                classes.getattr(&kind).or_else(|_| classes.getattr("KvError"))?.call1((&self.message,))?
+            }
+        };
+        exception.setattr("kind", kind)?;
+
+        if let Some(cause) = &self.cause {
+            let entry = cause.current_entry().map(|entry| (&entry.value[..], entry.revision.0));
+            exception.setattr("retry_after", cause.retry_after().map(|time| time.as_secs_f64()))?;
+            exception.setattr("current", cause.current().map(|revision| revision.0))?;
+            exception.setattr("key", cause.key())?;
+            exception.setattr("_current_entry", entry)?;
+        }
+        Ok(exception)
+    }
+}
+
+impl From<kv_client::Error> for Error {
+    fn from(error: kv_client::Error) -> Self {
+        let message = error.message().to_owned();
+        Self { kind: error.kind(), outcome: error.outcome(), message, cause: Some(Box::new(error)) }
+    }
+}
+
+/// Only a thread of Python may convert an error.
+impl From<Error> for PyErr {
+    fn from(error: Error) -> Self {
+        Python::attach(|py| error.exception(py).map_or_else(|failure| failure, Self::from_value))
+    }
+}

@@ -1,0 +1,117 @@
+//! Locks and elections.
+
+use std::sync::Arc;
+
+use futures_util::{FutureExt, TryStreamExt};
+use kv_client::{ErrorKind, LockGuard};
+use pyo3::prelude::*;
+
+use crate::{
+    arguments::{Key, Time, Value, With},
+    client::Client,
+    connection::{Resource, Stop},
+    errors::{Error, Result},
+    results::{Data, entry},
+    runtime::Owned,
+    stream::{Item, Stream, within},
+    waiter::Call,
+};
+
+#[pyfunction]
+pub(crate) fn lock(
+    client: &Client,
+    name: Key,
+    ttl: Option<Time>,
+    wait: Option<Time>,
+    value: Option<Value>,
+) -> Result<Call> {
+    let connection = client.connection()?;
+    let lock = connection
+        .client
+        .lock(&name.0)
+        .with(ttl, |lock, ttl| lock.ttl(ttl.0))
+        .with(wait, |lock, wait| lock.wait(wait.0))
+        .with(value, |lock, value| lock.value(value.0));
+
+    let owner = Arc::clone(&connection);
+    let contend = async move |mut stop: Stop| {
+        let guard = lock.unless(stop.wait().map(drop)).await?.ok_or_else(Error::closed)?;
+        let token = guard.token().0;
+        let guard = Resource::new(&owner, guard, |guard| guard.release().map(drop));
+        Ok(Guard { name: name.0, token, guard: owner.own(guard) })
+    };
+    Ok(Call::new(async move { connection.stoppable(contend).await }))
+}
+
+/// An item is a tuple of the leader's entry alone, since that may be `None`.
+#[pyfunction]
+pub(crate) fn observe(client: &Client, name: Key) -> Result<Call> {
+    let connection = client.connection()?;
+    Ok(Call::new(async move {
+        let leaders = connection.client.election(name.0).observe().await?;
+        let items = leaders.map_ok(|leader| {
+            let bytes = leader.as_ref().map_or(0, |leader| leader.value.len());
+            Item::new(bytes, (leader.map(entry),))
+        });
+        Ok(Stream::start(&connection, None, items))
+    }))
+}
+
+/// A lock that is held. If Python collects it, the lock is released in the background.
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Guard {
+    name: bytes::Bytes,
+    #[pyo3(get)]
+    token: u64,
+    guard: Owned<Resource<LockGuard>>,
+}
+
+impl Guard {
+    /// Gives the guard to a transaction that it fences.
+    pub(crate) fn fence<R>(&self, add: impl FnOnce(&LockGuard) -> R) -> Result<R> {
+        let added = self.guard.get()?.peek(|guard| add(guard));
+        added.ok_or_else(|| self.conflict("is released, so it fences no transaction; nothing was written"))
+    }
+
+    fn conflict(&self, what: &str) -> Error {
+        let name = self.name[..self.name.len().min(64)].escape_ascii();
+        Error::new(ErrorKind::Conflict, format!("the lock \"{name}\" {what}"))
+    }
+}
+
+#[pymethods]
+impl Guard {
+    #[getter]
+    fn name(&self) -> Data {
+        Data(self.name.clone())
+    }
+
+    #[getter]
+    fn is_lost(&self) -> Result<bool> {
+        Ok(self.guard.get()?.peek(|guard| guard.is_lost()).unwrap_or(true))
+    }
+
+    /// Returns whether the lock was lost or released in time.
+    fn wait_lost(&self, time: Option<Time>) -> Result<Call> {
+        let lost = self.guard.get()?.peek(|guard| guard.lost());
+        Ok(Call::new(async move {
+            let Some(lost) = lost else { return Ok(true) };
+            Ok(within(time, lost).await.is_some())
+        }))
+    }
+
+    fn release(&self) -> Result<Call> {
+        let resource = self.guard.get()?;
+        let lost = self.conflict("was lost before its release");
+        // A close of the client waits for this.
+        let stop = resource.lifeline.stop();
+        let guard = resource.take().ok_or_else(|| self.conflict("was released when its client was closed"))?;
+
+        Ok(Call::done(async move {
+            let was_lost = guard.is_lost();
+            let released = guard.release().await;
+            drop(stop);
+            if was_lost { Err(lost) } else { Ok(released?) }
+        }))
+    }
+}

@@ -1,0 +1,219 @@
+//! Operations on ranges of keys: scans, counts, watches, and local copies.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{FutureExt, stream};
+use kv_client::{Entries, Event, Keys, Scan, Watch, WatchToken, Watching};
+use pyo3::prelude::*;
+
+use crate::{
+    arguments::{Consistency, Key, Text, Time, Unsigned, With},
+    client::Client,
+    connection::Resource,
+    errors::{Error, Result},
+    results::{Data, Entry, entry, key_entry},
+    runtime::Owned,
+    stream::{Item, Stream, within},
+    waiter::Call,
+};
+
+/// A prefix, and within it the first key and the end.
+type Bounds = (Key, Option<Key>, Option<Key>);
+
+fn keys_of((prefix, start, end): Bounds) -> Keys {
+    Keys::prefix(prefix.0).with(start, |keys, start| keys.from(start.0)).with(end, |keys, end| keys.to(end.0))
+}
+
+#[pyfunction]
+#[expect(clippy::too_many_arguments, reason = "they are the keyword arguments of the Python method")]
+pub(crate) fn scan(
+    client: &Client,
+    bounds: Bounds,
+    after: Option<Key>,
+    reverse: bool,
+    limit: Option<Unsigned>,
+    keys_only: bool,
+    consistency: Option<Consistency>,
+    timeout: Option<Time>,
+) -> Result<Stream> {
+    let connection = client.connection()?;
+    let scan = connection
+        .client
+        .scan(keys_of(bounds))
+        .when(reverse, Scan::reverse)
+        .when(keys_only, Scan::keys_only)
+        .with(consistency, |scan, consistency| scan.consistency(consistency.0))
+        .with(timeout, |scan, timeout| scan.deadline(timeout.0));
+
+    let after = after.map(|key| key.0).unwrap_or_default();
+    let scanning = Scanning { scan, after, left: limit.map(|limit| limit.0), entries: None };
+    Ok(Stream::start(&connection, None, stream::unfold(scanning, Scanning::next)))
+}
+
+/// A scan that goes on behind its last key after an error that may pass. The client's own scan ends there.
+struct Scanning {
+    scan: Scan,
+    after: Bytes,
+    left: Option<u64>,
+    entries: Option<Entries>,
+}
+
+impl Scanning {
+    async fn next(mut self) -> Option<(kv_client::Result<Item>, Self)> {
+        let rest = || self.scan.clone().after(&self.after).with(self.left, Scan::limit).stream();
+        let found = self.entries.get_or_insert_with(rest).next().await?;
+
+        match &found {
+            Ok(found) => {
+                self.after = found.key.clone();
+                self.left = self.left.map(|left| left.saturating_sub(1));
+            }
+            Err(error) if error.may_pass() => self.entries = None,
+            Err(_) => {}
+        }
+        Some((found.map(|found| Item::new(found.key.len() + found.value.len(), key_entry(found))), self))
+    }
+}
+
+#[pyfunction]
+pub(crate) fn count(
+    client: &Client,
+    bounds: Bounds,
+    consistency: Option<Consistency>,
+    timeout: Option<Time>,
+) -> Result<Call> {
+    let count = client
+        .get()?
+        .count(keys_of(bounds))
+        .with(consistency, |count, consistency| count.consistency(consistency.0))
+        .with(timeout, |count, timeout| count.deadline(timeout.0));
+    Ok(Call::new(async {
+        let totals = count.await?;
+        Ok((totals.keys, totals.key_bytes, totals.value_bytes, totals.counters, totals.sum, totals.min, totals.max))
+    }))
+}
+
+#[pyfunction]
+pub(crate) fn delete_prefix(client: &Client, prefix: Key, allow_all_keys: bool) -> Result<Call> {
+    if prefix.0.is_empty() && !allow_all_keys {
+        return Err(Error::invalid("the prefix is empty; to delete every key, add allow_all_keys=True"));
+    }
+    let deletion = client.get()?.delete_prefix(prefix.0).allow_all_keys();
+    Ok(Call::new(async { Ok(deletion.await?) }))
+}
+
+#[pyfunction]
+pub(crate) fn watch(
+    client: &Client,
+    key: Key,
+    is_prefix: bool,
+    initial: bool,
+    after: Option<Text>,
+    keys_only: bool,
+    timeout: Option<Time>,
+) -> Result<Call> {
+    let connection = client.connection()?;
+    let after = after.map(|token| token.0.parse::<WatchToken>()).transpose()?;
+    let watch = connection
+        .client
+        .watch(if is_prefix { Keys::prefix(key.0) } else { Keys::key(key.0) })
+        .when(initial, Watch::initial)
+        .with(after, Watch::after)
+        .when(keys_only, Watch::keys_only)
+        .with(timeout, |watch, timeout| watch.deadline(timeout.0));
+
+    Ok(Call::new(async move {
+        let watching = watch.await?;
+        let token = Box::new(watching.token());
+        Ok(Stream::start(&connection, Some(token), stream::unfold(watching, next_event)))
+    }))
+}
+
+/// An event is the name of its class, with key, value and revision.
+async fn next_event(mut watching: Watching) -> Option<(kv_client::Result<Item>, Watching)> {
+    let item = watching.next().await?.map(|event| {
+        let (name, key, value, revision) = match event {
+            Event::Put(entry) => ("Put", entry.key, entry.value, entry.revision.0),
+            Event::Exists(entry) => ("Exists", entry.key, entry.value, entry.revision.0),
+            Event::Delete { key, revision } => ("Delete", key, Bytes::new(), revision.0),
+            Event::Expired { key, revision } => ("Expired", key, Bytes::new(), revision.0),
+            Event::HistoryLost => ("HistoryLost", Bytes::new(), Bytes::new(), 0),
+            Event::Synced => ("Synced", Bytes::new(), Bytes::new(), 0),
+            _ => ("Progress", Bytes::new(), Bytes::new(), 0),
+        };
+        let token = watching.token();
+        let bytes = key.len() + value.len() + token.as_bytes().len();
+        Item::new(bytes, (name, Data(key), Data(value), revision)).before(token)
+    });
+    Some((item, watching))
+}
+
+#[pyfunction]
+pub(crate) fn watched_map(client: &Client, prefix: Key, max_bytes: Option<Unsigned>) -> Result<Call> {
+    let connection = client.connection()?;
+    let map = connection.client.watched_map(prefix.0).with(max_bytes, |map, bytes| map.bytes_max(bytes.size()));
+    Ok(Call::new(async move {
+        let map = Resource::new(&connection, map.await?, |map| async { drop(map) });
+        Ok(WatchedMap(connection.own(map)))
+    }))
+}
+
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct WatchedMap(Owned<Resource<kv_client::WatchedMap>>);
+
+impl WatchedMap {
+    fn peek<R>(&self, look: impl FnOnce(&mut kv_client::WatchedMap) -> R) -> Result<R> {
+        self.0.get()?.peek(look).ok_or_else(map_closed)
+    }
+}
+
+fn map_closed() -> Error {
+    Error::invalid("the map or its client is closed; make a new one")
+}
+
+#[pymethods]
+impl WatchedMap {
+    fn get(&self, key: Key) -> Result<Option<Entry>> {
+        Ok(self.peek(|map| map.get(key.0))?.map(entry))
+    }
+
+    fn count(&self) -> Result<usize> {
+        self.peek(|map| map.snapshot().len())
+    }
+
+    fn keys(&self) -> Result<Vec<Data>> {
+        Ok(self.peek(|map| map.snapshot())?.keys().cloned().map(Data).collect())
+    }
+
+    fn items(&self) -> Result<Vec<(Data, Entry)>> {
+        let entries = Arc::unwrap_or_clone(self.peek(|map| map.snapshot())?);
+        Ok(entries.into_iter().map(|(key, found)| (Data(key), entry(found))).collect())
+    }
+
+    /// Raises the reason why the copy may be out of date.
+    fn check(&self) -> Result<()> {
+        self.peek(|map| map.error())?.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Waits for a change since [`Self::mark_seen`], and returns whether one has come in time. The mark is a step of its
+    /// own, so that a call which is cancelled misses no change.
+    fn changed(&self, time: Option<Time>) -> Result<Call> {
+        let mut map = self.peek(|map| map.clone())?;
+        let mut stop = self.0.get()?.lifeline.stop();
+        Ok(Call::new(async move {
+            tokio::select! {
+                changed = within(time, map.changed()) => Ok(changed.transpose()?.is_some()),
+                _ = stop.wait() => Err(map_closed()),
+            }
+        }))
+    }
+
+    fn mark_seen(&self) -> Result<()> {
+        self.peek(|map| drop(map.changed().now_or_never()))
+    }
+
+    fn close(&self) {
+        drop(self.0.get().map(Resource::take));
+    }
+}

@@ -1,0 +1,233 @@
+//! Transactions: their steps, and the rounds of one that a Python function decides.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use kv_client::{Revision, Transaction, Txn};
+use pyo3::{prelude::*, types::PyList};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::{
+    arguments::{Key, Signed, Text, Time, Unsigned, Value, With, check_one_ttl},
+    client::Client,
+    consumers::Delivery,
+    errors::{Error, Result},
+    locks::Guard,
+    results::{entry, published},
+    runtime::{Owned, locked},
+    waiter::Call,
+};
+
+/// A step of a transaction, with checked arguments. It stays on the threads of Python.
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Step(Action);
+
+enum Action {
+    Require(Bytes, Revision),
+    Get(Bytes),
+    Put { key: Bytes, value: Bytes, ttl: Option<Time>, keeps_ttl: bool },
+    Delete(Bytes),
+    Increment(Bytes, i64),
+    Publish { topic: String, key: Bytes, value: Bytes },
+    Ack(Py<Delivery>),
+    Fence(Py<Guard>),
+}
+
+#[pymethods]
+impl Step {
+    #[staticmethod]
+    fn require(key: Key, revision: Unsigned) -> Self {
+        Self(Action::Require(key.0, revision.revision()))
+    }
+
+    #[staticmethod]
+    fn get(key: Key) -> Self {
+        Self(Action::Get(key.0))
+    }
+
+    #[staticmethod]
+    fn put(key: Key, value: Value, ttl: Option<Time>, keep_ttl: bool) -> Result<Self> {
+        check_one_ttl(ttl, keep_ttl)?;
+        Ok(Self(Action::Put { key: key.0, value: value.0, ttl, keeps_ttl: keep_ttl }))
+    }
+
+    #[staticmethod]
+    fn delete(key: Key) -> Self {
+        Self(Action::Delete(key.0))
+    }
+
+    #[staticmethod]
+    fn increment(key: Key, by: Signed) -> Self {
+        Self(Action::Increment(key.0, by.0))
+    }
+
+    #[staticmethod]
+    fn publish(topic: Text, value: Value, key: Option<Key>) -> Self {
+        Self(Action::Publish { topic: topic.0, key: key.map(|key| key.0).unwrap_or_default(), value: value.0 })
+    }
+
+    #[staticmethod]
+    fn ack(delivery: Py<Delivery>) -> Self {
+        Self(Action::Ack(delivery))
+    }
+
+    #[staticmethod]
+    fn fence(guard: Py<Guard>) -> Self {
+        Self(Action::Fence(guard))
+    }
+}
+
+impl Action {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Put { key, value, .. } | Self::Publish { key, value, .. } => key.len() + value.len(),
+            _ => 0,
+        }
+    }
+
+    fn add_to(&self, transaction: Transaction, client: &Client) -> Result<Transaction> {
+        Ok(match self {
+            Self::Require(key, revision) => transaction.require(key, *revision),
+            Self::Get(key) => transaction.get(key),
+            Self::Put { key, value, ttl: Some(ttl), .. } => transaction.put_with_ttl(key, value.clone(), ttl.0),
+            Self::Put { key, value, keeps_ttl: true, .. } => transaction.put_keeping_ttl(key, value.clone()),
+            Self::Put { key, value, .. } => transaction.put(key, value.clone()),
+            Self::Delete(key) => transaction.delete(key),
+            Self::Increment(key, by) => transaction.increment(key, *by),
+            Self::Publish { topic, key, value } => {
+                transaction.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone())
+            }
+            Self::Ack(delivery) => transaction.ack(delivery.get().get()?),
+            Self::Fence(guard) => guard.get().fence(|guard| transaction.fence(guard))?,
+        })
+    }
+
+    fn add_to_run(&self, txn: &Txn, client: &Client) -> Result<()> {
+        match self {
+            Self::Require(..) | Self::Get(_) => return Err(Error::invalid("a function reads its keys by `get`")),
+            Self::Put { key, value, ttl: Some(ttl), .. } => txn.put_with_ttl(key, value.clone(), ttl.0),
+            Self::Put { key, value, keeps_ttl: true, .. } => txn.put_keeping_ttl(key, value.clone()),
+            Self::Put { key, value, .. } => txn.put(key, value.clone()),
+            Self::Delete(key) => txn.delete(key),
+            Self::Increment(key, by) => txn.increment(key, *by),
+            Self::Publish { topic, key, value } => {
+                txn.publish_with_key(&client.topic(Text(topic.clone()))?, key, value.clone());
+            }
+            Self::Ack(delivery) => txn.ack(delivery.get().get()?),
+            Self::Fence(guard) => guard.get().fence(|guard| txn.fence(guard))?,
+        }
+        Ok(())
+    }
+}
+
+/// Returns the revisions of the writes, the results of the gets, and the place of a published message.
+#[pyfunction]
+pub(crate) fn transact(client: &Client, steps: &Bound<'_, PyList>, timeout: Option<Time>) -> PyResult<Call> {
+    let mut transaction = Transaction::new();
+    let mut bytes = 0;
+    for step in steps {
+        let action = &step.cast::<Step>()?.get().0;
+        transaction = action.add_to(transaction, client)?;
+        bytes += action.bytes();
+    }
+
+    let transact = client.get()?.transact(transaction).with(timeout, |transact, timeout| transact.deadline(timeout.0));
+    Ok(Call::with_bytes(bytes, async {
+        let committed = transact.await?;
+        let revisions: Vec<_> = committed.revisions.iter().map(|revision| revision.0).collect();
+        let reads = committed.reads.map(|reads| reads.into_iter().map(|read| read.map(entry)).collect::<Vec<_>>());
+        Ok((revisions, reads, committed.published.map(published)))
+    }))
+}
+
+/// A transaction that a Python function decides. The client's closure hands each run to Python, and awaits its verdict.
+/// So the function runs on its caller's thread, and the client decides about further runs.
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Interactive(Owned<Arc<Runs>>);
+
+struct Runs {
+    current: Mutex<Option<Run>>,
+    events: tokio::sync::Mutex<mpsc::UnboundedReceiver<Event>>,
+}
+
+struct Run {
+    txn: Arc<Txn>,
+    /// Takes whether the function has succeeded. Dropping it counts as a failure.
+    verdict: oneshot::Sender<bool>,
+}
+
+/// At most one waits at a time, since each needs an answer or is the last.
+enum Event {
+    Run(Run),
+    End(Result<()>),
+}
+
+enum Failed {
+    /// Python has the exception.
+    Function,
+    Client(kv_client::Error),
+}
+
+impl From<kv_client::Error> for Failed {
+    fn from(error: kv_client::Error) -> Self {
+        Self::Client(error)
+    }
+}
+
+#[pymethods]
+impl Interactive {
+    #[new]
+    fn new(client: &Client, timeout: Option<Time>) -> Result<Self> {
+        let connection = client.connection()?;
+        let (events, received) = mpsc::unbounded_channel();
+
+        let runs = events.clone();
+        let hand_over = move |txn| {
+            let (verdict, has_succeeded) = oneshot::channel();
+            drop(runs.send(Event::Run(Run { txn: Arc::new(txn), verdict })));
+            async { if has_succeeded.await == Ok(true) { Ok(()) } else { Err(Failed::Function) } }
+        };
+        let transaction = connection.client.try_transaction(hand_over);
+        let transaction = transaction.with(timeout, |transaction, timeout| transaction.deadline(timeout.0));
+
+        connection.spawn(async move {
+            let end = match transaction.await {
+                Ok(()) | Err(Failed::Function) => Ok(()),
+                Err(Failed::Client(error)) => Err(error.into()),
+            };
+            drop(events.send(Event::End(end)));
+        });
+        Ok(Self(connection.own(Arc::new(Runs { current: Mutex::default(), events: received.into() }))))
+    }
+
+    /// Ends the current run, if there is one. Returns whether the function has to run.
+    fn next_run(&self, has_succeeded: bool) -> Result<Call> {
+        let runs = Arc::clone(self.0.get()?);
+        Ok(Call::new(async move {
+            if let Some(run) = locked(&runs.current).take() {
+                let _or_it_has_panicked = run.verdict.send(has_succeeded);
+            }
+            match runs.events.lock().await.recv().await.ok_or_else(Error::panicked)? {
+                Event::Run(run) => *locked(&runs.current) = Some(run),
+                Event::End(end) => return end.map(|()| false),
+            }
+            Ok(true)
+        }))
+    }
+
+    fn get(&self, key: Key) -> Result<Call> {
+        let txn = self.txn()?;
+        Ok(Call::new(async move { Ok(txn.get(key.0).await?.map(entry)) }))
+    }
+
+    fn add(&self, client: &Client, step: &Step) -> Result<()> {
+        step.0.add_to_run(&*self.txn()?, client)
+    }
+}
+
+impl Interactive {
+    fn txn(&self) -> Result<Arc<Txn>> {
+        let txn = locked(&self.0.get()?.current).as_ref().map(|run| Arc::clone(&run.txn));
+        txn.ok_or_else(|| Error::invalid("the transaction has ended"))
+    }
+}
