@@ -1,0 +1,28 @@
+"""The client's classes for asyncio. Results and errors are those of `kv_client`."""
+
+from kv_client.aio.blobs import Bucket, Download, Upload
+from kv_client.aio.client import Client
+from kv_client.aio.consumers import Consumer, Delivery, Group
+from kv_client.aio.locks import Election, Guard, Lock
+from kv_client.aio.streams import Stream, Subscriber, Watch, WatchedMap
+from kv_client.aio.topics import Topic
+from kv_client.aio.transactions import Txn
+
+__all__ = [
+    "Bucket",
+    "Client",
+    "Consumer",
+    "Delivery",
+    "Download",
+    "Election",
+    "Group",
+    "Guard",
+    "Lock",
+    "Stream",
+    "Subscriber",
+    "Topic",
+    "Txn",
+    "Upload",
+    "Watch",
+    "WatchedMap",
+]
