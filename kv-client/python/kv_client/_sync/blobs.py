@@ -1,0 +1,140 @@
+# generate.py derives this file from aio/blobs.py.
+"""Blobs: values of any size."""
+
+from __future__ import annotations
+
+from typing import Self
+
+from kv_client import _native
+from kv_client._blocking import Source, chunks_of, run
+from kv_client._sync.streams import Stream
+from kv_client.arguments import Data, Time
+from kv_client.errors import Invalid
+from kv_client.results import Blob, Collected, blob_of
+
+# Smaller writes are joined, and larger ones divided.
+_CHUNK_BYTES = 512 * 1024
+
+
+class Download(Stream[bytes]):
+    """The chunks of a blob. A read of the whole blob checks its SHA-256.
+
+    Raises `Conflict` if the blob was replaced or deleted, and the grace time is over. Any error ends the download.
+    """
+
+    def __init__(self, native: _native.Stream, blob: Blob) -> None:
+        super().__init__(native, bytes)
+        self.blob = blob
+
+    def readall(self) -> bytes:
+        """All bytes that are left."""
+        return b"".join([chunk for chunk in self])
+
+
+class Upload:
+    """A blob that is being written. Only `commit` makes it visible; any other end leaves the old blob."""
+
+    def __init__(self, native: _native.Upload) -> None:
+        self._native = native
+        self._unsent = bytearray()
+        self._is_ended = False
+
+    def write(self, data: Data) -> None:
+        """Appends bytes. A write that fails or is cancelled aborts the upload."""
+        self._check_is_open()
+        try:
+            view = _view_of(data)
+            for start in range(0, len(view), _CHUNK_BYTES):
+                self._unsent += view[start : start + _CHUNK_BYTES]
+                if len(self._unsent) >= _CHUNK_BYTES:
+                    self._send()
+        except BaseException:
+            self.abort()
+            raise
+
+    def commit(self) -> Blob:
+        """Makes the blob visible. After `OutcomeUnknown`, compare the `sha256` of `Bucket.head`."""
+        self._check_is_open()
+        try:
+            if self._unsent:
+                self._send()
+            return blob_of(run(self._native.commit()))
+        finally:
+            self.abort()
+
+    def abort(self) -> None:
+        """Gives the upload up, unless it is committed. Its pieces become garbage."""
+        self._is_ended = True
+        self._native.abort()
+
+    def _send(self) -> None:
+        run(self._native.write(self._unsent))
+        self._unsent.clear()
+
+    def _check_is_open(self) -> None:
+        if self._is_ended:
+            raise Invalid("the upload has ended; begin a new one")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.abort()
+
+
+class Bucket:
+    """A bucket of blobs. It needs no creation. Its reads are linearizable, and its writes sync."""
+
+    def __init__(self, client: _native.Client, name: str, grace: Time | None) -> None:
+        self._client = client
+        self._bucket = (name, grace)
+        self.name = name
+
+    def put(self, name: str, source: Source, *, if_absent: bool = False, if_revision: int | None = None) -> Blob:
+        """Writes a blob from bytes, a binary file or an iterable of chunks, in bounded memory.
+
+        Readers see the old blob until the new one is whole. If the source raises an error, the old one stays.
+        """
+        with self.upload(name, if_absent=if_absent, if_revision=if_revision) as upload:
+            for chunk in chunks_of(source):
+                upload.write(chunk)
+            return upload.commit()
+
+    def upload(self, name: str, *, if_absent: bool = False, if_revision: int | None = None) -> Upload:
+        """Begins a blob whose bytes the caller writes bit by bit."""
+        return Upload(_native.Upload(self._client, self._bucket, name, if_absent, if_revision))
+
+    def get(self, name: str, *, start: int = 0, end: int | None = None) -> Download | None:
+        """Opens a blob, or its bytes from `start` to before `end`. Returns `None` if it is absent."""
+        found = run(_native.get_blob(self._client, self._bucket, name, start, end))
+        return None if found is None else Download(found[1], blob_of(found[0]))
+
+    def head(self, name: str) -> Blob | None:
+        """Describes a blob. Returns `None` if it is absent."""
+        found = run(_native.head_blob(self._client, self._bucket, name))
+        return None if found is None else blob_of(found)
+
+    def list(self, prefix: str = "") -> Stream[Blob]:
+        """The blobs whose names begin with a prefix, in byte order."""
+        return Stream(_native.list_blobs(self._client, self._bucket, prefix), blob_of)
+
+    def delete(self, name: str, *, if_revision: int | None = None) -> bool:
+        """Deletes a blob, and says whether it has existed."""
+        return run(_native.delete_blob(self._client, self._bucket, name, if_revision))
+
+    def collect_garbage(self, *, deep: bool = False) -> Collected:
+        """Deletes the pieces whose grace time is over. `deep` also finds those that an interrupted restore has left."""
+        return Collected(*run(_native.collect_garbage(self._client, self._bucket, deep)))
+
+    def __repr__(self) -> str:
+        return f"<Bucket {self.name!r}>"
+
+
+def _view_of(data: Data) -> memoryview:
+    if not isinstance(data, Data):
+        raise TypeError(f"a chunk is bytes, bytearray, memoryview or str, not {type(data).__name__}")
+    try:
+        view = memoryview(data.encode() if isinstance(data, str) else data)
+    except UnicodeEncodeError:
+        raise Invalid("the text has a lone surrogate, which UTF-8 can't store") from None
+    return view.cast("B") if view.c_contiguous and view.nbytes else memoryview(view.tobytes())

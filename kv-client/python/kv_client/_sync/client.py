@@ -1,0 +1,307 @@
+# generate.py derives this file from aio/client.py.
+"""The client, from which all operations begin."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from typing import Literal, NoReturn, Self, TypeVar
+
+from kv_client import _native
+from kv_client._blocking import run
+from kv_client._sync.blobs import Bucket
+from kv_client._sync.locks import Election, Lock
+from kv_client._sync.streams import Stream, Watch, WatchedMap
+from kv_client._sync.topics import Topic
+from kv_client._sync.transactions import Txn, run_transaction
+from kv_client.arguments import Consistency, Data, Durability, Time, Tls, listed
+from kv_client.errors import Invalid
+from kv_client.events import event_of
+from kv_client.results import Committed, Entry, KeyEntry, Receipt, Totals, committed_of, entry_of
+from kv_client.steps import Transaction
+
+T = TypeVar("T")
+K = TypeVar("K", bound=Data)
+
+
+class Client:
+    """A client of one cluster. Make one, and share it: it works in all threads, and in the children of a fork.
+
+    Each call goes to the leader of its key's shard, and is retried until its `timeout`, so the loss of a node is only a
+    pause. A write happens at most once, also if its caller is interrupted. Errors derive from `KvError`.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        token: str | None = None,
+        tls: Tls | None = None,
+        timeout: Time | None = None,
+        consistency: Consistency | None = None,
+        durability: Durability | None = None,
+        near_cache: Mapping[K, int] | None = None,
+    ) -> None:
+        """Checks the settings. The first call connects.
+
+        Args:
+            url: `kv://host:port,host:port`, perhaps with `user:token@` and `?tls=ca.pem`; by default `KV_ENDPOINTS`.
+            token: The token of a user. With TLS the default is `KV_TOKEN`.
+            tls: The files for encrypted connections, unless the URL names them.
+            timeout: The time for each call that sets none, with all its retries; 5 s by default.
+            consistency: That of reads which set none; linearizable by default.
+            durability: That of writes which set none; by default the cluster decides.
+            near_cache: Prefixes whose bounded gets a cache in this process answers, each with its size in bytes.
+        """
+        if url is None:
+            url = os.environ.get("KV_ENDPOINTS", "")
+            if not url.strip():
+                raise Invalid("there is no address; give a URL such as kv://host:7101, or set KV_ENDPOINTS")
+        if not isinstance(tls, Tls | None):
+            raise TypeError(f"tls is a kv_client.Tls, not {type(tls).__name__}")
+
+        caches: list[tuple[Data, int]] = list(dict(near_cache or {}).items())
+        files = None if tls is None else tls._files()
+        self._native = _native.Client(url, token, files, timeout, consistency, durability, caches)
+        self._addresses = url.partition("?")[0].rpartition("@")[2].removeprefix("kv://")
+
+    @classmethod
+    def _of(cls, native: _native.Client, addresses: str) -> Self:
+        client = cls.__new__(cls)
+        client._native = native
+        client._addresses = addresses
+        return client
+
+    def connect(self, *, timeout: Time | None = None) -> Self:
+        """Finds the cluster now, so that a wrong address shows at once. It waits at most for the client's timeout."""
+        run(self._native.connect(timeout))
+        return self
+
+    def close(self) -> None:
+        """Releases its locks and unsettled deliveries, and ends its streams. The end of the program does the same."""
+        self.__exit__(None, None, None)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        closing = self._native.close(isinstance(error, Exception))
+        if closing is not None:
+            run(closing)
+
+    def __repr__(self) -> str:
+        return f"<Client of {self._addresses}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a client can't be pickled; make one in each process, or let a fork inherit it")
+
+    # Single keys
+
+    def get(
+        self, key: Data, *, consistency: Consistency | None = None, timeout: Time | None = None
+    ) -> Entry | None:
+        """Reads a key. Returns `None` if it is absent."""
+        return entry_of(run(_native.get(self._native, key, consistency, timeout)))
+
+    def get_many(
+        self, keys: Iterable[Data], *, consistency: Consistency | None = None, timeout: Time | None = None
+    ) -> list[Entry | None]:
+        """Reads many keys at once, and returns their entries in the same order. They are no snapshot."""
+        entries = run(_native.get_many(self._native, listed(keys), consistency, timeout))
+        return [entry_of(found) for found in entries]
+
+    def ttl(
+        self, key: Data, *, consistency: Consistency | None = None, timeout: Time | None = None
+    ) -> KeyEntry | None:
+        """Reads a key with the time that it has left. Returns `None` if it is absent."""
+        found = run(_native.ttl(self._native, key, consistency, timeout))
+        return None if found is None else KeyEntry(*found)
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Time | None = None,
+        keep_ttl: bool = False,
+        if_absent: bool = False,
+        if_revision: int | None = None,
+        return_previous: bool = False,
+        durability: Durability | None = None,
+        timeout: Time | None = None,
+    ) -> Receipt:
+        """Writes a key. Raises `Conflict` if the condition of `if_absent` or `if_revision` does not hold.
+
+        With `ttl` the key expires, never early and up to 2 s late. Without it or `keep_ttl`, it becomes permanent.
+        """
+        call = _native.put(
+            self._native, key, value, ttl, keep_ttl, if_absent, if_revision, return_previous, durability, timeout
+        )
+        return Receipt(*run(call))
+
+    def delete(
+        self,
+        key: Data,
+        *,
+        if_revision: int | None = None,
+        return_previous: bool = False,
+        durability: Durability | None = None,
+        timeout: Time | None = None,
+    ) -> Receipt:
+        """Deletes a key. For an absent key the receipt has revision 0."""
+        return Receipt(*run(_native.delete(self._native, key, if_revision, return_previous, durability, timeout)))
+
+    def put_many(
+        self,
+        items: Mapping[K, Data] | Iterable[tuple[Data, Data]],
+        *,
+        ttl: Time | None = None,
+        durability: Durability | None = None,
+        timeout: Time | None = None,
+    ) -> None:
+        """Writes many keys, up to 1,024 at once. It is not atomic: after `OutcomeUnknown`, a part may be written."""
+        pairs = [(key, value) for key, value in listed(items.items() if isinstance(items, Mapping) else items)]
+        run(_native.put_many(self._native, pairs, ttl, durability, timeout))
+
+    def delete_many(self, keys: Iterable[Data], *, timeout: Time | None = None) -> int:
+        """Deletes many keys, and returns the number of those that have existed. It is not atomic, and always sync."""
+        return run(_native.delete_many(self._native, listed(keys), timeout))
+
+    def wait_durable(
+        self, receipt: Receipt, *, timeout: Time | None = None
+    ) -> Literal["durable", "lost", "unknown"]:
+        """Waits until a write is on a majority's disks, or lost. It is `"unknown"` if it is too old to tell."""
+        if not isinstance(receipt, Receipt):
+            raise TypeError(f"wait_durable takes the Receipt of a write, not {type(receipt).__name__}")
+        if receipt.durability == "sync" or receipt._token is None:
+            return "durable"
+        return run(_native.wait_durable(self._native, receipt._token, timeout))
+
+    def renew(
+        self, key: Data, ttl: Time, *, if_revision: int | None = None, timeout: Time | None = None
+    ) -> Receipt:
+        """Gives a key a new time to live. Its value and revision stay. Raises `Conflict` if it is absent."""
+        if ttl is None:
+            raise TypeError("renew takes a time; remove_ttl makes a key permanent")
+        return Receipt(*run(_native.renew(self._native, key, ttl, if_revision, timeout)))
+
+    def remove_ttl(self, key: Data, *, if_revision: int | None = None, timeout: Time | None = None) -> Receipt:
+        """Makes a key permanent. Raises `Conflict` if it is absent."""
+        return Receipt(*run(_native.renew(self._native, key, None, if_revision, timeout)))
+
+    def increment(self, key: Data, by: int = 1, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
+        """Adds to a counter of 64 bits, and returns the sum. An absent key counts as 0, and only then gets `ttl`."""
+        return run(_native.increment(self._native, key, by, ttl, timeout))
+
+    # Ranges of keys
+
+    def scan(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        after: Data | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        keys_only: bool = False,
+        consistency: Consistency | None = None,
+        timeout: Time | None = None,
+    ) -> Stream[KeyEntry]:
+        """Reads the keys with a prefix in byte order, from `start` to before `end`, and behind `after`.
+
+        A key that exists during the whole scan comes exactly once, but the entries are no snapshot. A prefix with a
+        hash tag asks one shard, and any other asks all. `timeout` is that of each page.
+        """
+        bounds = (prefix, start, end)
+        entries = _native.scan(self._native, bounds, after, reverse, limit, keys_only, consistency, timeout)
+        return Stream(entries, lambda found: KeyEntry(*found))
+
+    def count(
+        self,
+        prefix: Data = b"",
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        consistency: Consistency | None = None,
+        timeout: Time | None = None,
+    ) -> Totals:
+        """Counts the keys of a scan and their bytes, and adds up their counters. The shards send only totals."""
+        return Totals(*run(_native.count(self._native, (prefix, start, end), consistency, timeout)))
+
+    def delete_prefix(self, prefix: Data, *, allow_all_keys: bool = False) -> int:
+        """Deletes the keys with a prefix one by one, and returns their number. After an error, call it again."""
+        return run(_native.delete_prefix(self._native, prefix, allow_all_keys))
+
+    def watch(
+        self,
+        key: Data,
+        *,
+        initial: bool = False,
+        after: str | None = None,
+        keys_only: bool = False,
+        timeout: Time | None = None,
+    ) -> Watch:
+        """Follows the changes of one key. Once this returns, every later change will come.
+
+        With `initial` the watch begins with what exists. With `after` it goes on behind the `token` of an earlier one.
+        """
+        return Watch(run(_native.watch(self._native, key, False, initial, after, keys_only, timeout)), event_of)
+
+    def watch_prefix(
+        self,
+        prefix: Data,
+        *,
+        initial: bool = False,
+        after: str | None = None,
+        keys_only: bool = False,
+        timeout: Time | None = None,
+    ) -> Watch:
+        """The same as `watch` for all keys with a prefix. Changes in different shards have no order."""
+        return Watch(run(_native.watch(self._native, prefix, True, initial, after, keys_only, timeout)), event_of)
+
+    def watched_map(self, prefix: Data, *, max_bytes: int | None = None) -> WatchedMap:
+        """Keeps a local copy of the keys with a prefix, of at most `max_bytes`, which is 256 MiB by default."""
+        return WatchedMap(run(_native.watched_map(self._native, prefix, max_bytes)))
+
+    # Transactions and locks
+
+    def transact(self, transaction: Transaction, *, timeout: Time | None = None) -> Committed:
+        """Runs a transaction in one request. Raises `Conflict` if a requirement or a fence does not hold."""
+        if not isinstance(transaction, Transaction):
+            raise TypeError(f"transact takes a Transaction, not {type(transaction).__name__}")
+        return committed_of(run(_native.transact(self._native, transaction._steps, timeout)))
+
+    def transaction(self, function: Callable[[Txn], T], *, timeout: Time | None = None) -> T:
+        """Runs a function as a transaction, and returns its result.
+
+        All its writes take effect at one moment, and only if no key that it has read has changed. Otherwise it runs
+        again until the timeout, so it should have no side effects. If it raises an error, nothing is written.
+        """
+        return run_transaction(self._native, function, timeout)
+
+    def lock(self, name: Data, *, ttl: Time | None = None, wait: Time | None = None, value: Data | None = None) -> Lock:
+        """The lock with this name, for a `with` block or `Lock.acquire`.
+
+        It outlives a dead holder by `ttl`, 15 s by default. A contender waits for at most `wait`, and by default
+        without limit. `value` is stored in the lock's key.
+        """
+        return Lock(self._native, name, ttl, wait, value)
+
+    def election(self, name: Data) -> Election:
+        """The election with this name."""
+        return Election(self._native, name)
+
+    # Topics and blobs
+
+    def topics(self, prefix: str = "") -> list[str]:
+        """The names of the topics that begin with a prefix, in ascending order."""
+        return run(_native.topics(self._native, prefix))
+
+    def topic(self, name: str) -> Topic:
+        """The topic with this name: 1 to 128 letters, digits, `.`, `_` and `-`."""
+        return Topic(self._native, name)
+
+    def blobs(self, bucket: str, *, grace: Time | None = None) -> Bucket:
+        """The bucket with this name. Readers of a blob that it replaces have `grace` to finish, by default 15 min."""
+        return Bucket(self._native, bucket, grace)

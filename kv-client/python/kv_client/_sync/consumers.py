@@ -1,0 +1,214 @@
+# generate.py derives this file from aio/consumers.py.
+"""Groups, whose consumers share the messages of a topic."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Self
+
+from kv_client import _native
+from kv_client._blocking import run
+from kv_client._sync.streams import Stream
+from kv_client.arguments import Start, Time, listed, native_start
+from kv_client.errors import Invalid, Timeout
+from kv_client.results import Message, message_fields
+
+
+@dataclass(frozen=True, slots=True)
+class Delivery(Message):
+    """A message that one consumer has. Unless it is acknowledged, it is delivered again.
+
+    A thread of the client keeps it from other consumers, also while Python holds the GIL. That ends when the delivery
+    is settled, collected, or older than its consumer's `hold`. Its calls raise `Conflict` if they come too late.
+    """
+
+    attempts: int
+    """The number of the message's deliveries to this group, from 1."""
+    id: str
+    """Its name for the calls of `Group`, also in another process."""
+    _native: _native.Delivery = field(repr=False, compare=False)
+
+    def ack(self) -> None:
+        """Settles the message for this group."""
+        run(self._native.settle("ack", 0))
+
+    def fail(self, reason: object, *, retry_after: Time | None = None, dead: bool = False) -> None:
+        """Reports a failed attempt. The message comes again after the topic's backoff, or after `retry_after`.
+
+        After its last attempt, or at once with `dead`, it is dead, and `Group.dead` shows the reason.
+        """
+        run(self._native.fail((_text_of(reason), retry_after, dead)))
+
+    def retry_after(self, pause: Time) -> None:
+        """Gives the message back, for another attempt after this pause."""
+        run(self._native.settle("retry_after", pause))
+
+    def release(self) -> None:
+        """Gives the message back untried. It is due at once, and this delivery counts as no attempt."""
+        run(self._native.settle("release", 0))
+
+    def extend(self, time: Time) -> None:
+        """Keeps the message for this time from now. That is needed only after the consumer's `hold`."""
+        run(self._native.settle("extend", time))
+
+
+def hand_out(native: _native.Delivery) -> Delivery:
+    """Gives a delivery to the application. Until then, dropping it gives it back without the loss of an attempt."""
+    message, attempts, name = native.hand_out()
+    return Delivery(*message_fields(message), attempts, name, native)
+
+
+class Consumer:
+    """An iterator over deliveries. It claims messages only when it is asked for one.
+
+    It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
+    """
+
+    def __init__(self, native: _native.Consumer, group: Group, batch: int) -> None:
+        self._native = native
+        self._group = group
+        self._batch = batch
+        self._unread: deque[_native.Delivery] = deque()
+        self._is_closed = False
+
+    def next(self, timeout: Time | None = None) -> Delivery | None:
+        """The next delivery; `None` once the consumer is closed. Raises `Timeout` if none comes in time."""
+        while not (taken := self._take(1)):
+            has_claimed = self._claim(self._batch, timeout)
+            if self._is_closed:
+                return None
+            if not has_claimed:
+                raise Timeout("no message has come in time; read on")
+        return taken[0]
+
+    def claim(self, count: int = 1, wait: Time | None = 0) -> list[Delivery]:
+        """Up to `count` deliveries, at most 128. The list is empty if none comes within `wait`."""
+        if self._is_closed:
+            raise Invalid("the consumer is closed; make a new one")
+        if not self._unread:
+            self._claim(count, wait)
+        return self._take(count)
+
+    def _claim(self, count: int, wait: Time | None) -> bool:
+        claimed = run(self._native.claim(count, wait))
+        if not self._is_closed:
+            self._unread.extend(claimed)
+        return bool(claimed)
+
+    def _take(self, count: int) -> list[Delivery]:
+        taken: list[Delivery] = []
+        with suppress(IndexError):
+            while len(taken) < count:
+                # One may have gone to another consumer while it has waited here.
+                if (native := self._unread.popleft()).is_kept:
+                    taken.append(hand_out(native))
+        return taken
+
+    def close(self) -> None:
+        """Ends a wait at once, and gives back the messages that it has not handed out."""
+        self._is_closed = True
+        closing = self._native.close()
+        if closing is not None:
+            run(closing)
+            if unread := self._take(len(self._unread)):
+                self._group.release(unread)
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Delivery:
+        delivery = self.next()
+        if delivery is None:
+            raise StopIteration
+        return delivery
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class Group:
+    """A group of a topic. Its calls raise `NotFound` without the topic or the group.
+
+    Those that settle take many deliveries, or their ids, and return the ids for which they come too late.
+    """
+
+    def __init__(self, client: _native.Client, topic: str, name: str) -> None:
+        self._client = client
+        self._names = (topic, name)
+        self.name = name
+
+    def ack(self, deliveries: Iterable[Delivery | str]) -> list[str]:
+        """As `Delivery.ack`."""
+        return run(_native.settle(self._client, self._names, _ids_of(deliveries), "ack", 0))
+
+    def fail(
+        self,
+        deliveries: Iterable[Delivery | str],
+        reason: object,
+        *,
+        retry_after: Time | None = None,
+        dead: bool = False,
+    ) -> list[str]:
+        """As `Delivery.fail`."""
+        failure = (_text_of(reason), retry_after, dead)
+        return run(_native.fail(self._client, self._names, _ids_of(deliveries), failure))
+
+    def retry_after(self, deliveries: Iterable[Delivery | str], pause: Time) -> list[str]:
+        """As `Delivery.retry_after`."""
+        return run(_native.settle(self._client, self._names, _ids_of(deliveries), "retry_after", pause))
+
+    def release(self, deliveries: Iterable[Delivery | str]) -> list[str]:
+        """As `Delivery.release`."""
+        return run(_native.settle(self._client, self._names, _ids_of(deliveries), "release", 0))
+
+    def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
+        """As `Delivery.extend`."""
+        return run(_native.settle(self._client, self._names, _ids_of(deliveries), "extend", time))
+
+    def add(self) -> bool:
+        """Adds the group, and says whether it is new. From now on a queue keeps its messages for it."""
+        return run(_native.add_group(self._client, self._names))
+
+    def remove(self) -> bool:
+        """Removes the group, and says whether it has existed. Stop its consumers first: they would add it again."""
+        return run(_native.remove_group(self._client, self._names))
+
+    def rewind(self, start: Start) -> int:
+        """Lets the group begin again at an earlier place, and returns the number of messages that it gets again."""
+        return run(_native.rewind(self._client, self._names, native_start(start)))
+
+    def dead(self) -> Stream[Message]:
+        """Its dead messages, each with the `reason` of its last failure."""
+        messages = run(_native.dead(self._client, self._names))
+        return Stream(messages, lambda found: Message(*message_fields(found)))
+
+    def retry_dead(self) -> int:
+        """Gives its dead messages new attempts, and returns their number."""
+        return run(_native.tend_dead(self._client, self._names, True, None))
+
+    def discard_dead(self) -> int:
+        """Settles its dead messages, and returns their number."""
+        return run(_native.tend_dead(self._client, self._names, False, None))
+
+    def retry_message(self, partition: int, offset: int) -> bool:
+        """Gives one dead message new attempts. Returns false if it is not dead, or if 1,024 others are pending."""
+        return run(_native.tend_dead(self._client, self._names, True, (partition, offset))) > 0
+
+    def discard_message(self, partition: int, offset: int) -> bool:
+        """Settles one dead message. Returns false if it is not dead."""
+        return run(_native.tend_dead(self._client, self._names, False, (partition, offset))) > 0
+
+
+def _ids_of(deliveries: Iterable[Delivery | str]) -> list[str]:
+    return [one.id if isinstance(one, Delivery) else one for one in listed(deliveries)]
+
+
+def _text_of(reason: object) -> str:
+    # The text of an exception may hold anything, and the report of a failure must not fail by it.
+    return str(reason)[:1_000].encode(errors="backslashreplace").decode()

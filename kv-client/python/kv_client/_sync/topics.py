@@ -1,0 +1,111 @@
+# generate.py derives this file from aio/topics.py.
+"""Topics: publish and subscribe with replay, and queues."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, Unpack
+
+from kv_client import _native
+from kv_client._blocking import run
+from kv_client._sync.consumers import Consumer, Group
+from kv_client._sync.streams import Subscriber
+from kv_client.arguments import Data, Start, Time, TopicLimits, TopicOptions, listed, native_start
+from kv_client.errors import Invalid
+from kv_client.results import Dropped, Message, Published, TopicStatus, message_fields, status_of
+
+
+class Topic:
+    """A topic. All calls but those that create it raise `NotFound` if it does not exist."""
+
+    def __init__(self, client: _native.Client, name: str) -> None:
+        self._client = client
+        self.name = name
+
+    def create(self, **options: Unpack[TopicOptions]) -> None:
+        """Creates the topic, with the keywords of `TopicOptions`. Raises `Conflict` if it exists."""
+        run(_native.create_topic(self._client, self.name, options, False))
+
+    def create_if_absent(self, **options: Unpack[TopicOptions]) -> bool:
+        """Creates the topic unless it exists, and says whether it did. One that exists keeps its options."""
+        return run(_native.create_topic(self._client, self.name, options, True))
+
+    def describe(self) -> TopicStatus:
+        """Reads its options, its depth, and the progress of its groups."""
+        return status_of(self.name, run(_native.describe_topic(self._client, self.name)))
+
+    def configure(self, **changes: Unpack[TopicLimits]) -> None:
+        """Changes the options that are named, and keeps the others."""
+        if fixed := sorted(changes.keys() & {"partitions", "groups", "ordered"}):
+            raise Invalid(f"configure can't change {' and '.join(fixed)}")
+        status = self.describe()
+        run(_native.configure_topic(self._client, self.name, {**status.options, **changes}))
+
+    def delete(self) -> None:
+        """Deletes the topic with its messages and groups. After `OutcomeUnknown`, call it again."""
+        run(_native.delete_topic(self._client, self.name))
+
+    def purge(self) -> int:
+        """Deletes its messages, also delayed, pending and dead ones, and returns their number."""
+        return run(_native.purge_topic(self._client, self.name))
+
+    def publish(
+        self,
+        value: Data,
+        *,
+        key: Data | None = None,
+        delay: Time | None = None,
+        id: Data | None = None,
+        timeout: Time | None = None,
+    ) -> Published:
+        """Stores a message once. Raises `Full` at a limit of the topic.
+
+        Messages with one `key` go to one partition. Nobody gets a message before its `delay` has passed. A further
+        publish with the same `id` and key stores nothing, within the topic's `dedup_window`.
+        """
+        return Published(*run(_native.publish(self._client, self.name, [value], key, delay, id, timeout)))
+
+    def publish_batch(
+        self,
+        values: Iterable[Data],
+        *,
+        key: Data | None = None,
+        delay: Time | None = None,
+        id: Data | None = None,
+        timeout: Time | None = None,
+    ) -> Published:
+        """Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none."""
+        call = _native.publish(self._client, self.name, listed(values), key, delay, id, timeout)
+        return Published(*run(call))
+
+    def subscribe(self, start: Start = "now") -> Subscriber:
+        """Follows all messages. Raises `HistoryLost` for a position from before a deletion or a restore."""
+        return Subscriber(run(_native.subscribe(self._client, self.name, native_start(start))), _received_of)
+
+    def consume(
+        self,
+        group: str,
+        *,
+        visibility: Time = 30,
+        hold: Time = 3_600,
+        batch: int = 1,
+        max_bytes: int | None = None,
+    ) -> Consumer:
+        """Joins a group, whose consumers share the messages. A new group begins at the oldest stored message.
+
+        If this process dies, its messages go to other consumers after `visibility`. While it lives, it keeps each for
+        up to `hold`. One claim takes up to `batch` messages and `max_bytes`, which is 16 MiB by default.
+        """
+        native = run(_native.consume(self._client, (self.name, group), visibility, hold, batch, max_bytes))
+        return Consumer(native, self.group(group), batch)
+
+    def group(self, name: str) -> Group:
+        """The group with this name. Its first consumer creates it."""
+        return Group(self._client, self.name, name)
+
+    def __repr__(self) -> str:
+        return f"<Topic {self.name!r}>"
+
+
+def _received_of(found: Any) -> Message | Dropped:
+    return Message(*message_fields(found)) if isinstance(found[0], bytes) else Dropped(*found)

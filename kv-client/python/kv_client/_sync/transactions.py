@@ -1,0 +1,68 @@
+# generate.py derives this file from aio/transactions.py.
+"""Transactions that a function decides."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from types import CoroutineType
+from typing import Self, TypeVar
+
+from kv_client import _native
+from kv_client._blocking import run
+from kv_client.arguments import Data, Time
+from kv_client.errors import Invalid
+from kv_client.results import Entry, entry_of
+from kv_client.steps import Writes
+
+T = TypeVar("T")
+
+
+class Txn(Writes):
+    """One run of a transaction's function. Its writes wait in the client until the function has returned."""
+
+    def __init__(self, client: _native.Client, runs: _native.Interactive) -> None:
+        self._client = client
+        self._runs: _native.Interactive | None = runs
+
+    def get(self, key: Data) -> Entry | None:
+        """Reads a key. One that this run has written gives the written value, with revision 0."""
+        return entry_of(run(self._running().get(key)))
+
+    def _add(self, step: _native.Step) -> Self:
+        self._running().add(self._client, step)
+        return self
+
+    def _running(self) -> _native.Interactive:
+        if self._runs is None:
+            raise Invalid("this run of the transaction has ended; use a Txn only inside its function")
+        return self._runs
+
+
+def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeout: Time | None) -> T:
+    """Runs the function as often as the Rust client asks for it."""
+    runs = _native.Interactive(client, timeout)
+    run(runs.next_run(False))
+
+    while True:
+        txn = Txn(client, runs)
+        try:
+            result = _call(function, txn)
+        except Exception:
+            # The error may stem from keys of different moments. Then the function runs again.
+            if not run(runs.next_run(False)):
+                raise
+        else:
+            if not run(runs.next_run(True)):
+                return result
+
+
+def _call(function: Callable[[Txn], T], txn: Txn) -> T:
+    try:
+        result = function(txn)
+    finally:
+        txn._runs = None
+
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise TypeError("the function has returned a coroutine, which nobody would run; use kv_client.aio for those")
+    return result
