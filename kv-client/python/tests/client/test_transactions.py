@@ -1,0 +1,156 @@
+import threading
+
+import pytest
+from support import PATIENCE, until
+
+from kv_client import Conflict, Invalid, OutcomeUnknown, Transaction
+
+
+def test_all_steps_happen_or_none(kv, name):
+    one, other, counter = (f"{name}/{letter}" for letter in "abc")
+    revision = kv.put(one, "old", ttl=600).revision
+    steps = Transaction().require(one, revision).require_absent(other).get(one)
+    steps.put(one, "new", keep_ttl=True).put(other, "x", ttl=600).increment(counter, 2)
+
+    committed = kv.transact(steps)
+    assert [entry.value for entry in committed.reads] == [b"old"]
+    assert committed.revisions[0] == kv.get(one).revision
+    assert kv.ttl(one).ttl is not None
+    assert kv.ttl(other).ttl is not None
+
+    with pytest.raises(Conflict) as caught:
+        kv.transact(steps)
+    assert caught.value.key in (one.encode(), other.encode())
+    assert kv.get(counter).number() == 2
+
+
+def test_a_function_runs_again_after_a_race(kv, name):
+    seen = []
+
+    def double(txn):
+        seen.append(txn.get(name).number())
+        if len(seen) == 1:
+            kv.put(name, "5")
+        txn.put(name, str(2 * seen[-1]))
+        return txn.get(name).number()
+
+    kv.put(name, "1")
+    assert kv.transaction(double) == 10
+    assert seen == [1, 5]
+
+
+def test_an_exception_comes_out_unchanged_and_writes_nothing(kv, name):
+    mistake = KeyError("mine")
+    kept = []
+
+    def fail(txn):
+        kept.append(txn.put(name, "a"))
+        raise mistake
+
+    with pytest.raises(KeyError) as caught:
+        kv.transaction(fail)
+    assert caught.value is mistake
+    assert kv.get(name) is None
+    with pytest.raises(Invalid, match="has ended"):
+        kept[0].get(name)
+
+
+def test_an_exception_from_keys_of_different_moments_is_not_given_out(kv, name):
+    runs = []
+
+    def compare(txn):
+        runs.append(txn.get(f"{name}/a").value)
+        if len(runs) == 1:
+            kv.put_many({f"{name}/a": "2", f"{name}/b": "2"})
+        assert txn.get(f"{name}/b").value == runs[-1]
+
+    kv.put_many({f"{name}/a": "1", f"{name}/b": "1"})
+    kv.transaction(compare)
+    assert runs == [b"1", b"2"]
+
+
+def test_a_commit_with_an_unknown_outcome_is_not_repeated(faulty, kv_memory):
+    kv_memory.fail(OutcomeUnknown, only="transactions", after_the_fact=True)
+    with pytest.raises(OutcomeUnknown):
+        faulty.transaction(lambda txn: txn.increment("n").delete("old"))
+    assert faulty.get("n").number() == 1
+
+
+def test_the_blocking_client_refuses_a_coroutine(kv_memory):
+    async def write(txn):
+        txn.put("a", "b")
+
+    with pytest.raises(TypeError, match="coroutine"):
+        kv_memory.client().transaction(write)
+
+
+def test_a_lock_excludes_others_and_fences_writes(kv, name):
+    with kv.lock(name, value="me") as guard:
+        assert kv.get(name).revision == guard.token
+        assert not guard.is_lost
+        assert not guard.wait_lost(0.01)
+        with pytest.raises(Conflict, match="held by another"):
+            kv.lock(name, wait=0).acquire()
+
+        kv.transact(Transaction().fence(guard).put(f"{name}/a", "1"))
+        kv.transaction(lambda txn: txn.fence(guard).put(f"{name}/a", "2"))
+
+    assert kv.get(name) is None
+    assert guard.is_lost
+    with pytest.raises(Conflict):
+        kv.transact(Transaction().fence(guard).put(f"{name}/a", "3"))
+    assert kv.get(f"{name}/a").value == b"2"
+
+
+def test_a_lost_lock_is_told_at_the_end_of_its_block(kv, name):
+    with pytest.raises(Conflict, match="lost"), kv.lock(name) as guard:
+        kv.delete(name)
+        with pytest.raises(Conflict, match="no longer held"):
+            kv.transact(Transaction().fence(guard).put(f"{name}/a", "1"))
+
+    with pytest.raises(ZeroDivisionError), kv.lock(name):
+        kv.delete(name)
+        raise ZeroDivisionError
+
+
+def test_a_holder_hears_of_its_loss(faulty, kv_memory):
+    guard = faulty.lock("a", ttl=3).acquire()
+    kv_memory.advance(3)
+    assert guard.wait_lost(PATIENCE)
+
+
+def test_threads_share_one_lock_object(kv, name):
+    lock = kv.lock(f"{name}/lock")
+
+    def add():
+        with lock:
+            kv.put(name, str(kv.get(name).number() + 1))
+
+    kv.put(name, "0")
+    threads = [threading.Thread(target=add) for _ in range(4)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert kv.get(name).number() == 4
+
+
+def test_a_collected_guard_and_a_closed_client_release_their_locks(kv, connect, name):
+    kv.lock(name, ttl=600).acquire()
+    until(lambda: kv.get(name) is None)
+
+    with connect() as other:
+        guard = other.lock(name, ttl=600).acquire()
+    assert kv.get(name) is None
+    assert guard.is_lost
+
+
+def test_an_election_is_observed(kv, name):
+    election = kv.election(name)
+    leaders = election.observe()
+    assert next(leaders) is None
+
+    with election.campaign("ada") as guard:
+        assert election.leader().revision == guard.token
+        assert next(leaders).value == b"ada"
+    assert next(leaders) is None
