@@ -1,0 +1,178 @@
+"""Storage for the rate limits of `limits`, and so of Flask-Limiter and slowapi.
+
+Importing this module registers the schemes `kv://` and `async+kv://`. They have the fixed window and the sliding window
+counter. A hit is one increment, so a hot key has no conflicts, and a retry never counts twice.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from limits.aio.storage import base as aio_base
+from limits.storage import base
+
+from kv_client import Entry, KeyEntry, KvError
+from kv_client._shared import aio_client_for, client_for
+
+# The name of a limit has identifiers that callers choose. A longer one is stored as its hash.
+_NAME_BYTES_MAX = 1_024
+
+
+@dataclass(frozen=True, slots=True)
+class _Window:
+    """A sliding window at this moment: the counters of two periods, whose keys have one hash tag."""
+
+    keys: tuple[bytes, bytes]
+    expiry: int
+    seconds_left: float
+    """Of the current period."""
+
+    def is_over(self, limit: int, previous: Entry | None, current_count: int) -> bool:
+        return math.floor(_count_of(previous) * self.seconds_left / self.expiry + current_count) > limit
+
+    def describe(self, entries: list[Entry | None]) -> tuple[int, float, int, float]:
+        previous_count, current_count = map(_count_of, entries)
+        previous_left = self.seconds_left if previous_count else 0.0
+        return previous_count, previous_left, current_count, self.seconds_left + self.expiry
+
+
+class _Keys(base.TimestampedSlidingWindow):
+    """The layout of keys, which both storages share."""
+
+    _prefix: bytes
+
+    @property
+    def base_exceptions(self) -> type[Exception]:
+        return KvError
+
+    def _key(self, name: str) -> bytes:
+        return self._prefix + _shortened(name)
+
+    def _window(self, name: str, expiry: int) -> _Window:
+        period, elapsed = divmod(time.time(), expiry)
+        tagged = b"%s{%s}" % (self._prefix, _shortened(name))
+        keys = (b"%s/%d" % (tagged, period - 1), b"%s/%d" % (tagged, period))
+        return _Window(keys, expiry, expiry - elapsed)
+
+
+class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
+    """Keeps its counters below `limits/`, or below the option `prefix`."""
+
+    STORAGE_SCHEME = ["kv"]  # noqa: RUF012
+
+    def __init__(self, uri: str, wrap_exceptions: bool = False, prefix: str = "limits/", **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions, **options)
+        self._kv = client_for(uri)
+        self._prefix = prefix.encode()
+
+    def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return self._kv.increment(self._key(key), amount, ttl=expiry)
+
+    def get(self, key: str) -> int:
+        return _count_of(self._kv.get(self._key(key)))
+
+    def get_expiry(self, key: str) -> float:
+        return _end_of(self._kv.ttl(self._key(key)))
+
+    def clear(self, key: str) -> None:
+        self._kv.delete(self._key(key))
+
+    def reset(self) -> int:
+        return self._kv.delete_prefix(self._prefix)
+
+    def check(self) -> bool:
+        try:
+            self._kv.get(self._key("check"))
+        except KvError:
+            return False
+        return True
+
+    def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if amount > limit:
+            return False
+        window = self._window(key, expiry)
+        previous, current = window.keys
+
+        # It adds first, and takes the hit back if that was too much. A race may refuse too many, but admits no more.
+        count = self._kv.increment(current, amount, ttl=2 * expiry)
+        if not window.is_over(limit, self._kv.get(previous), count):
+            return True
+        self._kv.increment(current, -amount, ttl=2 * expiry)
+        return False
+
+    def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        window = self._window(key, expiry)
+        return window.describe(self._kv.get_many(window.keys))
+
+    def clear_sliding_window(self, key: str, expiry: int) -> None:
+        self._kv.delete_many(self._window(key, expiry).keys)
+
+
+class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport):
+    """The same for asyncio, on the same keys."""
+
+    STORAGE_SCHEME = ["async+kv"]  # noqa: RUF012
+
+    def __init__(self, uri: str, wrap_exceptions: bool = False, prefix: str = "limits/", **options: Any) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions, **options)
+        self._kv = aio_client_for(uri.removeprefix("async+"))
+        self._prefix = prefix.encode()
+
+    async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
+        return await self._kv.increment(self._key(key), amount, ttl=expiry)
+
+    async def get(self, key: str) -> int:
+        return _count_of(await self._kv.get(self._key(key)))
+
+    async def get_expiry(self, key: str) -> float:
+        return _end_of(await self._kv.ttl(self._key(key)))
+
+    async def clear(self, key: str) -> None:
+        await self._kv.delete(self._key(key))
+
+    async def reset(self) -> int:
+        return await self._kv.delete_prefix(self._prefix)
+
+    async def check(self) -> bool:
+        try:
+            await self._kv.get(self._key("check"))
+        except KvError:
+            return False
+        return True
+
+    async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        if amount > limit:
+            return False
+        window = self._window(key, expiry)
+        previous, current = window.keys
+
+        count = await self._kv.increment(current, amount, ttl=2 * expiry)
+        if not window.is_over(limit, await self._kv.get(previous), count):
+            return True
+        await self._kv.increment(current, -amount, ttl=2 * expiry)
+        return False
+
+    async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
+        window = self._window(key, expiry)
+        return window.describe(await self._kv.get_many(window.keys))
+
+    async def clear_sliding_window(self, key: str, expiry: int) -> None:
+        await self._kv.delete_many(self._window(key, expiry).keys)
+
+
+def _shortened(name: str) -> bytes:
+    encoded = name.encode(errors="surrogatepass")
+    return encoded if len(encoded) <= _NAME_BYTES_MAX else hashlib.sha256(encoded).hexdigest().encode()
+
+
+def _count_of(entry: Entry | None) -> int:
+    # A hit that is taken back after a `clear` leaves a negative number.
+    return 0 if entry is None else max(entry.number(), 0)
+
+
+def _end_of(entry: KeyEntry | None) -> float:
+    return time.time() + (0 if entry is None else entry.ttl or 0)
