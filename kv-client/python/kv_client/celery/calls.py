@@ -1,0 +1,178 @@
+"""The calls that a connection has under way: claims and settlements, on one waiter and without a thread of Python."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+from amqp import RecoverableConnectionError
+
+from kv_client import Consumer, Delivery, KvError, NotFound, Topic, _native
+from kv_client._blocking import run
+from kv_client._waiter import Waiter
+from kv_client.celery.queues import GROUP
+
+logger = logging.getLogger("kv_client.celery")
+
+Verdict = Literal["ack", "retry_after", "release"]
+
+# A claim waits only so long, since the room for which it has asked may be gone by then.
+_CLAIM_WAIT_SECS = 1
+# The pause after a call that has failed.
+_PAUSE_SECS = 1
+# A message that is requeued is due after this time.
+_REQUEUE_SECS = 0.001
+
+
+@dataclass(eq=False)
+class Feed:
+    """The consumer of one queue."""
+
+    queue: str
+    consumer: Consumer
+    no_ack: bool
+    callback: Callable[[Any], None]
+    claimed: deque[_native.Delivery] = field(default_factory=deque)
+    """The deliveries that kombu has not got yet."""
+    claim: int | None = None
+    """The number of the claim that is under way."""
+    paused_until: float = 0
+    error: Exception | None = None
+    """An error that can't pass. The connection raises it."""
+
+
+@dataclass(eq=False)
+class _Settlement:
+    """One verdict for some deliveries. The runtime keeps them from other workers until it has arrived."""
+
+    topic: Topic
+    verdict: Verdict
+    deliveries: list[Delivery] = field(default_factory=list)
+    is_repeated: bool = False
+
+    def call(self) -> _native.Call[list[str]]:
+        ids = [delivery.id for delivery in self.deliveries]
+        return _native.settle(self.topic._client, (self.topic.name, GROUP), ids, self.verdict, _REQUEUE_SECS)
+
+    def report_late(self, late: list[str]) -> None:
+        # A repetition is late if the first try has arrived.
+        if late and self.verdict == "ack" and not self.is_repeated:
+            message = "%d acknowledgements in %s came too late; their tasks were purged, or run twice"
+            logger.warning(message, len(late), self.topic.name)
+
+
+class Calls:
+    """Only the thread that consumes may claim and collect. Pools may settle from any thread."""
+
+    def __init__(self) -> None:
+        self.waiter = Waiter(blocks=False)
+        self._lock = threading.RLock()
+        self._under_way: dict[int, Feed | _Settlement] = {}
+        self._unsent: dict[tuple[str, Verdict], _Settlement] = {}
+        self._paused_until = 0.0
+
+    def claim(self, feed: Feed, count: int) -> None:
+        """Begins a claim, unless the feed has one under way or has to pause."""
+        if feed.claim is None and feed.error is None and time.monotonic() >= feed.paused_until:
+            with self._lock:
+                feed.claim = self.waiter.calls.start(feed.consumer._native.claim(count, _CLAIM_WAIT_SECS))
+                self._under_way[feed.claim] = feed
+
+    def cancel(self, feed: Feed) -> None:
+        """Ends the claims of a feed. The deliveries that kombu has not got are released."""
+        with self._lock:
+            if feed.claim is not None:
+                self.waiter.calls.cancel(feed.claim)
+                del self._under_way[feed.claim]
+                feed.claim = None
+        feed.claimed.clear()
+        feed.consumer.close()
+
+    def settle(self, topic: Topic, verdict: Verdict, deliveries: list[Delivery], *, is_repeated: bool = False) -> None:
+        """Adds a verdict to those that the next `send` takes."""
+        with self._lock:
+            settlement = self._unsent.setdefault((topic.name, verdict), _Settlement(topic, verdict))
+            settlement.deliveries += deliveries
+            settlement.is_repeated |= is_repeated
+
+    def send(self) -> None:
+        """Begins the settlements that wait."""
+        with self._lock:
+            while self._unsent and time.monotonic() >= self._paused_until:
+                key, settlement = next(iter(self._unsent.items()))
+                self._under_way[self.waiter.calls.start(settlement.call())] = settlement
+                del self._unsent[key]
+
+    def collect(self, timeout: float) -> None:
+        """Takes the results of the calls that have ended, after waiting up to so long for one."""
+        self.waiter.socket.settimeout(timeout)
+        try:
+            self.waiter.socket.recv(64)
+        except (BlockingIOError, TimeoutError):
+            return
+
+        with self._lock:
+            for number, has_succeeded, result in self.waiter.calls.take():
+                owner = self._under_way.pop(number)
+                if isinstance(owner, Feed):
+                    self._end_claim(owner, has_succeeded, result)
+                else:
+                    self._end_settlement(owner, has_succeeded, result)
+
+    def _end_claim(self, feed: Feed, has_succeeded: bool, result: Any) -> None:
+        feed.claim = None
+        if has_succeeded:
+            feed.claimed.extend(result)
+        elif isinstance(result, NotFound):
+            feed.error = queue_gone(feed.queue)
+        elif isinstance(result, KvError) and result.may_pass:
+            # A new connection would give the running tasks to other workers, so this one outlasts the outage.
+            logger.warning("the queue %r can't be read for now: %s", feed.queue, result)
+            feed.paused_until = time.monotonic() + _PAUSE_SECS
+        else:
+            feed.error = result
+
+    def _end_settlement(self, settlement: _Settlement, has_succeeded: bool, result: Any) -> None:
+        if has_succeeded:
+            settlement.report_late(result)
+        elif isinstance(result, KvError) and result.may_pass:
+            logger.warning("a settlement in %s has failed, and is repeated: %s", settlement.topic.name, result)
+            self.settle(settlement.topic, settlement.verdict, settlement.deliveries, is_repeated=True)
+            self._paused_until = time.monotonic() + _PAUSE_SECS
+        elif not isinstance(result, NotFound):
+            logger.error("a settlement in %s has failed, so its tasks come again: %s", settlement.topic.name, result)
+
+    def flush(self) -> None:
+        """Waits until all verdicts have arrived, or have failed once more."""
+        with self._lock:
+            settlements = list(self._unsent.values())
+            self._unsent.clear()
+
+            # Another thread may be waiting on the socket, so those under way are sent again by a wait of their own.
+            for number, owner in list(self._under_way.items()):
+                if isinstance(owner, _Settlement):
+                    self.waiter.calls.cancel(number)
+                    del self._under_way[number]
+                    owner.is_repeated = True
+                    settlements.append(owner)
+
+        for settlement in settlements:
+            try:
+                settlement.report_late(run(settlement.call()))
+            except NotFound:
+                pass
+            except KvError as error:
+                logger.warning(
+                    "a settlement in %s has failed, so its tasks may come again: %s", settlement.topic.name, error
+                )
+
+
+def queue_gone(queue: str) -> Exception:
+    """The error on which Celery connects again, and so declares its queues anew."""
+    error: Exception = RecoverableConnectionError(f"the queue {queue!r} was deleted")
+    return error

@@ -1,0 +1,162 @@
+"""The transport of kombu. Each stands for one connection, and all of a process share a client."""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from functools import cached_property
+from typing import Any
+
+from kombu.transport import virtual
+
+import kv_client
+from kv_client import Delivery, KvError, Overloaded, Timeout, Topic, Unavailable
+from kv_client._shared import client_for, masked
+from kv_client.celery.calls import Calls, Verdict
+from kv_client.celery.channel import Channel
+from kv_client.celery.queues import Queues
+
+logger = logging.getLogger("kv_client.celery")
+
+# A connection looks at its pauses and leases at least so often.
+_TICK_SECS = 1.0
+
+
+class Transport(virtual.Transport):
+    """It waits on one socket, in `drain_events` or in Celery's event loop, and never polls a queue."""
+
+    Channel = Channel
+    can_parse_url = True
+    driver_type = "kv"
+    driver_name = "kv-client"
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+
+    # After these nothing was stored, so Celery may try again. `OutcomeUnknown` is not among them.
+    connection_errors = (*virtual.Transport.connection_errors, Unavailable, Timeout, Overloaded)
+    recoverable_connection_errors = connection_errors
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self._process_id = os.getpid()
+        self._calls: Calls | None = None
+        self._hub: Any = None
+        self._timer: Any = None
+        self._next_sweep = 0.0
+
+    @cached_property
+    def queues(self) -> Queues:
+        return Queues(client_for(self.client.hostname), self.client.transport_options)
+
+    @property
+    def calls(self) -> Calls:
+        # A connection that only publishes needs no socket.
+        if self._calls is None:
+            self._calls = Calls()
+        return self._calls
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether it belongs to the parent of a fork."""
+        return self._process_id != os.getpid()
+
+    def driver_version(self) -> str:
+        return kv_client.__version__
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        # kombu's own masking fails on a list of addresses.
+        return uri if include_password else masked(uri, mask)
+
+    def establish_connection(self) -> Any:
+        self.queues.kv.connect(timeout=self.client.connect_timeout or None)
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        super().close_connection(connection)
+        # The child of a fork shares the poller with its parent, and must remove nothing from it.
+        if not self.is_inherited:
+            self._leave_event_loop()
+        if self._calls is not None:
+            self._calls.waiter.close()
+            self._calls = None
+
+    def settle(self, topic: Topic, verdict: Verdict, delivery: Delivery) -> None:
+        """Sends a verdict in the background. An event loop joins those of one round."""
+        self.calls.settle(topic, verdict, [delivery])
+        if self._hub is None:
+            self.calls.send()
+
+    def flush(self) -> None:
+        """Waits for the verdicts so far."""
+        if self._calls is not None:
+            self._calls.flush()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Delivers one message, or raises `TimeoutError`."""
+        end = None if timeout is None else time.monotonic() + timeout
+        is_last_look = False
+        while not self._deliver_one():
+            if is_last_look:
+                raise TimeoutError("no message has come in time")
+            self._keep_up()
+
+            left = _TICK_SECS if end is None else max(end - time.monotonic(), 0)
+            is_last_look = left == 0
+            self.calls.collect(min(left, _TICK_SECS))
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._leave_event_loop()
+        self._hub = loop
+        loop.add_reader(self.calls.waiter.socket.fileno(), self._on_readable)
+        loop.on_tick.add(self._on_tick)
+        loop.on_close.add(self._leave_event_loop)
+
+        # The loop runs `_on_tick` after each timer.
+        self._timer = loop.call_repeatedly(_TICK_SECS, lambda: None)
+
+    def _leave_event_loop(self, *_: object) -> None:
+        hub, self._hub = self._hub, None
+        if hub is not None:
+            self._timer.cancel()
+            hub.on_tick.discard(self._on_tick)
+            hub.on_close.discard(self._leave_event_loop)
+            if self.calls.waiter.socket.fileno() in hub.readers:
+                hub.remove(self.calls.waiter.socket.fileno())
+            self.calls.send()
+
+    def _on_readable(self) -> None:
+        self.calls.collect(0)
+        self._deliver_all()
+
+    def _on_tick(self) -> None:
+        # Acknowledgements may have made room for messages that were claimed before.
+        self._deliver_all()
+        self._keep_up()
+
+    def _deliver_all(self) -> None:
+        while self._deliver_one():
+            pass
+
+    def _deliver_one(self) -> bool:
+        return any(channel.deliver_one() for channel in list(self.channels))
+
+    def _keep_up(self) -> None:
+        """Begins the calls that are due."""
+        self.calls.send()
+        for channel in self.channels:
+            channel.claim()
+
+        if time.monotonic() >= self._next_sweep and any(channel.feeds for channel in self.channels):
+            self._sweep()
+
+    def _sweep(self) -> None:
+        self._next_sweep = time.monotonic() + self.queues.lease
+        try:
+            for channel in self.channels:
+                channel.retake_leases()
+            if self.queues.sweep():
+                self._next_sweep = time.monotonic() + _TICK_SECS
+        except KvError as error:
+            logger.warning("abandoned temporary queues stay for now: %s", error)

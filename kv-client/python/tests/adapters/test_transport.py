@@ -1,0 +1,201 @@
+"""The transport at the level of kombu: its stored formats, its errors, and what its suite leaves out."""
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+
+import kombu
+import pytest
+from celery_app import make_app
+from kombu.exceptions import OperationalError
+from support import PATIENCE, REPOSITORY, until
+
+import kv_client
+from kv_client import Denied, Full, Invalid, OutcomeUnknown, Unavailable
+from kv_client.testing.cluster import _find_server
+
+
+@pytest.fixture
+def kv(kv_memory, monkeypatch):
+    """The client of a store in memory, which all connections of the test use."""
+    client = kv_memory.client()
+    for module in ("transport", "backend"):
+        monkeypatch.setattr(f"kv_client.celery.{module}.client_for", lambda _: client)
+    return client
+
+
+@pytest.fixture
+def connection(kv):
+    with kombu.Connection("kv://memory:1") as connection:
+        yield connection
+
+
+def publish(connection, body, **options):
+    policy = {"max_retries": 2, "interval_start": 0}
+    connection.Producer().publish(body, **{"routing_key": "jobs", "retry": True, "retry_policy": policy, **options})
+
+
+def depth(kv, topic="celery.jobs"):
+    return kv.topic(topic).describe().messages
+
+
+def test_stored_formats(kv, connection):
+    exchange = kombu.Exchange("news/{é}", type="topic")
+    kombu.Queue("ada@host", exchange, "a.#", auto_delete=True).declare(channel=connection.default_channel)
+    publish(connection, "hello")
+    make_app("kv://memory:1", {}).backend.store_result("7", 42, "SUCCESS")
+
+    assert kv.topics() == ["celery.ada_host-d3c4ea519f1a8fb4", "celery.jobs"]
+    result, binding, row, lease = kv.scan("celery/")
+    assert (result.key, result.json()["result"]) == (b"celery/results/celery-task-meta-7", 42)
+    assert 86_000 < result.ttl <= 86_400
+    assert (binding.key, binding.value) == (b"celery/{b/news%2F%7B%C3%A9%7D}/ada%40host/a.%23", b"topic")
+    assert row.key == b"celery/{temporary}/ada%40host/"
+    assert lease.key[:-32] == row.key
+
+    envelope = kv.topic("celery.jobs").consume("workers").next(PATIENCE).json()
+    assert (envelope["body"], envelope["properties"]["body_encoding"]) == ("aGVsbG8=", "base64")
+
+
+def test_a_publish_is_retried_only_if_nothing_was_stored(kv, kv_memory, connection):
+    publish(connection, "first")
+    kv_memory.fail(Unavailable, only="transactions", times=2)
+    publish(connection, "second")
+    assert depth(kv) == 2
+
+    kv_memory.fail(Unavailable, only="transactions", after_the_fact=True)
+    with pytest.raises(OutcomeUnknown):
+        publish(connection, "third")
+    assert depth(kv) == 3
+
+    kv_memory.fail(Full, only="transactions")
+    with pytest.raises(Full):
+        publish(connection, "never")
+    kv_memory.fail(Unavailable, only="transactions", times=None)
+    with pytest.raises(OperationalError):
+        publish(connection, "never")
+    assert depth(kv) == 3
+
+
+def test_a_publish_that_has_reached_some_queues_is_not_retried(kv, kv_memory, connection):
+    exchange = kombu.Exchange("all", type="fanout")
+    for queue in ("a", "b"):
+        kombu.Queue(queue, exchange).declare(channel=connection.default_channel)
+    head = next(entry.key for entry in kv.scan("topics/celery.b/") if entry.key.endswith(b"head"))
+
+    kv_memory.fail(Unavailable, only="transactions", key=head)
+    with pytest.raises(OutcomeUnknown, match="only some"):
+        publish(connection, "hello", exchange="all")
+    assert [depth(kv, "celery.a"), depth(kv, "celery.b")] == [1, 0]
+
+
+def test_a_consumer_outlasts_failed_claims_and_settlements(kv, kv_memory, connection):
+    publish(connection, "hello")
+    received = []
+    with connection.Consumer(kombu.Queue("jobs"), on_message=received.append):
+        kv_memory.fail(Unavailable, only="transactions")
+        connection.drain_events(timeout=PATIENCE)
+
+        kv_memory.fail(Unavailable, only="transactions")
+        received[0].ack()
+        with pytest.raises(TimeoutError):
+            connection.drain_events(timeout=2.5)
+        assert depth(kv) == 0
+
+
+@pytest.mark.parametrize("cause", ["denied", "deleted"])
+def test_an_error_that_can_not_pass_reaches_the_worker(kv, kv_memory, connection, cause):
+    publish(connection, "hello")
+    with connection.Consumer(kombu.Queue("jobs"), on_message=print):
+        if cause == "denied":
+            kv_memory.fail(Denied, only="transactions")
+        else:
+            kv.topic("celery.jobs").delete()
+        with pytest.raises(Exception) as caught:
+            connection.drain_events(timeout=PATIENCE)
+    assert isinstance(caught.value, Denied if cause == "denied" else connection.connection_errors)
+
+
+def test_a_message_that_is_no_envelope_is_dead_at_once(kv, connection):
+    queue = connection.SimpleQueue("jobs")
+    kv.topic("celery.jobs").publish_batch([b"\xff", "[]", json.dumps({"properties": {}, "body": 7, "headers": 7})])
+    queue.put("hello")
+
+    assert queue.get(timeout=PATIENCE).payload == "hello"
+    reasons = [dead.reason for dead in kv.topic("celery.jobs").group("workers").dead()]
+    assert len(reasons) >= 2
+    assert all("no envelope" in reason for reason in reasons)
+
+
+def test_the_prefetch_bounds_all_queues_together_and_starves_none(kv, connection):
+    for queue in ("a", "b"):
+        for _ in range(10):
+            publish(connection, queue, routing_key=queue)
+
+    held = []
+    with connection.Consumer([kombu.Queue("a"), kombu.Queue("b")], on_message=held.append, prefetch_count=1):
+        for count in range(1, 7):
+            connection.drain_events(timeout=PATIENCE)
+            with pytest.raises(TimeoutError):
+                connection.drain_events(timeout=0.05)
+            assert len(held) == count
+            held[-1].ack()
+    assert {message.payload for message in held} == {"a", "b"}
+
+
+def test_the_child_of_a_fork_leaves_the_messages_to_its_parent(shared_cluster, name):
+    with kombu.Connection(shared_cluster.url, transport_options={"namespace": name}) as connection:
+        queue = connection.SimpleQueue("jobs")
+        queue.put("hello")
+        message = queue.get(timeout=PATIENCE)
+
+        if (child := os.fork()) == 0:
+            try:
+                connection.close()
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
+        assert kv_client.Client(shared_cluster.url).topic(f"{name}.jobs").consume("workers").claim() == []
+        message.ack()
+
+
+@pytest.fixture
+def older_cluster(tmp_path):
+    """The URL of two nodes of three, on directories that release 0.1.2 has written. They are held at level 3."""
+    shutil.unpack_archive(REPOSITORY / "tests/system/releases/0.1.2/hosts.tar.gz", tmp_path)
+    with ExitStack() as stack:
+        listeners = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(5)]
+        *clients, one, two, three = (f"127.0.0.1:{listener.getsockname()[1]}" for listener in listeners)
+
+    with ExitStack() as stack:
+        for node, client in enumerate(clients, 1):
+            flags = [f"--node={node}", f"--cluster=1={one},2={two},3={three}", f"--client={client}", "--shards=4"]
+            flags += [f"--data={tmp_path}/{node}", "--http=127.0.0.1:0", "--hold-level", "--log-level=error"]
+            server = stack.enter_context(subprocess.Popen([_find_server(), "serve", *flags], stdout=subprocess.DEVNULL))
+            stack.callback(server.kill)
+
+        url = f"kv://{','.join(clients)}"
+        kv_client.Client(url, timeout=PATIENCE).count()
+        yield url
+
+
+def test_at_level_3_only_a_delay_fails(older_cluster):
+    kv = kv_client.Client(older_cluster)
+    with kombu.Connection(older_cluster) as connection:
+        queue = connection.SimpleQueue("jobs")
+        kv.topic("celery.jobs").publish("no envelope")
+        for body in ("one", "two"):
+            queue.put(body)
+
+        eta = datetime.now(UTC) + timedelta(hours=1)
+        with pytest.raises(Invalid, match="upgrade"):
+            queue.put("later", headers={"task": "work", "eta": eta.isoformat()})
+
+        queue.get_nowait().ack()
+        assert queue.clear() == 1
+    until(lambda: depth(kv) == 1)
