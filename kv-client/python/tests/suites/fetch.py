@@ -1,0 +1,42 @@
+"""Fetches the tests of other projects from their source archives.
+
+    python fetch.py DIRECTORY PROJECT...
+
+It takes the versions that are installed, and unpacks the tests of each into `DIRECTORY/PROJECT-VERSION`.
+"""
+
+import subprocess
+import sys
+import tarfile
+import tempfile
+from importlib.metadata import version
+from pathlib import Path
+
+# The folder with the tests that are used.
+TESTS = {"kombu": "t/integration", "django": "tests/cache", "celery": "t", "limits": "tests"}
+
+
+def folder_of(directory, project):
+    return Path(directory) / f"{project}-{version(project)}"
+
+
+def fetch(directory, project):
+    folder = folder_of(directory, project)
+    if folder.exists():
+        return
+
+    with tempfile.TemporaryDirectory(dir=directory) as scratch:
+        download = ["download", "--quiet", "--no-deps", "--no-binary", project, "--dest", scratch]
+        subprocess.run([sys.executable, "-m", "pip", *download, f"{project}=={version(project)}"], check=True)
+
+        with tarfile.open(next(Path(scratch).glob("*.tar.gz"))) as archive:
+            wanted = [member for member in archive if member.name.startswith(f"{folder.name}/{TESTS[project]}/")]
+            archive.extractall(scratch, wanted, filter="data")
+        (Path(scratch) / folder.name).rename(folder)
+
+
+if __name__ == "__main__":
+    directory, *projects = sys.argv[1:]
+    Path(directory).mkdir(parents=True, exist_ok=True)
+    for project in projects:
+        fetch(directory, project)
