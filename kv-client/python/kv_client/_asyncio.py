@@ -31,11 +31,11 @@ class _Dispatcher:
 
     def _dispatch(self) -> None:
         try:
-            self.waiter.socket.recv(64)
+            ended = self.waiter.take()
         except BlockingIOError:
             return
 
-        for number, has_succeeded, result in self.waiter.calls.take():
+        for number, has_succeeded, result in ended:
             future = self.futures.pop(number, None)
             if future is None or future.done():
                 continue

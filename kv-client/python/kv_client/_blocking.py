@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import socket
 import sys
 import threading
@@ -28,16 +29,16 @@ _idle: list[Waiter] = []
 
 def run(call: _native.Call[T]) -> T:
     """Waits for the result of a call. If the wait is interrupted, the call is cancelled."""
-    waiter = _borrow()
+    uses_pool = _may_use_pool()
+    waiter = _borrow() if uses_pool else Waiter(blocks=True)
     try:
         waiter.calls.start(call)
-        waiter.socket.recv(1)
-        [(_, has_succeeded, result)] = waiter.calls.take()
+        [(_, has_succeeded, result)] = waiter.take()
     except BaseException:
         waiter.close()
         raise
 
-    if len(_idle) < _IDLE_MAX:
+    if uses_pool and len(_idle) < _IDLE_MAX:
         _idle.append(waiter)
 
     try:
@@ -47,6 +48,11 @@ def run(call: _native.Call[T]) -> T:
     finally:
         # A cycle with the traceback would keep the callers' guards and streams alive.
         del result
+
+
+def _may_use_pool() -> bool:
+    # A socket of gevent serves only the thread that has made it, so there the pool is that of the first thread.
+    return socket.socket.__module__ == "socket" or threading.get_native_id() == os.getpid()
 
 
 def _borrow() -> Waiter:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from typing import Any
 
 from kv_client import _native
 
@@ -18,10 +19,22 @@ class Waiter:
         self.socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM, 0, descriptor)
         self.socket.setblocking(blocks)
 
+    def take(self) -> list[tuple[int, bool, Any]]:
+        """The calls that have ended. It waits for one as long as its socket does."""
+        # A greenlet that has waited during a fork goes on in the child too. There it must leave the byte to the parent.
+        self.socket.recv(1, socket.MSG_PEEK)
+        if not self.calls.is_inherited:
+            self.socket.recv(64)
+        return self.calls.take()
+
     def close(self) -> None:
         """Cancels all its calls."""
-        self.calls.close()
-        self.socket.close()
+        if self.calls.is_inherited:
+            # A daemon closes the descriptors that it inherits, so this number may be that of another file by now.
+            self.socket.detach()
+        else:
+            self.calls.close()
+            self.socket.close()
 
     def __del__(self) -> None:
         if hasattr(self, "socket"):

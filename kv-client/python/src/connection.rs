@@ -99,14 +99,15 @@ fn cause_of(has_failed: bool) -> Cause {
     if has_failed { Cause::ProgramFailed } else { Cause::ClientClosed }
 }
 
-/// Keeps tasks running. Dropping it stops them.
+/// Keeps tasks running. Dropping its last clone stops them.
+#[derive(Clone)]
 pub(crate) struct Lifeline {
     cut: watch::Sender<bool>,
     closing: Arc<watch::Sender<Option<Cause>>>,
 }
 
 impl Lifeline {
-    /// The other end, for a task.
+    /// The other end, for a task. A call takes it only once it runs: a close would wait for a call that never starts.
     pub(crate) fn stop(&self) -> Stop {
         Stop { cut: self.cut.subscribe(), closing: self.closing.subscribe() }
     }

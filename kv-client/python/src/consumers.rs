@@ -165,12 +165,12 @@ pub(crate) fn consume(
         });
 
         let claimer = Claimer { connection: Arc::clone(&connection), group, claims, hold: hold.0 };
-        Ok(Consumer(connection.own((claimer, Arc::new(lifeline)))))
+        Ok(Consumer(connection.own((claimer, lifeline))))
     }))
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Consumer(Owned<(Claimer, Arc<Lifeline>)>);
+pub(crate) struct Consumer(Owned<(Claimer, Lifeline)>);
 
 #[derive(Clone)]
 struct Claimer {
@@ -187,8 +187,9 @@ impl Consumer {
     fn claim(&self, count: Unsigned, wait: Option<Time>) -> Result<Call> {
         let (claimer, lifeline) = self.0.get()?;
         let claimer = claimer.clone();
-        let consumer = lifeline.stop();
+        let lifeline = lifeline.clone();
         Ok(Call::new(async move {
+            let consumer = lifeline.stop();
             let connection = Arc::clone(&claimer.connection);
             connection.stoppable(|caller| claimer.claim(count.size(), wait, [caller, consumer])).await
         }))
@@ -196,7 +197,7 @@ impl Consumer {
 
     /// Ends a wait at once. A claim that is under way finishes, and its deliveries are released.
     fn close(&self) -> Option<Call> {
-        let lifeline = Arc::clone(&self.0.get().ok()?.1);
+        let lifeline = self.0.get().ok()?.1.clone();
         lifeline.cut();
         Some(Call::done(async move {
             lifeline.close().await;
@@ -242,7 +243,7 @@ impl Claimer {
     /// Starts the task that extends a delivery.
     fn keep(&self, delivery: topics::Delivery) -> Delivery {
         let held = Arc::new(Held { delivery, is_handed_out: AtomicBool::new(false) });
-        let lifeline = Arc::new(self.connection.lifeline());
+        let lifeline = self.connection.lifeline();
 
         let kept = Arc::clone(&held);
         let mut stop = lifeline.stop();
@@ -273,7 +274,7 @@ async fn either([one, other]: &mut [Stop; 2]) -> Cause {
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Delivery(Owned<(Arc<Held>, Arc<Lifeline>)>);
+pub(crate) struct Delivery(Owned<(Arc<Held>, Lifeline)>);
 
 struct Held {
     delivery: topics::Delivery,
@@ -291,7 +292,7 @@ impl Delivery {
         Ending: Future<Output = kv_client::Result<()>> + Send + 'static,
     {
         let (held, lifeline) = self.0.get()?;
-        let lifeline = Arc::clone(lifeline);
+        let lifeline = lifeline.clone();
         let ending = end(held.delivery.clone());
         Ok(Call::done(async move {
             let ended = ending.await;
@@ -318,11 +319,19 @@ impl Delivery {
         Ok(!self.0.get()?.1.is_over())
     }
 
+    /// Ends the runtime's extensions, which would undo one that the application has chosen.
+    fn let_go(&self) {
+        if let Ok((_, lifeline)) = self.0.get() {
+            lifeline.cut();
+        }
+    }
+
     fn settle(&self, verdict: &str, time: Time) -> Result<Call> {
         match verdict_of(verdict, time)? {
             Verdict::Done => self.end(async |delivery| delivery.ack().await),
             Verdict::RetryAfter(pause) => self.end(async move |delivery| delivery.retry_after(pause).await),
             Verdict::Extend(time) => {
+                self.let_go();
                 let delivery = self.get()?.clone();
                 Ok(Call::done(async move { Ok(delivery.extend(time).await?) }))
             }

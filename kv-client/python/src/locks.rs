@@ -103,14 +103,13 @@ impl Guard {
     fn release(&self) -> Result<Call> {
         let resource = self.guard.get()?;
         let lost = self.conflict("was lost before its release");
-        // A close of the client waits for this.
-        let stop = resource.lifeline.stop();
+        let lifeline = resource.lifeline.clone();
         let guard = resource.take().ok_or_else(|| self.conflict("was released when its client was closed"))?;
 
         Ok(Call::done(async move {
+            let _so_that_a_close_waits = lifeline.stop();
             let was_lost = guard.is_lost();
             let released = guard.release().await;
-            drop(stop);
             if was_lost { Err(lost) } else { Ok(released?) }
         }))
     }

@@ -200,8 +200,9 @@ impl WatchedMap {
     /// own, so that a call which is cancelled misses no change.
     fn changed(&self, time: Option<Time>) -> Result<Call> {
         let mut map = self.peek(|map| map.clone())?;
-        let mut stop = self.0.get()?.lifeline.stop();
+        let lifeline = self.0.get()?.lifeline.clone();
         Ok(Call::new(async move {
+            let mut stop = lifeline.stop();
             tokio::select! {
                 changed = within(time, map.changed()) => Ok(changed.transpose()?.is_some()),
                 _ = stop.wait() => Err(map_closed()),

@@ -51,7 +51,7 @@ class Delivery(Message):
         run(self._native.settle("release", 0))
 
     def extend(self, time: Time) -> None:
-        """Keeps the message for this time from now. That is needed only after the consumer's `hold`."""
+        """Keeps the message for this time from now. From then on the client does not extend it by itself."""
         run(self._native.settle("extend", time))
 
 
@@ -169,6 +169,10 @@ class Group:
 
     def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
         """As `Delivery.extend`."""
+        deliveries = listed(deliveries)
+        for delivery in deliveries:
+            if isinstance(delivery, Delivery):
+                delivery._native.let_go()
         return run(_native.settle(self._client, self._names, _ids_of(deliveries), "extend", time))
 
     def add(self) -> bool:

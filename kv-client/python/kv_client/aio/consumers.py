@@ -50,7 +50,7 @@ class Delivery(Message):
         await run(self._native.settle("release", 0))
 
     async def extend(self, time: Time) -> None:
-        """Keeps the message for this time from now. That is needed only after the consumer's `hold`."""
+        """Keeps the message for this time from now. From then on the client does not extend it by itself."""
         await run(self._native.settle("extend", time))
 
 
@@ -168,6 +168,10 @@ class Group:
 
     async def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
         """As `Delivery.extend`."""
+        deliveries = listed(deliveries)
+        for delivery in deliveries:
+            if isinstance(delivery, Delivery):
+                delivery._native.let_go()
         return await run(_native.settle(self._client, self._names, _ids_of(deliveries), "extend", time))
 
     async def add(self) -> bool:

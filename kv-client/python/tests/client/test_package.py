@@ -1,5 +1,6 @@
 import inspect
 import runpy
+import tomllib
 
 import pytest
 from support import REPOSITORY
@@ -12,6 +13,11 @@ def test_the_blocking_classes_are_up_to_date():
     sources = runpy.run_path(REPOSITORY / "kv-client/python/generate.py")["blocking_sources"]()
     folder = next(iter(sources)).parent
     assert {path: path.read_text() for path in folder.glob("*.py")} == sources, "run generate.py"
+
+
+def test_the_extra_for_the_server_names_this_version():
+    project = tomllib.loads((REPOSITORY / "kv-client/python/pyproject.toml").read_text())["project"]
+    assert project["optional-dependencies"]["server"] == [f"kv-server=={kv_client.__version__}"]
 
 
 def test_all_public_classes_and_methods_have_docstrings():

@@ -218,6 +218,38 @@ def test_greenlets_run_while_one_waits(shared_cluster, name):
     run_script(script, shared_cluster.url, name)
 
 
+def test_gevent_survives_a_fork_and_its_pool_of_threads(shared_cluster, name):
+    script = """
+        from gevent import monkey
+        monkey.patch_all()
+        import gevent, os, sys
+        import kv_client
+
+        name = sys.argv[1]
+        kv = kv_client.Client(timeout=60)
+        kv.get(name)
+        gevent.get_hub().threadpool.apply(kv.get, (name,))
+        watch = kv.watch(name)
+
+        def read():
+            try:
+                return next(event.value for event in watch if isinstance(event, kv_client.events.Put))
+            except kv_client.Invalid:
+                os._exit(0)
+
+        reader = gevent.spawn(read)
+        gevent.sleep(0.1)
+        if (child := os.fork()) == 0:
+            kv.put(name, "of the child")
+            gevent.sleep(60)
+
+        # The reader of the child wakes first, since the parent runs no greenlet meanwhile.
+        monkey.get_original("os", "waitpid")(child, 0)
+        assert reader.get() == b"of the child"
+    """
+    run_script(script, shared_cluster.url, name)
+
+
 def test_locks_and_deliveries_are_kept_while_python_holds_the_gil(shared_cluster, client, name):
     client.topic(name).create(queue=True)
     client.topic(name).publish("job")

@@ -81,7 +81,6 @@ def test_each_end_of_a_delivery(queue):
     consumer.next(PATIENCE).release()
     delivery = next(consumer)
     assert delivery.attempts == 1
-    delivery.extend(60)
     delivery.retry_after(0)
     consumer.next(PATIENCE).fail("soon", retry_after=0)
 
@@ -173,6 +172,23 @@ def test_a_delivery_that_is_given_up_counts_as_an_attempt(in_way, kv_memory, end
             assert topic.consume("g").next(PATIENCE).attempts == 2
     except ZeroDivisionError:
         assert topic.consume("g").next(PATIENCE).attempts == 2
+
+
+def test_the_client_does_not_undo_an_extension(faulty):
+    topic = faulty.topic("jobs")
+    topic.create(queue=True)
+    topic.publish("long")
+    delivery = topic.consume("g", visibility=0.15, hold=0.3).next(PATIENCE)
+    delivery.extend(600)
+    assert topic.consume("g").claim(1, wait=1) == []
+
+
+def test_a_call_that_never_starts_holds_up_no_close(kv_memory):
+    with kv_memory.client() as kv:
+        kv.topic("jobs").create()
+        with kv.topic("jobs").consume("g") as consumer:
+            interrupted = consumer._native.claim(1, None)
+    del interrupted
 
 
 def test_closing_ends_a_consumer_that_waits(queue):
