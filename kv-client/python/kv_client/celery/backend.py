@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from collections.abc import Callable, Generator, Iterable
+from contextlib import closing
+from typing import Any
 
 from celery import states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kv_client import Invalid, KvError, Watch, events
+from kv_client import Invalid, KvError, events
 from kv_client._shared import client_for, masked
 from kv_client.celery.queues import namespace_of
 
-T = TypeVar("T")
-
 logger = logging.getLogger("kv_client.celery")
+
+_PAUSE_SECS = 1
+# The bounds of the timeout of each call within a wait for a result.
+_CALL_SECS_MIN = 1
+_CALL_SECS_MAX = 5
 
 
 class Backend(KeyValueStoreBackend):
@@ -50,34 +55,32 @@ class Backend(KeyValueStoreBackend):
         return isinstance(exc, KvError) and exc.may_pass
 
     def get(self, key: bytes) -> bytes | None:
-        entry = self._retried(lambda: self._kv.get(self._prefix + key))
+        entry = self._kv.get(self._prefix + key)
         return None if entry is None else entry.value
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        stored = [self._prefix + key for key in keys]
-        return [None if entry is None else entry.value for entry in self._retried(lambda: self._kv.get_many(stored))]
+        entries = self._kv.get_many(self._prefix + key for key in keys)
+        return [None if entry is None else entry.value for entry in entries]
 
     def set(self, key: bytes, value: bytes | str) -> None:
         try:
-            self._retried(lambda: self._kv.put(self._prefix + key, value, ttl=self.expires or None))
+            self._kv.put(self._prefix + key, value, ttl=self.expires or None)
         except Invalid as error:
             raise BackendStoreError(f"the result can't be stored: {error}") from error
 
     def delete(self, key: bytes) -> None:
-        self._retried(lambda: self._kv.delete(self._prefix + key))
+        self._kv.delete(self._prefix + key)
 
-    def _retried(self, call: Callable[[], T]) -> T:
-        """Outlasts an outage, since the result of a finished task would be lost. Each call here can be repeated."""
-        retries = 0
-        while True:
+    def _store_result(self, *arguments: Any, **options: Any) -> Any:
+        """Outlasts an outage, since the result of a finished task would be lost. Storing it twice does no harm."""
+        for retries in itertools.count():
             try:
-                return call()
+                return super()._store_result(*arguments, **options)
             except KvError as error:
                 if not error.may_pass or retries == self._retries_max:
                     raise
-                logger.warning("the result backend tries again: %s", error)
-                retries += 1
-                time.sleep(1)
+                logger.warning("a result can't be stored for now: %s", error)
+                time.sleep(_PAUSE_SECS)
 
     def wait_for(
         self,
@@ -87,33 +90,39 @@ class Backend(KeyValueStoreBackend):
         no_ack: bool = True,
         on_interval: Callable[[], None] | None = None,
     ) -> Any:
-        """Watches the result's key, where Celery's own version polls it."""
+        """Watches the result's key, where Celery's own version polls it. An outage is only a longer wait."""
         self._ensure_not_eager()
-        end = math.inf if timeout is None else time.monotonic() + timeout
-        meta = self.get_task_meta(task_id)
-        if meta["status"] in states.READY_STATES:
-            return meta
-
         key = self._prefix + self.get_key_for_task(task_id)
-        with self._retried(lambda: self._kv.watch(key, initial=True, keys_only=True)) as watch:
-            while True:
+        end = math.inf if timeout is None else time.monotonic() + timeout
+
+        with closing(self._values(key, end, interval or 0.5)) as values:
+            for value in values:
+                if value is not None and (meta := self.decode_result(value))["status"] in states.READY_STATES:
+                    return meta
                 if on_interval:
                     on_interval()
-                left = end - time.monotonic()
-                is_written = _wait_for_write(watch, max(min(left, interval or 0.5), 0))
+                if time.monotonic() >= end:
+                    break
+        raise CeleryTimeoutError("The operation timed out.")
 
-                if is_written or left <= 0:
-                    meta = self.get_task_meta(task_id)
-                    if meta["status"] in states.READY_STATES:
-                        return meta
-                if left <= 0:
-                    raise CeleryTimeoutError("The operation timed out.")
-
-
-def _wait_for_write(watch: Watch, timeout: float) -> bool:
-    try:
-        return isinstance(watch.next(timeout), events.Put | events.Exists)
-    except KvError as error:
-        if not error.may_pass:
-            raise
-        return False
+    def _values(self, key: bytes, end: float, interval: float) -> Generator[bytes | None, None, None]:
+        """The present value of a key and each later one, with `None` after each interval without one."""
+        watch = None
+        while True:
+            left = max(end - time.monotonic(), 0)
+            try:
+                if watch is None:
+                    # Even without time left, a result that is ready must be found.
+                    timeout = min(max(left, _CALL_SECS_MIN), _CALL_SECS_MAX)
+                    entry = self._kv.get(key, timeout=timeout)
+                    yield None if entry is None else entry.value
+                    watch = self._kv.watch(key, initial=True, timeout=timeout)
+                else:
+                    event = watch.next(min(left, interval))
+                    yield event.value if isinstance(event, events.Put | events.Exists) else None
+            except KvError as error:
+                if not error.may_pass:
+                    raise
+                if watch is None:
+                    time.sleep(min(left, interval))
+                yield None

@@ -10,8 +10,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from amqp import RecoverableConnectionError
-
 from kv_client import Consumer, Delivery, KvError, NotFound, Topic, _native
 from kv_client._blocking import run
 from kv_client._waiter import Waiter
@@ -24,7 +22,7 @@ Verdict = Literal["ack", "retry_after", "release"]
 # A claim waits only so long, since the room for which it has asked may be gone by then.
 _CLAIM_WAIT_SECS = 1
 # The pause after a call that has failed.
-_PAUSE_SECS = 1
+PAUSE_SECS = 1
 # A message that is requeued is due after this time.
 _REQUEUE_SECS = 0.001
 
@@ -39,9 +37,11 @@ class Feed:
     callback: Callable[[Any], None]
     claimed: deque[_native.Delivery] = field(default_factory=deque)
     """The deliveries that kombu has not got yet."""
+    claimed_at: float = 0
     claim: int | None = None
     """The number of the claim that is under way."""
     paused_until: float = 0
+    is_queue_gone: bool = False
     error: Exception | None = None
     """An error that can't pass. The connection raises it."""
 
@@ -78,8 +78,13 @@ class Calls:
 
     def claim(self, feed: Feed, count: int) -> None:
         """Begins a claim, unless the feed has one under way or has to pause."""
-        if feed.claim is None and feed.error is None and time.monotonic() >= feed.paused_until:
-            with self._lock:
+        if feed.claim is not None or feed.error is not None or time.monotonic() < feed.paused_until:
+            return
+
+        with self._lock:
+            # After an outage a claim could overtake the acknowledgement of a task, and so run that task again.
+            calls = [*self._unsent.values(), *self._under_way.values()]
+            if not any(isinstance(call, _Settlement) and call.is_repeated for call in calls):
                 feed.claim = self.waiter.calls.start(feed.consumer._native.claim(count, _CLAIM_WAIT_SECS))
                 self._under_way[feed.claim] = feed
 
@@ -112,28 +117,30 @@ class Calls:
         """Takes the results of the calls that have ended, after waiting up to so long for one."""
         self.waiter.socket.settimeout(timeout)
         try:
-            self.waiter.socket.recv(64)
+            ended = self.waiter.take()
         except (BlockingIOError, TimeoutError):
             return
 
         with self._lock:
-            for number, has_succeeded, result in self.waiter.calls.take():
-                owner = self._under_way.pop(number)
+            for number, has_succeeded, result in ended:
+                # Another thread may have cancelled the call just now.
+                owner = self._under_way.pop(number, None)
                 if isinstance(owner, Feed):
                     self._end_claim(owner, has_succeeded, result)
-                else:
+                elif owner is not None:
                     self._end_settlement(owner, has_succeeded, result)
 
     def _end_claim(self, feed: Feed, has_succeeded: bool, result: Any) -> None:
         feed.claim = None
         if has_succeeded:
             feed.claimed.extend(result)
+            feed.claimed_at = time.monotonic() if result else feed.claimed_at
         elif isinstance(result, NotFound):
-            feed.error = queue_gone(feed.queue)
+            feed.is_queue_gone = True
         elif isinstance(result, KvError) and result.may_pass:
             # A new connection would give the running tasks to other workers, so this one outlasts the outage.
             logger.warning("the queue %r can't be read for now: %s", feed.queue, result)
-            feed.paused_until = time.monotonic() + _PAUSE_SECS
+            feed.paused_until = time.monotonic() + PAUSE_SECS
         else:
             feed.error = result
 
@@ -143,7 +150,7 @@ class Calls:
         elif isinstance(result, KvError) and result.may_pass:
             logger.warning("a settlement in %s has failed, and is repeated: %s", settlement.topic.name, result)
             self.settle(settlement.topic, settlement.verdict, settlement.deliveries, is_repeated=True)
-            self._paused_until = time.monotonic() + _PAUSE_SECS
+            self._paused_until = time.monotonic() + PAUSE_SECS
         elif not isinstance(result, NotFound):
             logger.error("a settlement in %s has failed, so its tasks come again: %s", settlement.topic.name, result)
 
@@ -170,9 +177,3 @@ class Calls:
                 logger.warning(
                     "a settlement in %s has failed, so its tasks may come again: %s", settlement.topic.name, error
                 )
-
-
-def queue_gone(queue: str) -> Exception:
-    """The error on which Celery connects again, and so declares its queues anew."""
-    error: Exception = RecoverableConnectionError(f"the queue {queue!r} was deleted")
-    return error

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any
 from kombu.transport import virtual
 from kombu.utils import json
 
-from kv_client import Consumer, Delivery, Guard, Invalid, KvError, NotFound, OutcomeUnknown, Topic
+from kv_client import Conflict, Consumer, Delivery, Invalid, KvError, NotFound, OutcomeUnknown, Topic
 from kv_client._sync.consumers import hand_out
-from kv_client.celery.calls import Feed, Verdict, queue_gone
-from kv_client.celery.queues import GROUP, Binding, Queues
+from kv_client.celery.calls import PAUSE_SECS, Feed, Verdict
+from kv_client.celery.queues import GROUP, Binding, Queues, repeatable
 
 if TYPE_CHECKING:
     from kv_client.celery.transport import Transport
@@ -24,6 +24,8 @@ logger = logging.getLogger("kv_client.celery")
 
 # Most messages of one claim.
 _CLAIM_MAX = 128
+# Messages that were claimed and find no room go back after this time.
+_SURPLUS_SECS = 1
 # A task that is due within this time waits in its worker, and any other in its shard.
 _DELAY_MIN_SECS = 1
 
@@ -39,27 +41,22 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         # kombu clears `connection` when the channel closes.
         self._transport = connection
-        self._queues: Queues = connection.queues
+        self.forget()
 
+    def forget(self) -> None:
+        """Drops its consumers and messages without a verdict, as the child of a fork must."""
         self.feeds: dict[str, Feed] = {}
         self._getters: dict[str, Consumer] = {}
         self._unacknowledged: dict[str, tuple[Topic, Delivery]] = {}
-        self._leases: dict[str, Guard] = {}
-        self._exchanges_of_leased: dict[str, set[str]] = {}
+
+    @property
+    def _queues(self) -> Queues:
+        return self._transport.queues
 
     # Queues and bindings
 
-    def _new_queue(self, queue: str, auto_delete: bool = False, **_: Any) -> None:
-        if auto_delete and queue not in self._leases:
-            self._leases[queue] = self._queues.take_lease(queue)
-            self._exchanges_of_leased[queue] = set()
-        self._queues.create(queue, is_temporary=auto_delete)
-
-    def retake_leases(self) -> None:
-        """Replaces the leases that a long outage has ended."""
-        for queue, lease in list(self._leases.items()):
-            if lease.is_lost:
-                self._leases[queue] = self._queues.take_lease(queue)
+    def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **_: Any) -> None:
+        self._transport.declarations.declare(queue, is_temporary=bool(auto_delete), is_exclusive=bool(exclusive))
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         # A passive declaration only looks. kombu's own would create the queue, and take a lease on it.
@@ -77,17 +74,18 @@ class Channel(virtual.Channel):
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
         if if_empty and self._size(queue):
             return
-        self._queues.delete(queue, self._exchanges_of_leased.pop(queue, None))
-        self._leases.pop(queue, None)
+
+        # A consumer would declare its queue again.
         self._getters.pop(queue, None)
+        for tag in [tag for tag, feed in self.feeds.items() if feed.queue == queue]:
+            self.basic_cancel(tag)
+        self._transport.declarations.delete(queue)
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
-        binding = self._binding(queue, exchange, routing_key)
-        self._exchanges_of_leased.get(queue, set()).add(binding.exchange)
-        self._queues.bind(binding)
+        self._transport.declarations.bind(self._binding(queue, exchange, routing_key))
 
     def queue_unbind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
-        self._queues.unbind(self._binding(queue, exchange, routing_key))
+        self._transport.declarations.unbind(self._binding(queue, exchange, routing_key))
 
     def _binding(self, queue: str, exchange: str | None, routing_key: str | None) -> Binding:
         exchange = exchange or "amq.direct"
@@ -157,28 +155,57 @@ class Channel(virtual.Channel):
         # A message that was just requeued must be found.
         self._transport.calls.flush()
 
-        if queue not in self._getters:
+        try:
+            deliveries = self._getters[queue].claim(1)
+        except (KeyError, NotFound):
             self._getters[queue] = self._consume(queue)
-        while deliveries := self._getters[queue].claim(1):
+            deliveries = self._getters[queue].claim(1)
+
+        while deliveries:
             if (message := self._receive(queue, deliveries[0], no_ack)) is not None:
                 return message
+            deliveries = self._getters[queue].claim(1)
         return None
 
     def _consume(self, queue: str) -> Consumer:
-        try:
-            return self._queues.topic(queue).consume(GROUP, visibility=self._queues.visibility, hold=self._queues.hold)
-        except NotFound as error:
-            raise queue_gone(queue) from error
+        topic = self._queues.topic(queue)
+        with repeatable():
+            try:
+                return topic.consume(GROUP, visibility=self._queues.visibility, hold=self._queues.hold)
+            except NotFound:
+                self._transport.declarations.restore(queue)
+                return topic.consume(GROUP, visibility=self._queues.visibility, hold=self._queues.hold)
 
     def claim(self) -> None:
         """Asks each queue for its share of the room that the prefetch leaves."""
         feeds = list(self.feeds.values())
         room = self._room() - sum(len(feed.claimed) for feed in feeds if not feed.no_ack)
         for feed in feeds:
-            if feed.no_ack and not feed.claimed:
+            if feed.is_queue_gone:
+                self._restore_feed(feed)
+            elif feed.claimed:
+                # Claims in several queues may bring more than there is room for. Another worker may be idle.
+                if time.monotonic() > feed.claimed_at + _SURPLUS_SECS:
+                    feed.claimed.clear()
+            elif feed.no_ack:
                 self._transport.calls.claim(feed, _CLAIM_MAX)
-            elif not feed.no_ack and room > 0:
+            elif room > 0:
                 self._transport.calls.claim(feed, min(max(room // len(feeds), 1), _CLAIM_MAX))
+
+    def _restore_feed(self, feed: Feed) -> None:
+        """Goes on with a queue that was deleted. On an error Celery would reconnect, and give its tasks away."""
+        if time.monotonic() < feed.paused_until:
+            return
+        try:
+            self._transport.declarations.restore(feed.queue)
+            feed.consumer = self._consume(feed.queue)
+            feed.is_queue_gone = False
+            logger.warning("the queue %r was deleted, and is declared again", feed.queue)
+        except KvError as error:
+            if not (error.may_pass or isinstance(error, NotFound | Conflict)):
+                raise
+            logger.warning("the queue %r was deleted, and can't be declared for now: %s", feed.queue, error)
+            feed.paused_until = time.monotonic() + PAUSE_SECS
 
     def _room(self) -> int:
         prefetch: int = self.qos.prefetch_count
@@ -203,21 +230,24 @@ class Channel(virtual.Channel):
         return False
 
     def _receive(self, queue: str, delivery: Delivery, no_ack: bool) -> Any:
-        """The message of kombu for a delivery; `None` if that is no envelope."""
+        """The message of kombu for a delivery; `None` if that is no envelope, or this channel has it already."""
         try:
             envelope = json.loads(delivery.value)
-            # The tag in the envelope would be the same for each delivery of the message.
-            envelope["properties"]["delivery_tag"] = delivery.id
+            # The tag in the envelope alone would be the same in all queues of a fanout.
+            tag = f"{queue}/{delivery.partition}/{delivery.offset}/{envelope['properties']['delivery_tag']}"
+            envelope["properties"]["delivery_tag"] = tag
             envelope["properties"].setdefault("delivery_info", {})["redelivered"] = delivery.attempts > 1
             message = self.Message(envelope, channel=self)
         except Exception as error:
             _declare_dead(queue, delivery, f"it is no envelope of kombu: {error!r}")
             return None
 
-        self._unacknowledged[delivery.id] = (self._queues.topic(queue), delivery)
+        # After a long outage a task may come again while it still runs here. That run then settles the new delivery.
+        is_running = tag in self._unacknowledged
+        self._unacknowledged[tag] = (self._queues.topic(queue), delivery)
         if no_ack:
-            self._settle(delivery.id, "ack")
-        return message
+            self._settle(tag, "ack")
+        return None if is_running else message
 
     # Settling
 
@@ -240,16 +270,13 @@ class Channel(virtual.Channel):
             self._transport.settle(topic, verdict, delivery)
 
     def close(self) -> None:
-        # A pool closes the channels that a fork has inherited. Their messages still belong to the parent.
-        if not self.closed and not self._transport.is_inherited:
+        self._transport.adopt()
+        if not self.closed:
             for tag in list(self.feeds):
                 self.basic_cancel(tag)
             self.basic_recover()
             self._transport.flush()
-
-        # Dropping a lease releases it, and a later sweep deletes its queue.
-        self._leases.clear()
-        self._getters.clear()
+        self.forget()
         super().close()
 
 

@@ -50,7 +50,7 @@ def namespace_of(options: Mapping[str, Any]) -> str:
 
 
 @contextmanager
-def _repeatable() -> Iterator[None]:
+def repeatable() -> Iterator[None]:
     """A declaration can be repeated whatever its outcome, and it stores no task. So kombu may retry it."""
     try:
         yield
@@ -81,19 +81,20 @@ class Queues:
             name = f"{plain[: _TOPIC_NAME_MAX - 1 - len(digest)]}-{digest}"
         return self.kv.topic(name)
 
-    def create(self, queue: str, *, is_temporary: bool = False) -> None:
+    def create(self, queue: str, *, is_temporary: bool = False) -> bool:
+        """Creates a queue unless it exists, and says whether it did."""
         options: TopicOptions = {"queue": True, "groups": [GROUP]}
         options.update(_TEMPORARY_LIMITS if is_temporary else self._limits)
 
         topic = self.topic(queue)
-        with _repeatable():
+        with repeatable():
             try:
-                topic.create_if_absent(**options)
+                return topic.create_if_absent(**options)
             except NotFound:
                 # A deletion is under way, or was interrupted.
                 with suppress(NotFound):
                     topic.delete()
-                topic.create_if_absent(**options)
+                return topic.create_if_absent(**options)
 
     def size(self, queue: str) -> int | None:
         """The number of messages that no worker has yet; `None` without the queue."""
@@ -126,7 +127,7 @@ class Queues:
     def _delete(self, queue: str, exchanges: Iterable[str] | None, row_revision: int | None) -> None:
         # An owner may return meanwhile. It would not notice the loss of a binding, so the loss of its topic follows.
         prefixes = [f"{self._namespace}/{{b/"] if exchanges is None else map(self._exchange_prefix, exchanges)
-        with _repeatable():
+        with repeatable():
             for prefix in prefixes:
                 self.kv.delete_many(self._key(one) for one in self._scan(prefix) if one.queue == queue)
             with suppress(NotFound):
@@ -140,11 +141,11 @@ class Queues:
     # Bindings
 
     def bind(self, binding: Binding) -> None:
-        with _repeatable():
+        with repeatable():
             self.kv.put(self._key(binding), binding.exchange_type)
 
     def unbind(self, binding: Binding) -> None:
-        with _repeatable():
+        with repeatable():
             self.kv.delete(self._key(binding))
 
     def bindings(self, exchange: str) -> list[Binding]:
@@ -169,7 +170,7 @@ class Queues:
 
     def take_lease(self, queue: str) -> Guard:
         """Registers a queue as temporary. It stays while the guard does, which the client's thread renews."""
-        with _repeatable():
+        with repeatable():
             lease = self.kv.lock(f"{self._row(queue)}{uuid.uuid4().hex}", ttl=self.lease, wait=0).acquire()
             self.kv.put(self._row(queue), b"")
         return lease

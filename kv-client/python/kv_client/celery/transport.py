@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import time
 from functools import cached_property
 from typing import Any
@@ -15,6 +16,7 @@ from kv_client import Delivery, KvError, Overloaded, Timeout, Topic, Unavailable
 from kv_client._shared import client_for, masked
 from kv_client.celery.calls import Calls, Verdict
 from kv_client.celery.channel import Channel
+from kv_client.celery.declarations import Declarations
 from kv_client.celery.queues import Queues
 
 logger = logging.getLogger("kv_client.celery")
@@ -40,44 +42,70 @@ class Transport(virtual.Transport):
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
+        self._begin_process()
+
+        # Celery shows a connection's host name, as in `inspect stats`, and hides only its password.
+        if found := re.fullmatch(r"kv://([^:@]*):([^@]*)@(.*)", client.hostname or ""):
+            client.userid, client.password, addresses = found.groups()
+            client.hostname = f"kv://{addresses}"
+
+    def _begin_process(self) -> None:
         self._process_id = os.getpid()
         self._calls: Calls | None = None
+        self._declarations: Declarations | None = None
         self._hub: Any = None
         self._timer: Any = None
         self._next_sweep = 0.0
+        self._paused_until = 0.0
+
+    def adopt(self) -> None:
+        """In the child of a fork, it leaves messages, leases and the event loop to the parent."""
+        if self._process_id != os.getpid():
+            self._begin_process()
+            for channel in self.channels:
+                channel.forget()
 
     @cached_property
     def queues(self) -> Queues:
-        return Queues(client_for(self.client.hostname), self.client.transport_options)
+        return Queues(client_for(self._url()), self.client.transport_options)
+
+    @property
+    def declarations(self) -> Declarations:
+        self.adopt()
+        if self._declarations is None:
+            self._declarations = Declarations(self.queues)
+        return self._declarations
 
     @property
     def calls(self) -> Calls:
         # A connection that only publishes needs no socket.
+        self.adopt()
         if self._calls is None:
             self._calls = Calls()
         return self._calls
 
-    @property
-    def is_inherited(self) -> bool:
-        """Whether it belongs to the parent of a fork."""
-        return self._process_id != os.getpid()
+    def _url(self) -> str:
+        url: str = self.client.hostname
+        if not self.client.password:
+            return url
+        return f"kv://{self.client.userid}:{self.client.password}@{url.removeprefix('kv://')}"
 
     def driver_version(self) -> str:
         return kv_client.__version__
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         # kombu's own masking fails on a list of addresses.
-        return uri if include_password else masked(uri, mask)
+        return self._url() if include_password else masked(self._url(), mask)
 
     def establish_connection(self) -> Any:
         self.queues.kv.connect(timeout=self.client.connect_timeout or None)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
+        self.adopt()
         super().close_connection(connection)
-        # The child of a fork shares the poller with its parent, and must remove nothing from it.
-        if not self.is_inherited:
-            self._leave_event_loop()
+        self._leave_event_loop()
+        self._declarations = None
         if self._calls is not None:
             self._calls.waiter.close()
             self._calls = None
@@ -90,11 +118,13 @@ class Transport(virtual.Transport):
 
     def flush(self) -> None:
         """Waits for the verdicts so far."""
+        self.adopt()
         if self._calls is not None:
             self._calls.flush()
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Delivers one message, or raises `TimeoutError`."""
+        self.adopt()
         end = None if timeout is None else time.monotonic() + timeout
         is_last_look = False
         while not self._deliver_one():
@@ -148,15 +178,16 @@ class Transport(virtual.Transport):
         for channel in self.channels:
             channel.claim()
 
-        if time.monotonic() >= self._next_sweep and any(channel.feeds for channel in self.channels):
-            self._sweep()
+        if time.monotonic() >= self._paused_until and any(channel.feeds for channel in self.channels):
+            try:
+                self._tend_temporary_queues()
+            except KvError as error:
+                logger.warning("the temporary queues can't be tended for now: %s", error)
+                self._paused_until = time.monotonic() + _TICK_SECS
 
-    def _sweep(self) -> None:
-        self._next_sweep = time.monotonic() + self.queues.lease
-        try:
-            for channel in self.channels:
-                channel.retake_leases()
+    def _tend_temporary_queues(self) -> None:
+        self.declarations.restore_lost()
+        if time.monotonic() >= self._next_sweep:
+            self._next_sweep = time.monotonic() + self.queues.lease
             if self.queues.sweep():
                 self._next_sweep = time.monotonic() + _TICK_SECS
-        except KvError as error:
-            logger.warning("abandoned temporary queues stay for now: %s", error)

@@ -187,7 +187,8 @@ def test_a_user_with_the_rights_of_the_manual_has_tasks_control_and_events(secur
     report, _ = site.command("report", stdout=subprocess.PIPE).communicate()
     token = re.search(r":(kv_.*)@", url)[1]
     assert "transport:kv" in report
-    assert token not in report + site.log("one")
+    stats = site.app.control.inspect(["one@test"], timeout=PATIENCE).stats()
+    assert token not in report + site.log("one") + str(stats)
 
 
 def test_a_result_that_is_too_long_is_refused_with_its_cause(shared_cluster, make_site):

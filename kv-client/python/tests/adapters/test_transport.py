@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import kombu
 import pytest
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery_app import make_app
 from kombu.exceptions import OperationalError
 from support import PATIENCE, REPOSITORY, until
@@ -107,17 +108,91 @@ def test_a_consumer_outlasts_failed_claims_and_settlements(kv, kv_memory, connec
         assert depth(kv) == 0
 
 
-@pytest.mark.parametrize("cause", ["denied", "deleted"])
-def test_an_error_that_can_not_pass_reaches_the_worker(kv, kv_memory, connection, cause):
+def test_a_missing_right_ends_the_worker(kv_memory, connection):
     publish(connection, "hello")
     with connection.Consumer(kombu.Queue("jobs"), on_message=print):
-        if cause == "denied":
-            kv_memory.fail(Denied, only="transactions")
-        else:
-            kv.topic("celery.jobs").delete()
-        with pytest.raises(Exception) as caught:
+        kv_memory.fail(Denied, only="transactions")
+        with pytest.raises(Denied):
             connection.drain_events(timeout=PATIENCE)
-    assert isinstance(caught.value, Denied if cause == "denied" else connection.connection_errors)
+    assert not issubclass(Denied, connection.connection_errors)
+
+
+def drain_for(connection, secs):
+    with pytest.raises(TimeoutError):
+        connection.drain_events(timeout=secs)
+
+
+def test_a_deleted_queue_is_declared_again_while_running_tasks_stay(kv, connection):
+    control = kombu.Queue("control", kombu.Exchange("all", type="fanout"), auto_delete=True)
+    publish(connection, "long task")
+    received = []
+    with connection.Consumer([kombu.Queue("jobs"), control], on_message=received.append):
+        connection.drain_events(timeout=PATIENCE)
+        kv.delete_prefix("celery/")
+        kv.topic("celery.control").delete()
+
+        def is_bound_again():
+            drain_for(connection, 0.1)
+            return kv.count("celery/{b/all}/").keys
+
+        until(is_bound_again)
+        publish(connection, "ping", exchange="all")
+        connection.drain_events(timeout=PATIENCE)
+    assert [message.payload for message in received] == ["long task", "ping"]
+
+
+def test_a_task_that_comes_again_while_it_runs_here_does_not_start_twice(kv, kv_memory, connection):
+    publish(connection, "long task")
+    received = []
+    with connection.Consumer(kombu.Queue("jobs"), on_message=received.append):
+        connection.drain_events(timeout=PATIENCE)
+        kv_memory.advance(60)
+        drain_for(connection, 0.5)
+        received[0].ack()
+    until(lambda: depth(kv) == 0)
+
+
+def test_an_exclusive_queue_begins_without_the_messages_for_its_predecessor(kv, connection):
+    control = kombu.Queue("control", auto_delete=True, exclusive=True)
+    control.declare(channel=connection.default_channel)
+    publish(connection, "shut down", routing_key="control")
+    control.declare(channel=connection.default_channel)
+    assert depth(kv, "celery.control") == 1
+
+    with connection.clone() as successor:
+        control.declare(channel=successor.default_channel)
+    assert depth(kv, "celery.control") == 0
+
+
+def test_a_busy_consumer_gives_back_what_it_has_no_room_for(kv, connection):
+    queues = [kombu.Queue(queue) for queue in "abc"]
+    for queue in queues:
+        publish(connection, "task", routing_key=queue.name)
+
+    with connection.Consumer(queues, on_message=print, prefetch_count=1):
+        connection.drain_events(timeout=PATIENCE)
+        drain_for(connection, 2.2)
+        others = [kv.topic(f"celery.{queue.name}").consume("workers").claim(1, 0.1) for queue in queues]
+        assert [delivery.attempts for claimed in others for delivery in claimed] == [1, 1]
+
+
+def test_a_connection_shows_no_token():
+    connection = kombu.Connection("kv://ada:kv_secret@one:1,other:2?tls=ca.pem").clone()
+    shown = {**connection.info(), "password": "", "repr": repr(connection)}
+    assert "kv_secret" not in str(shown)
+    assert connection.as_uri(include_password=True) == "kv://ada:kv_secret@one:1,other:2?tls=ca.pem"
+
+
+def test_a_result_outlasts_an_outage_and_its_reader_keeps_its_timeout(kv, kv_memory):
+    app = make_app("kv://memory:1", {})
+    kv_memory.fail(Unavailable, times=None)
+    with pytest.raises(CeleryTimeoutError):
+        app.AsyncResult("7").get(timeout=0.1)
+
+    kv_memory.heal()
+    kv_memory.fail(OutcomeUnknown, only="puts")
+    app.backend.store_result("7", 42, "SUCCESS")
+    assert app.AsyncResult("7").get(timeout=0) == 42
 
 
 def test_a_message_that_is_no_envelope_is_dead_at_once(kv, connection):
@@ -155,6 +230,9 @@ def test_the_child_of_a_fork_leaves_the_messages_to_its_parent(shared_cluster, n
 
         if (child := os.fork()) == 0:
             try:
+                own = connection.SimpleQueue("own")
+                own.put("of the child")
+                own.get(timeout=PATIENCE).ack()
                 connection.close()
                 os._exit(0)
             finally:
