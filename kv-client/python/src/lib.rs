@@ -54,7 +54,7 @@ mod _native {
             configure_topic, create_topic, delete_topic, describe_topic, publish, purge_topic, subscribe, topics,
         },
         transactions::{Interactive, Step, transact},
-        waiter::{Call, Waiter},
+        waiter::{Call, Waiter, sleep},
     };
 
     #[pymodule_export]

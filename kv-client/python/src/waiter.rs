@@ -14,6 +14,7 @@ use pyo3::prelude::*;
 use tokio::task::AbortHandle;
 
 use crate::{
+    arguments::Time,
     errors::{Error, Result},
     results::Reply,
     runtime::{Owned, Runtime, locked},
@@ -43,6 +44,15 @@ impl Call {
     pub(crate) fn done(work: impl Future<Output = Result<()>> + Send + 'static) -> Self {
         Self::new(work.map_ok(|()| None::<bool>))
     }
+}
+
+/// A call that only takes this time. It wakes a waiter whose event loop has no timers of its own.
+#[pyfunction]
+pub(crate) fn sleep(time: Time) -> Call {
+    Call::done(async move {
+        tokio::time::sleep(time.0).await;
+        Ok(())
+    })
 }
 
 /// Runs calls, and collects their results. Its socket is readable while it has some.

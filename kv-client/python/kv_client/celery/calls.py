@@ -23,6 +23,9 @@ Verdict = Literal["ack", "retry_after", "release"]
 _CLAIM_WAIT_SECS = 1
 # The pause after a call that has failed.
 PAUSE_SECS = 1
+# Each claim and each settlement costs the nodes a sync. So a claim that has emptied its queue is followed by this pause,
+# and acknowledgements wait as long. A steady stream of tasks then shares those syncs. A backlog meets no pause.
+_GATHER_SECS = 0.02
 # A message that is requeued is due after this time.
 _REQUEUE_SECS = 0.001
 
@@ -40,6 +43,8 @@ class Feed:
     claimed_at: float = 0
     claim: int | None = None
     """The number of the claim that is under way."""
+    count: int = 0
+    """The number of messages for which that claim has asked."""
     paused_until: float = 0
     is_queue_gone: bool = False
     error: Exception | None = None
@@ -75,6 +80,7 @@ class Calls:
         self._under_way: dict[int, Feed | _Settlement] = {}
         self._unsent: dict[tuple[str, Verdict], _Settlement] = {}
         self._paused_until = 0.0
+        self._gathered_until: float | None = None
 
     def claim(self, feed: Feed, count: int) -> None:
         """Begins a claim, unless the feed has one under way or has to pause."""
@@ -86,6 +92,7 @@ class Calls:
             calls = [*self._unsent.values(), *self._under_way.values()]
             if not any(isinstance(call, _Settlement) and call.is_repeated for call in calls):
                 feed.claim = self.waiter.calls.start(feed.consumer._native.claim(count, _CLAIM_WAIT_SECS))
+                feed.count = count
                 self._under_way[feed.claim] = feed
 
     def cancel(self, feed: Feed) -> None:
@@ -105,9 +112,23 @@ class Calls:
             settlement.deliveries += deliveries
             settlement.is_repeated |= is_repeated
 
+    def send_soon(self) -> None:
+        """The same as `send`, once further verdicts have had time to join."""
+        if self._gathered_until is None and self._unsent:
+            self._gathered_until = self._wake_after(_GATHER_SECS)
+        elif self._gathered_until is not None and time.monotonic() >= self._gathered_until:
+            self.send()
+
+    def _wake_after(self, secs: float) -> float:
+        """Makes the socket readable after this time, and returns that moment."""
+        moment = time.monotonic() + secs
+        self.waiter.calls.start(_native.sleep(secs))
+        return moment
+
     def send(self) -> None:
         """Begins the settlements that wait."""
         with self._lock:
+            self._gathered_until = None
             while self._unsent and time.monotonic() >= self._paused_until:
                 key, settlement = next(iter(self._unsent.items()))
                 self._under_way[self.waiter.calls.start(settlement.call())] = settlement
@@ -123,7 +144,7 @@ class Calls:
 
         with self._lock:
             for number, has_succeeded, result in ended:
-                # Another thread may have cancelled the call just now.
+                # A wake-up has no owner, and another thread may have cancelled a call just now.
                 owner = self._under_way.pop(number, None)
                 if isinstance(owner, Feed):
                     self._end_claim(owner, has_succeeded, result)
@@ -134,7 +155,9 @@ class Calls:
         feed.claim = None
         if has_succeeded:
             feed.claimed.extend(result)
-            feed.claimed_at = time.monotonic() if result else feed.claimed_at
+            feed.claimed_at = time.monotonic()
+            if 0 < len(result) < feed.count:
+                feed.paused_until = self._wake_after(_GATHER_SECS)
         elif isinstance(result, NotFound):
             feed.is_queue_gone = True
         elif isinstance(result, KvError) and result.may_pass:

@@ -225,6 +225,9 @@ class Channel(virtual.Channel):
                 if message is not None:
                     # The other queues go first next time.
                     self.feeds[tag] = self.feeds.pop(tag)
+                    # The callback may run a long task, and no acknowledgement must wait for that.
+                    if not feed.no_ack:
+                        self._transport.calls.send()
                     feed.callback(message)
                     return True
         return False

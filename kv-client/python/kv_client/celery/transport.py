@@ -111,7 +111,7 @@ class Transport(virtual.Transport):
             self._calls = None
 
     def settle(self, topic: Topic, verdict: Verdict, delivery: Delivery) -> None:
-        """Sends a verdict in the background. An event loop joins those of one round."""
+        """Sends a verdict in the background. An event loop lets it wait for others."""
         self.calls.settle(topic, verdict, [delivery])
         if self._hub is None:
             self.calls.send()
@@ -174,7 +174,7 @@ class Transport(virtual.Transport):
 
     def _keep_up(self) -> None:
         """Begins the calls that are due."""
-        self.calls.send()
+        self.calls.send_soon()
         for channel in self.channels:
             channel.claim()
 
