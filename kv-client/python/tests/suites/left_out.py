@@ -1,4 +1,4 @@
-"""A plugin of pytest that applies `left_out.toml`. A test that is listed there must fail, so the list can't go stale."""
+"""A plugin of pytest that applies `left_out.toml`. A test that it lists must fail, so the list can't go stale."""
 
 import tomllib
 from fnmatch import fnmatchcase
