@@ -81,6 +81,14 @@ pictures *args:
     cargo build --release -p kv-server -p kv-client
     KV_PROGRAMS=target/release target/python/bin/python -B tests/observe/pictures.py "$@"
 
+# The CPU of the Python package beside redis-py and grpcio, and of Celery and limits beside Valkey. Needs valkey-server.
+python:
+    .ci/python
+    cargo build --profile dist -p kv-server -p kv-client
+    cargo build --profile dist -p kv-python
+    target/python/bin/python kv-client/python/develop.py target/dist/libkv_python.so
+    tests/bench/scripts/python
+
 # The cost of TLS and users, and the latency beside a burst of handshakes or another user's flood.
 security:
     cargo build --profile dist -p kv-server -p kv-client
