@@ -1,7 +1,7 @@
 """The measurements of the script `python` beside this file, which starts the servers and names them in variables.
 
-Arguments: some of `gets`, `limits`, `celery` and `footprint`; by default all. The rivals of each take turns, and a figure
-is the median of its rounds, with the least and the greatest.
+Arguments: some of `gets`, `limits`, `celery` and `footprint`; by default all. The rivals of each take turns, and a
+figure is the median of its rounds, with the least and the greatest.
 """
 
 import asyncio

@@ -23,8 +23,8 @@ Verdict = Literal["ack", "retry_after", "release"]
 _CLAIM_WAIT_SECS = 1
 # The pause after a call that has failed.
 PAUSE_SECS = 1
-# Each claim and each settlement costs the nodes a sync. So a claim that has emptied its queue is followed by this pause,
-# and acknowledgements wait as long. A steady stream of tasks then shares those syncs. A backlog meets no pause.
+# Each claim and each settlement costs the nodes a sync. So a claim that has emptied its queue is followed by this
+# pause, and acknowledgements wait as long. A steady stream of tasks then shares those syncs. A backlog meets no pause.
 _GATHER_SECS = 0.02
 # A message that is requeued is due after this time.
 _REQUEUE_SECS = 0.001
