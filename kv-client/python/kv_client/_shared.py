@@ -9,9 +9,10 @@ import kv_client
 
 
 @functools.cache
-def client_for(url: str) -> kv_client.Client:
+def client_for(url: str, timeout: float | None = None) -> kv_client.Client:
     """Its writes are sync and its reads linearizable. A URL without addresses stands for `KV_ENDPOINTS`."""
-    return kv_client.Client(None if url in ("", "kv://") else url, consistency="linearizable", durability="sync")
+    addresses = None if url in ("", "kv://") else url
+    return kv_client.Client(addresses, timeout=timeout, consistency="linearizable", durability="sync")
 
 
 @functools.cache

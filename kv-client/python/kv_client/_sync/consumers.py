@@ -51,7 +51,10 @@ class Delivery(Message):
         run(self._native.settle("release", 0))
 
     def extend(self, time: Time) -> None:
-        """Keeps the message for this time from now. From then on the client does not extend it by itself."""
+        """Keeps the message for this time from now.
+
+        The caller takes over by this: the client extends and releases it no more, also if this call fails.
+        """
         run(self._native.settle("extend", time))
 
 
@@ -170,10 +173,11 @@ class Group:
     def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
         """As `Delivery.extend`."""
         deliveries = listed(deliveries)
+        call = _native.settle(self._client, self._names, _ids_of(deliveries), "extend", time)
         for delivery in deliveries:
             if isinstance(delivery, Delivery):
                 delivery._native.let_go()
-        return run(_native.settle(self._client, self._names, _ids_of(deliveries), "extend", time))
+        return run(call)
 
     def add(self) -> bool:
         """Adds the group, and says whether it is new. From now on a queue keeps its messages for it."""

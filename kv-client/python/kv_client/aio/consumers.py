@@ -50,7 +50,10 @@ class Delivery(Message):
         await run(self._native.settle("release", 0))
 
     async def extend(self, time: Time) -> None:
-        """Keeps the message for this time from now. From then on the client does not extend it by itself."""
+        """Keeps the message for this time from now.
+
+        The caller takes over by this: the client extends and releases it no more, also if this call fails.
+        """
         await run(self._native.settle("extend", time))
 
 
@@ -169,10 +172,11 @@ class Group:
     async def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
         """As `Delivery.extend`."""
         deliveries = listed(deliveries)
+        call = _native.settle(self._client, self._names, _ids_of(deliveries), "extend", time)
         for delivery in deliveries:
             if isinstance(delivery, Delivery):
                 delivery._native.let_go()
-        return await run(_native.settle(self._client, self._names, _ids_of(deliveries), "extend", time))
+        return await run(call)
 
     async def add(self) -> bool:
         """Adds the group, and says whether it is new. From now on a queue keeps its messages for it."""

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
-import logging
 import math
 import time
-from collections.abc import Callable, Generator, Iterable
-from contextlib import closing
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager
 from typing import Any
 
 from celery import states
@@ -15,13 +13,11 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kv_client import Invalid, KvError, events
-from kv_client._shared import client_for, masked
+from kv_client import Client, Entry, Invalid, KvError, events
+from kv_client._shared import masked
+from kv_client.celery.clients import current_client
 from kv_client.celery.queues import namespace_of
 
-logger = logging.getLogger("kv_client.celery")
-
-_PAUSE_SECS = 1
 # The bounds of the timeout of each call within a wait for a result.
 _CALL_SECS_MIN = 1
 _CALL_SECS_MAX = 5
@@ -40,9 +36,11 @@ class Backend(KeyValueStoreBackend):
         own_options = self.app.conf.result_backend_transport_options or {}
         namespace = namespace_of({**self.app.conf.broker_transport_options, **own_options})
 
-        self._kv = client_for(url or "")
         self._prefix = f"{namespace}/results/".encode()
-        self._retries_max = {**self.retry_policy, **own_options.get("retry_policy", {})}["max_retries"]
+
+    @property
+    def _kv(self) -> Client:
+        return current_client(self.url or "")
 
     def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
         return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
@@ -59,7 +57,11 @@ class Backend(KeyValueStoreBackend):
         return None if entry is None else entry.value
 
     def mget(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        entries = self._kv.get_many(self._prefix + key for key in keys)
+        """Only the wait for a group calls this. In an outage no result is ready yet."""
+        stored = [self._prefix + key for key in keys]
+        entries: list[Entry | None] = [None] * len(stored)
+        with _outlasting():
+            entries = self._kv.get_many(stored)
         return [None if entry is None else entry.value for entry in entries]
 
     def set(self, key: bytes, value: bytes | str) -> None:
@@ -71,16 +73,17 @@ class Backend(KeyValueStoreBackend):
     def delete(self, key: bytes) -> None:
         self._kv.delete(self._prefix + key)
 
-    def _store_result(self, *arguments: Any, **options: Any) -> Any:
-        """Outlasts an outage, since the result of a finished task would be lost. Storing it twice does no harm."""
-        for retries in itertools.count():
-            try:
-                return super()._store_result(*arguments, **options)
-            except KvError as error:
-                if not error.may_pass or retries == self._retries_max:
-                    raise
-                logger.warning("a result can't be stored for now: %s", error)
-                time.sleep(_PAUSE_SECS)
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        *arguments: Any,
+        on_interval: Callable[[], None] | None = None,
+        **options: Any,
+    ) -> Any:
+        """Celery's own version counts only its pauses as time, and not the calls that wait in an outage."""
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        return super().get_many(task_ids, timeout, *arguments, on_interval=lambda: _go_on(end, on_interval), **options)
 
     def wait_for(
         self,
@@ -99,11 +102,7 @@ class Backend(KeyValueStoreBackend):
             for value in values:
                 if value is not None and (meta := self.decode_result(value))["status"] in states.READY_STATES:
                     return meta
-                if on_interval:
-                    on_interval()
-                if time.monotonic() >= end:
-                    break
-        raise CeleryTimeoutError("The operation timed out.")
+                _go_on(end, on_interval)
 
     def _values(self, key: bytes, end: float, interval: float) -> Generator[bytes | None, None, None]:
         """The present value of a key and each later one, with `None` after each interval without one."""
@@ -126,3 +125,23 @@ class Backend(KeyValueStoreBackend):
                 if watch is None:
                     time.sleep(min(left, interval))
                 yield None
+
+
+def _go_on(end: float, on_interval: Callable[[], None] | None) -> None:
+    """Runs between two looks for a result, and ends the wait when its time is over."""
+    if time.monotonic() >= end:
+        raise CeleryTimeoutError("The operation timed out.")
+
+    # For a chain it reads the results of the earlier tasks.
+    if on_interval is not None:
+        with _outlasting():
+            on_interval()
+
+
+@contextmanager
+def _outlasting() -> Iterator[None]:
+    try:
+        yield
+    except KvError as error:
+        if not error.may_pass:
+            raise

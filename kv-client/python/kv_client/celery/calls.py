@@ -35,6 +35,7 @@ class Feed:
     """The consumer of one queue."""
 
     queue: str
+    topic: Topic
     consumer: Consumer
     no_ack: bool
     callback: Callable[[Any], None]
@@ -90,7 +91,8 @@ class Calls:
         with self._lock:
             # After an outage a claim could overtake the acknowledgement of a task, and so run that task again.
             calls = [*self._unsent.values(), *self._under_way.values()]
-            if not any(isinstance(call, _Settlement) and call.is_repeated for call in calls):
+            repeated = (call for call in calls if isinstance(call, _Settlement) and call.is_repeated)
+            if not any(settlement.topic.name == feed.topic.name for settlement in repeated):
                 feed.claim = self.waiter.calls.start(feed.consumer._native.claim(count, _CLAIM_WAIT_SECS))
                 feed.count = count
                 self._under_way[feed.claim] = feed
@@ -114,12 +116,13 @@ class Calls:
 
     def send_soon(self) -> None:
         """The same as `send`, once further verdicts have had time to join."""
-        if self._gathered_until is None and self._unsent:
-            self._gathered_until = self._wake_after(_GATHER_SECS)
-        elif self._gathered_until is not None and time.monotonic() >= self._gathered_until:
-            self.send()
+        with self._lock:
+            if self._gathered_until is None and self._unsent:
+                self._gathered_until = self.wake_after(_GATHER_SECS)
+            elif self._gathered_until is not None and time.monotonic() >= self._gathered_until:
+                self.send()
 
-    def _wake_after(self, secs: float) -> float:
+    def wake_after(self, secs: float) -> float:
         """Makes the socket readable after this time, and returns that moment."""
         moment = time.monotonic() + secs
         self.waiter.calls.start(_native.sleep(secs))
@@ -157,7 +160,7 @@ class Calls:
             feed.claimed.extend(result)
             feed.claimed_at = time.monotonic()
             if 0 < len(result) < feed.count:
-                feed.paused_until = self._wake_after(_GATHER_SECS)
+                feed.paused_until = self.wake_after(_GATHER_SECS)
         elif isinstance(result, NotFound):
             feed.is_queue_gone = True
         elif isinstance(result, KvError) and result.may_pass:

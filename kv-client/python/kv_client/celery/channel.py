@@ -144,7 +144,8 @@ class Channel(virtual.Channel):
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], None], consumer_tag: str, **_: Any
     ) -> None:
-        self.feeds[consumer_tag or uuid.uuid4().hex] = Feed(queue, self._consume(queue), bool(no_ack), callback)
+        feed = Feed(queue, self._queues.topic(queue), self._consume(queue), bool(no_ack), callback)
+        self.feeds[consumer_tag or uuid.uuid4().hex] = feed
 
     def basic_cancel(self, consumer_tag: str) -> None:
         feed = self.feeds.pop(consumer_tag, None)

@@ -21,6 +21,7 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from kv_client import Client, Conflict, Guard, Invalid, NotFound, OutcomeUnknown, Topic, TopicOptions, Unavailable
+from kv_client.celery.clients import current_client
 
 GROUP = "workers"
 
@@ -61,8 +62,8 @@ def repeatable() -> Iterator[None]:
 class Queues:
     """The blocking calls of a transport."""
 
-    def __init__(self, kv: Client, options: Mapping[str, Any]) -> None:
-        self.kv = kv
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        self._url = url
         self.visibility: float = options.get("visibility", 30)
         self.hold: float = options.get("hold", 24 * 3_600)
         self.lease: float = options.get("lease", 60)
@@ -72,6 +73,10 @@ class Queues:
         self._limits: Any = {
             name: options[name] for name in ("partitions", "max_bytes", "max_attempts") if name in options
         }
+
+    @property
+    def kv(self) -> Client:
+        return current_client(self._url)
 
     def topic(self, queue: str) -> Topic:
         name = f"{self._namespace}.{queue}"

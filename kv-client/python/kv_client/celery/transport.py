@@ -13,9 +13,10 @@ from kombu.transport import virtual
 
 import kv_client
 from kv_client import Delivery, KvError, Overloaded, Timeout, Topic, Unavailable
-from kv_client._shared import client_for, masked
+from kv_client._shared import masked
 from kv_client.celery.calls import Calls, Verdict
 from kv_client.celery.channel import Channel
+from kv_client.celery.clients import is_in_task
 from kv_client.celery.declarations import Declarations
 from kv_client.celery.queues import Queues
 
@@ -23,6 +24,8 @@ logger = logging.getLogger("kv_client.celery")
 
 # A connection looks at its pauses and leases at least so often.
 _TICK_SECS = 1.0
+# After delivering for so long, it lets the event loop have a turn.
+_TURN_SECS = 0.02
 
 
 class Transport(virtual.Transport):
@@ -67,7 +70,7 @@ class Transport(virtual.Transport):
 
     @cached_property
     def queues(self) -> Queues:
-        return Queues(client_for(self._url()), self.client.transport_options)
+        return Queues(self._url(), self.client.transport_options)
 
     @property
     def declarations(self) -> Declarations:
@@ -98,7 +101,7 @@ class Transport(virtual.Transport):
         return self._url() if include_password else masked(self._url(), mask)
 
     def establish_connection(self) -> Any:
-        self.queues.kv.connect(timeout=self.client.connect_timeout or None)
+        self.queues.kv.connect(timeout=None if is_in_task() else self.client.connect_timeout or None)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -158,16 +161,19 @@ class Transport(virtual.Transport):
 
     def _on_readable(self) -> None:
         self.calls.collect(0)
-        self._deliver_all()
 
     def _on_tick(self) -> None:
-        # Acknowledgements may have made room for messages that were claimed before.
-        self._deliver_all()
+        # The loop calls this after `_on_readable`, and after the acknowledgements that make room.
+        self._deliver_some()
         self._keep_up()
 
-    def _deliver_all(self) -> None:
+    def _deliver_some(self) -> None:
+        end = time.monotonic() + _TURN_SECS
         while self._deliver_one():
-            pass
+            # The solo pool runs a task inside its delivery, and acknowledges it only in the loop's next turn.
+            if time.monotonic() >= end:
+                self.calls.wake_after(0)
+                return
 
     def _deliver_one(self) -> bool:
         return any(channel.deliver_one() for channel in list(self.channels))

@@ -39,6 +39,14 @@ def make_app(url, options):
             raise Reject(requeue=True)
         return value
 
+    @app.task(bind=True, name="retry_once", shared=False)
+    def retry_once(task, value):
+        note(task)
+        if task.request.retries == 0:
+            time.sleep(1)
+            raise task.retry(countdown=0, retry=False)
+        return value
+
     @app.task(name="wait_for_key", shared=False)
     def wait_for_key(key):
         with kv_client.Client(url) as kv:

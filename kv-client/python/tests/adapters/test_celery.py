@@ -38,7 +38,7 @@ def cut_off_each_node(cluster):
 def kill_all_nodes(cluster):
     for node in (1, 2, 3):
         cluster.kill(node)
-    time.sleep(6)
+    time.sleep(7)
     for node in (1, 2, 3):
         cluster.restart(node)
     time.sleep(3)
@@ -117,6 +117,27 @@ def test_delayed_tasks_hold_up_no_other_and_outlast_their_leader(kv_cluster, mak
     assert len(runs) == len(due) + 1
     assert all(len(runs[task]) == 1 and runs[task][0][1] >= eta.timestamp() for task in due)
     assert site.app.control.purge() >= sized(1_100, 2_000)
+
+
+def test_a_retry_and_a_chord_outlast_the_loss_of_all_nodes(kv_cluster, make_site):
+    site = make_site(kv_cluster.url)
+    site.start("one")
+    tasks = site.app.tasks
+    result = chord([tasks["retry_once"].s(1)], app=site.app)(tasks["work"].s())
+
+    until(site.runs)
+    kill_all_nodes(kv_cluster)
+    assert result.get(PATIENCE) == [1]
+
+
+def test_the_solo_pool_acknowledges_a_task_before_the_next_one_ends(shared_cluster, make_site, name):
+    site = make_site(shared_cluster.url)
+    for secs in (0.1, 600, 600):
+        site.app.tasks["work"].delay(secs=secs)
+    site.start("one", pool="solo")
+
+    topic = kv_client.Client(shared_cluster.url).topic(f"{name}.celery")
+    until(lambda: topic.describe().messages == 2)
 
 
 def test_a_task_that_holds_the_gil_for_three_visibility_times_runs_once(shared_cluster, make_site, name):

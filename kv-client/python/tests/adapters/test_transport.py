@@ -24,8 +24,8 @@ from kv_client.testing.cluster import _find_server
 def kv(kv_memory, monkeypatch):
     """The client of a store in memory, which all connections of the test use."""
     client = kv_memory.client()
-    for module in ("transport", "backend"):
-        monkeypatch.setattr(f"kv_client.celery.{module}.client_for", lambda _: client)
+    monkeypatch.setattr("kv_client.celery.clients.client_for", lambda *_: client)
+    monkeypatch.setattr("kv_client.celery.declarations._owned", set())
     return client
 
 
@@ -152,13 +152,15 @@ def test_a_task_that_comes_again_while_it_runs_here_does_not_start_twice(kv, kv_
     until(lambda: depth(kv) == 0)
 
 
-def test_an_exclusive_queue_begins_without_the_messages_for_its_predecessor(kv, connection):
+def test_an_exclusive_queue_begins_without_the_messages_for_its_predecessor(kv, connection, monkeypatch):
     control = kombu.Queue("control", auto_delete=True, exclusive=True)
     control.declare(channel=connection.default_channel)
     publish(connection, "shut down", routing_key="control")
-    control.declare(channel=connection.default_channel)
+    with connection.clone() as reconnected:
+        control.declare(channel=reconnected.default_channel)
     assert depth(kv, "celery.control") == 1
 
+    monkeypatch.setattr("kv_client.celery.declarations._owned", set())
     with connection.clone() as successor:
         control.declare(channel=successor.default_channel)
     assert depth(kv, "celery.control") == 0
@@ -183,16 +185,30 @@ def test_a_connection_shows_no_token():
     assert connection.as_uri(include_password=True) == "kv://ada:kv_secret@one:1,other:2?tls=ca.pem"
 
 
-def test_a_result_outlasts_an_outage_and_its_reader_keeps_its_timeout(kv, kv_memory):
+def test_a_wait_for_results_keeps_its_timeout_in_an_outage(kv, kv_memory):
     app = make_app("kv://memory:1", {})
+    app.backend.store_result("7", 42, "SUCCESS")
     kv_memory.fail(Unavailable, times=None)
-    with pytest.raises(CeleryTimeoutError):
-        app.AsyncResult("7").get(timeout=0.1)
+    for result in (app.AsyncResult("7"), app.GroupResult("group", [app.AsyncResult("7")])):
+        with pytest.raises(CeleryTimeoutError):
+            result.get(timeout=0.1)
 
     kv_memory.heal()
-    kv_memory.fail(OutcomeUnknown, only="puts")
-    app.backend.store_result("7", 42, "SUCCESS")
     assert app.AsyncResult("7").get(timeout=0) == 42
+
+
+def test_a_settlement_that_keeps_failing_stops_no_other_queue(kv, kv_memory, connection):
+    publish(connection, "first", routing_key="a")
+    received = []
+    with connection.Consumer([kombu.Queue("a"), kombu.Queue("b")], on_message=received.append):
+        connection.drain_events(timeout=PATIENCE)
+        head = next(entry.key for entry in kv.scan("topics/celery.a/") if entry.key.endswith(b"head"))
+        kv_memory.fail(Unavailable, only="transactions", key=head, times=None)
+        received[0].ack()
+        drain_for(connection, 1.2)
+
+        publish(connection, "second", routing_key="b")
+        connection.drain_events(timeout=10)
 
 
 def test_a_message_that_is_no_envelope_is_dead_at_once(kv, connection):
