@@ -18,7 +18,9 @@ from pathlib import Path
 
 import kv_client
 
-KEYS = [f"k{number}" for number in range(16)]
+KEYS = 16
+# New keys come after this time. Each unknown write stays possible for ever, and the checker's work grows with them.
+KEY_SECS = 5
 
 # It is shorter than an election, so that faults give unknown outcomes.
 kv = kv_client.Client(timeout=0.5)
@@ -42,7 +44,7 @@ class Caller:
 
     def draw(self):
         """A call as its method, its arguments and its options."""
-        key = random.choice(KEYS)
+        key = f"k{time.monotonic() // KEY_SECS:.0f}.{random.randrange(KEYS)}"
         condition = random.choice([{}, {}, {"if_revision": self.revisions.get(key, 0)}])
         return random.choices(
             [("get", [key], {}), ("put", [key, f"v{self.unique()}"], condition), ("delete", [key], {})], [10, 9, 1]

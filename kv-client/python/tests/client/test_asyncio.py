@@ -107,7 +107,7 @@ def test_a_blob_comes_from_an_async_iterable(kv_memory):
         yield "c"
 
     asyncio.run(kv_memory.aio_client().blobs("b").put("a", chunks()))
-    assert kv_memory.client().blobs("b").get("a").read() == b"abc"
+    assert kv_memory.client().blobs("b").get("a").readall() == b"abc"
 
 
 def test_too_many_bytes_under_way_are_refused(kv_cluster):

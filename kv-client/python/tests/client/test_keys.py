@@ -1,8 +1,10 @@
 import array
 import pickle
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+from support import until
 
 import kv_client
 from kv_client import Conflict, Entry, Invalid, KvError, OutcomeUnknown, Overloaded, Unavailable
@@ -93,14 +95,16 @@ def test_an_async_write_becomes_durable(kv, name):
     assert kv.wait_durable(kv.put(name, "b")) == "durable"
 
 
-def test_the_near_cache_answers_without_a_cluster(in_way, kv_cluster):
-    kv = in_way(kv_cluster.url, near_cache={"flags/": 1 << 20}, consistency=600)
-    kv.put("flags/dark", "on")
-    for _ in range(20):
-        kv.get("flags/dark")
-    for node in (1, 2, 3):
-        kv_cluster.kill(node)
-    assert kv.get("flags/dark", timeout=1).value == b"on"
+def test_the_near_cache_answers_without_a_round_trip(in_way, shared_cluster, name):
+    kv = in_way(shared_cluster.url, near_cache={f"{name}/": 1 << 20})
+    kv.put(f"{name}/dark", "on")
+
+    def read_at_once(key):
+        kv.get(key, consistency=600)
+        with suppress(KvError):
+            return kv.get(key, consistency=600, timeout=0)
+
+    until(lambda: read_at_once(f"{name}/dark"))
 
 
 def test_a_write_that_may_have_happened_is_never_unavailable(faulty, kv_memory):

@@ -38,6 +38,7 @@ def test_the_suite_of_celery(kv_cluster, valkey_port):
         "PYTHONPATH": str(Path(__file__).parents[1] / "suites"),
     }
     plugins = ["-p", "celery.contrib.pytest", "-p", "kv_client.celery", "-p", "left_out", "-p", "no:cacheprovider"]
+    plugins += ["-p", "no:asyncio"]
     options = ["--config-file", os.devnull, "--rootdir", ".", "-o", "python_classes=test_*", "--timeout", "120"]
     report = ["--quiet", "--tb", "short", "--disable-warnings", "--show-capture", "no", "-rfE"]
 

@@ -3,6 +3,7 @@
 import importlib
 import os
 import sys
+import warnings
 
 import pytest
 from fetch import folder_of
@@ -10,7 +11,8 @@ from fetch import folder_of
 import kv_client.limits  # noqa: F401
 
 sys.path.insert(0, str(folder_of(os.environ["KV_SUITES"], "limits")))
-helpers = importlib.import_module("tests.utils")
+with warnings.catch_warnings(action="ignore", category=pytest.PytestUnknownMarkWarning):
+    helpers = importlib.import_module("tests.utils")
 for storages in ("all_storage", "sliding_window_counter_storage"):
     setattr(helpers, storages, lambda suite: suite)
     setattr(helpers, f"async_{storages}", lambda suite: suite)

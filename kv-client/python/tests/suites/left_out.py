@@ -13,6 +13,4 @@ def pytest_collection_modifyitems(items):
     for item in items:
         for entry in LEFT_OUT["test"]:
             if any(fnmatchcase(item.nodeid, f"*{name}") for name in entry["names"]):
-                # The outcome of a race proves nothing either way.
-                is_race = entry.get("race", False)
-                item.add_marker(pytest.mark.xfail(reason=entry["reason"], strict=not is_race))
+                item.add_marker(pytest.mark.xfail(reason=entry["reason"], strict=entry.get("strict", True)))
