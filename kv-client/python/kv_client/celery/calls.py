@@ -159,7 +159,9 @@ class Calls:
         if has_succeeded:
             feed.claimed.extend(result)
             feed.claimed_at = time.monotonic()
-            if 0 < len(result) < feed.count:
+
+            # Control messages come without acknowledgements. A pause would let a task overtake its revocation.
+            if 0 < len(result) < feed.count and not feed.no_ack:
                 feed.paused_until = self.wake_after(_GATHER_SECS)
         elif isinstance(result, NotFound):
             feed.is_queue_gone = True
