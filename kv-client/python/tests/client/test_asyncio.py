@@ -8,7 +8,7 @@ import pytest
 import uvloop
 from support import PATIENCE, until
 
-from kv_client import Overloaded, aio, events
+from kv_client import Overloaded, _native, aio, events
 from kv_client._waiter import Waiter
 
 
@@ -127,11 +127,10 @@ def test_too_many_bytes_under_way_are_refused(kv_cluster):
 
 def test_too_many_calls_under_way_are_refused_until_some_have_ended(kv_memory):
     kv = kv_memory.client()
-    watch = kv.watch("a")
     waiter = Waiter(blocks=False)
     with pytest.raises(Overloaded, match="65536 calls"):
         for _ in range(65_537):
-            waiter.calls.start(watch._native.wait(None))
+            waiter.calls.start(_native.sleep(600))
     waiter.close()
 
     def is_served():
