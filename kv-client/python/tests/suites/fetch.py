@@ -31,7 +31,9 @@ def fetch(directory, project):
 
         with tarfile.open(next(Path(scratch).glob("*.tar.gz"))) as archive:
             wanted = [member for member in archive if member.name.startswith(f"{folder.name}/{TESTS[project]}/")]
-            archive.extractall(scratch, wanted, filter="data")
+            # Python has this filter from 3.11.4 on, and Debian 12 has an older one.
+            archive.extraction_filter = getattr(tarfile, "data_filter", None)
+            archive.extractall(scratch, wanted)
         (Path(scratch) / folder.name).rename(folder)
 
 
