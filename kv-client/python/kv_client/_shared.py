@@ -1,4 +1,4 @@
-"""The clients of the adapters: one for each URL in a process."""
+"""The clients of the adapters: one for each URL and timeout in a process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The transport of kombu. Each stands for one connection, and all of a process share a client."""
+"""The transport of kombu. Each stands for one connection, and all of a process share their clients."""
 
 from __future__ import annotations
 
