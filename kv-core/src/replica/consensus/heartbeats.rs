@@ -143,7 +143,8 @@ impl Heartbeats {
         let raft = &consensus.raft.raft;
         if !consensus.is_idle()
             || consensus.waits_for_log()
-            || !consensus.leadership.is_quiescent()
+            || !consensus.campaigns.is_quiescent()
+            || !consensus.hand_overs.is_quiescent()
             || !consensus.catch_up.is_quiescent(consensus.commit())
             || !consensus.election.has_drawn(raft.state, raft.term)
             || raft.raft_log.last_index() != raft.raft_log.committed
@@ -205,7 +206,7 @@ impl Heartbeats {
             }
             consensus.raft.raft.election_elapsed = usize::try_from(self.elapsed_ticks).unwrap_or(usize::MAX / 2);
         }
-        consensus.leadership.pass(self.ticks, self.leads);
+        consensus.hand_overs.pass(self.ticks, self.leads);
         debug_assert_eq!(
             (consensus.leads(), consensus.term()),
             (self.leads, self.term),

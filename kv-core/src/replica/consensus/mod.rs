@@ -4,9 +4,11 @@
 //! hands out the committed entries up to [`Consensus::handed_out`]. Outside of this module only a replica's status
 //! names a type of raft-rs: its role.
 //!
-//! This file opens the group, answers questions about it, and takes proposals. Three files drive it:
+//! This file opens the group, answers questions about it, and takes proposals. Five files drive it:
 //!
-//! - [`leadership`] gives raft ticks and messages, and hands the leadership to the replica that should have it.
+//! - [`leadership`] gives raft ticks and messages, and reports changes of role.
+//! - [`campaigns`] begins elections that don't wait for a timeout.
+//! - [`hand_over`] gives the leadership to the replica that should have it.
 //! - [`ready`] writes, syncs and sends what raft has produced. **Start there**: it explains the order that safety
 //!   needs.
 //! - [`members`] changes the group's replicas.
@@ -15,10 +17,12 @@
 //! [`promise`] holds elections back while the leader may have a read lease. [`heartbeats`] stands in for raft while a
 //! replica has nothing else to do. [`catch_up`] and [`followers`] keep what operators want to know.
 
+mod campaigns;
 mod catch_up;
 mod convert;
 mod election;
 mod followers;
+mod hand_over;
 pub(crate) mod heartbeats;
 mod leadership;
 mod log;
@@ -31,10 +35,12 @@ use raft::{RawNode, StateRole, eraftpb};
 
 pub use self::followers::FollowerStatus;
 use self::{
+    campaigns::Campaigns,
     catch_up::CatchUp,
     convert::{entry_from_raft, entry_to_raft},
     election::ElectionClock,
     followers::Followers,
+    hand_over::HandOvers,
     leadership::Leadership,
     members::PlanProgress,
     promise::Promise,
@@ -74,6 +80,8 @@ pub(crate) struct Consensus {
     /// The snapshot that raft was given, until it has refused it or the block with its install is synced.
     snapshot: Option<SteppedSnapshot>,
     leadership: Leadership,
+    campaigns: Campaigns,
+    hand_overs: HandOvers,
     promise: Promise,
     followers: Followers,
     catch_up: CatchUp,
@@ -159,6 +167,8 @@ impl Consensus {
             handed_out,
             snapshot: None,
             leadership: Leadership::default(),
+            campaigns: Campaigns::default(),
+            hand_overs: HandOvers::default(),
             promise: Promise::at_start(settings),
             followers: Followers::default(),
             catch_up: CatchUp::new(is_new),

@@ -1,0 +1,264 @@
+//! Hands the leadership to the replica that should have it.
+//!
+//! A leader hands its leadership to the shard's preferred leader once that has been fit for a while. A leader that is
+//! not fit itself (its state is not proven, its disk is nearly full, its log is past its bound or stalls, or its node
+//! stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's node drains.
+
+use super::Consensus;
+use crate::{
+    model::{
+        command::{Command, encode_batch},
+        shard_map::ShardRow,
+        types::{LogTime, NodeId, ReplicaId, Term},
+    },
+    storage::disk::StateStore,
+    turn::Context,
+};
+
+/// A leader that is not fit leads for so many election timeouts before it gives the leadership away.
+const UNFIT_TIMEOUTS: u64 = 2;
+/// Each time that the leadership comes back to a replica that is still not fit it stays twice as long, up to this many
+/// times: where no replica is fit, what could make one so (above all a snapshot on its way to a follower that lags)
+/// needs a leader that stays.
+const UNFIT_DOUBLINGS_MAX: u32 = 5;
+/// After so many times that time without the leadership, a replica forgets how often it came back.
+const UNFIT_FORGOTTEN_TIMES: u64 = 16;
+
+/// An offer of the leadership counts as failed this many ticks after an election timeout.
+const OFFER_TICKS: u64 = 2;
+
+/// A leader that stands aside and finds no successor pauses for so many election timeouts. Each offer holds writes up,
+/// and the certificates of all nodes often expire together.
+const ASIDE_PAUSE_TIMEOUTS: u64 = 20;
+
+/// The counters by which a leader decides when to hand over.
+#[derive(Debug, Default)]
+pub(super) struct HandOvers {
+    /// For how many ticks the preferred leader has been fit to lead.
+    preferred_fit_ticks: u64,
+    /// For how many ticks in a row it has not been.
+    preferred_unfit_ticks: u64,
+    /// For how many ticks this replica has led.
+    leading_ticks: u64,
+    /// Ticks since the last hand-over to the preferred leader; saturating.
+    since_hand_over_ticks: u64,
+    has_handed_over: bool,
+    /// A hand-over is under way.
+    is_handing_over: bool,
+    /// How many others this leader has offered the leadership since it leads, because it should not lead.
+    offers: u64,
+    /// For how many ticks this replica has led since its node was told to stop.
+    stopping_ticks: u64,
+    /// All others have been offered the leadership since then, and none has taken it.
+    is_hopeless: bool,
+    /// How often this replica gave the leadership away because it was not fit, and may have got it back from others
+    /// that are not fit either.
+    unfit_hand_overs: u32,
+    /// Ticks since this replica last led.
+    since_led_ticks: u64,
+    /// The shard's time at the last tick, with the term in which this replica led then.
+    parting_time: Option<(Term, LogTime)>,
+}
+
+impl HandOvers {
+    /// For how long this replica leads, if it is not fit, before it gives the leadership away.
+    fn unfit_ticks_max(&self, election_ticks: u64) -> u64 {
+        (UNFIT_TIMEOUTS * election_ticks) << self.unfit_hand_overs.min(UNFIT_DOUBLINGS_MAX)
+    }
+
+    /// Whether a tick would only count.
+    pub(super) fn is_quiescent(&self) -> bool {
+        !self.is_handing_over
+    }
+
+    /// Counts ticks in which the replica was fit to lead. If it led, no other replica was the preferred leader.
+    pub(super) fn pass(&mut self, ticks: u64, leads: bool) {
+        if ticks == 0 {
+            return;
+        }
+        self.unfit_hand_overs = 0;
+        if leads {
+            self.since_led_ticks = 0;
+            self.since_hand_over_ticks = self.since_hand_over_ticks.saturating_add(ticks);
+            self.leading_ticks += ticks;
+        } else {
+            self.since_led_ticks = self.since_led_ticks.saturating_add(ticks);
+        }
+    }
+
+    /// Each tick: a replica that is fit, or has long not led, forgets how often it gave the leadership away.
+    pub(super) fn note_fitness(&mut self, is_fit: bool, leads: bool, election_ticks: u64) {
+        self.since_led_ticks = if leads { 0 } else { self.since_led_ticks.saturating_add(1) };
+        if is_fit || self.since_led_ticks > UNFIT_FORGOTTEN_TIMES * self.unfit_ticks_max(election_ticks) {
+            self.unfit_hand_overs = 0;
+        }
+    }
+
+    /// The replica has a new role or term.
+    pub(super) fn begin_role(&mut self, leads: bool) {
+        point!(HandOverDone if self.is_handing_over && !leads);
+        self.is_handing_over = false;
+        self.preferred_fit_ticks = 0;
+        self.leading_ticks = 0;
+        self.offers = 0;
+    }
+
+    /// Forgets which replicas have declined the leadership.
+    pub(super) fn offer_to_all_again(&mut self) {
+        self.offers = 0;
+    }
+}
+
+impl Consensus {
+    /// Whether this replica leads and may still find another that takes the leadership.
+    pub(crate) fn has_to_hand_over(&self) -> bool {
+        self.leads() && !self.hand_overs.is_hopeless
+    }
+
+    /// Begins to hand the leadership to a node; false if it has no voting replica.
+    pub(crate) fn hand_to(&mut self, to: NodeId) -> bool {
+        let Some(replica) = self.replica_on(to).filter(|replica| self.is_voter(*replica)) else { return false };
+        if replica != self.id {
+            self.transfer_leadership(replica);
+        }
+        true
+    }
+
+    /// The preferred leader's replica, if it has one.
+    pub(super) fn preferred_leader<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<ReplicaId> {
+        cx.map.row(self.shard).and_then(ShardRow::preferred_leader).and_then(|node| self.replica_on(node))
+    }
+
+    /// Each tick at the leader: gives the leadership away if it must, or to the preferred leader if it may.
+    pub(super) fn seek_fit_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+        let is_handing_over = self.is_handing_over();
+        let is_stopping = self.leadership.is_stopping;
+        let hand_overs = &mut self.hand_overs;
+        hand_overs.since_hand_over_ticks = hand_overs.since_hand_over_ticks.saturating_add(1);
+        hand_overs.stopping_ticks += u64::from(is_stopping);
+        point!(HandOverGivenUp if hand_overs.is_handing_over && !is_handing_over);
+        hand_overs.is_handing_over = is_handing_over;
+        if is_handing_over {
+            return;
+        }
+        hand_overs.leading_ticks += 1;
+        if is_stopping && self.has_offered_to_all(cx.settings.election_ticks) {
+            point!(HandOverHopeless if !self.hand_overs.is_hopeless);
+            self.hand_overs.is_hopeless = true;
+            return;
+        }
+        if !has_state || cx.pressure.is_unfit_to_lead() {
+            return self.hand_to_any(has_state, cx);
+        }
+        let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
+        let is_fit = self.is_fit(preferred);
+        let is_moving = self.fills_a_learner() || self.configuration.is_joint();
+        let hand_overs = &mut self.hand_overs;
+        if !is_fit {
+            // raft forgets once an election timeout which followers answered, until the next heartbeat is answered.
+            hand_overs.preferred_unfit_ticks += 1;
+            if hand_overs.preferred_unfit_ticks > 2 * cx.settings.heartbeat_ticks {
+                point!(PreferredLeaderUnfitAgain if hand_overs.preferred_fit_ticks > 0);
+                hand_overs.preferred_fit_ticks = 0;
+            }
+            return;
+        }
+        hand_overs.preferred_unfit_ticks = 0;
+        hand_overs.preferred_fit_ticks += 1;
+        let has_paused =
+            !hand_overs.has_handed_over || hand_overs.since_hand_over_ticks >= cx.settings.hand_over_pause_ticks;
+        // A person waits for a node that drains or leaves.
+        let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas()
+            && hand_overs.preferred_fit_ticks >= 2 * cx.settings.election_ticks;
+        if is_urgent || (hand_overs.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving) {
+            point!(HandOverToPreferredLeader);
+            (hand_overs.has_handed_over, hand_overs.is_handing_over) = (true, true);
+            hand_overs.since_hand_over_ticks = 0;
+            hand_overs.preferred_fit_ticks = 0;
+            self.transfer_leadership(preferred);
+        }
+    }
+
+    /// A leader that is not fit gives the leadership away. It does not know whether another replica is any fitter. So
+    /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
+    /// another replica in each term: the leadership comes to rest at one that is fit.
+    fn hand_to_any<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+        let waits = match (cx.pressure.is_leaving(), cx.pressure.stands_aside()) {
+            (true, _) => false,
+            (false, true) => self.pauses_aside(cx.settings.election_ticks),
+            (false, false) => {
+                self.hand_overs.leading_ticks < self.hand_overs.unfit_ticks_max(cx.settings.election_ticks)
+            }
+        };
+        if waits {
+            return;
+        }
+        let Some(other) = self.other_in_turn() else {
+            point!(HandOverToNobody);
+            return;
+        };
+        point!(HandOverLeaving if cx.pressure.is_leaving());
+        point!(HandOverDiskFull if cx.pressure.is_disk_full());
+        point!(HandOverLogFull if cx.pressure.is_log_full());
+        point!(HandOverUnproven if !has_state);
+        point!(HandOverOnceMore if self.hand_overs.unfit_hand_overs > 0);
+        self.hand_overs.is_handing_over = true;
+        self.hand_overs.unfit_hand_overs = self.hand_overs.unfit_hand_overs.saturating_add(1);
+        self.hand_overs.offers += 1;
+        if cx.pressure.stands_aside() {
+            self.hand_overs.since_hand_over_ticks = 0;
+        }
+        self.transfer_leadership(other);
+    }
+
+    /// Whether a leader that stands aside waits with its next offer, because all others have just declined one.
+    fn pauses_aside(&self, election_ticks: u64) -> bool {
+        let others = self.other_voters().max(1);
+        let hand_overs = &self.hand_overs;
+        let has_asked_all = hand_overs.offers > 0 && hand_overs.offers.is_multiple_of(others);
+        has_asked_all && hand_overs.since_hand_over_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks
+    }
+
+    fn other_voters(&self) -> u64 {
+        self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
+    }
+
+    /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just
+    /// started, and know only the last time in the log.
+    pub(crate) fn note_before_hand_over(&mut self, time: Option<LogTime>) {
+        self.hand_overs.parting_time = time.map(|time| (self.term(), time));
+    }
+
+    pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
+        debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
+        let parting = self.hand_overs.parting_time.take().filter(|(term, _)| *term == self.term());
+        if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_handing_over() && to != self.id) {
+            point!(TimeNoted);
+            // Without the entry keys go later, never earlier.
+            let _ = self.propose(encode_batch(&[Command::Time(time)]));
+        }
+        self.promise.give_up_leases(self.term());
+        self.raft.transfer_leader(to.0);
+    }
+
+    /// Whether another replica answers and has all that is committed.
+    fn is_fit(&self, replica: ReplicaId) -> bool {
+        self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(self.commit())
+    }
+
+    /// Whether each other voter was offered the leadership since the node was told to stop, or would have been if it
+    /// were fit.
+    fn has_offered_to_all(&self, election_ticks: u64) -> bool {
+        let others = self.other_voters();
+        self.hand_overs.offers >= others || self.hand_overs.stopping_ticks > others * (election_ticks + OFFER_TICKS)
+    }
+
+    /// Another voter that has all that is committed, a different one each term and after each offer that came to
+    /// nothing.
+    fn other_in_turn(&self) -> Option<ReplicaId> {
+        let voters = self.configuration.voters.iter().copied();
+        let fit: Vec<ReplicaId> = voters.filter(|replica| *replica != self.id && self.is_fit(*replica)).collect();
+        let turn = usize::try_from(self.term().0 + self.hand_overs.offers).unwrap_or(0) % fit.len().max(1);
+        fit.get(turn).copied()
+    }
+}
