@@ -34,8 +34,9 @@ use crate::{
     replica::{Replica, consensus::validate::NO_MEMBER},
     storage::disk::StateStore,
     turn::{
+        LossCause,
         io::{Fetch, Input, LogReport, Operation, Output, Request},
-        message::PeerMessage,
+        message::{PeerMessage, RaftMessageKind},
     },
 };
 
@@ -55,12 +56,7 @@ impl<S: StateStore> Node<S> {
             Input::Undelivered { to, shard } => {
                 self.replicas.undelivered(to, shard, &mut self.surroundings.lend(outputs))
             }
-            Input::Contact { peer, level } => {
-                self.peers.contact(peer, level, settings.level);
-                if level >= Some(Level::MEMBERS) {
-                    self.user_sync.tell_version(peer, outputs);
-                }
-            }
+            Input::Contact { peer, level } => self.contact(peer, level, outputs),
             Input::DiskFree { bytes } => outputs.extend(pressure.note_disk_free(bytes, settings).map(Output::Notice)),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
@@ -76,11 +72,40 @@ impl<S: StateStore> Node<S> {
         }
     }
 
+    /// The connection to a peer whose build has this level was made, or is gone.
+    fn contact(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
+        self.peers.contact(peer, level, self.surroundings.settings.level);
+        if level.is_none() {
+            return self.lose_peer(peer, LossCause::Connection, outputs);
+        }
+
+        self.surroundings.health.connected(peer);
+        if level >= Some(Level::MEMBERS) {
+            self.user_sync.tell_version(peer, outputs);
+        }
+    }
+
+    /// Elects other leaders in place of a peer, and stops waiting for its answers.
+    fn lose_peer(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
+        self.surroundings.health.lose(peer, cause);
+        self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
+    }
+
+    fn lose_silent_peers(&mut self, outputs: &mut Vec<Output>) {
+        for peer in self.surroundings.health.tick(self.surroundings.settings.election_ticks) {
+            // Only a leader owes heartbeats. Any other peer may just have nothing to say.
+            if self.replicas.iter().any(|replica| replica.leader() == Some(peer)) {
+                self.lose_peer(peer, LossCause::Silence, outputs);
+            }
+        }
+    }
+
     fn tick(&mut self, outputs: &mut Vec<Output>) {
         let Surroundings { pressure, outbox, settings, .. } = &mut self.surroundings;
         outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
         self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
+        self.lose_silent_peers(outputs);
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.backup_files.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
@@ -129,6 +154,7 @@ impl<S: StateStore> Node<S> {
 
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
         let Self { surroundings, replicas, .. } = self;
+        surroundings.health.heard(from);
         match message {
             PeerMessage::LeadershipAsk { round, leaderships } => {
                 read_rounds::asked(from, round, &leaderships, replicas, &mut surroundings.lend(outputs));
@@ -184,6 +210,16 @@ impl<S: StateStore> Node<S> {
     /// A message between two replicas of a group.
     #[inline]
     fn group_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
+        // The last messages of a dead leader may come after its connection has ended. They would make it the leader
+        // again, and end the election of another.
+        if self.surroundings.health.is_disconnected(from)
+            && let PeerMessage::Raft { message, .. } = &message
+            && matches!(message.kind, RaftMessageKind::Append | RaftMessageKind::Heartbeat)
+        {
+            point!(LateMessageOfALostLeader);
+            return;
+        }
+
         if let PeerMessage::Raft { shard, message } = &message
             && self.surroundings.pressure.lets_replicas_rest()
             && self.replicas.hear_heartbeat(from, *shard, message)

@@ -27,7 +27,10 @@ use crate::{
         disk::StateStore,
         log::record::{Boundary, HardState, Record, Recovered, RecoveredShard},
     },
-    turn::{Context, Outbox, TurnBudget, Unique, WritePressure, batcher::Batcher, io::Output, settings::Settings},
+    turn::{
+        Context, Outbox, PeerHealth, TurnBudget, Unique, WritePressure, batcher::Batcher, io::Output,
+        settings::Settings,
+    },
 };
 
 /// All that a node needs to start.
@@ -118,6 +121,7 @@ impl<S: StateStore> Node<S> {
                 store,
                 unique: Unique::new(run),
                 pressure: WritePressure::default(),
+                health: PeerHealth::default(),
                 budget: TurnBudget::default(),
                 outbox,
             },

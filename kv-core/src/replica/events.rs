@@ -158,6 +158,13 @@ impl Replica {
         self.consensus.campaign_first(steady);
     }
 
+    /// The node of this replica's leader is lost.
+    pub(crate) fn lose_leader<S: StateStore>(&mut self, cx: &Context<'_, S>) {
+        if !self.machine.is_quarantined() {
+            self.consensus.lose_leader(self.machine.state().is_some(), cx);
+        }
+    }
+
     /// The node is about to stop: the replica hands its leadership over, and takes none.
     pub(crate) fn prepare_to_stop(&mut self) {
         if expiry::notes_time_before_stop(&self.consensus, &self.machine) {

@@ -6,6 +6,7 @@
 //! - [`fetch`]: lookups that would wait for the disk leave the turn.
 //! - [`settings`]: the node's timing and bounds.
 //! - [`WritePressure`]: which of these bounds are reached. [`TurnBudget`]: how much work the turn has left.
+//! - [`PeerHealth`]: which peers are lost.
 //! - [`Outbox`]: effects that all shards share. [`batcher`] gathers their records into one block of the log, and
 //!   [`rounds`] their proofs of leadership into one message for each peer.
 
@@ -16,6 +17,7 @@ pub mod inbox;
 pub mod io;
 pub mod message;
 mod outbox;
+mod peer_health;
 mod pressure;
 pub(crate) mod rounds;
 pub mod settings;
@@ -24,6 +26,7 @@ pub use self::outbox::AppliedEntry;
 pub(crate) use self::{
     budget::TurnBudget,
     outbox::Outbox,
+    peer_health::{LossCause, PeerHealth},
     pressure::{ShardPressure, WriteKind, WritePressure},
 };
 use self::{
@@ -73,6 +76,7 @@ pub(crate) struct Context<'a, S> {
     pub(crate) map: &'a CheckedMap,
     pub(crate) unique: &'a mut Unique,
     pub(crate) pressure: &'a WritePressure,
+    pub(crate) health: &'a PeerHealth,
     pub(crate) budget: &'a mut TurnBudget,
     /// Effects that all shards share, and that leave at the end of the turn.
     pub(crate) outbox: &'a mut Outbox,

@@ -88,6 +88,14 @@ impl Replicas {
         }
     }
 
+    /// A peer is lost: the replicas that follow it elect another leader at once.
+    pub(crate) fn lose_leader<S: StateStore>(&mut self, peer: NodeId, cx: &mut Context<'_, S>) {
+        let followers = self.iter().filter(|replica| replica.leader() == Some(peer));
+        for shard in followers.map(Replica::shard).collect::<Vec<_>>() {
+            self.work_on(shard, cx, |replica, cx| replica.lose_leader(cx));
+        }
+    }
+
     /// The log has synced a block: the replicas that have waited for it go on. `send_snapshot` gets raft's messages
     /// with snapshots.
     pub(crate) fn synced<S: StateStore>(

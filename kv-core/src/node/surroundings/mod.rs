@@ -17,7 +17,7 @@ use crate::{
         shard_map::CheckedMap,
         types::{ClusterId, NodeId, Time},
     },
-    turn::{Context, Outbox, TurnBudget, Unique, WritePressure, io::Output, settings::Settings},
+    turn::{Context, Outbox, PeerHealth, TurnBudget, Unique, WritePressure, io::Output, settings::Settings},
 };
 
 /// Bytes on a disk for a byte of data: checkpoint files with their obsolete records, and a merge of them.
@@ -33,6 +33,7 @@ pub(super) struct Surroundings<S> {
     pub(super) store: S,
     pub(super) unique: Unique,
     pub(super) pressure: WritePressure,
+    pub(super) health: PeerHealth,
     pub(super) budget: TurnBudget,
     pub(super) outbox: Outbox,
 }
@@ -50,6 +51,7 @@ impl<S> Surroundings<S> {
             map: &self.map,
             unique: &mut self.unique,
             pressure: &self.pressure,
+            health: &self.health,
             budget: &mut self.budget,
             outbox: &mut self.outbox,
             outputs,

@@ -1,14 +1,34 @@
 //! Campaigns that don't wait for an election timeout.
 //!
 //! The preferred leader of a shard without a leader campaigns at once, so that a new or restarted cluster serves soon.
+//!
+//! # When the leader is lost
+//!
+//! A follower whose node has [lost](crate::turn::PeerHealth) the leader forgets it, which lifts raft's refusal of
+//! votes. If the follower is fit to lead, it *hurries*: it asks for pre-votes at once, and again at each tick.
+//!
+//! All followers do so within a millisecond or two, and would split the vote. So those that hurry rank each other by
+//! their logs, and then by a hash. A replica yields to a higher one. It ignores a lower one, and repeats its own
+//! request, because the lower one may have ignored the first while it still trusted the leader. Three replicas thus
+//! produce one candidate. Five can still split the vote, and then wait for their timeouts.
+//!
+//! A single named successor would fail often. Its request may come before a voter has lost the leader, or its log may
+//! be too short.
+//!
+//! Invariant: one follower's wrong evidence changes no term, since the others ignore its pre-votes. And a promise
+//! binds a replica that hurries like any other.
 
 use raft::StateRole;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Consensus;
 use crate::{
-    model::{shard_map::ShardRow, types::Time},
+    model::{
+        shard_map::ShardRow,
+        types::{LogIndex, ReplicaId, Term, Time},
+    },
     storage::disk::StateStore,
-    turn::Context,
+    turn::{Context, message::RaftMessage},
 };
 
 /// For so many ticks the preferred leader of a new shard, or of one that it has just loaded, campaigns every other
@@ -24,12 +44,23 @@ const VOTE_TICKS: usize = 2;
 pub(super) struct Campaigns {
     /// For how many ticks more the preferred leader campaigns again and again.
     eager_ticks: u64,
+    hurry: Option<Hurry>,
+}
+
+/// The campaign of a follower that has lost its leader.
+#[derive(Clone, Copy, Debug)]
+struct Hurry {
+    /// The term of the lost leader. The hurry ends with it.
+    term: Term,
+    ticks_left: u64,
+    /// A replica of a higher rank campaigns, so this one doesn't.
+    has_yielded: bool,
 }
 
 impl Campaigns {
     /// Whether a tick would begin no campaign.
     pub(super) fn is_quiescent(&self) -> bool {
-        self.eager_ticks == 0
+        self.eager_ticks == 0 && self.hurry.is_none()
     }
 }
 
@@ -84,5 +115,72 @@ impl Consensus {
             && !self.is_installing()
             && !self.leadership.is_stopping
             && !self.promise.binds(steady)
+    }
+}
+
+/// The election after the loss of the leader.
+impl Consensus {
+    /// Forgets the leader, and hurries if this replica is fit to lead.
+    pub(crate) fn lose_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+        debug_assert_eq!(self.role(), StateRole::Follower, "only a follower knows another leader");
+        self.raft.raft.leader_id = 0;
+
+        // A lone voter would lead at once, and raft requires that a new leader's log is synced.
+        let can_win = self.raft.raft.promotable() && self.other_voters() > 0;
+        if can_win && has_state && !self.is_installing() && !cx.pressure.is_unfit_to_lead() {
+            point!(LeaderLost);
+            let ticks_left = cx.settings.election_ticks;
+            self.campaigns.hurry = Some(Hurry { term: self.term(), ticks_left, has_yielded: false });
+            self.campaign_in_a_hurry(cx.steady);
+        }
+    }
+
+    /// The hurry, unless it has ended because there is a leader or a new term.
+    fn hurry(&self) -> Option<Hurry> {
+        self.campaigns.hurry.filter(|hurry| hurry.term == self.term() && self.raft.raft.leader_id == 0)
+    }
+
+    /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
+    pub(super) fn hurry_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
+        let hurry = self.hurry().filter(|hurry| hurry.ticks_left > 0);
+        self.campaigns.hurry = hurry.map(|hurry| Hurry { ticks_left: hurry.ticks_left - 1, ..hurry });
+        self.campaign_in_a_hurry(cx.steady);
+    }
+
+    fn campaign_in_a_hurry(&mut self, steady: Time) {
+        if self.hurry().is_some_and(|hurry| !hurry.has_yielded) && self.may_campaign_early(steady) {
+            let _ = self.raft.campaign();
+        }
+    }
+
+    /// Whether raft may see a request for a pre-vote. A replica that hurries keeps those of lower ranks from it.
+    pub(super) fn gives_way_to<S: StateStore>(&mut self, request: &RaftMessage, cx: &Context<'_, S>) -> bool {
+        // raft refuses a request for an old term, and tells its sender the present one.
+        let Some(hurry) = self.hurry().filter(|hurry| request.term > hurry.term) else { return true };
+
+        let own_rank = self.rank(self.last_term(), self.last_index(), self.id);
+        if self.rank(request.log_term, request.index, request.from) < own_rank {
+            point!(LowerRankIgnored);
+            self.campaign_in_a_hurry(cx.steady);
+            return false;
+        }
+
+        point!(YieldedToAHigherRank);
+        self.campaigns.hurry = Some(Hurry { has_yielded: true, ..hurry });
+        // Pre-votes that are still under way would make this replica a second candidate. Its timeout goes on, in case
+        // the other replica fails.
+        let raft = &mut self.raft.raft;
+        if raft.state == StateRole::PreCandidate {
+            let election_elapsed = raft.election_elapsed;
+            raft.become_follower(hurry.term.0, 0);
+            raft.election_elapsed = election_elapsed;
+        }
+        true
+    }
+
+    /// Orders replicas as all of them would, so their maps must not count. The hash spreads the leaderships of a lost
+    /// node over the others.
+    fn rank(&self, last_term: Term, last_index: LogIndex, replica: ReplicaId) -> (Term, LogIndex, u64) {
+        (last_term, last_index, xxh3_64_with_seed(&replica.0.to_le_bytes(), self.shard.0))
     }
 }

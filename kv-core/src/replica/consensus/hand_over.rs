@@ -219,7 +219,7 @@ impl Consensus {
         has_asked_all && hand_overs.since_hand_over_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks
     }
 
-    fn other_voters(&self) -> u64 {
+    pub(super) fn other_voters(&self) -> u64 {
         self.configuration.voters.iter().filter(|replica| **replica != self.id).count() as u64
     }
 

@@ -78,6 +78,7 @@ impl Consensus {
             self.election.redraw();
         }
         self.campaign_again(cx);
+        self.hurry_again(cx);
         debug_assert!(
             eagerness != Eagerness::Never || role != StateRole::Follower || self.role() == role,
             "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"
@@ -129,6 +130,9 @@ impl Consensus {
         }
         if self.promise.forbids(message, cx.steady) {
             point!(ElectionHeldByAPromise);
+            return Ok(());
+        }
+        if message.kind == RaftMessageKind::RequestPreVote && !self.gives_way_to(message, cx) {
             return Ok(());
         }
         if message.kind == RaftMessageKind::Append {

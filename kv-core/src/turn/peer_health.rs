@@ -1,0 +1,94 @@
+//! The peers that this node has lost.
+//!
+//! A peer is *lost* when its connection is gone, or when it has sent nothing for an election timeout. The followers of
+//! a lost leader elect another at once.
+//!
+//! Invariant: all of this is a hint. A wrong loss can cost an election, but never an answer.
+
+use std::collections::BTreeMap;
+
+use crate::model::types::NodeId;
+
+/// What a node has lately heard of its peers.
+#[derive(Debug, Default)]
+pub(crate) struct PeerHealth {
+    /// The ticks since each peer's last message. A peer leaves the table when it has fallen silent.
+    silent_ticks: BTreeMap<NodeId, u64>,
+    /// The peer whose message was last noted in this tick. Messages come in runs, and only the first needs a lookup.
+    last_heard: Option<NodeId>,
+    lost: BTreeMap<NodeId, Loss>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Loss {
+    cause: LossCause,
+    ticks: u64,
+}
+
+/// The evidence by which a peer is lost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LossCause {
+    /// The connection is gone. A new one ends the loss.
+    Connection,
+    /// The peer owes heartbeats, and has sent nothing for an election timeout. A message ends the loss.
+    Silence,
+}
+
+impl PeerHealth {
+    /// Notes a message of a peer.
+    #[inline]
+    pub(crate) fn heard(&mut self, peer: NodeId) {
+        if self.last_heard != Some(peer) {
+            self.last_heard = Some(peer);
+            self.silent_ticks.insert(peer, 0);
+            self.end_loss(peer, LossCause::Silence);
+        }
+    }
+
+    /// Notes a new connection to a peer.
+    pub(crate) fn connected(&mut self, peer: NodeId) {
+        self.end_loss(peer, LossCause::Connection);
+    }
+
+    fn end_loss(&mut self, peer: NodeId, cause: LossCause) {
+        if self.lost.get(&peer).is_some_and(|loss| loss.cause == cause) {
+            self.lost.remove(&peer);
+        }
+    }
+
+    /// Begins the loss of a peer.
+    pub(crate) fn lose(&mut self, peer: NodeId, cause: LossCause) {
+        self.lost.insert(peer, Loss { cause, ticks: 0 });
+    }
+
+    /// Counts a tick. Returns the peers that have now been silent for an election timeout.
+    pub(crate) fn tick(&mut self, election_ticks: u64) -> Vec<NodeId> {
+        self.last_heard = None;
+
+        // By then raft's own timeouts have taken over. A peer that reaches this node only one way can lead again.
+        self.lost.retain(|_, loss| {
+            loss.ticks += 1;
+            loss.ticks < election_ticks
+        });
+
+        let mut silent = Vec::new();
+        self.silent_ticks.retain(|peer, ticks| {
+            *ticks += 1;
+            let is_silent = *ticks >= election_ticks;
+            silent.extend(is_silent.then_some(*peer));
+            !is_silent
+        });
+        silent
+    }
+
+    /// Whether a peer is lost, by either cause.
+    pub(crate) fn is_lost(&self, peer: NodeId) -> bool {
+        self.lost.contains_key(&peer)
+    }
+
+    /// Whether a peer is lost because its connection is gone.
+    #[inline]
+    pub(crate) fn is_disconnected(&self, peer: NodeId) -> bool {
+        !self.lost.is_empty() && self.lost.get(&peer).is_some_and(|loss| loss.cause == LossCause::Connection)
+    }
+}
