@@ -184,6 +184,9 @@ impl Replica {
             // Before anything is applied: a deposed leader must not take the outcomes of another's entry for its own.
             self.observe_role(cx);
             self.apply_and_answer(cx);
+            if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
+                self.consensus.start_transfer();
+            }
             if std::mem::take(&mut self.search.is_urgent) {
                 self.queue_due(cx);
                 self.propose(cx);

@@ -49,7 +49,10 @@ impl Replica {
 
     /// Whether only raft may have something to do.
     fn has_no_work<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
-        self.cut.is_none() && self.requests.is_idle() && self.machine.is_idle(&self.consensus, cx)
+        self.cut.is_none()
+            && !self.consensus.has_successor()
+            && self.requests.is_idle()
+            && self.machine.is_idle(&self.consensus, cx)
     }
 
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after

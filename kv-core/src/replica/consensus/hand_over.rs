@@ -3,6 +3,10 @@
 //! A leader hands its leadership to the shard's preferred leader once that has been fit for a while. A leader that is
 //! not fit itself (its state is not proven, its disk is nearly full, its log is past its bound or stalls, or its node
 //! stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's node drains.
+//!
+//! A hand-over has two halves. First the leader only notes its successor, and proposes nothing more. It tells raft when
+//! it has answered all that it proposed. A leader that is deposed sooner could only call those writes unknown, and a
+//! caller without a session may not send them again.
 
 use super::Consensus;
 use crate::{
@@ -58,6 +62,16 @@ pub(super) struct HandOvers {
     since_led_ticks: u64,
     /// The shard's time at the last tick, with the term in which this replica led then.
     parting_time: Option<(Term, LogTime)>,
+    successor: Option<Successor>,
+}
+
+/// The replica that gets the leadership, while raft does not know yet.
+#[derive(Clone, Copy, Debug)]
+struct Successor {
+    replica: ReplicaId,
+    /// The term in which this replica chose it.
+    term: Term,
+    waited_ticks: u64,
 }
 
 impl HandOvers {
@@ -98,6 +112,7 @@ impl HandOvers {
     pub(super) fn begin_role(&mut self, leads: bool) {
         point!(HandOverDone if self.is_handing_over && !leads);
         self.is_handing_over = false;
+        self.successor = None;
         self.preferred_fit_ticks = 0;
         self.leading_ticks = 0;
         self.offers = 0;
@@ -131,6 +146,8 @@ impl Consensus {
 
     /// Each tick at the leader: gives the leadership away if it must, or to the preferred leader if it may.
     pub(super) fn seek_fit_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+        self.tick_successor(cx.settings.election_ticks);
+
         let is_handing_over = self.is_handing_over();
         let is_stopping = self.leadership.is_stopping;
         let hand_overs = &mut self.hand_overs;
@@ -229,6 +246,7 @@ impl Consensus {
         self.hand_overs.parting_time = time.map(|time| (self.term(), time));
     }
 
+    /// The first half of a hand-over: the leader proposes nothing more, and gives up its leases.
     pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
         debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
         let parting = self.hand_overs.parting_time.take().filter(|(term, _)| *term == self.term());
@@ -238,7 +256,39 @@ impl Consensus {
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
         }
         self.promise.give_up_leases(self.term());
-        self.raft.transfer_leader(to.0);
+
+        // An operator who asks again and again must not keep the writes waiting.
+        let waited_ticks = self.successor().map_or(0, |earlier| earlier.waited_ticks);
+        self.hand_overs.successor = Some(Successor { replica: to, term: self.term(), waited_ticks });
+    }
+
+    #[inline]
+    fn successor(&self) -> Option<Successor> {
+        self.hand_overs.successor.filter(|successor| self.leads() && successor.term == self.term())
+    }
+
+    /// Whether a hand-over waits for [`Self::start_transfer`].
+    #[inline]
+    pub(crate) fn has_successor(&self) -> bool {
+        self.successor().is_some()
+    }
+
+    /// Ends the wait after half an election timeout. The disk may be stalled, and apply nothing any more.
+    fn tick_successor(&mut self, election_ticks: u64) {
+        let Some(successor) = &mut self.hand_overs.successor else { return };
+        successor.waited_ticks += 1;
+        if successor.waited_ticks > election_ticks / 2 {
+            point!(HandOverWaitedLongEnough);
+            self.start_transfer();
+        }
+    }
+
+    /// The second half of a hand-over: raft brings the successor's log up to date, and tells it to campaign.
+    pub(crate) fn start_transfer(&mut self) {
+        if let Some(successor) = self.successor().filter(|successor| self.is_voter(successor.replica)) {
+            self.raft.transfer_leader(successor.replica.0);
+        }
+        self.hand_overs.successor = None;
     }
 
     /// Whether another replica answers and has all that is committed.

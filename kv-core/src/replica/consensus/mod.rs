@@ -259,9 +259,9 @@ impl Consensus {
         self.raft.raft.commit_to_current_term()
     }
 
-    /// Whether this leader is handing its leadership over. raft takes no proposals meanwhile.
+    /// Whether this leader is handing its leadership over. It proposes nothing meanwhile.
     pub(crate) fn is_handing_over(&self) -> bool {
-        self.raft.raft.lead_transferee.is_some()
+        self.has_successor() || self.raft.raft.lead_transferee.is_some()
     }
 
     /// Whether the leader has heard a replica since it last checked that it has a majority.
