@@ -29,7 +29,7 @@ use super::{
         dialer::{Dialer, Keepalive},
         settings::CONNECT_TIMEOUT_DEFAULT,
     },
-    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal, Patience},
     transport::Dial,
 };
 use crate::model::poison::lock;
@@ -76,10 +76,11 @@ impl Forwarder {
         operation: v1::op::Operation,
         timeout: Duration,
     ) -> Result<v1::result::Result, Error> {
-        self.call_for(UserId::NOBODY, cluster, (node, address), (shard, epoch), operation, timeout).await
+        self.call_for(UserId::NOBODY, cluster, (node, address), (shard, epoch), operation, (timeout, false)).await
     }
 
-    /// The same, for a user.
+    /// The same, for a user. With `ends_at_silence` the call also times out when the node has sent nothing at all for
+    /// half a second.
     #[doc(hidden)]
     pub async fn call_for(
         &self,
@@ -88,11 +89,14 @@ impl Forwarder {
         (node, address): (NodeId, &str),
         (shard, epoch): (ShardId, Epoch),
         operation: v1::op::Operation,
-        timeout: Duration,
+        (timeout, ends_at_silence): (Duration, bool),
     ) -> Result<v1::result::Result, Error> {
         let link = self.link(cluster, node, address);
-        let deadline = Instant::now() + timeout;
-        match link.call(user, (shard, epoch), operation, Ordinal::ANY, deadline, deadline).await {
+        let now = Instant::now();
+        let deadline = now + timeout;
+        let patience = Patience::new(now, deadline, ends_at_silence);
+
+        match link.call(user, (shard, epoch), operation, Ordinal::ANY, deadline, patience).await {
             Ok(Some(v1::result::Result::Error(detail))) => Err(error_from_wire(detail)),
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(convert::mismatch()),
@@ -146,7 +150,12 @@ fn error(node: NodeId, failure: LinkError) -> Error {
             Error::unknown(ErrorKind::NoQuorum, format!("node {node} did not answer: {reason}"))
         }
         LinkError::Denied(reason) => Error::denied(reason.to_string()),
-        LinkError::TimedOut => Error::unknown(ErrorKind::Timeout, format!("node {node} did not answer in time")),
+        LinkError::TimedOut | LinkError::Silent { was_sent: true } => {
+            Error::unknown(ErrorKind::Timeout, format!("node {node} did not answer in time"))
+        }
+        LinkError::Silent { was_sent: false } => {
+            Error::not_applied(ErrorKind::Timeout, format!("the call could not be sent to node {node} in time"))
+        }
         LinkError::Full | LinkError::Congested | LinkError::NewStream => {
             Error::overloaded(format!("too many operations wait for node {node}, which leads"), CONGESTED_RETRY_MS)
         }

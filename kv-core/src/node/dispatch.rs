@@ -89,6 +89,9 @@ impl<S: StateStore> Node<S> {
     fn lose_peer(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
         self.surroundings.health.lose(peer, cause);
         self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
+
+        let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
+        coordinator.retry_due_steps(&mut shards, &mut cx);
     }
 
     fn lose_silent_peers(&mut self, outputs: &mut Vec<Output>) {

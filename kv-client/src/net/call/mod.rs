@@ -25,7 +25,7 @@ use super::{
     claim::Claim,
     cluster::{Cluster, Lane},
     convert,
-    link::{CONGESTED_RETRY_MS, LinkError, Ordinal},
+    link::{CONGESTED_RETRY_MS, LinkError, Ordinal, Patience},
     sessions::{LastError, Opening, Stamp, Window},
 };
 use crate::model::{
@@ -329,11 +329,15 @@ impl<'a> Execution<'a> {
             v1::op::Operation::AwaitMessages(wait) => (Lane::Waits, Duration::from_millis(wait.wait_ms)),
             _ => (Lane::Calls, Duration::ZERO),
         };
-        let until = (Instant::now() + (sending.answer_max + wait)).min(self.deadline);
+        let now = Instant::now();
+        let until = (now + (sending.answer_max + wait)).min(self.deadline);
+        // A node is rightly silent while a consumer waits for messages.
+        let patience = Patience::new(now, until, wait.is_zero() && self.attempt.ends_at_silence());
+
         let row = (sending.shard, sending.epoch);
         let (address, failure) = match self.cluster.link(sending.node, lane) {
             None => (None, LinkError::NotSent("it has not announced an address for clients yet".into())),
-            Some(link) => match link.call(UserId::NOBODY, row, operation, self.streams_max, told, until).await {
+            Some(link) => match link.call(UserId::NOBODY, row, operation, self.streams_max, told, patience).await {
                 Ok(result) => return Some(result),
                 Err(failure) => (Some(link.address().to_owned()), failure),
             },
@@ -365,7 +369,8 @@ impl<'a> Execution<'a> {
             LinkError::TurnedAway(reason) | LinkError::Denied(reason) => {
                 Failure::Refused(CoreError::denied(reason.to_string()))
             }
-            LinkError::TimedOut => Failure::NoAnswer,
+            LinkError::TimedOut | LinkError::Silent { was_sent: true } => Failure::NoAnswer,
+            LinkError::Silent { was_sent: false } => Failure::NotSent,
             LinkError::NewStream => Failure::NewStream,
             LinkError::Full => Failure::HeldHere(congested("too many operations wait for one node")),
             LinkError::Congested => Failure::HeldHere(congested("the operation waited in the queue for too long")),

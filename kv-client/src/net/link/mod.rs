@@ -16,7 +16,10 @@ mod task;
 
 use std::{sync::Arc, time::Duration};
 
-use kv_core::types::{ClusterId, Epoch, NodeId, ShardId, UserId};
+use kv_core::{
+    router::SILENCE_MICROS,
+    types::{ClusterId, Epoch, NodeId, ShardId, UserId},
+};
 use kv_proto::v1;
 use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
 
@@ -29,6 +32,25 @@ pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
 
 /// Milliseconds after which an operation that a full queue held back is worth sending again.
 pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
+
+/// A node that has sent nothing for so long may be frozen.
+const SILENCE: Duration = Duration::from_micros(SILENCE_MICROS);
+
+/// How long a caller waits for its result.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Patience {
+    until: Instant,
+    /// The time at which the caller first checks whether the node is silent; `until` if it never does.
+    first_check: Instant,
+}
+
+impl Patience {
+    /// Waits from `now` to `until`. With `ends_at_silence` the wait also ends when the node has sent nothing at all
+    /// for half a second of it.
+    pub(crate) fn new(now: Instant, until: Instant, ends_at_silence: bool) -> Self {
+        Self { until, first_check: if ends_at_silence { until.min(now + SILENCE) } else { until } }
+    }
+}
 
 /// The user of a link, which tells it about the cluster and is told what the link learns.
 pub(crate) trait Host: Send + Sync + 'static {
@@ -61,6 +83,11 @@ pub(crate) enum LinkError {
     TimedOut,
     /// The time was up while the operation was still in the queue. It was not sent.
     Congested,
+    /// The node has sent nothing for a while, so the caller should ask another.
+    Silent {
+        /// Whether the operation may have reached the node.
+        was_sent: bool,
+    },
     /// The stream is newer than the caller allows. The operation was not sent.
     NewStream,
 }
@@ -96,7 +123,7 @@ impl Link {
         &self.address
     }
 
-    /// Sends one operation and waits for its result until `until`. The node is told `deadline`. Only a member names a `user`.
+    /// Sends one operation and waits for its result. The node is told `deadline`. Only a member names a `user`.
     /// It is sent on no stream that is newer than `streams_max`.
     ///
     /// Dropping the future takes the operation out of the queue, if it is still there.
@@ -110,20 +137,33 @@ impl Link {
         operation: v1::op::Operation,
         streams_max: Ordinal,
         deadline: Instant,
-        until: Instant,
+        patience: Patience,
     ) -> Result<Option<v1::result::Result>, LinkError> {
         let (reply, mut result) = oneshot::channel();
         let (bytes, is_urgent) = (bytes_about(&operation), !is_sync_write(&operation));
         let pending = Pending { user, shard, epoch, operation, deadline, streams_max, bytes, is_urgent, reply };
         let number = self.shared.push(pending)?;
-        if let Ok(received) = tokio::time::timeout_at(until, &mut result).await {
-            return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
-        }
+
+        let mut check_at = patience.first_check;
+        let is_silent = loop {
+            if let Ok(received) = tokio::time::timeout_at(check_at, &mut result).await {
+                return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
+            }
+            if check_at == patience.until {
+                break false;
+            }
+            match self.shared.heard_at().map(|heard_at| heard_at + SILENCE) {
+                Some(silent_at) if silent_at > check_at => check_at = silent_at.min(patience.until),
+                _ => break true,
+            }
+        };
+
         // The order matters: once the receiver is closed, the operation is no longer taken out of the queue.
         result.close();
         match result.try_recv() {
             Ok(received) => received,
             Err(_) => Err(match self.shared.was_sent(number) {
+                (was_sent, _) if is_silent => LinkError::Silent { was_sent },
                 (true, _) => LinkError::TimedOut,
                 (false, true) => LinkError::Congested,
                 (false, false) => LinkError::NotSent(format!("{}: no connection in time", self.address).into()),

@@ -76,6 +76,8 @@ struct State {
     /// version, so that a repeated answer finds no later caller.
     outstanding: SlotMap<DefaultKey, Reply>,
     pacing: Pacing,
+    /// The time of the node's last message.
+    heard_at: Option<Instant>,
     /// The waker of the sending side, if it waits.
     sender: Option<Waker>,
     /// Whether the link has been dropped.
@@ -93,6 +95,7 @@ impl Shared {
             entered: 0,
             outstanding: SlotMap::new(),
             pacing: Pacing::new(flavor),
+            heard_at: None,
             sender: None,
             closed: false,
         };
@@ -129,6 +132,11 @@ impl Shared {
         (number <= state.entered - state.queue.len() as u64, state.outstanding_max.is_some())
     }
 
+    /// The time of the node's last message, if it has sent any.
+    pub(super) fn heard_at(&self) -> Option<Instant> {
+        self.lock().heard_at
+    }
+
     /// Waits until the queue has an operation.
     pub(super) async fn demanded(&self) {
         while self.lock().queue.is_empty() {
@@ -148,6 +156,7 @@ impl Shared {
     pub(super) fn opened(&self, ordinal: Ordinal, outstanding_max: usize) {
         let mut state = self.lock();
         (state.ordinal, state.outstanding_max) = (ordinal, Some(outstanding_max));
+        state.heard_at = Some(Instant::now());
         wake(state);
     }
 
@@ -210,6 +219,7 @@ impl Shared {
                 replies.push((reply, result));
             }
         }
+        state.heard_at = Some(Instant::now());
         state.pacing.release();
         let is_something_held = !state.queue.is_empty();
         drop(state);

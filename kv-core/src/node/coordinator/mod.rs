@@ -207,13 +207,18 @@ impl Coordinator {
     /// Retries steps, answers callers whose deadline has passed, and looks for locks that were left behind.
     pub(super) fn tick<S: StateStore>(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
         self.sender.detours.tick(cx.steady);
-        for number in self.sender.due(cx.steady) {
+        self.retry_due_steps(shards, cx);
+        self.transactions.tick(&mut self.sender, shards, cx);
+        self.recovery.tick(&mut self.sender, shards, cx);
+    }
+
+    /// Goes on with the steps that have waited long enough, or whose receiver is lost.
+    pub(super) fn retry_due_steps<S: StateStore>(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
+        for number in self.sender.due(cx.steady, cx.health) {
             if let Some(ended) = self.sender.time_out(number, shards, cx) {
                 self.step_ended(ended, shards, cx);
             }
         }
-        self.transactions.tick(&mut self.sender, shards, cx);
-        self.recovery.tick(&mut self.sender, shards, cx);
     }
 
     /// The node's clock went back by so much. Only the deadlines of callers go by it; steps go by the steady clock.

@@ -20,7 +20,7 @@ use crate::{
     node::{local_shards::LocalShards, replicas::Replicas, surroundings::view::NodeView},
     routing::router::{OperationKind, Relay, Retry},
     storage::disk::StateStore,
-    turn::{Context, io::Operation, message::PeerMessage},
+    turn::{Context, PeerHealth, io::Operation, message::PeerMessage},
 };
 
 /// A `Prepare` is given up after so many microseconds, because the transaction holds other locks meanwhile.
@@ -228,7 +228,7 @@ impl StepSender {
         cx: &Context<'_, S>,
     ) -> Retry {
         let is_elsewhere = shards.replicas.get(shard).is_none();
-        let is_silent = failure.kind == ErrorKind::Timeout && is_elsewhere;
+        let is_silent = (failure.kind == ErrorKind::Timeout || cx.health.is_lost(from)) && is_elsewhere;
         let next = if is_silent { node_behind(from, shard, cx.map) } else { None };
         self.leaders.remove(&shard);
         self.leaders.extend(next.map(|next| (shard, next)));
@@ -269,9 +269,12 @@ impl StepSender {
         None
     }
 
-    /// The numbers of the steps whose wait or pause is over.
-    pub(super) fn due(&self, steady: Time) -> Vec<u64> {
-        self.pending.iter().filter(|(_, pending)| pending.due <= steady).map(|(number, _)| *number).collect()
+    /// The numbers of the steps whose wait or pause is over. No step waits for a peer that is lost.
+    pub(super) fn due(&self, steady: Time, health: &PeerHealth) -> Vec<u64> {
+        let is_due = |pending: &PendingStep| {
+            pending.due <= steady || pending.sent_to.is_some_and(|(node, _)| health.is_lost(node))
+        };
+        self.pending.iter().filter(|(_, pending)| is_due(pending)).map(|(number, _)| *number).collect()
     }
 
     /// Ends the wait or pause of a step that is [due](Self::due). Returns the step if it is given up.
@@ -283,8 +286,9 @@ impl StepSender {
     ) -> Option<EndedStep> {
         if let Some((node, _)) = self.pending.get(&number)?.sent_to {
             debug_assert_ne!(node, cx.node, "a step for a replica here waits for its reply, however long");
-            let silence = StepFailure { kind: ErrorKind::Timeout, leader: None };
-            return self.answered(node, number, Err(silence), shards, cx);
+            // A timeout would double the next wait. A lost peer has shown nothing about how long a step takes.
+            let kind = if cx.health.is_lost(node) { ErrorKind::NoQuorum } else { ErrorKind::Timeout };
+            return self.answered(node, number, Err(StepFailure { kind, leader: None }), shards, cx);
         }
         let paused = self.pending.remove(&number)?;
         if paused.deadline <= cx.steady {

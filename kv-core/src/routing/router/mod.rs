@@ -26,9 +26,10 @@ mod throttle;
 mod window;
 
 pub use attempt::{
-    ANSWER_MICROS_MIN, Attempt, Decision, Last, OperationKind, SENDS_PER_ROUND_MAX, WAIT_MICROS_MAX, WAIT_MICROS_MIN,
+    ANSWER_MICROS_MIN, Attempt, Decision, Last, OperationKind, SENDS_PER_ROUND_MAX, SILENCE_MICROS, WAIT_MICROS_MAX,
+    WAIT_MICROS_MIN,
 };
-pub use relay::{RELAY_PAUSE_MICROS, Relay, Retry};
+pub use relay::{Relay, Retry};
 pub use remedy::Remedy;
 pub use restore::DISSENT_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};

@@ -43,6 +43,8 @@ pub(crate) struct Parcel {
     pub(crate) call: v1::op::Operation,
     /// The time to wait for the answer.
     pub(crate) patience: Duration,
+    /// Whether the wait ends sooner if the node sends nothing at all.
+    pub(crate) ends_at_silence: bool,
 }
 
 impl Parcel {
@@ -99,7 +101,8 @@ impl Parcel {
         }
         #[cfg(feature = "traces")]
         if crate::telemetry::traces::Trace::current().is_some() {
-            let Self { user, shard, call, patience, .. } = self;
+            let Self { user, shard, call, patience, ends_at_silence, .. } = self;
+            let patience = (patience, ends_at_silence);
             return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, patience))
                 .await;
         }
@@ -110,7 +113,7 @@ impl Parcel {
                 (node, address),
                 (self.shard, epoch),
                 self.call,
-                self.patience,
+                (self.patience, self.ends_at_silence),
             )
             .await
     }

@@ -115,7 +115,8 @@ impl<'a> Route<'a> {
                 let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
                 let patience = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
                 let (shard, user, call) = (row.shard, self.user, call.as_ref().clone());
-                let parcel = Parcel { to: node, shard, user, call, patience };
+                let ends_at_silence = wait_millis == 0 && relay.ends_at_silence();
+                let parcel = Parcel { to: node, shard, user, call, patience, ends_at_silence };
                 parcel.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
             };
             let error = match tried {

@@ -41,7 +41,7 @@ pub(super) async fn forward(
     to: (NodeId, &str),
     row: (ShardId, Epoch),
     call: v1::op::Operation,
-    patience: std::time::Duration,
+    patience: (std::time::Duration, bool),
 ) -> Result<v1::result::Result, Error> {
     let forwarded = async {
         let metadata = Trace::current().map(|trace| trace.metadata()).unwrap_or_default();

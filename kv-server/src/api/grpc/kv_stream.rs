@@ -204,7 +204,14 @@ impl StreamReader {
                     if let Some((to, call)) = detour {
                         let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
                         // The caller can't reach that node.
-                        let parcel = Parcel { to, shard: ShardId(op.shard), user, call, patience: deadline };
+                        let parcel = Parcel {
+                            to,
+                            shard: ShardId(op.shard),
+                            user,
+                            call,
+                            patience: deadline,
+                            ends_at_silence: false,
+                        };
                         let gateway = self.gateway.clone();
                         self.answer_later(id, charge, async move { gateway.pass_on(parcel).await });
                         continue;

@@ -16,8 +16,13 @@
 //!   node, does not affect other operations. A node is considered down if a connection fails, or if it was asked and no
 //!   message at all has come from it for [`ANSWER_MICROS_MIN`].
 //! * Hints from nodes are followed, but in one round each node is asked once, and at most [`SENDS_PER_ROUND_MAX`]
-//!   attempts are made. After each round the operation waits. The wait doubles from [`WAIT_MICROS_MIN`] to
-//!   [`WAIT_MICROS_MAX`], and half of it is random.
+//!   attempts are made. After each round the operation waits, between [`WAIT_MICROS_MIN`] and [`WAIT_MICROS_MAX`], and
+//!   half of the wait is random. While the shard has no leader, it waits a quarter of the time since its first failure.
+//!   While a node refuses it for other reasons, such as overload, the wait doubles.
+//! * A frozen node keeps its connections. So the first attempt also ends when the node has sent nothing at all for
+//!   [`SILENCE_MICROS`] ([`Attempt::ends_at_silence`]). The operation then asks only other nodes for as long again, or
+//!   until that node answers. A node that answers other operations keeps its full time, so overload causes no further
+//!   retries.
 
 use crate::{
     model::{
@@ -41,6 +46,16 @@ const NO_WAIT_MS: u64 = 0;
 /// Time to wait for the answer to the first attempt, in microseconds, if the operation may be sent again. It doubles
 /// with each unanswered attempt.
 pub const ANSWER_MICROS_MIN: u64 = 1_000_000;
+
+/// A node that has sent nothing for so many microseconds may be frozen. By default its followers then elect another
+/// leader.
+pub const SILENCE_MICROS: u64 = 500_000;
+
+/// The wait of an operation that has looked for a leader for so long. It finds the new leader at most a quarter later
+/// than it could have.
+pub(super) fn leaderless_wait_micros(searched_micros: u64) -> u64 {
+    (searched_micros / 4).clamp(WAIT_MICROS_MIN, WAIT_MICROS_MAX)
+}
 
 /// The kind of an operation, which decides whether it may be sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -112,8 +127,12 @@ pub struct Attempt {
     /// Nodes that need not be asked again in this round. At most one entry for an attempt.
     tried: Vec<NodeId>,
     sends_in_round: u32,
-    rounds: u32,
+    /// How often the wait has doubled.
+    doublings: u32,
     unanswered: u32,
+    first_failure: Option<Time>,
+    /// The last node that left an attempt unanswered for long, and the end of that attempt.
+    silent: Option<(NodeId, Time)>,
     /// The last failure, for the error at the deadline.
     problem: Option<Error>,
 }
@@ -145,8 +164,10 @@ impl Attempt {
             sent: None,
             tried: Vec::new(),
             sends_in_round: 0,
-            rounds: 0,
+            doublings: 0,
             unanswered: 0,
+            first_failure: None,
+            silent: None,
             problem: None,
         }
     }
@@ -155,6 +176,10 @@ impl Attempt {
     /// waits.
     #[must_use]
     pub fn next(&mut self, router: &mut Router, last: Last<'_>, now: Time, random: u64) -> Decision {
+        if self.sent.is_some() {
+            self.first_failure.get_or_insert(now);
+        }
+
         let reaction = match (last, self.sent.take()) {
             (_, None) => Reaction::Again,
             (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
@@ -168,13 +193,20 @@ impl Attempt {
         match reaction {
             Reaction::GiveUp(error) => Decision::GiveUp(error),
             _ if now >= self.deadline => Decision::GiveUp(self.deadline_error()),
-            Reaction::Wait { micros_min } => self.wait(micros_min, now, random),
+            Reaction::Wait { micros_min } => self.back_off(micros_min, now, random),
             Reaction::Renew => {
                 self.tried.clear();
                 Decision::Renew
             }
             Reaction::Again => self.send(router, now, random),
         }
+    }
+
+    /// Whether the caller should end this attempt once the node has sent nothing for [`SILENCE_MICROS`], counted from
+    /// the sending at the earliest. It then reports [`Last::NoAnswer`] or [`Last::NotSent`].
+    #[must_use]
+    pub fn ends_at_silence(&self) -> bool {
+        self.kind != OperationKind::Write && self.unanswered == 0
     }
 
     /// Records that the last attempt succeeded.
@@ -282,6 +314,9 @@ impl Attempt {
             true
         } else {
             self.unanswered = self.unanswered.saturating_add(1);
+            if now.micros_since(sent.at) >= SILENCE_MICROS {
+                self.silent = Some((node, now));
+            }
             router.node_was_silent(node, sent.at, now, random)
         };
         if is_down {
@@ -307,12 +342,13 @@ impl Attempt {
             && self.sends_in_round == 0
             && let Some(target) = router.first_choice(position)
             && router.pause_micros(target.node, now) == 0
+            && !self.skips(target.node, router, now)
         {
             return self.send_to(target, router, now, random);
         }
         let Some(row) = router.row(self.destination) else {
             router.map_wanted = true;
-            return self.wait(0, now, random);
+            return self.back_off(0, now, random);
         };
         let (shard, epoch, count) = (row.shard, row.epoch, row.replicas.len());
         let (leader, start) = match self.kind {
@@ -320,16 +356,25 @@ impl Attempt {
             _ => (router.leader(shard), 0),
         };
         let replicas = row.replicas.iter().map(|place| place.node).cycle().skip(start).take(count);
-        let untried = leader.into_iter().chain(replicas).filter(|node| !self.tried.contains(node));
+        let is_untried = |node: &NodeId| !self.tried.contains(node) && !self.skips(*node, router, now);
+        let untried = leader.into_iter().chain(replicas).filter(is_untried);
         let pauses = untried.map(|node| (router.pause_micros(node, now), node));
         let chosen = pauses.clone().find(|(pause, _)| *pause == 0).map(|(_, node)| node);
         let Some(node) = chosen.filter(|_| self.sends_in_round < SENDS_PER_ROUND_MAX) else {
             // If only failed nodes are left, wait until the first of them is due.
             let due = pauses.map(|(pause, _)| pause).min().unwrap_or(0);
             let micros_min = if self.tried.is_empty() { due } else { 0 };
-            return self.wait(micros_min, now, random);
+            let searched_micros = now.micros_since(*self.first_failure.get_or_insert(now));
+            return self.wait(leaderless_wait_micros(searched_micros), micros_min, now, random);
         };
         self.send_to(Target { shard, epoch, node }, router, now, random)
+    }
+
+    /// Whether a node has just left this operation unanswered, and has sent nothing since.
+    fn skips(&self, node: NodeId, router: &Router, now: Time) -> bool {
+        self.silent.is_some_and(|(silent, since)| {
+            silent == node && now.micros_since(since) < SILENCE_MICROS && !router.answered_since(node, since)
+        })
     }
 
     fn send_to(
@@ -342,7 +387,7 @@ impl Attempt {
         if router.holds_back(node, now, random) {
             let what = format!("node {node} is overloaded, and is asked less for a while");
             self.problem = Some(Error::overloaded(what, NO_WAIT_MS));
-            return self.wait(HELD_BACK_MICROS, now, random);
+            return self.back_off(HELD_BACK_MICROS, now, random);
         }
         debug_assert!(now < self.deadline, "an operation is sent only before its deadline");
         router.begin_trial(node, now);
@@ -356,9 +401,15 @@ impl Attempt {
         Decision::Send { node, shard, epoch, answer_micros_max }
     }
 
-    /// Ends the round, and waits before the next one.
-    fn wait(&mut self, micros_min: u64, now: Time, random: u64) -> Decision {
-        let micros = (WAIT_MICROS_MIN << self.rounds.min(10)).min(WAIT_MICROS_MAX);
+    /// Ends the round, and waits twice as long as the last time.
+    fn back_off(&mut self, micros_min: u64, now: Time, random: u64) -> Decision {
+        let micros = (WAIT_MICROS_MIN << self.doublings.min(10)).min(WAIT_MICROS_MAX);
+        self.doublings = self.doublings.saturating_add(1);
+        self.wait(micros, micros_min, now, random)
+    }
+
+    /// Ends the round, and waits about `micros` before the next one.
+    fn wait(&mut self, micros: u64, micros_min: u64, now: Time, random: u64) -> Decision {
         // The wait that a node asks for is extended, never shortened, so that operations that were refused together
         // don't return together.
         let micros = jittered(micros, random).max(micros_min.saturating_add(random % (micros_min / 4 + 1)));
@@ -367,7 +418,6 @@ impl Attempt {
         }
         self.tried.clear();
         self.sends_in_round = 0;
-        self.rounds = self.rounds.saturating_add(1);
         debug_assert!(micros > 0 && micros >= micros_min, "an operation waits at least as long as a node has asked");
         Decision::Wait { micros }
     }

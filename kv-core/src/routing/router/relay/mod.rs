@@ -5,9 +5,10 @@
 //!   write in a session. Any other write runs at most once, because a second run could not be recognized.
 //! * The outcome covers all attempts, as for an [`Attempt`](super::Attempt). An async write of which an earlier attempt
 //!   may have been accepted is sent again as sync.
-//! * If a node does not answer for [`ANSWER_MICROS_MIN`], the node or its network may hang. The other nodes elect a new
-//!   leader in about that time. So the others are asked then, and for the same time again, hints that the silent node
-//!   leads are ignored. A write without a session can only wait for the silent node.
+//! * A node or its network may hang. So an attempt ends after [`ANSWER_MICROS_MIN`], and the first one also when the node
+//!   has sent nothing at all for [`SILENCE_MICROS`]. The others are asked then, and for [`SILENCE_MICROS`] hints that
+//!   the silent node leads are ignored. A write without a session can only wait for the silent node.
+//! * The pause between two attempts is a quarter of the time since the first failure, as for an `Attempt`.
 //! * A call that is meant for one node only is never sent to another.
 //! * The known leader is asked first, which avoids a refusal by another node.
 //! * A call ends before its deadline, and as soon as an error shows that no other node could do better.
@@ -20,14 +21,9 @@ use crate::{
         shard_map::ShardRow,
         types::{NodeId, Time},
     },
-    routing::router::{ANSWER_MICROS_MIN, OperationKind, Remedy},
+    routing::router::{ANSWER_MICROS_MIN, OperationKind, Remedy, SILENCE_MICROS, attempt::leaderless_wait_micros},
 };
 
-/// Pause before the next attempt of a call, in microseconds.
-pub const RELAY_PAUSE_MICROS: u64 = 30_000;
-/// The pause while a node is silent, in microseconds. It is longer, because all calls that waited for this node now
-/// look for another leader.
-const SILENCE_PAUSE_MICROS: u64 = 4 * RELAY_PAUSE_MICROS;
 /// Number of attempts that follow a leader hint without a pause.
 const HINTS_AT_ONCE: u32 = 2;
 
@@ -51,6 +47,7 @@ pub struct Relay {
     is_here_only: bool,
     asked_own: bool,
     asked_at: Time,
+    first_failure: Option<Time>,
     tries: u32,
     unanswered: u32,
     /// Whether an attempt may have taken effect.
@@ -71,6 +68,7 @@ impl Relay {
             is_here_only,
             asked_own: false,
             asked_at: Time(0),
+            first_failure: None,
             tries: 0,
             unanswered: 0,
             unknown: false,
@@ -98,6 +96,12 @@ impl Relay {
         (self.node(row, now), answer_micros_max)
     }
 
+    /// Whether the attempt should end once its node has sent nothing for [`SILENCE_MICROS`], with a `Timeout`.
+    #[must_use]
+    pub fn ends_at_silence(&self) -> bool {
+        self.kind != OperationKind::Write && self.unanswered == 0
+    }
+
     fn node(&self, row: &ShardRow, now: Time) -> NodeId {
         if self.is_here_only {
             return self.own;
@@ -121,12 +125,10 @@ impl Relay {
         let is_silent = node != self.own && (error.kind() == ErrorKind::Timeout || waited >= ANSWER_MICROS_MIN);
         if is_silent {
             self.unanswered = self.unanswered.saturating_add(1);
-            self.silent = Some((node, now.plus_micros(ANSWER_MICROS_MIN)));
+            self.silent = Some((node, now.plus_micros(SILENCE_MICROS)));
         }
-        let pause = match self.silent {
-            Some((_, until)) if now < until => SILENCE_PAUSE_MICROS,
-            _ => RELAY_PAUSE_MICROS,
-        };
+        let pause = leaderless_wait_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
+
         // The call could not be sent, because too many others wait for the silent node. That is not an overload.
         let is_stuck = is_silent && error.kind() == ErrorKind::Overloaded;
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);

@@ -1,7 +1,10 @@
 use super::*;
-use crate::model::{
-    shard_map::ReplicaPlace,
-    types::{Epoch, ReplicaId, ShardId},
+use crate::{
+    model::{
+        shard_map::ReplicaPlace,
+        types::{Epoch, ReplicaId, ShardId},
+    },
+    routing::router::{WAIT_MICROS_MAX, WAIT_MICROS_MIN},
 };
 
 const DEADLINE: Time = Time(5_000_000);
@@ -33,7 +36,7 @@ fn silence() -> Error {
     Error::unknown(ErrorKind::Timeout, "it did not answer in time")
 }
 
-const PAUSE: Retry = Retry::AfterPause(RELAY_PAUSE_MICROS);
+const PAUSE: Retry = Retry::AfterPause(WAIT_MICROS_MIN);
 
 #[test]
 fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
@@ -89,7 +92,7 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
 #[test]
 fn it_ends_where_nothing_is_won_and_in_time() {
     let mut late = relay(2, OperationKind::Read);
-    let last = Time(DEADLINE.0 - RELAY_PAUSE_MICROS);
+    let last = Time(DEADLINE.0 - WAIT_MICROS_MIN);
     assert_eq!(late.failed(NodeId(2), &refused(ErrorKind::NotLeader), last), Retry::No);
     for kind in [
         ErrorKind::Overloaded,
@@ -111,22 +114,33 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
     for kind in [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::SessionWrite] {
         let mut relay = relay(3, kind).toward(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), ANSWER_MICROS_MIN));
-        let mut now = ANSWER_MICROS_MIN;
-        let looks = Retry::AfterPause(SILENCE_PAUSE_MICROS);
-        assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), looks);
+        assert!(relay.ends_at_silence());
+        let mut now = SILENCE_MICROS;
+        assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), PAUSE);
+        assert!(!relay.ends_at_silence());
         assert_eq!(relay.next(&row(), Time(now)), (NodeId(3), 2 * ANSWER_MICROS_MIN), "it was patient enough once");
         let mut asked = Vec::new();
-        while now < 2 * ANSWER_MICROS_MIN {
+        while now < 2 * SILENCE_MICROS {
             let node = asks(&mut relay, now);
             asked.push(node);
-            assert_eq!(relay.failed(NodeId(node), &led_by(4), Time(now)), looks, "there is no new leader yet");
-            now += SILENCE_PAUSE_MICROS;
+            let retry = relay.failed(NodeId(node), &led_by(4), Time(now));
+            let Retry::AfterPause(pause) = retry else { panic!("there is no new leader yet: {retry:?}") };
+            now += pause;
         }
         assert!(asked.contains(&2) && asked.contains(&3) && !asked.contains(&4), "{asked:?}");
         // The node was only slow, and still leads.
         let node = asks(&mut relay, now);
         assert_ne!(relay.failed(NodeId(node), &led_by(4), Time(now)), Retry::No);
         assert_eq!(asks(&mut relay, now), 4);
+    }
+}
+
+#[test]
+fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
+    let mut relay = relay(3, OperationKind::Read);
+    let no_leader = refused(ErrorKind::NoQuorum);
+    for (now, pause) in [(700_000, WAIT_MICROS_MIN), (800_000, 25_000), (3_000_000, WAIT_MICROS_MAX)] {
+        assert_eq!(relay.failed(NodeId(3), &no_leader, Time(now)), Retry::AfterPause(pause), "at {now}");
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of single behaviours of routing, and a property test over random failures: an operation ends in time, with the
 //! right outcome.
 
+mod failover;
 mod short_deadlines;
 
 use std::collections::BTreeMap;

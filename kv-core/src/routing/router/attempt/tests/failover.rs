@@ -1,0 +1,67 @@
+//! An operation finds the new leader soon after its old one has died or frozen.
+
+use super::*;
+
+/// Has all nodes that are asked at this time refuse with `error`. Returns them, and the wait that follows.
+fn round(attempt: &mut Attempt, router: &mut Router, last: Last<'_>, error: &Error, now: u64) -> (Vec<NodeId>, u64) {
+    let mut asked = Vec::new();
+    let mut decision = attempt.next(router, last, Time(now), 0);
+    while let Some(node) = sent_to(&decision) {
+        asked.push(node);
+        decision = attempt.next(router, Last::Refused(error), Time(now), 0);
+    }
+    let Decision::Wait { micros } = decision else { panic!("{decision:?}") };
+    (asked, micros)
+}
+
+#[test]
+fn without_a_leader_the_wait_is_a_quarter_of_the_time_since_the_first_failure() {
+    let mut router = router();
+    let mut attempt = attempt(OperationKind::SessionWrite);
+    let no_leader = Error::not_applied(ErrorKind::NoQuorum, "no leader");
+
+    for (now, wait) in
+        [(100_000, WAIT_MICROS_MIN), (110_000, WAIT_MICROS_MIN), (200_000, 25_000), (SECOND, WAIT_MICROS_MAX)]
+    {
+        assert_eq!(round(&mut attempt, &mut router, Last::Nothing, &no_leader, now).1, wait, "at {now}");
+    }
+}
+
+#[test]
+fn under_overload_the_wait_still_doubles() {
+    let mut router = router();
+    let mut attempt = attempt(OperationKind::SessionWrite);
+    let overloaded = Error::overloaded("too much", 0);
+
+    let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router, Last::Nothing, &overloaded, now).1);
+    assert_eq!(waits, [WAIT_MICROS_MIN, 2 * WAIT_MICROS_MIN, 4 * WAIT_MICROS_MIN]);
+}
+
+#[test]
+fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
+    let frozen = nodes()[0];
+    let still_leads = not_leader().with(|detail| detail.leader = Some(frozen));
+
+    for has_answered in [false, true] {
+        let mut router = router();
+        let mut attempt = attempt(OperationKind::SessionWrite);
+        assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(0), 0)), Some(frozen));
+        assert!(attempt.ends_at_silence());
+
+        round(&mut attempt, &mut router, Last::NoAnswer, &still_leads, SILENCE_MICROS);
+        assert!(!attempt.ends_at_silence(), "a slow node must get enough time once");
+        let (asked, _) = round(&mut attempt, &mut router, Last::Nothing, &still_leads, SILENCE_MICROS + 10_000);
+        assert_eq!(asked, nodes()[1..]);
+
+        let now = if has_answered { SILENCE_MICROS + 20_000 } else { 2 * SILENCE_MICROS };
+        if has_answered {
+            router.node_answered(frozen, Time(now));
+        }
+        assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(now), 0)), Some(frozen));
+    }
+}
+
+#[test]
+fn a_write_without_a_session_waits_for_a_silent_node() {
+    assert!(!attempt(OperationKind::Write).ends_at_silence());
+}
