@@ -217,6 +217,7 @@ points! {
     LowerRankIgnored: "a follower that had lost its leader ignored the pre-vote of a lower rank",
     YieldedToAHigherRank: "a follower that had lost its leader left the campaign to a higher rank",
     HandOverLeaving: "a leader whose node stops, or whose log's disk is silent, began to hand over",
+    HandOverSlow: "a leader on a slow node began to hand over",
     HandOverDiskFull: "a leader with a full disk began to hand over",
     HandOverOnceMore: "a leader that was not fit began to hand over again, having got the leadership back",
     HandOverLogFull: "a leader whose log is past its bound began to hand over",

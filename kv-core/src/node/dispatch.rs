@@ -34,7 +34,6 @@ use crate::{
     replica::{Replica, consensus::validate::NO_MEMBER},
     storage::disk::StateStore,
     turn::{
-        LossCause,
         io::{Fetch, Input, LogReport, Operation, Output, Request},
         message::{PeerMessage, RaftMessageKind},
     },
@@ -58,6 +57,7 @@ impl<S: StateStore> Node<S> {
             }
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
             Input::DiskFree { bytes } => outputs.extend(pressure.note_disk_free(bytes, settings).map(Output::Notice)),
+            Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
             Input::Claim(by) => {
@@ -72,43 +72,12 @@ impl<S: StateStore> Node<S> {
         }
     }
 
-    /// The connection to a peer whose build has this level was made, or is gone.
-    fn contact(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
-        self.peers.contact(peer, level, self.surroundings.settings.level);
-        if level.is_none() {
-            return self.lose_peer(peer, LossCause::Connection, outputs);
-        }
-
-        self.surroundings.health.connected(peer);
-        if level >= Some(Level::MEMBERS) {
-            self.user_sync.tell_version(peer, outputs);
-        }
-    }
-
-    /// Elects other leaders in place of a peer, and stops waiting for its answers.
-    fn lose_peer(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
-        self.surroundings.health.lose(peer, cause);
-        self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
-
-        let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
-        coordinator.retry_due_steps(&mut shards, &mut cx);
-    }
-
-    fn lose_silent_peers(&mut self, outputs: &mut Vec<Output>) {
-        for peer in self.surroundings.health.tick(self.surroundings.settings.election_ticks) {
-            // Only a leader owes heartbeats. Any other peer may just have nothing to say.
-            if self.replicas.iter().any(|replica| replica.leader() == Some(peer)) {
-                self.lose_peer(peer, LossCause::Silence, outputs);
-            }
-        }
-    }
-
     fn tick(&mut self, outputs: &mut Vec<Output>) {
         let Surroundings { pressure, outbox, settings, .. } = &mut self.surroundings;
         outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
         self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
-        self.lose_silent_peers(outputs);
+        self.watch_peers(outputs);
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.backup_files.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
@@ -173,6 +142,8 @@ impl<S: StateStore> Node<S> {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
                 coordinator.step_answered(from, number, *result, &mut shards, &mut cx);
             }
+            PeerMessage::Ping(ping) => self.pings.pinged(from, ping, &mut surroundings.lend(outputs)),
+            PeerMessage::Pong(pong) => self.pings.answered(from, pong, surroundings.clock.steady()),
             PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &surroundings.map, outputs),
             PeerMessage::MapTell(map) => {
                 if self.map_sync.map_told(from, &map, &mut surroundings.map, outputs) {
@@ -331,6 +302,7 @@ impl<S: StateStore> Node<S> {
 
     fn synced(&mut self, report: &LogReport, outputs: &mut Vec<Output>) {
         self.surroundings.outbox.batcher.synced(report.number);
+        self.pings.note_sync(report.sync_micros, self.surroundings.clock.steady());
         self.surroundings.pressure.note_log_bytes(report.bytes, &self.surroundings.settings);
         let cx = &mut self.surroundings.lend(outputs);
         self.replicas.synced(report.number, cx, |shard, message, replicas, cx| {

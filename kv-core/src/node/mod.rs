@@ -9,7 +9,7 @@
 //! followers write while the leader does.
 //!
 //! [`Node`] only says in which order its parts work: [`open`] makes them, [`dispatch`] gives each input to one of them,
-//! and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those
+//! [`peer_watch`] tells them of lost and slow nodes, and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those
 //! above:
 //!
 //! - [`surroundings`]: settings, clocks, map and log, which the node lends to all others.
@@ -31,6 +31,7 @@ mod first_start;
 mod local_shards;
 mod members;
 mod open;
+mod peer_watch;
 pub mod recovery;
 mod replicas;
 mod splits;
@@ -43,8 +44,8 @@ use self::{
     coordinator::Coordinator,
     local_shards::LocalShards,
     members::{
-        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
-        replacement::Claims, user_sync::UserSync,
+        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
+        repair::Repair, replacement::Claims, user_sync::UserSync,
     },
     replicas::{
         Replicas,
@@ -86,6 +87,7 @@ pub struct Node<S> {
     snapshot_sender: SnapshotSender,
     backup_files: BackupFiles,
     peers: Peers,
+    pings: Pings,
     map_sync: MapSync,
     user_sync: UserSync,
     setting_sync: SettingSync,

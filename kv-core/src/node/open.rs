@@ -6,8 +6,8 @@ use super::{
     Node,
     coordinator::Coordinator,
     members::{
-        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, planning::Planning, repair::Repair,
-        setting_sync::SettingSync, user_sync::UserSync,
+        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
+        repair::Repair, setting_sync::SettingSync, user_sync::UserSync,
     },
     replicas::{Replicas, backup_files::BackupFiles, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
     splits::Splits,
@@ -130,6 +130,7 @@ impl<S: StateStore> Node<S> {
             snapshot_sender: SnapshotSender::default(),
             backup_files: BackupFiles::default(),
             peers: Peers::new(node),
+            pings: Pings::default(),
             map_sync,
             user_sync: UserSync::new(users),
             levels,

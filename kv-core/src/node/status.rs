@@ -18,7 +18,7 @@ use crate::{
         disk::{StateStore, StoreError},
         log::record::LogEntry,
     },
-    turn::AppliedEntry,
+    turn::{AppliedEntry, message::SlowReason},
 };
 
 /// A node at the end of a turn.
@@ -34,6 +34,10 @@ pub struct NodeStatus {
     pub room_bytes: u64,
     /// Whether its log's disk has been silent for an election timeout.
     pub log_stalled: bool,
+    /// The reason for which its partners find it slow, if they do.
+    pub slow: Option<SlowReason>,
+    /// The median round trip to each partner that has answered for a few seconds, in microseconds.
+    pub round_trips: Vec<(NodeId, u64)>,
     /// Whether acknowledged async writes are not committed yet.
     pub has_undecided: bool,
     /// How many reads its leaders have answered on a lease since the start, with those for followers.
@@ -93,6 +97,8 @@ impl<S: StateStore> Node<S> {
             disk_full: pressure.is_disk_full(),
             room_bytes: self.surroundings.room_bytes(),
             log_stalled: pressure.is_log_stalled(),
+            slow: self.pings.slow_reason(),
+            round_trips: self.pings.round_trips(),
             has_undecided: self.has_undecided(),
             leased_reads: outbox.rounds.leased(),
         }

@@ -58,7 +58,8 @@ impl Replica {
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
     /// [`Self::tick_checkpoints`], which may give it work.
     pub(crate) fn quiesce<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<Quiescence> {
-        if cx.pressure.is_unfit_to_lead() || !self.has_no_work(cx) {
+        let must_stay_awake = cx.pressure.is_troubled() || (cx.pressure.is_slow() && self.leads());
+        if must_stay_awake || !self.has_no_work(cx) {
             return None;
         }
         let visit_due = self.machine.quiesce(&self.consensus, cx)?;

@@ -106,6 +106,12 @@ impl Batcher {
         self.in_flight = None;
     }
 
+    /// For how many whole ticks the log has been writing its block; 0 if it has none.
+    pub(crate) fn whole_ticks_in_flight(&self) -> u64 {
+        // The first tick may have come just after the block.
+        self.in_flight.map_or(0, |_| self.in_flight_ticks.saturating_sub(1))
+    }
+
     /// For how many ticks the log has been silent about the block given to it, counting this tick.
     pub(crate) fn tick(&mut self) -> u64 {
         if self.in_flight.is_some() {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 pub use super::fetch::{Fetch, TURN_WAITS_MAX};
-use super::message::PeerMessage;
+use super::message::{PeerMessage, SlowReason};
 pub use crate::model::types::Durability;
 pub use crate::storage::log::record::LogReport;
 use crate::{
@@ -69,6 +69,11 @@ pub enum Input {
     DiskFree {
         /// Free bytes for this process.
         bytes: u64,
+    },
+    /// The CPU time of the thread that takes the turns, reported about once a second.
+    Busy {
+        /// The share of a core that it has used since the last report.
+        thousandths: u32,
     },
     /// This node's addresses, zone and weight, given once at the start. The meta shard records them if they have
     /// changed.
@@ -452,6 +457,10 @@ pub enum Notice {
     LogStalled,
     /// The log's disk answers again.
     LogAnswers,
+    /// Most of the node's partners find it slow. It hands over its leaderships.
+    Slow(SlowReason),
+    /// The node has kept up with its partners for long enough to lead again.
+    Recovered,
     /// The disk is nearly full: client writes are refused.
     DiskLow {
         /// Free bytes.

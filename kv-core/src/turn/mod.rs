@@ -6,7 +6,7 @@
 //! - [`fetch`]: lookups that would wait for the disk leave the turn.
 //! - [`settings`]: the node's timing and bounds.
 //! - [`WritePressure`]: which of these bounds are reached. [`TurnBudget`]: how much work the turn has left.
-//! - [`PeerHealth`]: which peers are lost.
+//! - [`PeerHealth`]: which peers are lost, or unfit to lead.
 //! - [`Outbox`]: effects that all shards share. [`batcher`] gathers their records into one block of the log, and
 //!   [`rounds`] their proofs of leadership into one message for each peer.
 

@@ -1,4 +1,4 @@
-//! The peers that this node has lost.
+//! The peers that this node has lost, and those that should not lead.
 //!
 //! A peer is *lost* when its connection is gone, or when it has sent nothing for an election timeout. The followers of
 //! a lost leader elect another at once.
@@ -17,6 +17,8 @@ pub(crate) struct PeerHealth {
     /// The peer whose message was last noted in this tick. Messages come in runs, and only the first needs a lookup.
     last_heard: Option<NodeId>,
     lost: BTreeMap<NodeId, Loss>,
+    /// The peers whose pings say that they are unfit to lead.
+    unfit: Vec<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -79,6 +81,16 @@ impl PeerHealth {
             !is_silent
         });
         silent
+    }
+
+    /// Notes which peers are unfit to lead.
+    pub(crate) fn note_unfit(&mut self, peers: Vec<NodeId>) {
+        self.unfit = peers;
+    }
+
+    /// Whether a peer has said that it should not lead.
+    pub(crate) fn is_unfit(&self, peer: NodeId) -> bool {
+        self.unfit.contains(&peer)
     }
 
     /// Whether a peer is lost, by either cause.

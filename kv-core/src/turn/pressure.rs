@@ -1,5 +1,5 @@
 //! The reasons for which a node refuses writes or gives leaderships away: a full disk, a full or stalled log, full
-//! memtables, and a stop.
+//! memtables, slowness, and a stop.
 //!
 //! The node notes what it measures, and every replica checks here before it queues a write.
 
@@ -34,6 +34,8 @@ pub(crate) struct WritePressure {
     is_stopping: bool,
     /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
     stands_aside: bool,
+    /// Its partners find the node slow: it gives leaderships away, but takes writes while it has them.
+    is_slow: bool,
     /// Bytes of the memtables of all shards, as of the start of the turn.
     tables_bytes: usize,
     memtables: MemtableRoom,
@@ -184,19 +186,30 @@ impl WritePressure {
         self.stands_aside = stands_aside;
     }
 
+    /// Notes whether the node is slow. Returns whether that is new.
+    pub(crate) fn note_slow(&mut self, is_slow: bool) -> bool {
+        std::mem::replace(&mut self.is_slow, is_slow) != is_slow
+    }
+
     /// Notes that the node is about to stop.
     pub(crate) fn stop(&mut self) {
         self.is_stopping = true;
     }
 
-    /// Whether no replica of the node should lead, if another can: the node takes no writes, or no new clients.
+    /// Whether no replica of the node should lead, if another can.
     pub(crate) fn is_unfit_to_lead(&self) -> bool {
+        self.is_troubled() || self.is_slow
+    }
+
+    /// Whether the node takes no writes, or no new clients. That is worse than being slow.
+    pub(crate) fn is_troubled(&self) -> bool {
         self.is_leaving() || self.stands_aside || self.is_disk_full() || self.is_log_full
     }
 
-    /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint.
+    /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint. A slow
+    /// node has no CPU time to spare, and keeps only its leaders awake.
     pub(crate) fn lets_replicas_rest(&self) -> bool {
-        !self.is_unfit_to_lead() && !self.needs_checkpoints()
+        !self.is_troubled() && !self.needs_checkpoints()
     }
 
     /// Whether the node gives its leaderships away without delay: it is about to stop, or its log is stalled.
@@ -225,6 +238,10 @@ impl WritePressure {
 
     pub(crate) fn is_log_stalled(&self) -> bool {
         self.is_log_stalled
+    }
+
+    pub(crate) fn is_slow(&self) -> bool {
+        self.is_slow
     }
 
     pub(crate) fn stands_aside(&self) -> bool {

@@ -257,6 +257,7 @@ impl ClusterCommand {
     pub fn level(&self) -> Level {
         match self {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
+            Self::Policy(PolicyChange::Set(setting, _)) => setting.level(),
             Self::Policy(_) | Self::Join(Newcomer { host: Some(_), .. }) => Level::GENERATIONS,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
             Self::UserStore(command) => command.level(),

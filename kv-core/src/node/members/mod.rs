@@ -6,6 +6,8 @@
 //! | at every node | |
 //! |---|---|
 //! | [`peers`] | which nodes it hears, and the levels of their builds |
+//! | [`pings`] | which of its partners are slow |
+//! | [`slowness`] | whether it is slow itself |
 //! | [`meta`] | the way to the meta shard |
 //! | [`map_sync`] | its map |
 //! | [`user_sync`] | its table of users |
@@ -22,8 +24,10 @@ pub(super) mod lifecycle;
 pub(super) mod map_sync;
 pub(super) mod meta;
 pub(super) mod peers;
+pub(super) mod pings;
 pub(super) mod planning;
 pub(super) mod repair;
 pub(super) mod replacement;
 pub(super) mod setting_sync;
+mod slowness;
 pub(super) mod user_sync;

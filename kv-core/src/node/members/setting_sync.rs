@@ -2,12 +2,12 @@
 //!
 //! A replica of the meta shard has them in its state. Its leader also answers each node's report, once a second, with
 //! them. So a node without such a replica goes by its own settings from its start until that answer. That can only
-//! affect its rate of moves and its log, since the leader of the meta shard alone acts on the others.
+//! affect its rate of moves, its log and its verdicts on slow nodes, since the leader of the meta shard alone acts on the others.
 
 use super::meta;
 use crate::{
     model::{
-        cluster_settings::{ClusterSettings, REPAIR_MINUTES_DEFAULT, Setting},
+        cluster_settings::{ClusterSettings, REPAIR_MINUTES_DEFAULT, SLOW_MS_DEFAULT, Setting},
         shard_map::CheckedMap,
         types::{META_SHARD, NodeId},
     },
@@ -30,6 +30,7 @@ impl SettingSync {
         own.set(Setting::SplitBytes, Some(settings.split_bytes));
         own.set(Setting::ShardsPerNode, Some(settings.shards_per_node as u64));
         own.set(Setting::RepairMinutes, Some(REPAIR_MINUTES_DEFAULT.into()));
+        own.set(Setting::SlowMs, Some(SLOW_MS_DEFAULT));
         Self { own, cluster: ClusterSettings::default() }
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A leader hands its leadership to the shard's preferred leader once that has been fit for a while. A leader that is
 //! not fit itself (its state is not proven, its disk is nearly full, its log is past its bound or stalls, or its node
-//! stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's node drains.
+//! is slow or stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's
+//! node drains.
 //!
 //! A hand-over has two halves. First the leader only notes its successor, and proposes nothing more. It tells raft when
 //! it has answered all that it proposed. A leader that is deposed sooner could only call those writes unknown, and a
@@ -13,7 +14,7 @@ use crate::{
     model::{
         command::{Command, encode_batch},
         shard_map::ShardRow,
-        types::{LogTime, NodeId, ReplicaId, Term},
+        types::{LogIndex, LogTime, NodeId, ReplicaId, Term},
     },
     storage::disk::StateStore,
     turn::Context,
@@ -42,6 +43,8 @@ pub(super) struct HandOvers {
     preferred_fit_ticks: u64,
     /// For how many ticks in a row it has not been.
     preferred_unfit_ticks: u64,
+    /// The commit index at the last two ticks at which this replica led, the older one first.
+    commits: [LogIndex; 2],
     /// For how many ticks this replica has led.
     leading_ticks: u64,
     /// Ticks since the last hand-over to the preferred leader; saturating.
@@ -148,6 +151,10 @@ impl Consensus {
     pub(super) fn seek_fit_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
         self.tick_successor(cx.settings.election_ticks);
 
+        // Under steady writes the slower follower is always a few entries behind, and fit all the same.
+        let [commit_before, last_commit] = self.hand_overs.commits;
+        self.hand_overs.commits = [last_commit, self.commit()];
+
         let is_handing_over = self.is_handing_over();
         let is_stopping = self.leadership.is_stopping;
         let hand_overs = &mut self.hand_overs;
@@ -168,7 +175,7 @@ impl Consensus {
             return self.hand_to_any(has_state, cx);
         }
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
-        let is_fit = self.is_fit(preferred);
+        let is_fit = self.has_log_up_to(preferred, commit_before) && !self.is_on_unfit_node(preferred, cx);
         let is_moving = self.fills_a_learner() || self.configuration.is_joint();
         let hand_overs = &mut self.hand_overs;
         if !is_fit {
@@ -200,7 +207,8 @@ impl Consensus {
     /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
     /// another replica in each term: the leadership comes to rest at one that is fit.
     fn hand_to_any<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
-        let waits = match (cx.pressure.is_leaving(), cx.pressure.stands_aside()) {
+        let steps_aside = cx.pressure.stands_aside() || cx.pressure.is_slow();
+        let waits = match (cx.pressure.is_leaving(), steps_aside) {
             (true, _) => false,
             (false, true) => self.pauses_aside(cx.settings.election_ticks),
             (false, false) => {
@@ -210,25 +218,29 @@ impl Consensus {
         if waits {
             return;
         }
-        let Some(other) = self.other_in_turn() else {
+
+        // A slow leader still serves, which a successor with a full disk would not.
+        let takes_unfit = !has_state || cx.pressure.is_troubled();
+        let Some(other) = self.other_in_turn(takes_unfit, cx) else {
             point!(HandOverToNobody);
             return;
         };
         point!(HandOverLeaving if cx.pressure.is_leaving());
         point!(HandOverDiskFull if cx.pressure.is_disk_full());
         point!(HandOverLogFull if cx.pressure.is_log_full());
+        point!(HandOverSlow if cx.pressure.is_slow());
         point!(HandOverUnproven if !has_state);
         point!(HandOverOnceMore if self.hand_overs.unfit_hand_overs > 0);
         self.hand_overs.is_handing_over = true;
         self.hand_overs.unfit_hand_overs = self.hand_overs.unfit_hand_overs.saturating_add(1);
         self.hand_overs.offers += 1;
-        if cx.pressure.stands_aside() {
+        if steps_aside {
             self.hand_overs.since_hand_over_ticks = 0;
         }
         self.transfer_leadership(other);
     }
 
-    /// Whether a leader that stands aside waits with its next offer, because all others have just declined one.
+    /// Whether a leader that stands aside, or is slow, waits with its next offer, because all others have just declined one.
     fn pauses_aside(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
         let hand_overs = &self.hand_overs;
@@ -291,9 +303,13 @@ impl Consensus {
         self.hand_overs.successor = None;
     }
 
-    /// Whether another replica answers and has all that is committed.
-    fn is_fit(&self, replica: ReplicaId) -> bool {
-        self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(self.commit())
+    /// Whether another replica votes, answers, and has all entries up to an index.
+    fn has_log_up_to(&self, replica: ReplicaId, index: LogIndex) -> bool {
+        self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(index)
+    }
+
+    fn is_on_unfit_node<S>(&self, replica: ReplicaId, cx: &Context<'_, S>) -> bool {
+        self.node_of(replica).is_some_and(|node| cx.health.is_unfit(node))
     }
 
     /// Whether each other voter was offered the leadership since the node was told to stop, or would have been if it
@@ -304,11 +320,14 @@ impl Consensus {
     }
 
     /// Another voter that has all that is committed, a different one each term and after each offer that came to
-    /// nothing.
-    fn other_in_turn(&self) -> Option<ReplicaId> {
-        let voters = self.configuration.voters.iter().copied();
-        let fit: Vec<ReplicaId> = voters.filter(|replica| *replica != self.id && self.is_fit(*replica)).collect();
-        let turn = usize::try_from(self.term().0 + self.hand_overs.offers).unwrap_or(0) % fit.len().max(1);
-        fit.get(turn).copied()
+    /// nothing. With `takes_unfit` it may be on a node that is unfit to lead, if there is no better one.
+    fn other_in_turn<S>(&self, takes_unfit: bool, cx: &Context<'_, S>) -> Option<ReplicaId> {
+        let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
+        let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
+        let (unfit, fit): (Vec<_>, Vec<_>) = caught_up.partition(|replica| self.is_on_unfit_node(*replica, cx));
+
+        let choice = if fit.is_empty() && takes_unfit { unfit } else { fit };
+        let turn = usize::try_from(self.term().0 + self.hand_overs.offers).unwrap_or(0) % choice.len().max(1);
+        choice.get(turn).copied()
     }
 }

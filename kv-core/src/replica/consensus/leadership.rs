@@ -68,7 +68,8 @@ impl Consensus {
     /// `is_current` says that the state was once proven to be current.
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
         let (role, term) = (self.raft.raft.state, self.raft.raft.term);
-        let eagerness = self.eagerness(applied.is_some() && !cx.pressure.stands_aside(), cx.steady);
+        let can_serve = applied.is_some() && !cx.pressure.stands_aside() && !cx.pressure.is_slow();
+        let eagerness = self.eagerness(can_serve, cx.steady);
         let timeout = self.election.timeout(role, term, eagerness);
         self.raft.raft.set_randomized_election_timeout(timeout);
         self.followers.tick(self.leads());
@@ -85,7 +86,9 @@ impl Consensus {
         );
         let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
         self.catch_up.tick(applied, is_current || is_current_leader);
-        let (is_fit, leads) = (applied.is_some() && !cx.pressure.is_unfit_to_lead(), self.leads());
+
+        let is_fit = applied.is_some() && !cx.pressure.is_troubled();
+        let leads = self.leads();
         self.hand_overs.note_fitness(is_fit, leads, cx.settings.election_ticks);
         if leads {
             self.seek_fit_leader(applied.is_some(), cx);

@@ -319,7 +319,13 @@ impl<D: LogDisk> Log<D> {
         let bytes = segments * self.settings.segment_bytes as u64;
         let pinned = bytes > self.settings.log_bytes_max / 2 && self.oldest < self.tail.segment;
         let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
-        LogReport { number: batch.number, block_bytes: self.block.block_bytes() as u64, bytes, pinned_by }
+        LogReport {
+            number: batch.number,
+            block_bytes: self.block.block_bytes() as u64,
+            bytes,
+            pinned_by,
+            sync_micros: 0,
+        }
     }
 }
 

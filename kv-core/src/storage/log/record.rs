@@ -37,6 +37,8 @@ pub struct LogReport {
     pub bytes: u64,
     /// If the log is past half of its bound: the shards that still need the oldest segment.
     pub pinned_by: Vec<ShardId>,
+    /// The time that the write and the sync took. The log has no clock, so its thread fills this in.
+    pub sync_micros: u64,
 }
 
 /// Most bytes of records in one block. Further records wait for the next one.

@@ -10,12 +10,16 @@
 //! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) replicas of a kind.
 
 mod consensus;
+mod pings;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use self::consensus::{Heartbeat, RaftMessage, RaftMessageKind, SnapshotMark};
+pub use self::{
+    consensus::{Heartbeat, RaftMessage, RaftMessageKind, SnapshotMark},
+    pings::{Ping, Pong, SlowReason},
+};
 pub use crate::checkpoint::transfer::offers::CHUNK_BYTES_MAX;
 use crate::{
     checkpoint::job::Manifest,
@@ -197,6 +201,10 @@ pub enum PeerMessage {
     UsersVersion(u64),
     /// Tells the cluster's settings, in answer to [`Self::DiskUsage`].
     Settings(Box<ClusterSettings>),
+    /// Measures a round trip, and tells the receiver whether it is slow.
+    Ping(Ping),
+    /// Answers a [`PeerMessage::Ping`].
+    Pong(Pong),
     /// Gives the table of users to a node with an older one.
     UsersTell {
         /// The memtable.
@@ -330,6 +338,8 @@ impl PeerMessage {
             | Self::DiskUsage(_)
             | Self::UsersVersion(_)
             | Self::Settings(_)
+            | Self::Ping(_)
+            | Self::Pong(_)
             | Self::UsersTell { .. }
             | Self::ClusterTell(_)
             | Self::StepAnswer { .. }

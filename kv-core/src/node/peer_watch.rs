@@ -1,0 +1,61 @@
+//! Tells the parts of a node when a peer is lost, and when the node itself is slow.
+
+use super::Node;
+use crate::{
+    model::{level::Level, types::NodeId},
+    storage::disk::StateStore,
+    turn::{
+        LossCause,
+        io::{Notice, Output},
+    },
+};
+
+impl<S: StateStore> Node<S> {
+    /// The connection to a peer whose build has this level was made, or is gone.
+    pub(super) fn contact(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
+        self.peers.contact(peer, level, self.surroundings.settings.level);
+        if level.is_none() {
+            self.pings.forget(peer);
+            return self.lose_peer(peer, LossCause::Connection, outputs);
+        }
+
+        self.surroundings.health.connected(peer);
+        if level >= Some(Level::MEMBERS) {
+            self.user_sync.tell_version(peer, outputs);
+        }
+    }
+
+    /// Elects other leaders in place of a peer, and stops waiting for its answers.
+    fn lose_peer(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
+        self.surroundings.health.lose(peer, cause);
+        self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
+
+        let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
+        coordinator.retry_due_steps(&mut shards, &mut cx);
+    }
+
+    /// Each tick: loses the leaders that have fallen silent, and pings the partners when that is due.
+    pub(super) fn watch_peers(&mut self, outputs: &mut Vec<Output>) {
+        for peer in self.surroundings.health.tick(self.surroundings.settings.election_ticks) {
+            self.pings.forget(peer);
+            // Only a leader owes heartbeats. Any other peer may just have nothing to say.
+            if self.replicas.iter().any(|replica| replica.leader() == Some(peer)) {
+                self.lose_peer(peer, LossCause::Silence, outputs);
+            }
+        }
+
+        if self.pings.tick(&self.peers, &self.setting_sync, &mut self.surroundings.lend(outputs)) {
+            self.surroundings.health.note_unfit(self.pings.unfit_partners());
+            self.note_slowness(outputs);
+        }
+    }
+
+    fn note_slowness(&mut self, outputs: &mut Vec<Output>) {
+        let reason = self.pings.slow_reason();
+        if self.surroundings.pressure.note_slow(reason.is_some()) {
+            // A quiescent leader would not notice that it has to hand over.
+            self.replicas.wake_all(|_| {});
+            outputs.push(Output::Notice(reason.map_or(Notice::Recovered, Notice::Slow)));
+        }
+    }
+}

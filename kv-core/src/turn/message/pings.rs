@@ -1,0 +1,54 @@
+//! The messages by which nodes find a slow one among them. They need level 4.
+
+use std::fmt;
+
+use crate::model::types::Time;
+
+/// The way in which a node is slower than its partners.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SlowReason {
+    /// Its syncs take long.
+    Disk,
+    /// Its answers come late, because it lacks CPU time or its network link is slow.
+    Delay,
+}
+
+impl SlowReason {
+    /// All reasons.
+    pub const ALL: [Self; 2] = [Self::Disk, Self::Delay];
+
+    /// Its name in metrics and in the status.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Disk => "disk",
+            Self::Delay => "delay",
+        }
+    }
+}
+
+impl fmt::Display for SlowReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// Measures the round trip to a node with which the sender shares a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ping {
+    /// The time on the sender's steady clock.
+    pub sent: Time,
+    /// The reason for which the sender finds the receiver slow, if it does.
+    pub verdict: Option<SlowReason>,
+    /// Whether the sender should not lead.
+    pub is_unfit: bool,
+}
+
+/// Answers a [`Ping`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pong {
+    /// The time of the ping.
+    pub sent: Time,
+    /// The length of the sender's last sync, or of the running one if that is longer; 0 without one in the last second.
+    pub sync_micros: u64,
+}
