@@ -133,7 +133,13 @@ impl<S: StateStore> Node<S> {
     /// change.
     #[must_use]
     pub fn planner_status(&self) -> Option<PlannerStatus> {
-        self.planning.status(self.repair.hold(), &self.peers, &self.replicas, self.surroundings.view())
+        self.planning.status(
+            self.repair.hold(),
+            &self.setting_sync,
+            &self.peers,
+            &self.replicas,
+            self.surroundings.view(),
+        )
     }
 
     /// Whether the last turn left something to be applied or sent: another one should follow soon, with inputs or

@@ -155,6 +155,12 @@ impl ShardState {
         &self.meta.cluster.policy
     }
 
+    /// The shards whose preferred leader an operator has chosen, as recorded in the meta shard.
+    #[must_use]
+    pub fn chosen_leaders(&self) -> &std::collections::BTreeSet<crate::model::types::ShardId> {
+        &self.meta.cluster.chosen
+    }
+
     /// The nodes of the cluster, as recorded in the meta shard.
     #[must_use]
     pub fn nodes(&self) -> &BTreeMap<NodeId, NodeDescription> {

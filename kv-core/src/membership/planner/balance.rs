@@ -1,8 +1,8 @@
-//! Gives a node that joined, or takes replicas again, its share of the replicas and of the preferred leaders.
+//! Gives a node that joined, or takes replicas again, its share of the replicas.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::{INCOMING_MAX, PLANS_MAX, Planner};
+use super::{INCOMING_MAX, Planner};
 use crate::model::{
     command::ClusterCommand,
     shard_map::{NodeDescription, ShardRow, Standing},
@@ -27,15 +27,6 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             });
             let Some((failed, (row, nodes))) = next else { return };
             receivers.drain(..failed);
-            self.plan(row, nodes);
-        }
-    }
-
-    /// Makes the nodes that are being filled the preferred leaders of shards of which they have replicas.
-    pub(super) fn balance_leaders(&mut self) {
-        while self.commands.len() < PLANS_MAX
-            && let Some((row, nodes)) = self.next_leader()
-        {
             self.plan(row, nodes);
         }
     }
@@ -82,7 +73,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let map = self.situation.map;
         let (own, hosts) = (self.loads[&receiver.node], &map.members.hosts);
         let givers = Some(self.givers(receiver)).filter(|givers| !givers.is_empty())?;
-        let wants_to_lead = own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
+        let wants_to_lead =
+            self.draws_leaders(receiver) && own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
         // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
         // zone.
         let takes_lead = |giver: NodeId| {
@@ -164,23 +156,5 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     fn share(&self, node: &NodeDescription, among: &[NodeId], total: usize) -> usize {
         let weights = among.iter().filter_map(|node| self.situation.map.node(*node)).map(|node| node.weight as usize);
         total * node.weight as usize / weights.sum::<usize>().max(1)
-    }
-
-    /// A shard that a node which is being filled is to lead from now on.
-    fn next_leader(&self) -> Option<(&'a ShardRow, Vec<NodeId>)> {
-        let map = self.situation.map;
-        let preferred = |node: &NodeDescription| self.loads[&node.node].preferred;
-        let filling = &BTreeMap::from_iter(self.filling().into_iter().map(|node| (node.node, node)));
-        let gains = map.shards.iter().flat_map(|row| {
-            row.replicas.iter().filter_map(move |place| {
-                let (receiver, leader) = (*filling.get(&place.node)?, map.node(row.preferred_leader()?)?);
-                let is_worth_it =
-                    preferred(leader) * receiver.weight as usize > (preferred(receiver) + 1) * leader.weight as usize;
-                (is_worth_it && self.is_free(row)).then_some((preferred(leader), row, receiver.node))
-            })
-        });
-        let (_, row, receiver) = gains.max_by_key(|(given, row, receiver)| (*given, Reverse(row.shard), *receiver))?;
-        let others = row.replicas.iter().map(|place| place.node).filter(|node| *node != receiver);
-        Some((row, std::iter::once(receiver).chain(others).collect()))
     }
 }

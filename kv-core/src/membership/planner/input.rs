@@ -42,6 +42,12 @@ pub struct PlannerInput {
     pub shards_min: usize,
     /// No shard is split once there are so many.
     pub shards_max: usize,
+    /// The leaders are gathered on few nodes, not spread over all.
+    pub gathers_leaders: bool,
+    /// The hash of the zone whose nodes should lead.
+    pub leader_zone: Option<u64>,
+    /// Shards whose preferred leader an operator has chosen.
+    pub chosen: BTreeSet<ShardId>,
 }
 
 impl PlannerInput {

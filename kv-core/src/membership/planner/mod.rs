@@ -7,12 +7,13 @@
 //!   the old one goes.
 //! - A shard with fewer replicas than it should have gets more, once there are nodes for them. The number goes from one
 //!   to three to five, since an even number bears no more failures than the odd one below it.
-//! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas and of the preferred
-//!   leaders, by weight. Nothing moves between other nodes. So the replicas stay where a person moves them.
+//! - A node that joined, or was emptied and takes replicas again, gets its share of the replicas, by weight.
+//!   Nothing moves between other nodes. So the replicas stay where a person moves them.
 //!   A shard with a single replica that should have more waits for those: to move its only copy would gain nothing.
 //! - Zones come before balance ([`zones`]). A successor keeps its shard's crowding as low as it can, balance never
 //!   raises it, and a shard that could be less crowded is moved, also if a person has placed it.
 //! - A host has at most one replica of a shard, so their number follows from that of the hosts.
+//! - The preferred [`leaders`] are spread evenly, or placed as the settings say.
 //! - Nodes keep few [`partners`].
 //! - A shard is split if it is too large, or if there are too few for the nodes ([`splits`]).
 //! - A replica goes only to a node that has room for it. The meta shard is small, and goes to any.
@@ -30,6 +31,7 @@
 
 mod balance;
 mod input;
+mod leaders;
 mod partners;
 mod splits;
 mod zones;
@@ -386,7 +388,7 @@ fn borne(replicas: usize) -> usize {
 }
 
 /// Whether these are the nodes that the shard has, so that only its preferred leader changes.
-fn is_another_order(row: &ShardRow, nodes: &[NodeId]) -> bool {
+pub(crate) fn is_another_order(row: &ShardRow, nodes: &[NodeId]) -> bool {
     nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some())
 }
 

@@ -71,6 +71,16 @@ pub enum ClusterCommand {
         /// The nodes that are to have a voting replica, the preferred leader first.
         nodes: Vec<NodeId>,
     },
+    /// A [`Self::Plan`] by which an operator only chooses the preferred leader. The planner leaves that choice alone,
+    /// until the shard gets another plan or an operator sets the placement of leaders.
+    Lead {
+        /// The shard.
+        shard: ShardId,
+        /// The epoch of its row. If the row has changed since, nothing is chosen.
+        epoch: Epoch,
+        /// The nodes of the row, the preferred leader first.
+        nodes: Vec<NodeId>,
+    },
     /// Plans to split a shard in the middle of its arc. The new shard gets its id and those of its replicas here.
     Split {
         /// The shard.
@@ -250,6 +260,7 @@ const TAG_ACCEPT: u8 = 15;
 const TAG_LEDGER: u8 = 16;
 const TAG_POLICY: u8 = 24;
 const TAG_JOIN_HOST: u8 = 25;
+const TAG_LEAD: u8 = 26;
 
 impl ClusterCommand {
     /// The level that a build needs to read it.
@@ -259,6 +270,7 @@ impl ClusterCommand {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
             Self::Policy(PolicyChange::Set(setting, _)) => setting.level(),
             Self::Policy(_) | Self::Join(Newcomer { host: Some(_), .. }) => Level::GENERATIONS,
+            Self::Lead { .. } => Level::LEADER_PLACEMENT,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
             Self::UserStore(command) => command.level(),
             _ => Level::MEMBERS,
@@ -283,7 +295,7 @@ impl ClusterCommand {
             | Self::Ready { .. }
             | Self::Divide { .. }
             | Self::Settle { .. } => 0,
-            Self::Plan { nodes, .. } | Self::Minute { silent: nodes } => 10 * nodes.len(),
+            Self::Plan { nodes, .. } | Self::Lead { nodes, .. } | Self::Minute { silent: nodes } => 10 * nodes.len(),
             Self::Follow { voters, others, .. } => 10 + 20 * (voters.len() + others.len()),
             Self::Gone { replicas, .. } => 10 * replicas.len(),
         }
@@ -332,8 +344,8 @@ impl ClusterCommand {
                 put_u8(out, TAG_FILLED);
                 put_varint(out, node.0);
             }
-            Self::Plan { shard, epoch, nodes } => {
-                put_u8(out, TAG_PLAN);
+            Self::Plan { shard, epoch, nodes } | Self::Lead { shard, epoch, nodes } => {
+                put_u8(out, if matches!(self, Self::Plan { .. }) { TAG_PLAN } else { TAG_LEAD });
                 put_varint(out, shard.0);
                 put_varint(out, epoch.0);
                 put_varint(out, nodes.len() as u64);
@@ -390,11 +402,11 @@ impl ClusterCommand {
             TAG_ACCEPT => Self::Accept,
             TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
             TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },
-            TAG_PLAN => {
+            tag @ (TAG_PLAN | TAG_LEAD) => {
                 let (shard, epoch) = (ShardId(reader.varint()?), Epoch(reader.varint()?));
                 let count = reader.count(1)?;
                 let nodes = (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()?;
-                Self::Plan { shard, epoch, nodes }
+                if tag == TAG_PLAN { Self::Plan { shard, epoch, nodes } } else { Self::Lead { shard, epoch, nodes } }
             }
             TAG_FOLLOW => Self::Follow {
                 shard: ShardId(reader.varint()?),

@@ -14,13 +14,14 @@ use super::{meta, peers::Peers, repair::RepairHold, setting_sync::SettingSync};
 use crate::{
     membership::{
         founding::FoundingRecord,
-        planner::{DiskUsage, PlannerInput, ShardSize, Situation, next_commands},
+        planner::{DiskUsage, PlannerInput, ShardSize, Situation, is_another_order, next_commands},
     },
     model::{
         cluster_settings::Setting,
+        command::ClusterCommand,
         level::Level,
         shard_map::CheckedMap,
-        types::{NodeId, ShardId},
+        types::{META_SHARD, MapVersion, NodeId, ShardId},
     },
     node::{replicas::Replicas, surroundings::view::NodeView},
     turn::{io::Output, message::PeerMessage},
@@ -39,6 +40,8 @@ pub(crate) struct Planning {
     sizes: BTreeMap<ShardId, ShardSize>,
     /// Shards that are too large, with the tick since which they are.
     oversized: BTreeMap<ShardId, u64>,
+    /// The map of the last run, if that changed no preferred leader. A change of a setting gives a new map too.
+    leaders_placed_in: Option<MapVersion>,
 }
 
 /// The changes that the cluster is about to make by itself, as the leader of the meta shard sees them.
@@ -54,6 +57,10 @@ pub struct PlannerStatus {
     pub oversized: Vec<ShardId>,
     /// Shards are split until there are so many.
     pub shards_min: usize,
+    /// Whether the leaders are gathered on few nodes.
+    pub gathers_leaders: bool,
+    /// Whether preferred leaders may still change.
+    pub is_reordering: bool,
 }
 
 impl Planning {
@@ -86,8 +93,18 @@ impl Planning {
         self.note_oversized(view);
         let (map, planner_input) = (view.map.map(), &self.planner_input(settings, peers, replicas, view));
         let is_reached = |node: NodeId| peers.hears(node);
-        for command in next_commands(&Situation { map, replication: settings.replication(), is_reached, planner_input })
-        {
+        let commands =
+            next_commands(&Situation { map, replication: settings.replication(), is_reached, planner_input });
+
+        let reorders = |command: &ClusterCommand| match command {
+            ClusterCommand::Plan { shard, nodes, .. } => {
+                map.row(*shard).is_some_and(|row| is_another_order(row, nodes))
+            }
+            _ => false,
+        };
+        self.leaders_placed_in = (!commands.iter().any(reorders)).then_some(map.version);
+
+        for command in commands {
             meta::propose(command, replicas);
         }
     }
@@ -137,6 +154,9 @@ impl Planning {
             lowers_replicas: settings.of_cluster().get(Setting::Replication).is_some(),
             shards_min: self.shards_min(peers, view),
             shards_max: shards_max(view),
+            gathers_leaders: settings.of_cluster().gathers_leaders(),
+            leader_zone: settings.of_cluster().get(Setting::LeaderZone),
+            chosen: replicas.state(META_SHARD).map(|meta| meta.chosen_leaders().clone()).unwrap_or_default(),
         }
     }
 
@@ -153,6 +173,7 @@ impl Planning {
     pub(crate) fn status(
         &self,
         hold: Option<RepairHold>,
+        settings: &SettingSync,
         peers: &Peers,
         replicas: &Replicas,
         view: NodeView<'_>,
@@ -168,6 +189,9 @@ impl Planning {
             split_bytes: view.settings.split_bytes,
             oversized: self.oversized.keys().copied().collect(),
             shards_min: self.shards_min(peers, view),
+            gathers_leaders: settings.of_cluster().gathers_leaders(),
+            is_reordering: view.level() >= Level::LEADER_PLACEMENT
+                && self.leaders_placed_in != Some(view.map.map().version),
         })
     }
 }

@@ -57,6 +57,8 @@ pub struct ClusterState {
     silences: BTreeMap<NodeId, Silence>,
     /// Splits that are under way, by the shard that is split.
     splits: BTreeMap<ShardId, Split>,
+    /// Shards whose preferred leader an operator has chosen.
+    pub(super) chosen: BTreeSet<ShardId>,
     pub(super) policy: Policy,
     last_node: NodeId,
     last_replica: ReplicaId,
@@ -93,6 +95,7 @@ const KIND_USERS: u8 = 8;
 const KIND_AUDIT_EVENT: u8 = 9;
 const KIND_POLICY: u8 = 18;
 const KIND_HOST: u8 = 19;
+const KIND_CHOSEN: u8 = 20;
 
 /// The key of a record of this state. Those of node descriptions are shorter.
 fn key(kind: u8, id: u64) -> RecordKey {
@@ -147,6 +150,7 @@ impl ClusterState {
             }
             KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
             KIND_HOST => drop(self.hosts.0.insert(NodeId(id), NodeId(reader.varint()?))),
+            KIND_CHOSEN if reader.bool()? => drop(self.chosen.insert(ShardId(id))),
             KIND_SILENCE => drop(self.silences.insert(NodeId(id), Silence::decode(&mut reader)?)),
             KIND_SPLIT => drop(self.splits.insert(ShardId(id), Split::decode(&mut reader)?)),
             _ => return Err(CodecError("a known record of the cluster")),
@@ -259,6 +263,9 @@ impl ClusterState {
             }
             ClusterCommand::Plan { shard, epoch, nodes: wanted } => {
                 self.plan(*shard, *epoch, wanted, version, nodes, changes)
+            }
+            ClusterCommand::Lead { shard, epoch, nodes: wanted } => {
+                self.plan(*shard, *epoch, wanted, version, nodes, changes).map(|()| self.mark_chosen(*shard, changes))
             }
             ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, level, changes),
             ClusterCommand::Ready { shard, node } => {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Changes, ClusterState};
+use super::{Changes, ClusterState, KIND_CHOSEN, key};
 use crate::model::{
     command::NotChanged,
     configuration::REPLICAS_MAX,
@@ -59,6 +59,7 @@ impl ClusterState {
         );
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
         self.give_up_split(shard, changes);
+        self.unmark_chosen(shard, changes);
         let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
         let is_another_order = others.is_empty() && replicas.len() == row.row.replicas.len() && row.plan.is_none();
         if is_another_order {
@@ -73,6 +74,26 @@ impl ClusterState {
             changes.push(self.counters());
         }
         Ok(())
+    }
+
+    /// Protects a shard's preferred leader from the planner. A move that is under way will bring another.
+    pub(super) fn mark_chosen(&mut self, shard: ShardId, changes: &mut Changes) {
+        if self.rows.get(&shard).is_some_and(|row| row.plan.is_none()) && self.chosen.insert(shard) {
+            changes.push((key(KIND_CHOSEN, shard.0), Some(vec![1])));
+        }
+    }
+
+    fn unmark_chosen(&mut self, shard: ShardId, changes: &mut Changes) {
+        if self.chosen.remove(&shard) {
+            changes.push((key(KIND_CHOSEN, shard.0), None));
+        }
+    }
+
+    /// Leaves all preferred leaders to the planner again.
+    pub(super) fn unmark_all_chosen(&mut self, changes: &mut Changes) {
+        for shard in self.chosen.clone() {
+            self.unmark_chosen(shard, changes);
+        }
     }
 
     /// Plans the present replicas again for each shard that was to give up the one on this node. If other nodes are

@@ -1,7 +1,7 @@
 //! The record of the cluster's [`Policy`](crate::model::policy::Policy).
 
 use super::{Changes, ClusterState, KIND_POLICY, key};
-use crate::model::{command::NotChanged, policy::PolicyChange};
+use crate::model::{cluster_settings::Setting, command::NotChanged, policy::PolicyChange};
 
 impl ClusterState {
     pub(super) fn change_policy(&mut self, change: &PolicyChange, changes: &mut Changes) -> Result<(), NotChanged> {
@@ -9,6 +9,11 @@ impl ClusterState {
         if next != self.policy {
             changes.push((key(KIND_POLICY, 0), Some(next.encode())));
             self.policy = next;
+        }
+
+        // Also if the value stays: that is how an operator takes single choices back.
+        if matches!(change, PolicyChange::Set(Setting::LeaderZone | Setting::Leaders, _)) {
+            self.unmark_all_chosen(changes);
         }
         Ok(())
     }

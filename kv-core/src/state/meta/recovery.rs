@@ -29,6 +29,7 @@ impl ClusterState {
             changes.push(row.record());
             self.rows.insert(row.row.shard, row);
         }
+        self.unmark_all_chosen(changes);
         // Each node that is left deletes its other replicas by itself.
         for replica in std::mem::take(&mut self.removed).into_keys() {
             changes.push((key(KIND_REMOVED, replica.0), None));

@@ -9,10 +9,12 @@ use super::{
     refusals::{check_leading, check_row, not_leading, not_serving},
 };
 use crate::{
+    membership::planner::is_another_order,
     model::{
-        command::{Action, Command, Condition, Transaction, Write, two_phase::Step},
+        command::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step},
         error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         level::Level,
+        shard_map::CheckedMap,
         transaction::TRANSACTION_BYTES_MAX,
         types::{Epoch, Key, LogTime, META_SHARD, NodeId},
     },
@@ -101,7 +103,7 @@ impl Requests {
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
             Operation::ChangeCluster(command) => {
-                let command = Command::Cluster(command);
+                let command = Command::Cluster(Box::new(mark_choice(*command, cx.map)));
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
             Operation::Backup(request) => {
@@ -420,6 +422,19 @@ fn returns_values(operation: &Operation) -> bool {
         Operation::Write { write, .. } => write.return_previous,
         Operation::Transact(transaction) => !transaction.reads.is_empty(),
         _ => false,
+    }
+}
+
+/// Turns an operator's plan that only chooses a preferred leader into the command that makes the choice last.
+fn mark_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCommand {
+    match command {
+        ClusterCommand::Plan { shard, epoch, nodes }
+            if map.map().members.level >= Level::LEADER_PLACEMENT
+                && map.row(shard).is_some_and(|row| is_another_order(row, &nodes)) =>
+        {
+            ClusterCommand::Lead { shard, epoch, nodes }
+        }
+        other => other,
     }
 }
 
