@@ -9,7 +9,7 @@ pub use crate::model::backup::FileDescription;
 use crate::{
     model::{
         codec::put_u128,
-        shard_map::{DroppedChild, Split},
+        shard_map::{Arc, DroppedChild, Split},
         types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
     },
     state::{
@@ -18,6 +18,23 @@ use crate::{
     },
     storage::log::record::{Install, StagingId},
 };
+
+/// The data of a shard on both sides of the position at which a split would cut it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Halves {
+    /// The shard's arc.
+    pub arc: Arc,
+    /// Bytes of the users' entries in the lower half and in the upper one. If both have enough, there may be more.
+    pub bytes: [u64; 2],
+}
+
+impl Halves {
+    /// Whether each half has at least so many bytes.
+    #[must_use]
+    pub fn both_hold(&self, bytes: u64) -> bool {
+        self.bytes.iter().all(|half| *half >= bytes)
+    }
+}
 
 /// The files of one checkpoint: a base and its deltas, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -140,6 +157,16 @@ pub enum CheckpointJob {
         replica: ReplicaId,
         /// The split child.
         child: ShardId,
+    },
+    /// Sums the data in each half of a shard's arc, in its newest confirmed checkpoint. Ends in `HalvesSummed`, after
+    /// `TreeFailed` if the files are damaged.
+    SumHalves {
+        /// The shard.
+        shard: ShardId,
+        /// Its replica.
+        replica: ReplicaId,
+        /// The job ends as soon as both halves have so many bytes.
+        enough_bytes: u64,
     },
     /// Looks in a replica's tree for records that are left of split children. Ends in `Leftovers`, after
     /// `TreeFailed` if the tree can't be read.
@@ -443,6 +470,13 @@ pub enum CheckpointEvent {
         replica: ReplicaId,
         /// The result; `None` if there is none now.
         child: Option<DroppedChild>,
+    },
+    /// The halves of a shard are summed.
+    HalvesSummed {
+        /// The replica.
+        replica: ReplicaId,
+        /// The result; `None` if there is none now.
+        halves: Option<Halves>,
     },
     /// Records that are left of split children.
     Leftovers {

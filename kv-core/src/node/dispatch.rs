@@ -352,6 +352,9 @@ impl<S: StateStore> Node<S> {
             | CheckpointEvent::Leftovers { .. } => {
                 return self.splits.checkpoint_event(event, replicas, &mut self.lifecycle, cx);
             }
+            &CheckpointEvent::HalvesSummed { replica, halves } => {
+                return self.planning.divisibility.summed(replica, halves);
+            }
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
             // The shell stops the process; nothing may be done on the strength of this disk any more.
             CheckpointEvent::DiskFailed { .. } => return,

@@ -38,6 +38,8 @@ pub struct NodeStatus {
     pub slow: Option<SlowReason>,
     /// The median round trip to each partner that has answered for a few seconds, in microseconds.
     pub round_trips: Vec<(NodeId, u64)>,
+    /// The shards that it leads and that are too large, but whose data a split would not part.
+    pub indivisible: Vec<ShardId>,
     /// Whether acknowledged async writes are not committed yet.
     pub has_undecided: bool,
     /// How many reads its leaders have answered on a lease since the start, with those for followers.
@@ -90,7 +92,7 @@ impl<S: StateStore> Node<S> {
     /// The node as it stands.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        let Surroundings { pressure, outbox, .. } = &self.surroundings;
+        let Surroundings { pressure, outbox, settings, .. } = &self.surroundings;
         NodeStatus {
             node: self.id(),
             shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
@@ -99,6 +101,7 @@ impl<S: StateStore> Node<S> {
             log_stalled: pressure.is_log_stalled(),
             slow: self.pings.slow_reason(),
             round_trips: self.pings.round_trips(),
+            indivisible: self.planning.divisibility.indivisible(&self.replicas, settings.split_bytes),
             has_undecided: self.has_undecided(),
             leased_reads: outbox.rounds.leased(),
         }

@@ -4,11 +4,9 @@
 //! it comes from a read of the whole confirmed checkpoint, and counts only if that read has given the digest. The
 //! child's own digest is cheaper, but its last deltas were compared with nothing.
 
-use super::context::WorkerContext;
+use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
     checkpoint::{
-        chain::{ChainFile, names},
-        format::merged_reader::MergedReader,
         job::CheckpointEvent,
         step::{Damaged, Progress, StepReport},
     },
@@ -29,9 +27,7 @@ pub(crate) struct ChildSumTask {
 }
 
 struct Reading {
-    set: u64,
-    files: Vec<ChainFile>,
-    reader: MergedReader,
+    reader: ConfirmedReader,
     sum: RecordSum,
     /// The size so far.
     child: DroppedChild,
@@ -44,7 +40,7 @@ impl ChildSumTask {
 
     /// The checkpoint that is being read.
     pub(crate) fn pin(&self) -> Option<LogIndex> {
-        Some(self.reading.as_ref()?.files.last()?.index)
+        self.reading.as_ref()?.reader.pin()
     }
 
     pub(crate) fn step<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Progress {
@@ -66,28 +62,18 @@ impl ChildSumTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, Damaged> {
-        let Some(known) = cx.replicas.get(&self.replica).filter(|known| known.is_loaded) else {
-            return Ok(Progress::Done);
-        };
-        // A load, or a merge that could not wait, may have replaced the files. That is no damage.
-        let is_there = |reading: &&mut Reading| reading.set == known.set && known.files.starts_with(&reading.files);
-        let Some(Reading { reader, sum, child, .. }) = self.reading.as_mut().filter(is_there) else {
-            let files = known.confirmed_files().to_vec();
-            let reader = MergedReader::open(&mut cx.files, &known.directory(self.replica), &names(&files))?;
-            let Some(footer) = reader.footer() else { return Ok(Progress::Done) };
-            if files.last().is_some_and(|newest| newest.digest != footer.digest) {
-                return Err(Damaged("another file is in the place of the confirmed checkpoint".to_owned()));
-            }
-            let kept = footer.header.offshoots.iter().find(|kept| kept.shard() == self.child);
+        let Some(Reading { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx)) else {
+            let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };
+            let kept = header.offshoots.iter().find(|kept| kept.shard() == self.child);
             let Some(kept) = kept else { return Ok(Progress::Done) };
             let child =
                 DroppedChild { shard: self.child, arc: kept.arc(), sum: 0, records: 0, bytes: 0, data_bytes: 0 };
-            self.reading = Some(Reading { set: known.set, files, reader, sum: RecordSum::default(), child });
+            self.reading = Some(Reading { reader, sum: RecordSum::default(), child });
             return Ok(Progress::More);
         };
-        let (mut slice, mut records) = (cx.slice(), Vec::new());
-        let is_end = reader.slice(&mut cx.files, &mut slice, &mut records)?;
-        slice.report(step);
+
+        let mut records = Vec::new();
+        let is_end = reader.read(cx, step, &mut records)?;
         for (key, value) in &records {
             if is_of_any(std::slice::from_ref(child), key) {
                 sum.add(key, value);
@@ -99,7 +85,6 @@ impl ChildSumTask {
         if !is_end {
             return Ok(Progress::More);
         }
-        reader.prove()?;
         self.result = Some(DroppedChild { sum: sum.value(), ..*child });
         Ok(Progress::Done)
     }

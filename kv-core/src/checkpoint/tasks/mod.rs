@@ -1,7 +1,9 @@
 //! The long tasks of the checkpoint thread. Each advances in bounded steps, so that none delays the others.
 
 pub(crate) mod child_sum;
+mod confirmed_reader;
 pub(crate) mod context;
+pub(crate) mod halves;
 pub(crate) mod leftovers;
 pub(crate) mod load;
 pub(crate) mod merge;

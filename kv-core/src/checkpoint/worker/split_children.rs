@@ -9,6 +9,7 @@ use crate::{
         tasks::{
             child_sum::ChildSumTask,
             context::WorkerContext,
+            halves::HalvesTask,
             leftovers::LeftoverTask,
             split_copy::{Goal, SplitCopyTask},
         },
@@ -25,12 +26,34 @@ enum Task {
     Leftovers(LeftoverTask),
 }
 
+/// A task that reads a replica's whole checkpoint.
+enum Sum {
+    Child(ChildSumTask),
+    Halves(HalvesTask),
+}
+
+impl Sum {
+    fn replica(&self) -> ReplicaId {
+        match self {
+            Self::Child(task) => task.replica,
+            Self::Halves(task) => task.replica,
+        }
+    }
+
+    fn pin(&self) -> Option<LogIndex> {
+        match self {
+            Self::Child(task) => task.pin(),
+            Self::Halves(task) => task.pin(),
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct SplitLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<Task>,
-    /// At most one for each replica. They give way to all other tasks, since callers may wait for a copy.
-    sums: VecDeque<ChildSumTask>,
+    /// At most two for each replica. They give way to all other tasks, since callers may wait for a copy.
+    sums: VecDeque<Sum>,
 }
 
 impl SplitLane {
@@ -84,12 +107,21 @@ impl SplitLane {
 
     /// Queues the sum of a child's records in a replica of its parent.
     pub(super) fn sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
-        self.sums.push_back(ChildSumTask::new(parent, replica, child));
+        self.sums.push_back(Sum::Child(ChildSumTask::new(parent, replica, child)));
+    }
+
+    /// Queues the sums of the halves of a replica's shard.
+    pub(super) fn sum_halves(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
+        self.sums.push_back(Sum::Halves(HalvesTask::new(shard, replica, enough_bytes)));
     }
 
     fn step_sum<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> bool {
-        let Some(task) = self.sums.front_mut() else { return false };
-        if matches!(task.step(cx, step), Progress::Done) {
+        let progress = match self.sums.front_mut() {
+            Some(Sum::Child(task)) => task.step(cx, step),
+            Some(Sum::Halves(task)) => task.step(cx, step),
+            None => return false,
+        };
+        if matches!(progress, Progress::Done) {
             self.sums.pop_front();
         }
         true
@@ -107,7 +139,7 @@ impl SplitLane {
 
     /// The checkpoint of a replica from which a split child is being copied or summed.
     pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
-        let summed = self.sums.front().filter(|task| task.replica == replica).and_then(ChildSumTask::pin);
+        let summed = self.sums.front().filter(|task| task.replica() == replica).and_then(Sum::pin);
         let Some(Task::SplitCopy(task)) = &self.task else { return summed };
         task.pin().filter(|_| task.from() == replica).max(summed)
     }
@@ -116,7 +148,7 @@ impl SplitLane {
     pub(super) fn passed<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId) -> Option<LogIndex> {
         let copies_all = |task: &SplitCopyTask| task.from() == replica && !cx.prepared.contains_key(&task.to());
         let are_read = matches!(&self.task, Some(Task::SplitCopy(task)) if copies_all(task))
-            || self.sums.iter().any(|task| task.replica == replica)
+            || self.sums.iter().any(|task| task.replica() == replica)
             || cx.offers.pins(replica).next().is_some();
         cx.prepared.values().filter(|base| base.from == replica && !are_read).map(|base| base.source.0).min()
     }

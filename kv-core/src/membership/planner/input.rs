@@ -12,7 +12,8 @@ use crate::model::{
 pub struct ShardSize {
     /// Bytes of the users' entries.
     pub bytes: u64,
-    /// The arc that has all these entries; `None` while some may be left of a shard that was split off.
+    /// The arc that has all these entries; `None` while some may be left of a shard that was split off, or while a
+    /// split is not known to part them.
     pub arc: Option<Arc>,
 }
 

@@ -21,6 +21,13 @@ pub struct Arc {
 }
 
 impl Arc {
+    /// The last position of the lower half. A split cuts behind it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn middle(self) -> Position {
+        Position(self.first.0 + (self.last.0 - self.first.0) / 2)
+    }
+
     /// All positions.
     pub const RING: Self = Self { first: Position(0), last: Position(u64::MAX) };
 

@@ -14,11 +14,13 @@
 //! | [`setting_sync`] | the cluster's settings |
 //! | [`levels`] | the level of the cluster, of its shards and of its connections |
 //! | [`lifecycle`] | the replicas that come and go |
+//! | [`divisibility`] | whether a split would part the large shards that it leads |
 //! | **at the leader of the meta shard** | |
 //! | [`repair`] | which nodes are silent for good |
 //! | [`replacement`] | which members give way to an empty node at their address |
 //! | [`planning`] | which replicas move, and which shards split |
 
+mod divisibility;
 pub(super) mod levels;
 pub(super) mod lifecycle;
 pub(super) mod map_sync;

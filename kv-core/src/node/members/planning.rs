@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{meta, peers::Peers, repair::RepairHold, setting_sync::SettingSync};
+use super::{divisibility::Divisibility, meta, peers::Peers, repair::RepairHold, setting_sync::SettingSync};
 use crate::{
     membership::{
         founding::FoundingRecord,
@@ -36,6 +36,8 @@ pub(crate) struct Planning {
     ticks: u64,
     /// The number of nodes at the founding.
     founders: usize,
+    /// Of the shards that this node leads itself.
+    pub(crate) divisibility: Divisibility,
     room: BTreeMap<NodeId, u64>,
     sizes: BTreeMap<ShardId, ShardSize>,
     /// Shards that are too large, with the tick since which they are.
@@ -82,11 +84,16 @@ impl Planning {
         if !self.ticks.is_multiple_of(PLAN_TICKS) || view.level() < Level::MEMBERS {
             return;
         }
+
+        let split_bytes = view.settings.split_bytes;
+        self.divisibility.forget_outdated(replicas, split_bytes);
         let led = replicas.iter().filter(|replica| replica.leads() && replica.state().is_some());
-        let usage = DiskUsage { room_bytes, shards: led.map(|replica| (replica.shard(), replica.size())).collect() };
+        let sizes = led.map(|leader| (leader.shard(), self.divisibility.size_to_report(leader, split_bytes, outputs)));
+        let usage = DiskUsage { room_bytes, shards: sizes.collect() };
         if !meta::is_led_here(replicas) {
             // What a former leader has heard is outdated by the time it leads again.
-            *self = Self { founders: self.founders, ..Self::default() };
+            let divisibility = std::mem::take(&mut self.divisibility);
+            *self = Self { founders: self.founders, divisibility, ..Self::default() };
             return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
         }
         self.usage_told(view.node, &usage, replicas, view.map);

@@ -53,7 +53,7 @@ impl ClusterState {
             ReplicaPlace { replica: self.last_replica, node }
         });
         let replicas = replicas.collect();
-        let cut = Position(arc.first.0 + (arc.last.0 - arc.first.0) / 2 + 1);
+        let cut = Position(arc.middle().0 + 1);
         let split = Split { child, cut, epoch: epoch.next(), replicas, ready: Vec::new() };
         debug_assert!(arc.first < cut && cut <= arc.last, "a split leaves both shards a position");
         debug_assert!(!self.rows.contains_key(&child), "the id of a shard is drawn once");

@@ -12,6 +12,8 @@ mod keys;
 mod split_child;
 pub mod token_state;
 
+#[cfg(feature = "files")]
+pub(crate) use self::split_child::position_of;
 pub use self::{
     header::{Footer, SESSION_BITS, SplitChild, StateHeader, TERMS_MAX},
     keys::{

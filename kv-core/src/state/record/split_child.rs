@@ -116,7 +116,7 @@ impl SplitChild {
 
 /// The position whose shard has a record: that of its key, or of the primary shard that lists a lock. `None` for other
 /// records.
-pub(super) fn position_of(key: &[u8]) -> Option<Position> {
+pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),

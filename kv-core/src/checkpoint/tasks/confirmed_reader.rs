@@ -1,0 +1,69 @@
+//! Reads all records of a replica's newest confirmed checkpoint, a slice at a time.
+
+use bytes::Bytes;
+
+use super::context::WorkerContext;
+use crate::{
+    checkpoint::{
+        chain::{ChainFile, names},
+        format::merged_reader::MergedReader,
+        step::{Damaged, StepReport},
+    },
+    model::types::{LogIndex, ReplicaId},
+    state::record::StateHeader,
+    storage::disk::FileDisk,
+};
+
+pub(crate) struct ConfirmedReader {
+    replica: ReplicaId,
+    set: u64,
+    files: Vec<ChainFile>,
+    reader: MergedReader,
+}
+
+impl ConfirmedReader {
+    /// Opens the checkpoint, and returns its header too. `None` if the replica has none.
+    pub(crate) fn open<F: FileDisk, S>(
+        replica: ReplicaId,
+        cx: &mut WorkerContext<F, S>,
+    ) -> Result<Option<(Self, StateHeader)>, Damaged> {
+        let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Ok(None) };
+        let files = known.confirmed_files().to_vec();
+        let reader = MergedReader::open(&mut cx.files, &known.directory(replica), &names(&files))?;
+
+        let Some(footer) = reader.footer() else { return Ok(None) };
+        if files.last().is_some_and(|newest| newest.digest != footer.digest) {
+            return Err(Damaged("another file is in the place of the confirmed checkpoint".to_owned()));
+        }
+        let header = footer.header.clone();
+        Ok(Some((Self { replica, set: known.set, files, reader }, header)))
+    }
+
+    /// The checkpoint that is being read.
+    pub(crate) fn pin(&self) -> Option<LogIndex> {
+        Some(self.files.last()?.index)
+    }
+
+    /// Whether the files are still there. A load, or a merge that could not wait, may have replaced them.
+    pub(crate) fn is_current<F, S>(&self, cx: &WorkerContext<F, S>) -> bool {
+        let known = cx.replicas.get(&self.replica).filter(|known| known.is_loaded);
+        known.is_some_and(|known| known.set == self.set && known.files.starts_with(&self.files))
+    }
+
+    /// Appends the next records. Returns whether they were the last, and all together have given the digest.
+    pub(crate) fn read<F: FileDisk, S>(
+        &mut self,
+        cx: &mut WorkerContext<F, S>,
+        step: &mut StepReport,
+        records: &mut Vec<(Bytes, Bytes)>,
+    ) -> Result<bool, Damaged> {
+        let mut slice = cx.slice();
+        let is_end = self.reader.slice(&mut cx.files, &mut slice, records)?;
+        slice.report(step);
+
+        if is_end {
+            self.reader.prove()?;
+        }
+        Ok(is_end)
+    }
+}
