@@ -46,6 +46,8 @@ impl Level {
     pub const TOPIC_TIMERS: Self = Self(4);
     /// The level from which on no key expires during a restore.
     pub const RESTORES_WITHOUT_EXPIRY: Self = Self(4);
+    /// The level of the first build whose followers elect at once. The cluster needs no level for that.
+    pub const QUICK_ELECTIONS: Self = Self(4);
     /// The level from which on nodes measure each other, and a slow one gives its leaderships away.
     pub const SLOW_NODES: Self = Self(4);
     /// The level from which on the cluster places its leaders, and remembers those that an operator has chosen.

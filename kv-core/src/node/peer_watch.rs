@@ -27,6 +27,11 @@ impl<S: StateStore> Node<S> {
 
     /// Elects other leaders in place of a peer, and stops waiting for its answers.
     fn lose_peer(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
+        // The simulator's older builds must wait for their timeouts, as the real ones do.
+        if self.surroundings.settings.level < Level::QUICK_ELECTIONS {
+            return;
+        }
+
         self.surroundings.health.lose(peer, cause);
         self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
 

@@ -1,6 +1,6 @@
 //! The questions that a replica asks its state. None of them changes a record or the header.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     ShardState,
@@ -24,7 +24,7 @@ use crate::{
         shard_map::{Arc, NodeDescription, ShardMap},
         topic::Lookup,
         transaction::Transaction,
-        types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, Term, Token},
+        types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, ShardId, Term, Token},
         users::UserStore,
     },
     routing::scan::{Page, PageRequest},
@@ -157,7 +157,7 @@ impl ShardState {
 
     /// The shards whose preferred leader an operator has chosen, as recorded in the meta shard.
     #[must_use]
-    pub fn chosen_leaders(&self) -> &std::collections::BTreeSet<crate::model::types::ShardId> {
+    pub fn chosen_leaders(&self) -> &BTreeSet<ShardId> {
         &self.meta.cluster.chosen
     }
 

@@ -10,7 +10,7 @@ use super::{membership, settings};
 use crate::{shared::Shared, support::clock};
 
 /// The words of the audit; `None` for a read.
-pub(crate) fn describe(request: &v1::ChangePolicyRequest) -> Result<Option<String>, Error> {
+pub(crate) fn describe(shared: &Shared, request: &v1::ChangePolicyRequest) -> Result<Option<String>, Error> {
     Ok(match membership::policy_change(request)? {
         PolicyChange::Read => None,
         PolicyChange::HoldLevel(true) => Some("hold the level".to_owned()),
@@ -18,17 +18,28 @@ pub(crate) fn describe(request: &v1::ChangePolicyRequest) -> Result<Option<Strin
         PolicyChange::Invite(pattern) => Some(format!("invite {pattern:?} for good")),
         PolicyChange::Withdraw(pattern) => Some(format!("withdraw the invitation of {pattern:?}")),
         PolicyChange::Set(setting, None) => Some(format!("unset {}", setting.name())),
-        PolicyChange::Set(setting, Some(value)) => {
-            Some(format!("set {} to {}", setting.name(), settings::shown(setting, value)))
-        }
+        PolicyChange::Set(setting, Some(value)) => Some(format!(
+            "set {} to {}",
+            setting.name(),
+            settings::shown(setting, value, shared.view.known_map()?.map())
+        )),
     })
 }
 
-/// Refuses more replicas than there are nodes for.
+/// Refuses a setting that does not fit the cluster's nodes.
 pub(crate) fn check(shared: &Shared, request: &v1::ChangePolicyRequest) -> Result<(), Error> {
-    let PolicyChange::Set(Setting::Replication, Some(wanted)) = membership::policy_change(request)? else {
-        return Ok(());
-    };
+    match (membership::policy_change(request)?, &request.change) {
+        (PolicyChange::Set(Setting::Replication, Some(wanted)), _) => check_replication(shared, wanted),
+        (
+            PolicyChange::Set(Setting::LeaderZone, _),
+            Some(Change::Setting(v1::SettingChange { value: Some(zone), .. })),
+        ) => settings::check_zone(zone, shared.view.known_map()?.map()),
+        _ => Ok(()),
+    }
+}
+
+/// Refuses more replicas than there are nodes for.
+fn check_replication(shared: &Shared, wanted: u64) -> Result<(), Error> {
     let map = shared.view.known_map()?;
     let nodes = map.map().nodes.iter().filter(|node| map.map().members.standing(node.node).takes_replicas()).count();
     if wanted <= nodes as u64 {

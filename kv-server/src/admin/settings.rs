@@ -2,10 +2,11 @@
 
 use kv_client::text::{NotSize, exact_size, size};
 use kv_core::{
-    cluster_settings::{ClusterSettings, LOG_LEVELS, Setting},
+    cluster_settings::{ClusterSettings, LEADER_MODES, LOG_LEVELS, Setting, zone_hash},
     error::Error,
     node::SettingSync,
     policy::PolicyChange,
+    shard_map::ShardMap,
 };
 use kv_proto::v1;
 
@@ -20,11 +21,34 @@ pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
     let setting = Setting::ALL[position(name.trim_start_matches('-'), &names).map_err(|nearest| {
         Error::invalid(format!("there is no setting {name:?}; the nearest is `{nearest}`, of {}", names.join(", ")))
     })?];
+
+    // Zones differ by their spelling, so this name is taken as it is.
+    if setting == Setting::LeaderZone {
+        return Ok(PolicyChange::Set(setting, change.value.as_deref().map(|zone| zone_hash(zone.trim()))));
+    }
+
     let value = change.value.as_deref().map(plain).map(|text| {
         value(setting, &text)
             .map_err(|advice| Error::invalid(format!("{} can't be {text:?}; {advice}", setting.name())))
     });
     Ok(PolicyChange::Set(setting, value.transpose()?))
+}
+
+/// Checks that some node of the map is in the zone that is typed.
+pub(super) fn check_zone(typed: &str, map: &ShardMap) -> Result<(), Error> {
+    let zones: Vec<&str> = zones(map).collect();
+    let advice = match position(typed.trim(), &zones) {
+        Ok(_) => return Ok(()),
+        Err("") => "start the nodes with `--zone` first".to_owned(),
+        Err(nearest) => format!("the nearest is {nearest:?}"),
+    };
+    let typed: String = typed.trim().chars().take(TEXT_CHARS_MAX).collect();
+    Err(Error::invalid(format!("no node is in the zone {typed:?}; {advice}")))
+}
+
+/// The zone of each node that names one.
+fn zones(map: &ShardMap) -> impl Iterator<Item = &str> {
+    map.nodes.iter().map(|node| map.zone_of(node.node)).filter(|zone| !zone.is_empty())
 }
 
 fn plain(text: &str) -> String {
@@ -45,6 +69,9 @@ fn value(setting: Setting, text: &str) -> Result<u64, String> {
         Setting::LogLevel => {
             let known = position(text, &LOG_LEVELS).map_err(|like| if text == "trace" { "debug" } else { like });
             known.map_err(|like| format!("{}, of {}", advise(like), LOG_LEVELS.join(", ")))? as u64
+        }
+        Setting::Leaders => {
+            position(text, &LEADER_MODES).map_err(|_| format!("write `{}`", LEADER_MODES.join("` or `")))? as u64
         }
         Setting::RepairPaused => position(text, &SWITCHES).map_err(advise)? as u64 % 2,
         Setting::MoveBytesPerSecond | Setting::SplitBytes => bytes(setting, text)?,
@@ -70,17 +97,22 @@ fn bytes(setting: Setting, text: &str) -> Result<u64, String> {
 }
 
 fn advise_nearest(setting: Setting, wanted: u64) -> String {
-    advise(&shown(setting, setting.nearest(wanted)))
+    advise(&shown(setting, setting.nearest(wanted), &ShardMap::default()))
 }
 
 fn advise(value: &str) -> String {
     format!("the nearest value is `{value}`")
 }
 
-/// A value, in a form that is read back exactly.
-pub(crate) fn shown(setting: Setting, value: u64) -> String {
+/// A value, in a form that is read back exactly. The map has the names of the zones.
+pub(crate) fn shown(setting: Setting, value: u64, map: &ShardMap) -> String {
     match setting {
         Setting::LogLevel => LOG_LEVELS[setting.nearest(value) as usize].to_owned(),
+        Setting::Leaders => LEADER_MODES[setting.nearest(value) as usize].to_owned(),
+        Setting::LeaderZone => {
+            let zone = zones(map).find(|zone| zone_hash(zone) == value);
+            zone.map_or("a zone that has no node".to_owned(), |zone| kv_client::text::shown(zone.as_bytes()))
+        }
         Setting::RepairPaused => (value != 0).to_string(),
         Setting::MoveBytesPerSecond | Setting::SplitBytes => exact_size(value),
         _ => value.to_string(),
@@ -88,18 +120,21 @@ pub(crate) fn shown(setting: Setting, value: u64) -> String {
 }
 
 /// A sentence for each setting that has changed.
-pub(crate) fn changes(before: &ClusterSettings, now: &ClusterSettings) -> Vec<String> {
-    let value = |setting| now.get(setting).map_or("unset".to_owned(), |value| shown(setting, value));
+pub(crate) fn changes(before: &ClusterSettings, now: &ClusterSettings, map: &ShardMap) -> Vec<String> {
+    let value = |setting| now.get(setting).map_or("unset".to_owned(), |value| shown(setting, value, map));
     let changed = Setting::ALL.into_iter().filter(|setting| before.get(*setting) != now.get(*setting));
     changed.map(|setting| format!("{} is {}", setting.name(), value(setting))).collect()
 }
 
 /// The settings of a node, for its status.
-pub(crate) fn to_wire(settings: &SettingSync) -> Vec<v1::SettingStatus> {
+pub(crate) fn to_wire(settings: &SettingSync, map: &ShardMap) -> Vec<v1::SettingStatus> {
     let status = |setting: Setting| {
         let is_set = settings.of_cluster().get(setting).is_some();
-        let is_known = is_set || setting != Setting::LogLevel;
-        let value = if is_known { shown(setting, settings.value(setting)) } else { String::new() };
+        let value = match setting {
+            Setting::LogLevel if !is_set => String::new(),
+            Setting::LeaderZone if !is_set => "none".to_owned(),
+            _ => shown(setting, settings.value(setting), map),
+        };
         v1::SettingStatus { name: setting.name().to_owned(), value, is_set }
     };
     Setting::ALL.map(status).into()
@@ -115,10 +150,10 @@ mod tests {
 
     #[test]
     fn each_value_is_read_as_it_is_shown_and_as_people_type_it() {
-        for setting in Setting::ALL {
+        for setting in Setting::ALL.into_iter().filter(|setting| *setting != Setting::LeaderZone) {
             for value in [0, 1, 3, 70_000, 3 << 30, 1 << 60, u64::MAX].map(|value| setting.nearest(value)) {
                 assert_eq!(
-                    read(setting.name(), &shown(setting, value)).unwrap(),
+                    read(setting.name(), &shown(setting, value, &ShardMap::default())).unwrap(),
                     PolicyChange::Set(setting, Some(value))
                 );
             }
@@ -143,6 +178,8 @@ mod tests {
             ("repair-minutes", "90", "`60`"),
             ("repair-minutes", "1h", "without a unit"),
             ("repair-paused", "ture", "`true`"),
+            ("leaders", "one", "`spread` or `gathered`"),
+            ("slow-ms", "10ms", "without a unit"),
             ("log-level", "warning\u{1b}", "`warn`"),
         ] {
             let error = read(name, value).unwrap_err();

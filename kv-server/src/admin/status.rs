@@ -9,7 +9,7 @@ use kv_proto::v1;
 
 use super::settings;
 use crate::{
-    convert::id_to_wire,
+    convert::{id_to_wire, slow_reason_to_wire},
     shared::Shared,
     support::open_files::open_files_max,
     telemetry::{metrics::process_usage, status::Report},
@@ -60,7 +60,11 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         unreached: unreached.collect(),
         unready_reason: shared.lifecycle.unready().unwrap_or_default(),
         backups: report.backups.map(kv_proto::convert::notes_to_wire),
-        settings: report.settings.as_ref().map(settings::to_wire).unwrap_or_default(),
+        settings: report
+            .settings
+            .zip(shared.view.map())
+            .map(|(all, map)| settings::to_wire(&all, map.map()))
+            .unwrap_or_default(),
         settings_version: settings.of_cluster().version(),
         vitals: Some(vitals(shared, &report)),
         // While the host starts, at least one more is to come.
@@ -76,6 +80,9 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         certificate_days: shared.security.tls.as_ref().map(|tls| tls.days_left()),
         disk_full: report.node.as_ref().is_some_and(|node| node.disk_full),
         log_stalled: report.node.as_ref().is_some_and(|node| node.log_stalled),
+        slow_reason: slow_reason_to_wire(report.node.as_ref().and_then(|node| node.slow)).into(),
+        loop_cores: report.loop_cores,
+        indivisible_shards: report.node.iter().flat_map(|node| &node.indivisible).map(|shard| shard.0).collect(),
         ..shared.vitals.to_wire()
     }
 }
@@ -95,6 +102,8 @@ fn outlook(outlook: &PlannerStatus, settings: &SettingSync) -> v1::Outlook {
         split_bytes: outlook.split_bytes,
         oversized: outlook.oversized.iter().map(|shard| shard.0).collect(),
         shards_min: outlook.shards_min as u64,
+        gathers_leaders: outlook.gathers_leaders,
+        is_reordering: outlook.is_reordering,
     }
 }
 

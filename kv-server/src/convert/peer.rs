@@ -13,11 +13,11 @@ use kv_core::{
     founding::FoundingMessage,
     message::{
         CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
-        PeerMessage, TimeReport,
+        PeerMessage, Ping, Pong, SlowReason, TimeReport,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::MapChanges,
-    types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term},
+    types::{Digest, LogIndex, LogTime, MapVersion, NodeId, ReplicaId, ShardId, Term, Time},
     users::Users,
 };
 use kv_proto::{
@@ -101,6 +101,10 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
+        PeerMessage::Ping(Ping { sent, verdict, is_unfit }) => {
+            Body::Ping(v1::Ping { sent_micros: sent.0, verdict: slow_reason_to_wire(verdict).into(), is_unfit })
+        }
+        PeerMessage::Pong(Pong { sent, sync_micros }) => Body::Pong(v1::Pong { sent_micros: sent.0, sync_micros }),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
         }
@@ -231,6 +235,12 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             let users = Users::decode(users).map_err(|error| Error::invalid(error.to_string()))?;
             PeerMessage::UsersTell { users: users.into(), is_current }
         }
+        Body::Ping(ping) => {
+            let verdict =
+                SlowReason::ALL.into_iter().find(|reason| slow_reason_to_wire(Some(*reason)) == ping.verdict());
+            PeerMessage::Ping(Ping { sent: Time(ping.sent_micros), verdict, is_unfit: ping.is_unfit })
+        }
+        Body::Pong(pong) => PeerMessage::Pong(Pong { sent: Time(pong.sent_micros), sync_micros: pong.sync_micros }),
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },
         Body::ClusterTell(bytes) => PeerMessage::ClusterTell(whole(bytes, ClusterCommand::decode)?),
@@ -269,6 +279,15 @@ fn leadership_ask_from_wire(ask: v1::LeadershipAsk) -> Result<PeerMessage, Error
         term: Term(term),
     });
     Ok(PeerMessage::LeadershipAsk { round: LeadershipRound { run, number }, leaderships: leaderships.collect() })
+}
+
+/// Encodes the reason for which a node is slow.
+pub(crate) fn slow_reason_to_wire(reason: Option<SlowReason>) -> v1::SlowReason {
+    match reason {
+        None => v1::SlowReason::Unspecified,
+        Some(SlowReason::Disk) => v1::SlowReason::Disk,
+        Some(SlowReason::Delay) => v1::SlowReason::Delay,
+    }
 }
 
 fn marks_to_wire(report: MarkReport) -> v1::MarkReport {

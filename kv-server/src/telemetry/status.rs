@@ -36,6 +36,8 @@ pub(crate) struct Report {
     pub(crate) ready: bool,
     /// Whether all its replicas have caught up, so that the next node may be stopped.
     pub(crate) caught_up: bool,
+    /// The share of a core that the event loop used in the last minute.
+    pub(crate) loop_cores: f64,
     /// Events that wait for a turn.
     pub(crate) inbox_events: usize,
     /// Requests that are not answered yet.

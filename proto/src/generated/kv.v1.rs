@@ -954,6 +954,15 @@ pub struct Vitals {
     /// Its last operations that took 100 ms or more, the newest last.
     #[prost(message, repeated, tag = "15")]
     pub slow: ::prost::alloc::vec::Vec<SlowOperation>,
+    /// The reason for which most nodes that share a shard with it find it slow.
+    #[prost(enumeration = "SlowReason", tag = "16")]
+    pub slow_reason: i32,
+    /// The share of a core that its event loop used in the last minute; 0 = absent.
+    #[prost(double, tag = "17")]
+    pub loop_cores: f64,
+    /// The shards that it leads and that are too large, but whose data a split would not part.
+    #[prost(uint64, repeated, tag = "18")]
+    pub indivisible_shards: ::prost::alloc::vec::Vec<u64>,
 }
 /// A part of a histogram of times.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
@@ -1055,6 +1064,12 @@ pub struct Outlook {
     /// Silent minutes after which a node is replaced; 0 = absent: 10.
     #[prost(uint32, tag = "6")]
     pub repair_minutes: u32,
+    /// Whether the leaders are gathered on few nodes.
+    #[prost(bool, tag = "7")]
+    pub gathers_leaders: bool,
+    /// Whether preferred leaders may still change.
+    #[prost(bool, tag = "8")]
+    pub is_reordering: bool,
 }
 /// A node that is not heard.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1388,6 +1403,39 @@ impl Durability {
             "DURABILITY_UNSPECIFIED" => Some(Self::Unspecified),
             "DURABILITY_SYNC" => Some(Self::Sync),
             "DURABILITY_ASYNC" => Some(Self::Async),
+            _ => None,
+        }
+    }
+}
+/// The way in which a node is slower than others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum SlowReason {
+    /// It is not slow.
+    Unspecified = 0,
+    /// Its syncs take long.
+    Disk = 1,
+    /// Its answers come late, because it lacks CPU time or its network link is slow.
+    Delay = 2,
+}
+impl SlowReason {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "SLOW_REASON_UNSPECIFIED",
+            Self::Disk => "SLOW_REASON_DISK",
+            Self::Delay => "SLOW_REASON_DELAY",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "SLOW_REASON_UNSPECIFIED" => Some(Self::Unspecified),
+            "SLOW_REASON_DISK" => Some(Self::Disk),
+            "SLOW_REASON_DELAY" => Some(Self::Delay),
             _ => None,
         }
     }
@@ -6246,7 +6294,7 @@ pub struct PeerMessage {
     /// The content.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -6333,7 +6381,36 @@ pub mod peer_message {
         /// The cluster's settings, in kv-core's encoding. From level 3 on.
         #[prost(bytes, tag = "27")]
         Settings(::prost::bytes::Bytes),
+        /// Measures a round trip, and tells the receiver whether it is slow. From level 4 on.
+        #[prost(message, tag = "28")]
+        Ping(super::Ping),
+        /// Answers a Ping.
+        #[prost(message, tag = "29")]
+        Pong(super::Pong),
     }
+}
+/// Measures the round trip to a node with which the sender shares a shard.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Ping {
+    /// The time on the sender's clock.
+    #[prost(uint64, tag = "1")]
+    pub sent_micros: u64,
+    /// The reason for which the sender finds the receiver slow.
+    #[prost(enumeration = "SlowReason", tag = "2")]
+    pub verdict: i32,
+    /// Whether the sender should not lead.
+    #[prost(bool, tag = "3")]
+    pub is_unfit: bool,
+}
+/// Answers a Ping.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Pong {
+    /// The time of the Ping.
+    #[prost(uint64, tag = "1")]
+    pub sent_micros: u64,
+    /// The length of the sender's last sync, or of the running one if that is longer; 0 without one in the last second.
+    #[prost(uint64, tag = "2")]
+    pub sync_micros: u64,
 }
 /// A step of a transaction over shards, or its answer.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -50,6 +50,7 @@ impl Finding {
         "replicas-missing",
         "zones",
         "change-stuck",
+        "slow-node",
         "slow-syncs",
         "clocks",
         "file-limit",
@@ -58,6 +59,8 @@ impl Finding {
         "versions",
         "repairs-off",
         "hot-shard",
+        "leader-busy",
+        "indivisible-shard",
         "capacity",
     ];
 

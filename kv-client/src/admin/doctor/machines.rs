@@ -2,13 +2,15 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use kv_proto::v1::SlowReason;
+
 use super::{
     evidence::{Check, Evidence, quantile},
     finding::Finding,
 };
 use crate::admin::{format::span, status::report::NodeAnswer};
 
-pub(super) const CHECKS: &[Check] = &[full_disks, stalled_disks, syncs, clocks, files];
+pub(super) const CHECKS: &[Check] = &[full_disks, stalled_disks, slow_nodes, syncs, clocks, files];
 
 /// A disk is slow if a tenth of its syncs take longer.
 const SYNC_SECONDS_MAX: f64 = 0.05;
@@ -30,6 +32,22 @@ fn stalled_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.log_stalled.then_some(()))?;
     let advice = "Read the kernel's log. If the disk is failing, replace the node.";
     Some(Finding::critical("disk-stalled", format!("The disk does not answer on {nodes}"), advice))
+}
+
+fn slow_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
+    let causes = [
+        (SlowReason::Disk, "syncs take", "Look for other users of the disk, a limit of IOPS, or a failing device."),
+        (SlowReason::Delay, "answers take", "Look for a limit on the CPU, a busy machine, or a slow network link."),
+    ];
+    let found = causes.into_iter().filter_map(|(reason, symptom, advice)| {
+        let (nodes, ()) = evidence.vitals_with(|vitals| (vitals.slow_reason() == reason).then_some(()))?;
+        Some((format!("{symptom} over three times as long on {nodes} as on other nodes"), advice))
+    });
+    let (symptoms, advice): (Vec<_>, Vec<_>) = found.unzip();
+
+    let what = format!("A slow node leads no shards: {}", symptoms.join("; "));
+    let advice = format!("{} The leaderships return by themselves.", advice.join(" "));
+    (!symptoms.is_empty()).then(|| Finding::warning("slow-node", what, advice))
 }
 
 fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {

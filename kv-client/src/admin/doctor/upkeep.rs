@@ -1,7 +1,7 @@
 //! The chores of an operator: certificates, backups, upgrades, and the spread of the load.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -15,11 +15,12 @@ use super::{
     finding::Finding,
 };
 use crate::{
-    admin::format::{node_names, span},
+    admin::format::{node_names, shard_names, span},
     text::shown,
 };
 
-pub(super) const CHECKS: &[Check] = &[certificates, backup, versions, repairs, hot_shard];
+pub(super) const CHECKS: &[Check] =
+    &[certificates, backup, versions, repairs, hot_shard, busy_leader, indivisible_shards];
 
 /// As in the node's log.
 const CERTIFICATE_DAYS_MIN: f64 = 14.0;
@@ -29,6 +30,8 @@ const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3_600);
 const TRIAL_BYTES_MAX: u64 = 1024 * 1024;
 /// No shard is hot with fewer operations in a second.
 const HOT_RATE_MIN: f64 = 500.0;
+/// An event loop that uses more of its core has little room for a burst.
+const LOOP_CORES_MAX: f64 = 0.8;
 
 fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, overdue) = evidence
@@ -103,4 +106,23 @@ fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
     let what = format!("Shard {shard} takes {:.0} % of all operations, {rate:.0} a second", 100.0 * part);
     let advice = "Most likely one key or hash tag is hot, which no split can part. Spread it, or cache its reads.";
     is_hot.then(|| Finding::warning("hot-shard", what, advice))
+}
+
+/// With spread leaders a busy loop needs more members or nodes, which no single command gives.
+fn busy_leader(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, cores) = evidence.vitals_with(|vitals| Some(vitals.loop_cores).filter(|it| *it > LOOP_CORES_MAX))?;
+    let what =
+        format!("The leaders are gathered, and {nodes} used {:.0} % of a core in the last minute", 100.0 * cores);
+    let advice = "One core is all that a node's event loop can use. Run `kv config set leaders spread`.";
+    evidence.layout.gathers_leaders().then(|| Finding::warning("leader-busy", what, advice))
+}
+
+fn indivisible_shards(evidence: &Evidence<'_>) -> Option<Finding> {
+    let told = evidence.vitals().flat_map(|(_, vitals)| &vitals.indivisible_shards);
+    let shards: Vec<_> = told.copied().map(ShardId).collect::<BTreeSet<_>>().into_iter().collect();
+
+    let what = format!("Nearly all data of {} is in one half, so its size causes no split", shard_names(&shards));
+    let advice = "Most likely one hash tag or topic partition holds it, which no split can part. Spread the keys over \
+                  more tags, or raise `split-bytes`. `kv shard split` still splits it.";
+    (!shards.is_empty()).then(|| Finding::warning("indivisible-shard", what, advice))
 }

@@ -159,11 +159,22 @@ impl Submitter<'_> {
         shard: ShardId,
         nodes_of: impl Fn(&Shard) -> Result<Vec<NodeId>> + Send,
     ) -> Result<Vec<NodeId>> {
+        self.plan(layout, shard, false, nodes_of).await
+    }
+
+    /// The same. With `even_if_same` it also sends a plan that the shard has already.
+    async fn plan(
+        &self,
+        layout: &Layout,
+        shard: ShardId,
+        even_if_same: bool,
+        nodes_of: impl Fn(&Shard) -> Result<Vec<NodeId>> + Send,
+    ) -> Result<Vec<NodeId>> {
         let mut known = layout.known_shard(shard)?.clone();
         let mut plans = 0;
         loop {
             let nodes = nodes_of(&known)?;
-            if known.planned_nodes() == nodes {
+            if known.planned_nodes() == nodes && !even_if_same {
                 return Ok(nodes);
             }
             let operation = AdminOperation::Plan { shard, epoch: known.epoch, nodes: nodes.clone() };
@@ -217,12 +228,13 @@ impl Submitter<'_> {
             return Err(invalid(format!("node {to} is {}, and takes no leaderships", standing.name())));
         }
         if layout.can_change() {
-            self.place(layout, shard, |shard| {
+            let to_first = |shard: &Shard| {
                 let mut nodes = shard.planned_nodes();
                 nodes.sort_by_key(|node| *node != to);
                 Ok(nodes)
-            })
-            .await?;
+            };
+            // The cluster marks the choice as an operator's even if the node is preferred already.
+            self.plan(layout, shard, layout.level >= Level::LEADER_PLACEMENT.0, to_first).await?;
         }
         self.send(&AdminOperation::Lead { shard, to }).await?;
         Ok(Goal::Led(shard, to))

@@ -50,6 +50,9 @@ impl Layout {
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: is_heard(node.node, groups.values()),
                 is_unreachable: is_unreachable(node.node, map, &answers),
+                is_slow: answer
+                    .and_then(|answer| answer.status.vitals.as_ref())
+                    .is_some_and(|vitals| vitals.slow_reason != i32::from(v1::SlowReason::Unspecified)),
                 unready_reason: answer
                     .map(|answer| shown(answer.status.unready_reason.as_bytes()))
                     .filter(|reason| !reason.is_empty()),

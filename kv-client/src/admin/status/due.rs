@@ -26,6 +26,12 @@ impl Layout {
         Some([plan, due].concat())
     }
 
+    /// Whether the leaders are gathered on few nodes. False without an [`outlook`](Self::outlook).
+    #[must_use]
+    pub fn gathers_leaders(&self) -> bool {
+        self.outlook.as_ref().is_some_and(|outlook| outlook.gathers_leaders)
+    }
+
     /// Sentences about the things that wait and are no step of a shard.
     pub(super) fn pending(&self) -> Vec<String> {
         let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling(node)).collect();

@@ -129,6 +129,8 @@ pub struct Node {
     pub is_heard: Option<bool>,
     /// Whether it answers this client, while most other nodes can't reach it.
     pub is_unreachable: bool,
+    /// Whether most nodes that share a shard with it find it slow, so that it gives its leaderships away.
+    pub is_slow: bool,
     /// Why it is not ready; `None` if it is, or does not tell.
     pub unready_reason: Option<String>,
     /// Whether its version is too old for members that change; `None` if it does not answer.

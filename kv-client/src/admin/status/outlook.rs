@@ -24,6 +24,10 @@ pub struct Outlook {
     pub oversized: Vec<ShardId>,
     /// Shards are split until there are so many.
     pub shards_min: u64,
+    /// Whether the leaders are gathered on few nodes, not spread over all.
+    pub gathers_leaders: bool,
+    /// Whether preferred leaders may still change.
+    pub is_reordering: bool,
 }
 
 /// The reason why a cluster replaces no silent node for now.
@@ -55,6 +59,8 @@ impl Outlook {
             oversized: told.oversized.iter().copied().map(ShardId).collect(),
             repair_minutes: if told.repair_minutes == 0 { REPAIR_MINUTES_DEFAULT } else { told.repair_minutes },
             shards_min: told.shards_min,
+            gathers_leaders: told.gathers_leaders,
+            is_reordering: told.is_reordering,
         }
     }
 

@@ -60,7 +60,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     }
 
     fn is_in_leader_zone(&self, node: &NodeDescription) -> bool {
-        self.situation.planner_input.leader_zone.is_some_and(|zone| zone == zone_hash(&node.zone))
+        let Situation { map, planner_input, .. } = self.situation;
+        planner_input.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node.node)))
     }
 
     /// A shard that does not prefer its node of the highest rank.

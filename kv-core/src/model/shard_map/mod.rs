@@ -45,6 +45,12 @@ impl ShardMap {
         self.nodes.binary_search_by_key(&node, |known| known.node).ok().map(|index| &self.nodes[index])
     }
 
+    /// The zone of a node, which is that of its host; empty if it names none.
+    #[must_use]
+    pub fn zone_of(&self, node: NodeId) -> &str {
+        self.node(self.members.hosts.of(node)).map_or("", |host| &host.zone)
+    }
+
     /// The row of a shard.
     #[must_use]
     pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {

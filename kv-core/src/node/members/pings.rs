@@ -21,6 +21,7 @@ use crate::{
         types::{MapVersion, NodeId, Time},
     },
     node::surroundings::view::NodeView,
+    storage::disk::StateStore,
     turn::{
         Context,
         message::{PeerMessage, Ping, Pong, SlowReason},
@@ -116,7 +117,7 @@ impl Pings {
     }
 
     /// Takes a partner's verdict, and answers it.
-    pub(crate) fn pinged<S>(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_, S>) {
+    pub(crate) fn pinged<S: StateStore>(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_, S>) {
         if let Some(partner) = self.partners.get_mut(&from) {
             partner.told = Some((ping, self.ticks));
         }
@@ -140,7 +141,12 @@ impl Pings {
     }
 
     /// Every few ticks: decides whether this node is slow, and pings its partners. Returns whether it did.
-    pub(crate) fn tick<S>(&mut self, peers: &Peers, settings: &SettingSync, cx: &mut Context<'_, S>) -> bool {
+    pub(crate) fn tick<S: StateStore>(
+        &mut self,
+        peers: &Peers,
+        settings: &SettingSync,
+        cx: &mut Context<'_, S>,
+    ) -> bool {
         let view = NodeView::of(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(PING_TICKS) || view.level() < Level::SLOW_NODES {
@@ -185,8 +191,8 @@ impl Pings {
         let count = |reason| told.clone().filter(|ping| ping.verdict == Some(reason)).count();
 
         // The operator wants the leaders near the clients, however far that is from the other zones.
-        let own_zone = view.map.node(view.node).map(|own| zone_hash(&own.zone));
-        let is_in_leader_zone = own_zone.is_some() && own_zone == settings.of_cluster().get(Setting::LeaderZone);
+        let leader_zone = settings.of_cluster().get(Setting::LeaderZone);
+        let is_in_leader_zone = leader_zone.is_some_and(|zone| zone == zone_hash(view.map.map().zone_of(view.node)));
 
         Verdicts {
             partners: self.partners.len(),
@@ -196,7 +202,7 @@ impl Pings {
         }
     }
 
-    fn send_pings<S>(&mut self, margin_micros: u64, peers: &Peers, cx: &mut Context<'_, S>) {
+    fn send_pings<S: StateStore>(&mut self, margin_micros: u64, peers: &Peers, cx: &mut Context<'_, S>) {
         let syncs = self.medians(Partner::sync_micros);
         let round_trips = self.medians(Partner::round_trip_micros);
         let is_unfit = cx.pressure.is_troubled() || self.slowness.reason().is_some();

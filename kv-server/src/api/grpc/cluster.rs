@@ -150,7 +150,7 @@ impl Cluster for ClusterService {
             return Err(unknown_call());
         }
         let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
-        let what = policy::check(&self.shared, &request).and_then(|()| policy::describe(&request));
+        let what = policy::check(&self.shared, &request).and_then(|()| policy::describe(&self.shared, &request));
         let what = what.map_err(|error| error_to_status(&error))?;
         let (is_forwarded, mut response) = (request.forwarded, v1::ChangePolicyResponse::default());
         let change = async { policy::change(&self.shared, request).await.map(|policy| response = policy) };

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use crate::admin::settings;
 
 /// Logs the changes of the cluster's settings, and passes them on.
-pub(super) fn publish_settings(now: &ClusterSettings, published: &watch::Sender<ClusterSettings>) {
+pub(super) fn publish_settings(now: &ClusterSettings, map: &ShardMap, published: &watch::Sender<ClusterSettings>) {
     if published.borrow().version() != now.version() {
-        let changes = settings::changes(&published.borrow(), now).join("; ");
+        let changes = settings::changes(&published.borrow(), now, map).join("; ");
         tracing::info!(changes, "the node goes by new settings of the cluster");
         published.send_replace(*now);
     }

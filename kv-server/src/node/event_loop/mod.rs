@@ -8,6 +8,7 @@
 //! absence there may be hundreds of MiB of them. Between two turns the loop handles ticks and connections.
 
 mod answers;
+mod busy;
 pub(super) mod description;
 mod map_log;
 mod notice_log;
@@ -32,7 +33,9 @@ use kv_core::{
 };
 use tokio::time::{MissedTickBehavior, interval};
 
-use self::{answers::Answers, description::OwnDescription, pending_requests::Pending, readiness::Readiness};
+use self::{
+    answers::Answers, busy::BusyMeter, description::OwnDescription, pending_requests::Pending, readiness::Readiness,
+};
 use crate::{
     convert::FromPeer,
     disk::KeyIndex,
@@ -122,6 +125,7 @@ pub(crate) struct EventLoop {
     readiness: Readiness,
     answers: Answers,
     slow_turns: SlowSteps,
+    busy: BusyMeter,
     disk: DiskUse,
     /// Time at the start of the turn, and later of its outputs. Reading the clock once serves all requests of a turn.
     now: Time,
@@ -149,6 +153,7 @@ impl EventLoop {
             readiness: Readiness::new(clock::now()),
             answers,
             slow_turns: SlowSteps::new(SLOW_TURN),
+            busy: BusyMeter::default(),
             disk: DiskUse::default(),
             now: clock::now(),
             inputs: Vec::new(),
@@ -291,9 +296,10 @@ impl EventLoop {
             Some(node) => {
                 let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_undecided());
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
+                self.inputs.extend(self.busy.tick());
                 self.inputs.push(Input::HoldLevel(self.shared.peering.hold.holds()));
                 self.shared.lifecycle.set_idle(is_idle);
-                map_log::publish_settings(node.cluster_settings().of_cluster(), &self.shared.settings);
+                map_log::publish_settings(node.cluster_settings().of_cluster(), node.map(), &self.shared.settings);
             }
         }
     }
@@ -408,6 +414,7 @@ impl EventLoop {
             map_shards: self.node.as_ref().map_or(0, |node| node.map().shards.len()),
             ready: self.shared.lifecycle.is_ready(),
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),
+            loop_cores: self.busy.share_of_minute(),
             inbox_events: self.shared.inbox.len(),
             requests_outstanding: self.answers.outstanding(),
             unread_bytes: self.shared.clients.memory.bytes(),

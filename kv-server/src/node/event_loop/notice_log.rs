@@ -81,6 +81,10 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
             tracing::error!("the log's disk does not answer; leaderships are handed over");
         }
         Notice::LogAnswers => tracing::info!("the log's disk answers again"),
+        Notice::Slow(reason) => {
+            tracing::warn!(%reason, "most of its partners find this node slow; leaderships are handed over");
+        }
+        Notice::Recovered => tracing::info!("this node keeps up with its partners again, and takes leaderships"),
         Notice::DiskLow { free_bytes } => {
             tracing::error!(free_bytes, "little space is left on the disk; client writes are refused");
         }

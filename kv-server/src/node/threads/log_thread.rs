@@ -57,8 +57,10 @@ fn run(log: &mut Log<RealLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shar
         if shared.stop.is_abrupt() {
             break;
         }
-        let report = log.append(&batch)?;
-        shared.metrics.log_synced(slow.took("sync of the log", began), batch.records.len(), report.bytes);
+        let mut report = log.append(&batch)?;
+        let took = slow.took("sync of the log", began);
+        report.sync_micros = took.as_micros() as u64;
+        shared.metrics.log_synced(took, batch.records.len(), report.bytes);
         // The node sends messages that depend on this batch only after it has received this event.
         shared.inbox.push(Event::Input(Input::Synced(report)));
         prepare(log, &slow, &mut lacks_room)?;

@@ -2,6 +2,7 @@
 //! that reads it.
 
 use kv_core::{
+    message::SlowReason,
     node::{FollowerStatus, Role, ShardStatus},
     types::{LogIndex, ShardId},
 };
@@ -128,6 +129,8 @@ pub(super) struct Gauges {
     of_node: [Gauge; OF_NODE.len()],
     of_shard: [GaugeVec; OF_SHARD.len()],
     follower_lag: GaugeVec,
+    slow: GaugeVec,
+    round_trips: GaugeVec,
     log_written_bytes: IntCounter,
     leased_reads: IntCounter,
 }
@@ -142,6 +145,16 @@ impl Gauges {
                 "At the leader: committed indexes that the follower on this node does not have on disk.",
                 &["shard", "node"],
             ),
+            slow: registry.gauges(
+                "kv_node_slow",
+                "1 if most of its partners find the node slow for this reason, so that it leads no shard.",
+                &["reason"],
+            ),
+            round_trips: registry.gauges(
+                "kv_peer_round_trip_seconds",
+                "The median round trip to a node that shares a shard with this one.",
+                &["peer"],
+            ),
             log_written_bytes: registry
                 .counter("kv_log_written_bytes_total", "Bytes of the blocks written to the log."),
             leased_reads: registry.counter("kv_leased_reads_total", "Reads that leaders answered on a lease."),
@@ -155,7 +168,16 @@ impl Gauges {
         }
         take_over(&self.log_written_bytes, report.log_written_bytes);
         take_over(&self.leased_reads, report.node.as_ref().map_or(0, |node| node.leased_reads));
-        self.of_shard.iter().chain([&self.follower_lag]).for_each(GaugeVec::reset);
+
+        for reason in SlowReason::ALL {
+            let is_slow = report.node.as_ref().is_some_and(|node| node.slow == Some(reason));
+            self.slow.with_label_values(&[reason.name()]).set(yes(is_slow));
+        }
+
+        self.of_shard.iter().chain([&self.follower_lag, &self.round_trips]).for_each(GaugeVec::reset);
+        for (peer, micros) in report.node.iter().flat_map(|node| &node.round_trips) {
+            self.round_trips.with_label_values(&[&peer.0.to_string()]).set(*micros as f64 / 1e6);
+        }
         for shard in report.shards() {
             let id = label(shard.shard);
             for (gauges, (_, _, read)) in self.of_shard.iter().zip(OF_SHARD) {

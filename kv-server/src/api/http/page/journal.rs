@@ -52,7 +52,7 @@ impl Journal {
             {
                 self.note(changes(before.map(), now.map()));
             }
-            self.note(settings::changes(&settings_before, &settings));
+            self.note(map.iter().flat_map(|map| settings::changes(&settings_before, &settings, map.map())));
             (peers_before, map_before, settings_before) = (peers, map, settings);
         }
     }

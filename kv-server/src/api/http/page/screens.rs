@@ -213,6 +213,7 @@ fn condition(node: &Node) -> (State, &'static str) {
         Err(_) => (State::Degraded, "no answer"),
         Ok(_) if node.is_unreachable => (State::Unserved, "cut off"),
         Ok(report) if !report.ready => (State::Degraded, "not ready"),
+        Ok(_) if node.is_slow => (State::Degraded, "slow"),
         Ok(_) if node.standing.name() != "active" => (State::Changing, node.standing.name()),
         Ok(_) => (State::Whole, "up"),
     }

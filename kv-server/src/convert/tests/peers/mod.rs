@@ -16,14 +16,14 @@ use kv_core::{
     level::Level,
     log::record::{EntryKind, LogEntry},
     message::{
-        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage,
-        RaftMessage, RaftMessageKind, SnapshotMark, TimeReport,
+        ClaimedLeadership, Heartbeat, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, Ping, Pong,
+        RaftMessage, RaftMessageKind, SlowReason, SnapshotMark, TimeReport,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::{MapChanges, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{
         Digest, Durability, Epoch, Incarnation, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, ShardId,
-        Term, UserId,
+        Term, Time, UserId,
     },
     users::{Rights, TokenHash, User, UserChange, Users},
 };
@@ -37,7 +37,7 @@ use super::{
 };
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 25;
+pub(super) const KINDS: usize = 27;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -68,6 +68,8 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::StepAnswer { .. } => 22,
         PeerMessage::Time { .. } => 23,
         PeerMessage::Settings(_) => 24,
+        PeerMessage::Ping(_) => 25,
+        PeerMessage::Pong(_) => 26,
     }
 }
 
@@ -189,6 +191,11 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
                 .for_each(|setting| settings.set(setting, Some(setting.nearest(number_of(random)))));
             PeerMessage::Settings(Box::new(settings))
         }
+        25 => {
+            let verdict = SlowReason::ALL.get(random.usize(..3)).copied();
+            PeerMessage::Ping(Ping { sent: Time(number_of(random)), verdict, is_unfit: random.bool() })
+        }
+        26 => PeerMessage::Pong(Pong { sent: Time(number_of(random)), sync_micros: number_of(random) }),
         19 => PeerMessage::UsersVersion(number_of(random)),
         20 => {
             let user = User::new(UserId(random.u64(1..)), "admin", Rights::all(), TokenHash([random.u8(..); 32]));
@@ -312,7 +319,7 @@ fn map(random: &mut Rng) -> ShardMap {
 
 fn cluster_command(random: &mut Rng) -> ClusterCommand {
     let (shard, node) = (ShardId(number_of(random)), NodeId(number_of(random)));
-    match random.usize(..13) {
+    match random.usize(..14) {
         0 => ClusterCommand::Raise { level: Level::MEMBERS, map: map(random) },
         1 => ClusterCommand::Join(Newcomer {
             incarnation: Incarnation(random.u128(..)),
@@ -332,6 +339,7 @@ fn cluster_command(random: &mut Rng) -> ClusterCommand {
             let plan = MapVersion(number_of(random));
             ClusterCommand::Follow { shard, index, plan, voters: places(random), others: places(random) }
         }
+        13 => ClusterCommand::Lead { shard, epoch: Epoch(number_of(random)), nodes: vec![node] },
         5 => ClusterCommand::Filled { node },
         7 => ClusterCommand::Back { node },
         8 => ClusterCommand::Split { shard, epoch: Epoch(number_of(random)) },

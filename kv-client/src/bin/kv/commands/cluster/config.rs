@@ -19,7 +19,10 @@ Settings:
   shards-per-node        A cluster that has grown splits up to so many; 0 for never
   repair-minutes         Silent minutes within an hour after which a node is replaced: 1 to 60
   repair-paused          true: no silent node is replaced, not even by an empty node at its address
-  log-level              error, warn, info or debug";
+  log-level              error, warn, info or debug
+  slow-ms                A node leads nothing while it is three times slower than others, and by so many ms; 0 for never
+  leader-zone            The zone whose nodes lead, as far as they have replicas
+  leaders                spread: all nodes lead equally; gathered: one node leads, which costs less CPU";
 
 /// The subcommands of `config`.
 #[derive(Debug, Subcommand)]
@@ -61,7 +64,11 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
                     "kv: {shards} more than split-bytes. Splits begin in a minute and can't be undone; a higher value stops them"
                 );
             }
-            let next = if is_replication(&name) { "; `kv status --settled --wait 1h` follows the moves" } else { "" };
+            let next = match name.trim() {
+                name if is_replication(name) => "; `kv status --settled --wait 1h` follows the moves",
+                "leaders" | "leader-zone" => "; `kv status --settled --wait 5m` follows the hand-overs",
+                _ => "",
+            };
             format!("{} is {}{next}", name.trim(), value.trim())
         }
         ConfigCommand::Unset { name } => {

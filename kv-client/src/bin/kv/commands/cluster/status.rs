@@ -147,8 +147,12 @@ fn unsettled(layout: &Layout) -> Option<String> {
     if !layout.shards.iter().all(is_at_rest) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
         return Some([layout.sentences(), notes(layout)].concat().join("; "));
     }
-    // A node whose disk is full gives its leaderships away.
-    let can_lead = |node: &Node| node.standing.takes_replicas() && node.room_bytes != Some(0);
+    if layout.outlook.as_ref().is_some_and(|outlook| outlook.is_reordering) {
+        return Some("the preferred leaders are being placed".to_owned());
+    }
+
+    // A node that is slow, or whose disk is full, gives its leaderships away.
+    let can_lead = |node: &Node| node.standing.takes_replicas() && node.room_bytes != Some(0) && !node.is_slow;
     let awaits_leader = |shard: &Shard| {
         let preferred = shard.replicas.first().map(|replica| replica.node);
         shard.leader != preferred && preferred.and_then(|node| layout.node(node)).is_some_and(can_lead)
@@ -179,8 +183,9 @@ fn as_table(detail: &ClusterDetail) -> String {
     let rows = shards.iter().chain(&meta).map(|shard| shard_row(shard)).collect();
     let hosts = detail.layout.hosts().len();
     let hosts = if hosts < detail.layout.nodes.len() { format!(" on {hosts} hosts") } else { String::new() };
+    let gathered = if detail.layout.gathers_leaders() { "  leaders gathered" } else { "" };
     format!(
-        "cluster {}  map {}  {} nodes{hosts}  {} shards\n\n{}\n\n{}\n\n{}{}{}",
+        "cluster {}  map {}  {} nodes{hosts}  {} shards{gathered}\n\n{}\n\n{}\n\n{}{}{}",
         status.cluster,
         status.map_version,
         status.nodes.len(),
@@ -238,6 +243,7 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
                 _ if cluster.layout.node(node.node).is_some_and(|node| node.is_unreachable) => "unreachable",
                 _ if !report.ready => "not ready",
                 Some(false) => "catching up",
+                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_slow) => "slow",
                 _ => "ready",
             };
             let uptime = humantime::format_duration(Duration::from_secs(report.uptime.as_secs())).to_string();
@@ -282,6 +288,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
     let nodes = status.nodes.iter().map(|node| {
         let mut object = node_json(node, detail.nodes.get(&node.node));
         object["standing"] = json!(standing(&detail.layout, node.node).map(Standing::name));
+        object["slow"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_slow));
         object
     });
     let shards: Vec<_> = status
@@ -304,6 +311,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
         "map_version": status.map_version.0,
         "last_backup": detail.layout.last_backup.map(|time| humantime::format_rfc3339_seconds(time).to_string()),
         "restoring": detail.layout.restoring,
+        "leaders_gathered": detail.layout.gathers_leaders(),
         "whole": status.is_whole(),
         "caught_up": detail.is_caught_up(),
         "node_failures_tolerated": detail.layout.tolerance.node_failures,

@@ -1,0 +1,76 @@
+//! Measures which share of a core the event loop's thread uses.
+
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
+
+use kv_core::io::Input;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Time between two readings.
+const PERIOD: Duration = Duration::from_secs(1);
+/// So many readings span a minute.
+const READINGS_MAX: usize = 61;
+
+/// The CPU time of the loop's thread over the last minute.
+#[derive(Default)]
+pub(super) struct BusyMeter {
+    /// The oldest first.
+    readings: VecDeque<(Instant, Duration)>,
+}
+
+impl BusyMeter {
+    /// Called on the loop's thread at each tick. Returns an input for the core once a second.
+    pub(super) fn tick(&mut self) -> Option<Input> {
+        let now = Instant::now();
+        if self.readings.back().is_some_and(|(last, _)| now - *last < PERIOD) {
+            return None;
+        }
+        self.note(now, clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default())
+    }
+
+    fn note(&mut self, now: Instant, used: Duration) -> Option<Input> {
+        if self.readings.len() == READINGS_MAX {
+            self.readings.pop_front();
+        }
+        self.readings.push_back((now, used));
+
+        let share = self.share_since(self.readings.len().checked_sub(2)?)?;
+        Some(Input::Busy { thousandths: (share * 1_000.0) as u32 })
+    }
+
+    /// The share in the last minute; 0 in the first minute, in which the thread also starts the node.
+    pub(super) fn share_of_minute(&self) -> f64 {
+        self.share_since(0).filter(|_| self.readings.len() == READINGS_MAX).unwrap_or(0.0)
+    }
+
+    fn share_since(&self, reading: usize) -> Option<f64> {
+        let (began, used_before) = *self.readings.get(reading)?;
+        let (ended, used) = *self.readings.back()?;
+        (ended > began).then(|| used.saturating_sub(used_before).div_duration_f64(ended - began))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_core_hears_of_the_last_second_and_the_doctor_of_the_last_minute() {
+        let mut meter = BusyMeter::default();
+        let began = Instant::now();
+        assert!(meter.note(began, Duration::ZERO).is_none());
+
+        // Half a core for 90 seconds, then a whole one for 30.
+        let mut used = Duration::ZERO;
+        for second in 1..=120 {
+            let expected = if second <= 90 { 500 } else { 1_000 };
+            used += Duration::from_millis(expected.into());
+            let told = meter.note(began + PERIOD * second, used);
+            assert!(matches!(told, Some(Input::Busy { thousandths }) if thousandths == expected), "{told:?}");
+            assert_eq!(meter.share_of_minute() > 0.0, second >= 60);
+        }
+        assert_eq!(meter.share_of_minute(), 0.75);
+    }
+}
