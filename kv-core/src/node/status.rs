@@ -1,6 +1,6 @@
 //! What the shell, the simulator and tests read of a node between two turns.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Node, SettingSync, members::planning::PlannerStatus, surroundings::Surroundings};
 use crate::{
@@ -75,6 +75,12 @@ impl<S: StateStore> Node<S> {
     #[must_use]
     pub fn policy(&self) -> Option<&Policy> {
         self.replicas.state(META_SHARD).map(ShardState::policy)
+    }
+
+    /// The shards whose preferred leader an operator has chosen, if the node has a replica of the meta shard.
+    #[must_use]
+    pub fn chosen_leaders(&self) -> Option<&BTreeSet<ShardId>> {
+        self.replicas.state(META_SHARD).map(ShardState::chosen_leaders)
     }
 
     /// The settings that change while the cluster runs, as this node knows them.

@@ -52,6 +52,9 @@ fn leader() -> ShardStatus {
 
 fn report(shards: Vec<ShardStatus>) -> Report {
     let node = NodeStatus {
+        slow: None,
+        round_trips: vec![(NodeId(2), 300)],
+        indivisible: Vec::new(),
         node: NodeId(1),
         shards,
         disk_full: false,

@@ -43,8 +43,19 @@ const BUGS: &str = "tests/sim/bugs";
 const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The values of `search`. All but the first are options of `sim`.
-pub const SEARCHES: [&str; 10] =
-    ["seeds", "overload", "changes", "data", "transactions", "limits", "leases", "recoveries", "backups", "topics"];
+pub const SEARCHES: [&str; 11] = [
+    "seeds",
+    "overload",
+    "changes",
+    "data",
+    "transactions",
+    "limits",
+    "leases",
+    "recoveries",
+    "backups",
+    "topics",
+    "pauses",
+];
 
 /// A bug, as its file describes it.
 #[derive(Clone, Debug, Default)]

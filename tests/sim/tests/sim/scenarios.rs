@@ -1,4 +1,4 @@
-//! Plays each scenario twice; `sim --changes` and `sim --limits` play them with many more seeds.
+//! Plays each scenario once or twice; `sim --changes`, `--limits` and `--pauses` play them with many more seeds.
 
 use kv_sim::simulator::{
     self,
@@ -6,7 +6,7 @@ use kv_sim::simulator::{
     report::trace::Trace,
     scenarios::{
         changes::{self, Played},
-        limits,
+        limits, pauses,
     },
 };
 
@@ -32,6 +32,14 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
     // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
     assert_eq!(limits::run(28, Trace::new(None)).failure, None);
     assert_eq!(limits::run(38, Trace::new(None)).failure, None);
+}
+
+#[test]
+fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() {
+    for seed in 1..=pauses::SEEDS_FOR_ALL {
+        let played = pauses::run(seed, Trace::new(None));
+        assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
+    }
 }
 
 #[test]

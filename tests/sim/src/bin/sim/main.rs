@@ -23,7 +23,7 @@ use clap::Parser;
 use kv_sim::simulator::{
     plan::{Options, Plan},
     report::{Report, points_reached::Reach, trace::Trace},
-    scenarios::{changes, limits},
+    scenarios::{changes, limits, pauses},
 };
 
 use self::{
@@ -128,6 +128,10 @@ struct Arguments {
     /// Judges limits on time and work of scans, watches, expiry and transactions; the seeds take the scenarios in turn.
     #[arg(long)]
     limits: bool,
+    /// Judges the pauses of clients when nodes fail or are slow, and the placement of leaders; the seeds take the scenarios
+    /// in turn.
+    #[arg(long)]
+    pauses: bool,
     /// With `--networks`: the first network.
     #[arg(long, default_value_t = 0)]
     from: usize,
@@ -172,6 +176,9 @@ fn main() -> ExitCode {
     }
     if arguments.limits {
         return scenarios::play_all(&arguments, "--limits", limits::run);
+    }
+    if arguments.pauses {
+        return scenarios::play_all(&arguments, "--pauses", pauses::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);

@@ -14,7 +14,7 @@ use std::{
 
 use kv_sim::{
     planted::{self, Bug, SEARCHES, VARIABLE},
-    simulator::scenarios::{changes, limits},
+    simulator::scenarios::{changes, limits, pauses},
 };
 
 use super::out::say;
@@ -148,6 +148,7 @@ impl Variant {
             (_, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &CPU_SECS_MAX.to_string()]),
             ("changes", None) => command.args(["--runs", &(CONTROL_RUNS * changes::SEEDS_FOR_ALL).to_string()]),
             ("limits", None) => command.args(["--runs", &(CONTROL_RUNS * limits::SEEDS_FOR_ALL).to_string()]),
+            ("pauses", None) => command.args(["--runs", &(CONTROL_RUNS * pauses::SEEDS_FOR_ALL).to_string()]),
             (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
         };
         let output = command.stderr(Stdio::inherit()).output().ok()?;

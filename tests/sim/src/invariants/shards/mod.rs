@@ -2,6 +2,7 @@
 
 pub mod base_sent_once;
 pub mod hosts_apart;
+pub mod leaders_placed;
 pub mod map_is_state;
 pub mod moves_end;
 pub mod nothing_left_over;

@@ -50,10 +50,18 @@ pub enum Burst {
     ClockForward,
     /// A clock jumps back.
     ClockBack,
+    /// Connections are reset while both ends run.
+    Reset,
+    /// A node is cut off by a firewall that resets its connections.
+    Reject,
+    /// Nodes are slow for many seconds.
+    Slow,
 }
 
 /// The number of kinds.
-pub const KINDS: usize = 19;
+pub const KINDS: usize = 22;
+/// So many kinds are drawn before the length of bursts, so that a new kind changes no other choice of a seed.
+const KINDS_BEFORE_LENGTH: usize = 19;
 
 /// All kinds, each with its name and its approximate number in a simulated minute, in seeds that have it.
 pub(crate) const ALL: [(Burst, &str, f64); KINDS] = [
@@ -76,6 +84,9 @@ pub(crate) const ALL: [(Burst, &str, f64); KINDS] = [
     (Burst::ClockRate, "clock-rate", 8.0),
     (Burst::ClockForward, "clock-forward", 4.0),
     (Burst::ClockBack, "clock-back", 4.0),
+    (Burst::Reset, "reset", 20.0),
+    (Burst::Reject, "reject", 6.0),
+    (Burst::Slow, "slow", 2.0),
 ];
 
 /// The names of all kinds.
@@ -99,12 +110,17 @@ impl Bursts {
         if rng.bool() {
             return Self::default();
         }
+
+        let mut lasts_micros = 0;
         let often = ALL.map(|(burst, _, often)| {
+            if burst as usize == KINDS_BEFORE_LENGTH {
+                lasts_micros = [300_000, 2_000_000, 8_000_000][rng.usize(..3)];
+            }
             let chosen = rng.u32(..4) == 0;
             let often = often * (0.3 + 1.4 * rng.f64());
             if chosen && (nodes > 1 || !burst.is_of_links()) { often } else { 0.0 }
         });
-        Self { often, lasts_micros: [300_000, 2_000_000, 8_000_000][rng.usize(..3)] }
+        Self { often, lasts_micros }
     }
 
     /// The name of each kind, with its average number in a simulated minute.
@@ -131,6 +147,8 @@ impl Burst {
                 | Self::Ring
                 | Self::Flap
                 | Self::Transfers
+                | Self::Reset
+                | Self::Reject
         )
     }
 }

@@ -43,6 +43,8 @@ pub struct Counts {
     pub fail_stops: u64,
     /// Elections won.
     pub elections: u64,
+    /// Times that a node turned slow.
+    pub turned_slow: u64,
     /// Entries applied, on all replicas.
     pub applied: u64,
     /// Checkpoints made.

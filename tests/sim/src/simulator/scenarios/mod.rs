@@ -9,5 +9,6 @@ pub mod every_network;
 pub mod founding_steps;
 pub mod limits;
 pub mod overload;
+pub mod pauses;
 pub mod recovery;
 pub mod restores;

@@ -49,7 +49,7 @@ use kv_judge::consistency::Violation;
 
 use self::{
     backups::{BackupEvent, Backups},
-    clients::{client::Client, direct_callers::DirectCallers, maps::MapEvent, workload::Keys},
+    clients::{client::Client, direct_callers::DirectCallers, latencies::EndedCall, maps::MapEvent, workload::Keys},
     cluster::{
         clock::Clock,
         machine::{LANES, Machine},
@@ -80,6 +80,8 @@ use crate::invariants::facts::Fact;
 
 /// Free bytes of a disk without a limit.
 const DISK_BYTES: u64 = 1 << 40;
+/// Time between two reports of a node's free bytes and CPU time.
+const REPORT_MICROS: u64 = 500_000;
 
 /// A scheduled event. `start` is the number of the process that it is for; it is ignored if the node has started again
 /// since.
@@ -95,7 +97,7 @@ pub(super) enum Event {
     Step { node: usize, start: u64 },
     /// A fetch has taken its time.
     Fetched { node: usize, start: u64, fetch: Box<kv_core::io::Fetch> },
-    /// The node hears how much room its disk has.
+    /// The node hears how much room its disk has, and how busy its thread was.
     DiskFree { node: usize, start: u64 },
     /// Messages of one lane arrive. `build` is that of the receiver when they were sent: another one has other connections.
     Envelope { from: usize, to: usize, build: Level, messages: Vec<PeerMessage>, connection: Option<Connection> },
@@ -119,6 +121,8 @@ pub(super) enum Event {
     Wake { client: usize, operation: u64, wake: u64 },
     /// A client has waited long enough for the answer to a request.
     NoAnswer { client: usize, request: RequestId },
+    /// A client looks whether the node of a request has been silent for too long.
+    Silence { client: usize, request: RequestId },
     /// A replica's state is altered.
     Diverge,
     /// The whole state of one replica is compared with the model.
@@ -219,6 +223,8 @@ pub struct World {
     pub(super) place: Option<Place>,
     /// The messages that a scenario has lost on their arrival.
     pub(super) mutes: Vec<Mute>,
+    /// The operations that have ended, if a scenario judges their times.
+    pub(super) ended_calls: Option<Vec<EndedCall>>,
 }
 
 impl World {
@@ -284,6 +290,7 @@ impl World {
             put_right_at: None,
             place: None,
             mutes: Vec::new(),
+            ended_calls: None,
             plan,
         };
         for node in 0..world.plan.nodes as usize {
@@ -357,6 +364,7 @@ impl World {
                 self.client_unanswered(client, request, last);
             }
             Event::NoAnswer { client, request } => self.client_unanswered(client, request, Last::NoAnswer),
+            Event::Silence { client, request } => self.check_silence(client, request),
             Event::Work { client } => self.client_work(client),
             Event::Wake { client, operation, wake } => self.client_wake(client, operation, wake),
             Event::Diverge => self.diverge(),
@@ -424,7 +432,10 @@ impl World {
         }
         let bytes = self.machines[node].disk.bytes_free().unwrap_or(DISK_BYTES);
         self.give(node, Input::DiskFree { bytes });
-        self.queue.push(self.now + 500_000, Event::DiskFree { node, start });
+
+        let busy_micros = self.machines[node].process.as_mut().map_or(0, |it| std::mem::take(&mut it.busy_micros));
+        self.give(node, Input::Busy { thousandths: (busy_micros * 1_000 / REPORT_MICROS) as u32 });
+        self.queue.push(self.now + REPORT_MICROS, Event::DiskFree { node, start });
     }
 
     /// A node that leads a shard, whether or not it still serves; the one with the lowest number, if there are several.

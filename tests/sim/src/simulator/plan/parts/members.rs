@@ -39,6 +39,8 @@ pub struct Members {
     pub users: f64,
     /// How often in a simulated minute an operator changes a setting of the cluster, on average.
     pub settings: f64,
+    /// Whether each founder names a zone, which the operator may choose for the leaders.
+    pub has_zones: bool,
     /// The operations that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
     pub kept: Kept,
 }
@@ -61,6 +63,7 @@ impl Default for Members {
             own_splits: 0,
             users: 0.0,
             settings: 0.0,
+            has_zones: false,
             kept: Kept::All,
         }
     }
@@ -80,6 +83,7 @@ impl Members {
         let others = nodes + joins > 1 && !is_calm;
         let splits = Rng::with_seed(mix(seed, "splits")).u64(..7);
         let own_splits = Rng::with_seed(mix(seed, "own splits")).u64(..9);
+        let has_settings = others && Rng::with_seed(mix(seed, "has settings")).u32(..5) < 2;
         Self {
             older: if is_mixed { older } else { 0 },
             second: if is_mixed { [0, 1, nodes, nodes][Rng::with_seed(mix(seed, "second")).usize(..4)] } else { 0 },
@@ -92,7 +96,8 @@ impl Members {
             splits: if is_calm || splits > 3 { 0 } else { splits },
             own_splits: if is_calm || own_splits > 3 { 0 } else { own_splits },
             users: [0.0, 0.0, 0.0, 60.0][Rng::with_seed(mix(seed, "has users")).usize(..4)],
-            settings: if others && Rng::with_seed(mix(seed, "has settings")).u32(..5) == 0 { 12.0 } else { 0.0 },
+            settings: if has_settings { 12.0 } else { 0.0 },
+            has_zones: has_settings,
             ..Self::default()
         }
     }

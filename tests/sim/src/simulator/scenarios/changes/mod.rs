@@ -14,7 +14,7 @@ mod hosts;
 mod moves;
 mod replacements;
 mod rounds;
-mod settings;
+pub(super) mod settings;
 mod splits;
 pub(crate) mod stage;
 

@@ -46,7 +46,7 @@ pub(super) fn repair_waits(stage: &mut Stage) -> Reached {
 }
 
 /// Asks for a value until the leader of the meta shard has it.
-pub(super) fn set(stage: &mut Stage, setting: Setting, value: Option<u64>) -> Reached {
+pub(crate) fn set(stage: &mut Stage, setting: Setting, value: Option<u64>) -> Reached {
     let has_it = |world: &World| {
         let leader = world.leader_of(META_SHARD).and_then(|leader| world.machines[leader].process.as_ref());
         leader.and_then(|leader| leader.node.policy()).is_some_and(|policy| policy.settings.get(setting) == value)

@@ -113,7 +113,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Gives a shard's replicas another order, and so the shard another preferred leader.
-    pub(super) fn reorder(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
+    pub(crate) fn reorder(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         self.request(
             shard,

@@ -21,7 +21,7 @@ use kv_core::{
     error::{Error, ErrorKind, Outcome},
     founding::FoundingRecord,
     io::{Answer, Consistency, Operation, Request},
-    router::{Attempt, Decision, Last, OperationKind, Router, Window},
+    router::{Attempt, Decision, Last, OperationKind, Router, SILENCE_MICROS, Window},
     types::{Durability, Key, RequestId, SessionId, ShardId, Time, Token},
 };
 use kv_judge::history;
@@ -73,7 +73,9 @@ pub struct Client {
     pub(crate) windows: BTreeMap<(ShardId, SessionId), Window>,
     pub(crate) open: BTreeMap<u64, Open>,
     /// For each request under way: the operation that it belongs to, and the node that it went to.
-    requests: BTreeMap<RequestId, (u64, usize)>,
+    pub(super) requests: BTreeMap<RequestId, (u64, usize)>,
+    /// The time of each node's last answer.
+    pub(super) heard_at: BTreeMap<usize, u64>,
     operations: u64,
     last_request: u64,
     /// Tokens of asynchronous writes whose durability the client will ask for.
@@ -120,6 +122,7 @@ impl Client {
             windows: BTreeMap::new(),
             open: BTreeMap::new(),
             requests: BTreeMap::new(),
+            heard_at: BTreeMap::new(),
             operations: 0,
             last_request: index as u64 * REQUESTS_PER_CLIENT,
             tokens: Vec::new(),
@@ -265,6 +268,7 @@ impl World {
                     set_stamp(&mut operation, Some(SessionStamp { floor, ..stamp }));
                 }
                 let may_be_sent_again = open.in_session || written_key(&open.operation).is_none();
+                let ends_at_silence = open.attempt.ends_at_silence() && wait_micros(&operation) == 0;
                 here.last_request += 1;
                 let id = RequestId(here.last_request);
                 open.request = Some(id);
@@ -278,6 +282,9 @@ impl World {
                 let patience = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
                 let waits = answer_micros_max.min(patience) + wait_micros(&request.operation);
                 self.queue.push(self.now + waits, Event::NoAnswer { client, request: id });
+                if ends_at_silence {
+                    self.queue.push(self.now + SILENCE_MICROS, Event::Silence { client, request: id });
+                }
                 self.send_request(client, node, request, remaining_micros);
             }
             Decision::Wait { micros } => {
@@ -345,7 +352,8 @@ impl World {
         }
         let now = Time(self.now);
         let here = &mut self.clients[client];
-        let Some((number, _)) = here.requests.remove(&request) else { return };
+        let Some((number, node)) = here.requests.remove(&request) else { return };
+        here.heard_at.insert(node, self.now);
         let Some(open) = here.open.get_mut(&number).filter(|open| open.request == Some(request)) else { return };
         match result {
             Ok(answer) => {
@@ -432,6 +440,7 @@ impl World {
 
     fn told(&mut self, client: usize, open: &Open, told: history::Answer) {
         let Some(recorded) = open.recorded else { return };
+        self.note_latency(open, &told);
         let key = (record::asked(&open.operation), record::told(&told));
         if let Operation::Write { write, .. } = &open.operation {
             self.keys.written(&write.key, &told);

@@ -2,8 +2,10 @@
 
 pub mod client;
 pub(crate) mod direct_callers;
+pub(crate) mod latencies;
 pub(crate) mod maps;
 mod operations;
 pub mod record;
 mod sessions;
+mod silence;
 pub mod workload;

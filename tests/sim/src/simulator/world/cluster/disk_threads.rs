@@ -27,7 +27,8 @@ impl World {
         self.note_writing(node);
         let process = self.machines[node].process.as_mut().expect("the process is current");
         match process.write_log() {
-            Ok((batch, report)) => {
+            Ok((batch, mut report)) => {
+                report.sync_micros = self.now - process.writing_since;
                 self.note(node, || Note::Synced);
                 self.observe_synced(node, &batch);
                 self.trace.note([self.now, report.number.0, report.bytes]);

@@ -53,6 +53,7 @@ impl World {
         self.trace.note([self.now, node as u64, u64::from(power), u64::from(was_up)]);
         if was_up {
             self.break_connections(node);
+            self.end_connections(node, power);
         }
     }
 
@@ -132,7 +133,7 @@ impl World {
         self.trace.tell(self.now, || format!("n{} is up", node + 1));
         self.trace.mark(self.now, Some(node), || "is up".to_owned());
         self.trace.note([self.now, node as u64, start]);
-        self.give(node, Input::Describe(self.machines[node].description()));
+        self.give(node, Input::Describe(self.machines[node].description(&self.plan)));
         self.queue.push(self.now, Event::Tick { node, start });
         self.queue.push(self.now, Event::DiskFree { node, start });
         self.begin_connections(node);

@@ -134,6 +134,8 @@ pub struct Process {
     pub inbox: Inbox<Input>,
     /// The batch that the log is writing.
     pub writing: Option<LogBatch>,
+    /// The time at which the log got that batch.
+    pub writing_since: u64,
     /// The outputs of the last turn, if the node stands still before any of them takes effect.
     pub held: Vec<Output>,
     /// Whether the node stands still with such outputs.
@@ -144,6 +146,8 @@ pub struct Process {
     pub step_scheduled: bool,
     /// The time until which the node's thread is busy.
     pub busy_until: u64,
+    /// The time that its turns have taken since the node was last told.
+    pub busy_micros: u64,
     /// Requests without an answer: the client, the shard, and the operation.
     pub serving: BTreeMap<RequestId, (usize, ShardId, Operation)>,
 }
@@ -330,11 +334,13 @@ impl Machine {
             unproven: Vec::new(),
             inbox: Inbox::new(plan.inbox),
             writing: None,
+            writing_since: now,
             held: Vec::new(),
             holds: false,
             turn_scheduled: false,
             step_scheduled: false,
             busy_until: now,
+            busy_micros: 0,
             serving: BTreeMap::new(),
         });
         Ok(recovered)

@@ -44,6 +44,8 @@ pub struct Network {
     cuts: Vec<u16>,
     /// Envelopes that are sent now on a link arrive after this time only.
     held_until: Vec<u64>,
+    /// The additional delay of all envelopes from and to each end.
+    delays: Vec<u64>,
     /// The time at which the last envelope of each link and lane arrives.
     last_arrival: Vec<[u64; LANES]>,
     /// The effects of bursts on messages.
@@ -80,6 +82,7 @@ impl Network {
             ends,
             cuts: vec![0; ends * ends],
             held_until: vec![0; ends * ends],
+            delays: vec![0; ends],
             last_arrival: vec![[0; LANES]; ends * ends],
             weather: Weather::default(),
             weather_rng: plan.stream("weather"),
@@ -99,7 +102,7 @@ impl Network {
             let reported = self.rng.u32(..100) < self.links.reported_percent || turn == Turn::Damaged;
             return Fate::Lost(reported.then(|| now + 2 * self.links.delay_micros_min + self.jitter()));
         }
-        let mut at = now + self.links.delay_micros_min + self.jitter();
+        let mut at = now + self.links.delay_micros_min + self.jitter() + self.delays[from].max(self.delays[to]);
         if self.chance(self.links.late_ppm) {
             self.counts.late += 1;
             at += self.rng.u64(..=self.links.late_micros_max);
@@ -143,6 +146,17 @@ impl Network {
         links.iter().for_each(|(from, to)| self.cut(*from, *to));
     }
 
+    /// Cuts these links, and lets no sender hear of a loss from now on.
+    pub fn cut_silently(&mut self, links: &[(End, End)]) {
+        self.links.reported_percent = 0;
+        self.cut_all(links);
+    }
+
+    /// Delays all later envelopes from and to an end by so much.
+    pub fn delay(&mut self, end: End, micros: u64) {
+        self.delays[end] = micros;
+    }
+
     /// Holds back all that is sent on a link until `until`; 0 ends that for later envelopes.
     pub fn hold(&mut self, from: End, to: End, until: u64) {
         self.held_until[from * self.ends + to] = until;
@@ -169,6 +183,7 @@ impl Network {
     pub fn heal(&mut self) {
         self.cuts.fill(0);
         self.held_until.fill(0);
+        self.delays.fill(0);
         self.links.drop_ppm = 0;
         self.links.duplicate_ppm = 0;
         self.links.late_ppm = 0;

@@ -75,6 +75,7 @@ impl World {
         }));
         let costs = self.plan.costs;
         process.busy_until = self.now + costs.turn_micros + count as u64 * costs.input_micros + refused;
+        process.busy_micros += process.busy_until - self.now;
         process.turn_scheduled = !process.inbox.is_empty() || process.node.has_more();
         if process.turn_scheduled {
             let at = process.busy_until;
@@ -111,7 +112,9 @@ impl World {
                     self.envelopes[slot].push(message);
                 }
                 Output::LogBatch(batch) => {
-                    self.machines[node].process.as_mut().expect("it just took a turn").writing = Some(batch);
+                    let process = self.machines[node].process.as_mut().expect("it just took a turn");
+                    process.writing = Some(batch);
+                    process.writing_since = self.now;
                     self.schedule_log(node);
                 }
                 Output::Checkpoint(job) => {
@@ -164,6 +167,10 @@ impl World {
                 self.counts.quarantines += 1;
                 let what = format!("node {} took shard {shard} out of service: {reason}", node + 1);
                 self.fail("no replica has to leave its group", what);
+            }
+            Notice::Slow(reason) => {
+                self.counts.turned_slow += 1;
+                self.trace.mark(self.now, Some(node), || format!("is slow: {reason}"));
             }
             Notice::ReplicaCreated { shard, .. } => {
                 self.counts.replicas_created += 1;

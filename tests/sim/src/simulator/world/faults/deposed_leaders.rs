@@ -55,6 +55,11 @@ pub(crate) enum Unaware {
         /// The number of the period.
         number: u64,
     },
+    /// The leader's connections are reset, so that its followers elect another at once.
+    Resets {
+        /// The leader's node.
+        node: usize,
+    },
     /// The direct callers send their next requests.
     Goes {
         /// The number of the period.
@@ -211,6 +216,7 @@ impl World {
             }
             Unaware::HandsOver { number } => self.hand_over_unheard(*number),
             Unaware::Restarts { number } => self.restart_voters(*number),
+            Unaware::Resets { node } => self.reset_connections_of(*node),
             Unaware::Goes { number } => self.go_on_with_spell(*number),
         }
     }
@@ -261,6 +267,9 @@ impl World {
         match how {
             How::HandsOver | How::HandsOverLate => {
                 self.queue.push(self.now + hands_over_after, Event::Unaware(Unaware::HandsOver { number }));
+            }
+            How::IsCutOff if number.is_multiple_of(2) => {
+                self.queue.push(cut_off_at, Event::Unaware(Unaware::Resets { node }));
             }
             How::VotersRestart => self.queue.push(cut_off_at, Event::Unaware(Unaware::Restarts { number })),
             _ => {}

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use kv_core::{
     disk::{FileDisk, StateStore},
     level::Level,
-    types::{NodeId, ReplicaId},
+    types::{META_SHARD, NodeId, ReplicaId},
 };
 
 use super::World;
@@ -14,7 +14,7 @@ use crate::{
     invariants::{
         requests::rights,
         shards::{
-            map_is_state,
+            leaders_placed, map_is_state,
             moves_end::{self, MovesEnd},
             nothing_left_over::{self, Holding},
             settings_hold,
@@ -82,6 +82,9 @@ impl World {
         if let Err(what) = self.check_settings() {
             return Some((settings_hold::NAME, what));
         }
+        if let Err(what) = self.check_leaders() {
+            return Some((leaders_placed::NAME, what));
+        }
         let groups = &self.observer.groups;
         if let Err(what) = map_is_state::check(&map, groups) {
             return Some((map_is_state::NAME, what));
@@ -102,6 +105,22 @@ impl World {
         let takers = map.members.hosts.of_all(takers).len();
         let replicas: Vec<_> = map.shards.iter().skip(1).map(|row| row.replicas.len()).collect();
         settings_hold::check(&known, &replicas, takers)
+    }
+
+    /// Whether the preferred leaders are placed by now, in a cluster that does so by itself.
+    fn check_leaders(&self) -> Result<(), String> {
+        let leader = self.leader_of(META_SHARD).and_then(|leader| self.machines[leader].process.as_ref());
+        let node = &leader.ok_or("the meta shard has no leader")?.node;
+        let map = node.map();
+        if map.members.level < Level::LEADER_PLACEMENT || map.members.awaits_acceptance {
+            return Ok(());
+        }
+
+        let serves = |id: NodeId| {
+            map.members.standing(id).takes_replicas() && self.machines[id.0 as usize - 1].process.is_some()
+        };
+        let chosen = node.chosen_leaders().ok_or("the leader of the meta shard has no state")?;
+        leaders_placed::check(map, node.cluster_settings().of_cluster(), chosen, serves)
     }
 
     /// Describes a record that a shard has dropped, and that the files of a running node still have.

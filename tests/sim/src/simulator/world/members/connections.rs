@@ -4,12 +4,16 @@
 //! and when it is gone. When the core requires a level, connections with peers below it are closed in both directions, and
 //! new ones are refused. Messages go by these rules too; otherwise they are as harsh as ever, and don't need a connection.
 //!
+//! The peers of a killed process hear of it within 5 ms, which may be before its last messages. A machine that loses its
+//! power just falls silent. A connection may also be reset while both ends run.
+//!
 //! A node is also refused by each peer whose map lists it as removed, and then ends for good.
 //!
 //! One property is judged here: an older build gets no message that it can't read.
 //!
 //! *Never produced*: a peer that tells another level than it has.
 
+use fastrand::Rng;
 use kv_core::{
     command::level_of,
     io::Input,
@@ -26,12 +30,17 @@ use super::{MemberEvent, World};
 const LOOK_MICROS: u64 = 250_000;
 /// A connection without a sign of life is given up after so many looks, as the shell does after three seconds.
 const SILENT_LOOKS_MAX: u32 = 12;
+/// A peer hears of the end of a process within so many microseconds.
+const CLOSE_MICROS_MAX: u64 = 5_000;
 
 /// The main connections between nodes, by the node that has made them.
 #[derive(Debug)]
 pub(super) struct Contacts {
     machines: usize,
     made: Vec<Option<Contact>>,
+    /// For each machine, whether its last process ended by a loss of power, which closes no connection.
+    lost_power: Vec<bool>,
+    rng: Rng,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -42,8 +51,8 @@ struct Contact {
 }
 
 impl Contacts {
-    pub(super) fn new(machines: usize) -> Self {
-        Self { machines, made: vec![None; machines * machines] }
+    pub(super) fn new(machines: usize, rng: Rng) -> Self {
+        Self { machines, made: vec![None; machines * machines], lost_power: vec![false; machines], rng }
     }
 
     fn of(&mut self, from: usize, to: usize) -> &mut Option<Contact> {
@@ -58,6 +67,44 @@ impl World {
         // The release 0.1.0 makes connections too, but its core does not hear of them.
         if self.machines[node].build >= Level::MEMBERS {
             self.push_member_event(0, MemberEvent::Connections { node, start });
+        }
+    }
+
+    /// A process has ended. Unless the power is lost, its kernel closes its connections.
+    pub(crate) fn end_connections(&mut self, ended: usize, power: bool) {
+        self.membership.contacts.lost_power[ended] = power;
+        if power {
+            return;
+        }
+
+        for node in (0..self.machines.len()).filter(|node| *node != ended) {
+            let after = self.membership.contacts.rng.u64(..=CLOSE_MICROS_MAX);
+            if self.network.is_open(ended, node) {
+                let start = self.machines[ended].start;
+                self.push_member_event(after, MemberEvent::Closed { node, peer: ended, start });
+            }
+        }
+    }
+
+    /// A node hears that a peer's process with this number has closed its connection.
+    pub(super) fn connection_closed(&mut self, node: usize, peer: usize, start: u64) {
+        if self.membership.contacts.of(node, peer).is_some_and(|contact| contact.starts.1 <= start) {
+            self.reset_connection(node, peer);
+        }
+    }
+
+    /// Ends a node's connection to a peer. The node connects again at its next look.
+    pub(crate) fn reset_connection(&mut self, node: usize, peer: usize) {
+        let start = self.machines[node].start;
+        if self.membership.contacts.of(node, peer).take().is_some_and(|contact| contact.starts.0 == start) {
+            self.give(node, Input::Contact { peer: NodeId(peer as u64 + 1), level: None });
+        }
+    }
+
+    /// Ends all connections to a node, and all of its own.
+    pub(crate) fn reset_connections_of(&mut self, node: usize) {
+        for (from, to) in self.peer_links_of(node) {
+            self.reset_connection(from, to);
         }
     }
 
@@ -83,10 +130,12 @@ impl World {
             && self.machines[other].stands_until(self.now) <= self.now
             && self.network.is_open(node, other)
             && self.network.is_open(other, node);
+        let is_dark = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];
         let contact = self.membership.contacts.of(node, other);
         if let Some(known) = contact {
             known.silent_looks = if answers { 0 } else { known.silent_looks + 1 };
-            if known.starts == starts && is_let_in && known.silent_looks <= SILENT_LOOKS_MAX {
+            let seems_open = known.starts.0 == starts.0 && (is_dark || (known.starts.1 == starts.1 && is_let_in));
+            if seems_open && known.silent_looks <= SILENT_LOOKS_MAX {
                 return;
             }
             // The contacts of an earlier process of this node are unknown to the present one.
@@ -166,7 +215,8 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::Step { step, .. } => step.level(),
         PeerMessage::Time { .. } => Level::GENERATIONS,
-        PeerMessage::Settings(_) => Level::GENERATIONS,
+        PeerMessage::Settings(settings) => settings.level(),
+        PeerMessage::Ping(_) | PeerMessage::Pong(_) => Level::SLOW_NODES,
         PeerMessage::MapChanges(_)
         | PeerMessage::DiskUsage(_)
         | PeerMessage::UsersVersion(_)

@@ -13,12 +13,20 @@ use kv_core::{
     types::NodeId,
 };
 
-use crate::simulator::world::{World, cluster::machine::Machine};
+use crate::simulator::{
+    plan::Plan,
+    world::{World, cluster::machine::Machine},
+};
+
+/// The zone of a founder, in runs that have zones. Each has its own, so no replica moves for the sake of zones.
+pub(super) fn zone_of(node: NodeId) -> String {
+    format!("zone-{node}")
+}
 
 impl Machine {
     /// The node's addresses and attributes, as it announces them to the cluster.
     #[must_use]
-    pub fn description(&self) -> NodeDescription {
+    pub fn description(&self, plan: &Plan) -> NodeDescription {
         if let Some(newcomer) = &self.newcomer {
             return newcomer.description.clone();
         }
@@ -28,7 +36,7 @@ impl Machine {
             incarnation: member.incarnation,
             peer_address: member.peer_address.clone(),
             client_address: client_address(self.id()),
-            zone: member.zone.clone(),
+            zone: if plan.members.has_zones { zone_of(self.id()) } else { member.zone.clone() },
             weight: member.weight,
         }
     }

@@ -45,6 +45,8 @@ use crate::simulator::plan::Plan;
 pub(crate) enum MemberEvent {
     /// A node looks at its connections.
     Connections { node: usize, start: u64 },
+    /// A node hears that the process of a peer has ended.
+    Closed { node: usize, peer: usize, start: u64 },
     /// Some node gets another build.
     Build,
     /// A machine asks a member to join.
@@ -87,7 +89,7 @@ impl Membership {
         Self {
             map: ShardMap::default(),
             plans: BTreeMap::new(),
-            contacts: Contacts::new(plan.machines() as usize),
+            contacts: Contacts::new(plan.machines() as usize, plan.stream("connections")),
             joiners: (0..plan.members.joins).map(|number| Joiner::new(plan, number, &mut joins_rng)).collect(),
             operations: BTreeMap::new(),
             operations_rng: plan.stream("orders"),
@@ -127,6 +129,7 @@ impl World {
     pub(crate) fn member_event(&mut self, event: MemberEvent) {
         match event {
             MemberEvent::Connections { node, start } => self.look_at_connections(node, start),
+            MemberEvent::Closed { node, peer, start } => self.connection_closed(node, peer, start),
             MemberEvent::Build => self.change_build(),
             MemberEvent::Join { joiner } => self.ask_to_join(joiner),
             MemberEvent::Welcome(welcome) => self.join(*welcome),

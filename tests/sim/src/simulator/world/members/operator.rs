@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use fastrand::Rng;
 use kv_core::{
-    cluster_settings::Setting,
+    cluster_settings::{Setting, zone_hash},
     command::{ClusterCommand, ClusterOutcome},
     error::{Error, Outcome},
     io::{Answer, Input, Operation},
@@ -25,7 +25,7 @@ use kv_core::{
     types::{META_SHARD, NodeId, RequestId, ShardId},
 };
 
-use super::{MemberEvent, World};
+use super::{MemberEvent, World, maps::zone_of};
 use crate::simulator::world::{chance, cluster::network::Fate};
 
 /// The most replicas that the operator requests for a shard.
@@ -80,12 +80,15 @@ impl AdminOperation {
     }
 }
 
-/// Draws a change of a setting, mostly of the number of replicas. No check could excuse the faults of a single replica.
+/// Draws a change of a setting, mostly of the number of replicas or of the placement of leaders. No check could excuse the faults of a single replica.
 fn draw_setting(rng: &mut Rng) -> ClusterCommand {
-    let (setting, values) = match rng.u32(..6) {
+    let (setting, values) = match rng.u32(..12) {
         0 => (Setting::MoveBytesPerSecond, [0, 64 << 10]),
         1 => (Setting::RepairMinutes, [2, 60]),
         2 => (Setting::RepairPaused, [0, 1]),
+        3 => (Setting::SlowMs, [0, 1]),
+        4 | 5 => (Setting::LeaderZone, [1, 2].map(|node| zone_hash(&zone_of(NodeId(node))))),
+        6..=8 => (Setting::Leaders, [0, 1]),
         _ => (Setting::Replication, [3, 5]),
     };
     ClusterCommand::Policy(PolicyChange::Set(setting, (rng.u32(..5) > 0).then(|| values[rng.usize(..2)])))

@@ -83,6 +83,26 @@ impl World {
         self.schedule_next(after, Next::Flap { cuts, are_cut: !are_cut, period, until });
     }
 
+    /// Resets a node's connections, or only some of them.
+    pub(crate) fn reset_some(&mut self, node: usize) {
+        let resets_all = self.bursts.rng.bool();
+        for (from, to) in self.peer_links_of(node) {
+            if resets_all || self.bursts.rng.bool() {
+                self.reset_connection(from, to);
+            }
+        }
+    }
+
+    /// Cuts a node off from its peers for a while, and lets all of them know at once.
+    pub(crate) fn reject(&mut self, node: usize) {
+        let cuts = self.peer_links_of(node);
+        self.network.cut_all(&cuts);
+        self.reset_connections_of(node);
+
+        let lasts = self.bursts.lasts();
+        self.schedule_next(lasts, Next::Fix(cuts));
+    }
+
     /// Makes links to a node, or links everywhere, hold back their messages.
     pub(crate) fn clog(&mut self, node: usize) {
         let until = self.now + self.bursts.lasts();

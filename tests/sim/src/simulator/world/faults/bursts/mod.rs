@@ -6,14 +6,16 @@
 //! how long it lasts (swarm testing). All random choices here come from streams of their own, so that they
 //! leave the other choices of a seed as they are.
 //!
-//! The limits of each kind are described where it is made: [`links`], [`crate::simulator::world::cluster::clock`], [`stalls`].
+//! The limits of each kind are described where it is made: [`links`], [`crate::simulator::world::cluster::clock`], [`stalls`],
+//! [`slowness`].
 
 pub mod links;
+pub mod slowness;
 pub(crate) mod stalls;
 
 use fastrand::Rng;
 
-use self::links::Cut;
+use self::{links::Cut, slowness::Slow};
 use crate::simulator::{
     plan::{
         Plan,
@@ -51,6 +53,15 @@ pub enum Next {
     },
     /// The node gets all of its processor again.
     Feed(usize),
+    /// A node turns slow, or is as fast as before.
+    Slow {
+        /// The node.
+        node: usize,
+        /// The way in which it is slow.
+        how: Slow,
+        /// Whether it is slow from now on.
+        is_slow: bool,
+    },
 }
 
 /// Draws the bursts.
@@ -107,6 +118,7 @@ impl World {
             Next::Clear(burst) => self.network.weather.clear(burst),
             Next::Transfer { period, until } => self.transfer_again(period, until),
             Next::Feed(node) => self.machines[node].starved = None,
+            Next::Slow { node, how, is_slow } => self.set_slow(node, how, is_slow),
         }
     }
 
@@ -123,6 +135,9 @@ impl World {
                 let lasts = self.bursts.lasts();
                 self.schedule_next(lasts, Next::Clear(burst));
             }
+            Burst::Reset => self.reset_some(node),
+            Burst::Reject => self.reject(node),
+            Burst::Slow => self.slow_down(node),
             Burst::Clog => self.clog(node),
             Burst::Transfers => {
                 let until = self.now + self.bursts.lasts();

@@ -1,0 +1,86 @@
+//! In quiet, each shard prefers the leader that the settings demand (ours), unless an operator has chosen another.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    cluster_settings::{ClusterSettings, Setting, zone_hash},
+    shard_map::{ShardMap, ShardRow},
+    types::{NodeId, ShardId},
+};
+
+/// The name of the property.
+pub const NAME: &str = "in quiet, leaders are where the settings put them";
+
+/// Checks the shards that are not `chosen`, and whose nodes all `serve`. All nodes have one weight.
+///
+/// # Errors
+/// Describes a shard that should prefer another node.
+pub fn check(
+    map: &ShardMap,
+    settings: &ClusterSettings,
+    chosen: &BTreeSet<ShardId>,
+    serves: impl Fn(NodeId) -> bool,
+) -> Result<(), String> {
+    let rows = &map.shards[1..];
+    let prefers = |node: NodeId| rows.iter().filter(|row| row.preferred_leader() == Some(node)).count();
+    let is_in_zone = |node: NodeId| settings.get(Setting::LeaderZone) == Some(zone_hash(map.zone_of(node)));
+    let is_judged = |row: &&ShardRow| !chosen.contains(&row.shard) && row.nodes().into_iter().all(&serves);
+
+    // With gathered leaders: the first shard in which each node comes before another.
+    let mut outranks = BTreeMap::new();
+    for row in rows.iter().filter(is_judged) {
+        let (shard, leader) = (row.shard, row.replicas[0].node);
+        for other in row.nodes().into_iter().skip(1) {
+            if is_in_zone(other) != is_in_zone(leader) {
+                if is_in_zone(other) {
+                    return Err(format!("shard {shard} prefers node {leader} to node {other} of the leader zone"));
+                }
+            } else if settings.gathers_leaders() {
+                outranks.entry((leader, other)).or_insert(shard);
+                if let Some(contrary) = outranks.get(&(other, leader)) {
+                    return Err(format!(
+                        "shard {shard} prefers node {leader} to {other}, and shard {contrary} does not"
+                    ));
+                }
+            } else if prefers(leader) >= prefers(other) + 2 {
+                let counts = [leader, other].map(prefers);
+                return Err(format!("shard {shard} prefers node {leader} to {other}, which lead {counts:?} shards"));
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::testing::founding_record;
+
+    use super::*;
+
+    fn led_by(leaders: [u64; 3]) -> ShardMap {
+        let mut map = founding_record(3, 3, 3).layout();
+        map.nodes[0].zone = "near".to_owned();
+        for (row, leader) in map.shards[1..].iter_mut().zip(leaders) {
+            row.replicas.sort_by_key(|place| place.node != NodeId(leader));
+        }
+        map
+    }
+
+    #[test]
+    fn leaders_that_belong_elsewhere_are_refused() {
+        let [spread, mut gathered, mut near] = [ClusterSettings::default(); 3];
+        gathered.set(Setting::Leaders, Some(1));
+        near.set(Setting::LeaderZone, Some(zone_hash("near")));
+
+        for (settings, right, wrong) in
+            [(spread, [1, 2, 3], [1, 2, 2]), (gathered, [2, 2, 2], [2, 2, 3]), (near, [1, 1, 1], [1, 1, 2])]
+        {
+            let none = BTreeSet::new();
+            assert_eq!(check(&led_by(right), &settings, &none, |_| true), Ok(()));
+            check(&led_by(wrong), &settings, &none, |_| true).unwrap_err();
+
+            let chosen = BTreeSet::from([ShardId(2), ShardId(3)]);
+            assert_eq!(check(&led_by(wrong), &settings, &chosen, |_| true), Ok(()));
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! A node fails, and its shards go on elsewhere.
+
+use kv_core::types::Term;
+
+use super::means::{MILLI, NO_PAUSE};
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::stage::{Reached, SECOND, Stage},
+    world::World,
+};
+
+const KILL_MICROS_MAX: u64 = 60 * MILLI;
+/// The followers' promises must run out first.
+const KILL_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
+const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
+
+pub(super) fn leases(plan: &mut Plan) {
+    plan.settings.read_lease = true;
+    plan.workload.reads_percent = 50;
+}
+
+pub(super) fn five_replicas(plan: &mut Plan) {
+    (plan.nodes, plan.replication) = (5, 5);
+    plan.shards = 60;
+}
+
+pub(super) fn kill(stage: &mut Stage) -> Reached {
+    stage.world.stop(stage.draw_leader(), false, "killed");
+    let has_leases = stage.world.plan.settings.read_lease;
+    stage.bound_pause(if has_leases { KILL_WITH_LEASES_MICROS_MAX } else { KILL_MICROS_MAX });
+    Ok(())
+}
+
+/// One follower gets the leader's last appends only as the connection ends, so its log is shorter than the other's.
+pub(super) fn kill_with_late_messages(stage: &mut Stage) -> Reached {
+    let victim = stage.draw_leader();
+    let kill_at = stage.world.now + 200 * MILLI;
+    let late_micros = stage.world.plan.stream("late messages").u64(..8 * MILLI);
+    stage.world.network.hold(victim, (victim + 1) % 3, kill_at + late_micros);
+
+    stage.pass(200 * MILLI);
+    stage.world.stop(victim, false, "killed");
+    stage.bound_pause(KILL_MICROS_MAX);
+    Ok(())
+}
+
+/// Four voters can split the vote, but that must be rare.
+pub(super) fn kill_one_of_five(stage: &mut Stage) -> Reached {
+    let victim = stage.draw_leader();
+    let led: Vec<_> =
+        stage.world.shards().into_iter().filter(|it| stage.world.leader_of(*it) == Some(victim)).collect();
+    stage.world.stop(victim, false, "killed");
+    stage.pass(KILL_MICROS_MAX);
+
+    let leaderless = led.iter().filter(|shard| stage.world.leader_of(**shard).is_none()).count();
+    if leaderless > 1 + led.len() / 4 {
+        stage.world.fail(NO_PAUSE, format!("{leaderless} of {} shards still have no leader", led.len()));
+    }
+    Ok(())
+}
+
+pub(super) fn kill_gathered(stage: &mut Stage) -> Reached {
+    let victim = stage.gather()?;
+    stage.world.stop(victim, false, "killed");
+    stage.bound_pause(KILL_MICROS_MAX);
+    Ok(())
+}
+
+pub(super) fn freeze(stage: &mut Stage) -> Reached {
+    let mut rng = stage.world.plan.stream("freeze");
+    let victim = if rng.bool() { stage.gather()? } else { stage.draw_leader() };
+
+    if rng.bool() {
+        stage.world.machines[victim].paused_until = stage.world.now + 3 * SECOND;
+    } else {
+        let links = stage.world.links_of(victim);
+        stage.world.network.cut_silently(&links);
+    }
+    stage.bound_pause(FREEZE_MICROS_MAX);
+    Ok(())
+}
+
+/// One follower alone loses its leader. That must depose nobody.
+pub(super) fn resets(stage: &mut Stage) -> Reached {
+    let mut rng = stage.world.plan.stream("resets");
+    let leader = stage.draw_leader();
+    let before = terms(stage.world);
+
+    // The planner's first hand-over comes after ten seconds.
+    for _ in 0..10 {
+        stage.world.reset_connection((leader + 1) % 3, leader);
+        stage.pass(rng.u64(..600 * MILLI));
+    }
+
+    let after = terms(stage.world);
+    if after != before {
+        stage.world.fail("one follower's loss changes no term", format!("the terms {before:?} became {after:?}"));
+    }
+    Ok(())
+}
+
+/// The highest term of each shard.
+fn terms(world: &World) -> Vec<Option<Term>> {
+    let highest = |shard| world.machines.iter().filter_map(|machine| Some(machine.shard_status(shard)?.term)).max();
+    world.shards().into_iter().map(highest).collect()
+}

@@ -1,0 +1,59 @@
+//! Hand-overs that no client notices.
+
+use kv_core::types::{NodeId, ShardId};
+
+use super::means::{MILLI, NO_PAUSE};
+use crate::simulator::{
+    plan::{ColdReads, Plan},
+    scenarios::changes::stage::{Reached, SECOND, Stage},
+    world::clients::latencies::EndedCall,
+};
+
+const HAND_OVER_MICROS_MAX: u64 = 60 * MILLI;
+
+/// Few shards with many writes, some async and some without a session. Lookups miss, so entries are applied late.
+pub(super) fn mixed_writes(plan: &mut Plan) {
+    plan.shards = 2;
+    plan.workload.operations_per_second = 400;
+    plan.workload.async_percent = 30;
+    plan.settings.checkpoint_ticks = 20;
+    plan.cold = ColdReads { miss_percent: 20, lost_percent: 0, fetch_micros_max: 2 * MILLI };
+}
+
+pub(super) fn under_load(stage: &mut Stage) -> Reached {
+    let mut rng = stage.world.plan.stream("hand-overs");
+    let began = stage.world.now;
+
+    for _ in 0..100 {
+        let shard = ShardId(rng.u64(1..=2));
+        let leader = stage.world.leader_of(shard).ok_or("the shard has a leader")?;
+        let successor = (leader + rng.usize(1..=2)) % 3;
+
+        // The followers have an entry long before its leader may apply it.
+        stage.world.machines[leader].slow_factor = 6;
+        stage.pass(20 * MILLI);
+        stage.world.ask_for_transfer(leader, shard, NodeId(successor as u64 + 1));
+        stage.until("the successor leads", |world| world.leader_of(shard) == Some(successor))?;
+        stage.world.machines[leader].slow_factor = 1;
+        stage.pass(rng.u64(50 * MILLI..100 * MILLI));
+    }
+
+    let is_bad = |call: &&EndedCall| call.failure.is_some() || call.ended - call.began > HAND_OVER_MICROS_MAX;
+    let bad = stage.calls(began..stage.world.now).find(is_bad).copied();
+    if let Some(call) = bad {
+        stage.world.fail(NO_PAUSE, format!("a hand-over has disturbed {call:?}"));
+    }
+    if stage.world.counts.operations.keys().any(|(_, told)| *told == "lost") {
+        stage.world.fail(NO_PAUSE, "a hand-over has lost an async write".to_owned());
+    }
+    Ok(())
+}
+
+/// The leader never applies what it has proposed, and must hand over all the same.
+pub(super) fn stalled_disk(stage: &mut Stage) -> Reached {
+    let victim = stage.draw_leader();
+    stage.world.machines[victim].stalled_until = stage.world.now + 4 * SECOND;
+    // Half a second to notice the stall, a quarter to wait, and the client's own pause.
+    stage.bound_pause(1_400 * MILLI);
+    Ok(())
+}

@@ -1,0 +1,73 @@
+//! Limits on the pauses that clients see when a node fails or is slow, and on the placement of leaders.
+//!
+//! Unless it says otherwise, each scenario has three nodes, twelve shards, syncs of a millisecond, and clients that
+//! only write. The seed chooses the scenario, and draws the node, the moment and all delays. All checks of an ordinary
+//! run judge it too.
+
+mod failover;
+mod hand_overs;
+mod means;
+mod placement;
+mod slow_nodes;
+
+use super::changes::{
+    Played,
+    stage::{NEVER_MICROS, Reached, Stage},
+};
+use crate::simulator::{
+    plan::{Costs, Options, Plan, Workload},
+    report::trace::Trace,
+    world::{World, faults::bursts::slowness::Slow},
+};
+
+/// A scenario: its name, its changes of the plan, and its course.
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+
+const SCENARIOS: &[Scenario] = &[
+    ("a node is killed", usual, failover::kill),
+    ("a node is killed while its last messages are under way", usual, failover::kill_with_late_messages),
+    ("a node with read leases is killed", failover::leases, failover::kill),
+    ("a node of five is killed", failover::five_replicas, failover::kill_one_of_five),
+    ("the node with all leaders is killed", usual, failover::kill_gathered),
+    ("a node freezes, or all its packets are dropped", usual, failover::freeze),
+    ("one follower's connections are reset again and again", usual, failover::resets),
+    ("a disk is slow", usual, |stage| slow_nodes::one_is_slow(stage, Slow::Disk)),
+    ("a node lacks CPU time", usual, |stage| slow_nodes::one_is_slow(stage, Slow::Cpu)),
+    ("a node's links are slow", usual, |stage| slow_nodes::one_is_slow(stage, Slow::Link)),
+    ("a node is slow now and then", usual, slow_nodes::now_and_then),
+    ("all nodes are slow", usual, slow_nodes::all_are_slow),
+    ("the node with all leaders is overloaded", slow_nodes::weak_machines, slow_nodes::overload),
+    ("leaderships are handed over a hundred times", hand_overs::mixed_writes, hand_overs::under_load),
+    ("a leader's disk stalls", usual, hand_overs::stalled_disk),
+    ("a cluster is founded", placement::any_size, placement::founding),
+    ("leaders are gathered, and spread again", placement::zones, placement::modes),
+    ("an operator chooses leaders", usual, placement::choices),
+    ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),
+];
+
+/// So many seeds in a row play each scenario once.
+pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+
+/// Plays the scenario of a seed, and judges the run.
+#[must_use]
+pub fn run(seed: u64, trace: Trace) -> Played {
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let light = Plan::draw(seed, Options { light: true, sim_secs: None });
+    let writes = Workload { operations_per_second: 100, open_max: 256, keys: 400, reads_percent: 0, ..light.workload };
+    let mut plan = Plan {
+        shards: 12,
+        faults_micros: NEVER_MICROS,
+        costs: Costs { sync_micros_min: 800, sync_micros_max: 1_200, ..light.costs },
+        workload: writes,
+        ..light
+    };
+    adjust(&mut plan);
+
+    let mut world = World::new(plan, trace);
+    world.ended_calls = Some(Vec::new());
+    let mut stage = Stage::new(&mut world);
+    let missed = stage.begin().and_then(|()| play(&mut stage)).err();
+    Played { name, failure: world.end().0.failure, missed }
+}
+
+fn usual(_: &mut Plan) {}

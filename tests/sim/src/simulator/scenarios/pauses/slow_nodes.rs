@@ -1,0 +1,116 @@
+//! A slow node gives its leaderships away once, and a cluster that is slow as a whole keeps them.
+
+use std::ops::Range;
+
+use super::means::leaderships;
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::stage::{Reached, SECOND, Stage},
+    world::faults::bursts::slowness::Slow,
+};
+
+const HIDDEN: &str = "a slow node slows no client";
+const STEADY: &str = "leaderships do not flap";
+
+/// An input takes about fifty times as long as on a real machine, so that an overload can be simulated.
+pub(super) fn weak_machines(plan: &mut Plan) {
+    plan.costs.input_micros = 500;
+    plan.inbox.turn_inputs_max /= 50;
+    plan.inbox.requests_max /= 50;
+    plan.shards = 3;
+    plan.workload.clients = 16;
+    plan.workload.keys = 4_000;
+}
+
+/// The latency that so many hundredths of the operations kept to.
+fn percentile(stage: &Stage, began: Range<u64>, percent: usize) -> u64 {
+    let mut micros: Vec<u64> = stage.calls(began).map(|call| call.ended - call.began).collect();
+    micros.sort_unstable();
+    micros.get(micros.len() * percent / 100).copied().unwrap_or(u64::MAX)
+}
+
+/// Runs `part`. Fails the run if a shard elects a leader meanwhile, or a node turns slow.
+fn without_changes(stage: &mut Stage, part: impl FnOnce(&mut Stage)) {
+    let changes = |stage: &Stage| (stage.world.counts.elections, stage.world.counts.turned_slow);
+    let before = changes(stage);
+    part(stage);
+
+    let after = changes(stage);
+    if after != before {
+        let what = format!("{} elections, and {} times a node turned slow", after.0 - before.0, after.1 - before.1);
+        stage.world.fail(STEADY, what);
+    }
+}
+
+/// Settles the leaders in either mode, and returns a node that leads.
+fn settled_leader(stage: &mut Stage) -> Result<usize, &'static str> {
+    if stage.world.plan.stream("mode").bool() {
+        return stage.gather();
+    }
+    stage.settle_within(20);
+    Ok(stage.draw_leader())
+}
+
+pub(super) fn one_is_slow(stage: &mut Stage, how: Slow) -> Reached {
+    let victim = settled_leader(stage)?;
+    stage.pass(5 * SECOND);
+    let onset = stage.world.now;
+    let healthy = percentile(stage, onset - 5 * SECOND..onset, 99);
+
+    // Longer than a recovery and a return would take.
+    stage.world.set_slow(victim, how, true);
+    stage.pass(5 * SECOND);
+    without_changes(stage, |stage| stage.pass(28 * SECOND));
+
+    let slow = percentile(stage, onset + 5 * SECOND..onset + 10 * SECOND, 99);
+    if slow > 2 * healthy || leaderships(stage.world)[victim] > 0 {
+        let what = format!("the p99 of {healthy} us became {slow}, with leaders {:?}", leaderships(stage.world));
+        stage.world.fail(HIDDEN, what);
+    }
+
+    stage.world.set_slow(victim, how, false);
+    stage.settle_within(60);
+    Ok(())
+}
+
+/// The node is never well for as long as a recovery takes.
+pub(super) fn now_and_then(stage: &mut Stage) -> Reached {
+    let victim = settled_leader(stage)?;
+    stage.world.set_slow(victim, Slow::Disk, true);
+    stage.until("the node leads nothing", |world| world.counts.turned_slow > 0 && leaderships(world)[victim] == 0)?;
+    stage.pass(SECOND);
+
+    without_changes(stage, |stage| {
+        for _ in 0..3 {
+            stage.world.set_slow(victim, Slow::Disk, false);
+            stage.pass(8 * SECOND);
+            stage.world.set_slow(victim, Slow::Disk, true);
+            stage.pass(4 * SECOND);
+        }
+    });
+    Ok(())
+}
+
+pub(super) fn all_are_slow(stage: &mut Stage) -> Reached {
+    settled_leader(stage)?;
+    let how = if stage.world.plan.stream("how").bool() { Slow::Disk } else { Slow::Link };
+
+    without_changes(stage, |stage| {
+        (0..3).for_each(|node| stage.world.set_slow(node, how, true));
+        stage.pass(20 * SECOND);
+    });
+    Ok(())
+}
+
+/// The leader answers pings late and its followers at once, but they would fare no better in its place.
+pub(super) fn overload(stage: &mut Stage) -> Reached {
+    stage.gather()?;
+    let usual = stage.world.plan.workload.operations_per_second;
+
+    without_changes(stage, |stage| {
+        stage.world.plan.workload.operations_per_second = 3_000;
+        stage.pass(5 * SECOND);
+        stage.world.plan.workload.operations_per_second = usual;
+    });
+    Ok(())
+}

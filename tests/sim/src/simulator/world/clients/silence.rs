@@ -1,0 +1,21 @@
+//! Ends the attempts whose node has sent their client nothing at all for a while, as kv-client's links do.
+
+use kv_core::{
+    router::{Last, SILENCE_MICROS},
+    types::RequestId,
+};
+
+use crate::simulator::world::{Event, World};
+
+impl World {
+    /// Ends a request if its node has been silent for long enough. Otherwise looks again when it could have been.
+    pub(crate) fn check_silence(&mut self, client: usize, request: RequestId) {
+        let here = &self.clients[client];
+        let Some((_, node)) = here.requests.get(&request) else { return };
+
+        match here.heard_at.get(node).map(|heard_at| heard_at + SILENCE_MICROS) {
+            Some(silent_at) if silent_at > self.now => self.queue.push(silent_at, Event::Silence { client, request }),
+            _ => self.client_unanswered(client, request, Last::NoAnswer),
+        }
+    }
+}
