@@ -3,7 +3,7 @@
 //! Each returned record has passed the CRC of its block. That no part is missing or exchanged is known only at the end,
 //! when the hash of the file and the count of records have been checked. No input makes this module panic.
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
@@ -218,22 +218,16 @@ impl FileReader {
     /// Takes the next bytes of the file, and adds them to the hash.
     fn take<F: FileSource>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
         if self.buffer.len() < count {
-            let more = (count - self.buffer.len()).max(READ_BYTES);
-            let left = self.end.description.bytes.saturating_sub(self.offset);
-            let more = more.min(usize::try_from(left).unwrap_or(usize::MAX));
-            if self.buffer.len() + more < count {
+            let at = self.at();
+            let left = usize::try_from(self.end.description.bytes.saturating_sub(at)).unwrap_or(usize::MAX);
+            if left < count {
                 return Err(self.damaged(CodecError("more bytes")));
             }
-            let read = read_exactly(files, &self.path, self.offset, more)?;
-            self.offset += more as u64;
-            self.buffer = if self.buffer.is_empty() {
-                read
-            } else {
-                let mut joined = BytesMut::with_capacity(self.buffer.len() + more);
-                joined.extend_from_slice(&self.buffer);
-                joined.extend_from_slice(&read);
-                joined.freeze()
-            };
+
+            // The rest of the buffer is read again. Joining it with the next bytes would copy all of them.
+            let length = left.min(count + READ_BYTES);
+            self.buffer = read_exactly(files, &self.path, at, length)?;
+            self.offset = at + length as u64;
         }
         let taken = self.buffer.split_to(count);
         self.hasher.update(&taken);

@@ -5,7 +5,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::{
     checkpoint::{
-        format::{BLOCK_BYTES, FileFooter, HEAD_BYTES, Kind, encode_end, encode_head, put_block, put_record},
+        format::{
+            BLOCK_BYTES, BLOCK_HEAD_BYTES, FileFooter, HEAD_BYTES, Kind, encode_end, encode_head, put_record,
+            seal_block,
+        },
         job::FileDescription,
     },
     model::types::{Digest, LogIndex},
@@ -26,8 +29,10 @@ pub(crate) struct FileWriter {
     based_on: Option<(LogIndex, Digest)>,
     offset: u64,
     hasher: Xxh3,
-    block: Vec<u8>,
-    ready: Vec<u8>,
+    /// The bytes from `offset` on. Records go straight to their place here, so that a value is copied only once.
+    buffer: Vec<u8>,
+    /// The bytes of the buffer that can be written. The block that is being filled follows them.
+    sealed: usize,
     records: u64,
 }
 
@@ -35,9 +40,9 @@ impl FileWriter {
     pub(crate) fn new(directory: String, index: LogIndex, based_on: Option<(LogIndex, Digest)>) -> Self {
         let kind = if based_on.is_some() { Kind::Delta } else { Kind::Base };
         let name = file_name(kind, index);
-        let ready = encode_head(kind).to_vec();
+        let buffer = encode_head(kind).to_vec();
         let hasher = Xxh3::new();
-        Self { directory, name, based_on, offset: 0, hasher, block: Vec::new(), ready, records: 0 }
+        Self { directory, name, based_on, offset: 0, hasher, sealed: buffer.len(), buffer, records: 0 }
     }
 
     pub(crate) fn directory(&self) -> &str {
@@ -54,24 +59,26 @@ impl FileWriter {
 
     /// Adds the next record. Its key must be above the last one.
     pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
-        put_record(&mut self.block, key, value);
+        if self.buffer.len() == self.sealed {
+            self.buffer.extend_from_slice(&[0; BLOCK_HEAD_BYTES]);
+        }
+        put_record(&mut self.buffer, key, value);
         self.records += 1;
-        if self.block.len() >= BLOCK_BYTES {
+        if self.buffer.len() - self.sealed >= BLOCK_HEAD_BYTES + BLOCK_BYTES {
             self.close_block();
         }
     }
 
     fn close_block(&mut self) {
-        if !self.block.is_empty() {
-            let offset = self.offset + self.ready.len() as u64;
-            put_block(&mut self.ready, offset, &self.block);
-            self.block.clear();
+        if self.buffer.len() > self.sealed {
+            seal_block(&mut self.buffer[self.sealed..], self.offset + self.sealed as u64);
+            self.sealed = self.buffer.len();
         }
     }
 
     /// Writes the blocks that are full.
     pub(crate) fn flush<F: FileDisk>(&mut self, files: &mut F) -> Result<(), DiskError> {
-        if self.ready.is_empty() {
+        if self.sealed == 0 {
             return Ok(());
         }
         let path = self.unfinished_path();
@@ -79,23 +86,28 @@ impl FileWriter {
             // A longer file of an earlier attempt would leave bytes after the end of this one.
             files.remove(&path)?;
         }
-        files.write(&path, self.offset, &self.ready)?;
-        if self.offset % UNSYNCED_BYTES_MAX + self.ready.len() as u64 >= UNSYNCED_BYTES_MAX {
+
+        let sealed = &self.buffer[..self.sealed];
+        files.write(&path, self.offset, sealed)?;
+        if self.offset % UNSYNCED_BYTES_MAX + sealed.len() as u64 >= UNSYNCED_BYTES_MAX {
             files.sync(&path)?;
         }
-        self.hasher.update(&self.ready);
-        self.offset += self.ready.len() as u64;
-        self.ready.clear();
+
+        self.hasher.update(sealed);
+        self.offset += sealed.len() as u64;
+        self.buffer.drain(..self.sealed);
+        self.sealed = 0;
         Ok(())
     }
 
     /// Writes the remaining blocks, the footer and the tail. The caller syncs them.
     pub(crate) fn finish<F: FileDisk>(&mut self, files: &mut F, footer: Footer) -> Result<FileDescription, DiskError> {
         self.close_block();
-        let offset = self.offset + self.ready.len() as u64;
+        let offset = self.offset + self.sealed as u64;
         assert!(offset >= HEAD_BYTES as u64, "the head was written first");
         let footer = FileFooter { footer, based_on: self.based_on, records: self.records };
-        self.ready.extend_from_slice(&encode_end(offset, &footer));
+        self.buffer.extend_from_slice(&encode_end(offset, &footer));
+        self.sealed = self.buffer.len();
         self.flush(files)?;
         let hash = self.hasher.digest128();
         files.write(&self.unfinished_path(), self.offset, &hash.to_le_bytes())?;

@@ -122,11 +122,12 @@ pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>),
     Ok((key, value))
 }
 
-/// Appends a block that begins at this offset of the file.
-pub(crate) fn put_block(out: &mut Vec<u8>, offset: u64, payload: &[u8]) {
-    put_u32(out, u32::try_from(payload.len()).expect("a block has at most 8 MiB"));
-    put_u32(out, checksum(offset, payload));
-    out.extend_from_slice(payload);
+/// Fills in the head of a block that begins at this offset of the file. The payload follows the head.
+pub(crate) fn seal_block(block: &mut [u8], offset: u64) {
+    let (head, payload) = block.split_at_mut(BLOCK_HEAD_BYTES);
+    let length = u32::try_from(payload.len()).expect("a block has at most 8 MiB");
+    head[..4].copy_from_slice(&length.to_le_bytes());
+    head[4..].copy_from_slice(&checksum(offset, payload).to_le_bytes());
 }
 
 /// The payload's length and CRC.
@@ -210,8 +211,8 @@ mod tests {
         put_record(&mut block, b"ka", Some(b"xy"));
         put_record(&mut block, b"kb", None);
         assert_eq!(block, b"\x02ka\x01\x02xy\x02kb\x00");
-        let mut out = Vec::new();
-        put_block(&mut out, 8, &block);
+        let mut out = [&[0; BLOCK_HEAD_BYTES][..], &block].concat();
+        seal_block(&mut out, 8);
         assert_eq!(&out[..8], [11, 0, 0, 0, 0x81, 0xfe, 0x1c, 0x18]);
         let mut reader = Reader::new(block.into());
         assert_eq!(read_record(&mut reader).unwrap(), (Bytes::from("ka"), Some(Bytes::from("xy"))));

@@ -11,15 +11,22 @@
 //! Of the configurations in the header only the newest is included, because the start of the list depends on the start
 //! of a replica's own log.
 
-use xxhash_rust::xxh3::{xxh3_128, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128, xxh3_128_with_seed};
 
 use crate::{
-    model::{codec::put_bytes, shard_map::DroppedChild, types::Digest},
+    model::{
+        codec::{put_bytes, put_varint},
+        shard_map::DroppedChild,
+        types::Digest,
+    },
     state::record::{StateHeader, codec::encode_header_for_digest},
 };
 
 /// Distinguishes the header's hash from those of records.
 const HEADER_SEED: u64 = 0x6b76_6865_6164_6572;
+
+/// A value of this length is hashed in place. For a shorter one, a copy costs less than the state of a streaming hash.
+const LONG_VALUE_BYTES: usize = 4 * 1024;
 
 /// The sum over records, without the header.
 #[derive(Clone, Debug, Default)]
@@ -65,8 +72,16 @@ impl RecordSum {
     fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
         self.buffer.clear();
         put_bytes(&mut self.buffer, key);
-        put_bytes(&mut self.buffer, value);
-        xxh3_128(&self.buffer)
+        if value.len() < LONG_VALUE_BYTES {
+            put_bytes(&mut self.buffer, value);
+            return xxh3_128(&self.buffer);
+        }
+
+        put_varint(&mut self.buffer, value.len() as u64);
+        let mut hasher = Xxh3Default::new();
+        hasher.update(&self.buffer);
+        hasher.update(value);
+        hasher.digest128()
     }
 }
 
@@ -119,5 +134,17 @@ mod tests {
         let mut again = RecordSum::of_footer(sum.digest(&header), &header);
         again.subtract(b"ka", b"1");
         assert_eq!(again.digest(&header), RecordSum::default().digest(&header));
+    }
+
+    #[test]
+    fn a_long_value_has_the_hash_of_its_encoded_record() {
+        for length in [LONG_VALUE_BYTES - 1, LONG_VALUE_BYTES, 65_537] {
+            let value: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+            let mut record = Vec::new();
+            put_bytes(&mut record, b"key");
+            put_bytes(&mut record, &value);
+
+            assert_eq!(RecordSum::default().record_hash(b"key", &value), xxh3_128(&record), "{length} bytes");
+        }
     }
 }
