@@ -10,7 +10,7 @@ use crate::{
     model::{
         codec::put_u128,
         shard_map::{Arc, DroppedChild, Split},
-        types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
+        types::{Digest, LogIndex, Position, ReplicaId, SessionId, ShardId, Term},
     },
     state::{
         memtable::FrozenMemtable,
@@ -19,20 +19,38 @@ use crate::{
     storage::log::record::{Install, StagingId},
 };
 
-/// The data of a shard on both sides of the position at which a split would cut it.
+/// Four splits in a row cut an arc into so many parts.
+const SLICES: usize = 16;
+
+/// The data of a shard in each of the equal slices of its arc.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Halves {
-    /// The shard's arc.
-    pub arc: Arc,
-    /// Bytes of the users' entries in the lower half and in the upper one. If both have enough, there may be more.
-    pub bytes: [u64; 2],
+pub struct Slices {
+    pub(crate) arc: Arc,
+    /// Bytes of the users' entries. If the shard can be parted, there may be more.
+    bytes: [u64; SLICES],
 }
 
-impl Halves {
-    /// Whether each half has at least so many bytes.
-    #[must_use]
-    pub fn both_hold(&self, bytes: u64) -> bool {
-        self.bytes.iter().all(|half| *half >= bytes)
+impl Slices {
+    pub(crate) fn empty(arc: Arc) -> Self {
+        Self { arc, bytes: [0; SLICES] }
+    }
+
+    /// Counts the bytes of an entry, unless it lies outside the arc.
+    pub(crate) fn add(&mut self, position: Position, bytes: u64) {
+        if self.arc.contains(position) {
+            let slice_width = (self.arc.last.0 - self.arc.first.0) / SLICES as u64 + 1;
+            self.bytes[((position.0 - self.arc.first.0) / slice_width) as usize] += bytes;
+        }
+    }
+
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.bytes.iter().sum()
+    }
+
+    /// Whether some cut between two slices leaves at least so many bytes on each side.
+    pub(crate) fn can_be_parted(&self, bytes: u64) -> bool {
+        let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
+        (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))
     }
 }
 
@@ -158,14 +176,14 @@ pub enum CheckpointJob {
         /// The split child.
         child: ShardId,
     },
-    /// Sums the data in each half of a shard's arc, in its newest confirmed checkpoint. Ends in `HalvesSummed`, after
+    /// Sums the data in each slice of a shard's arc, in its newest confirmed checkpoint. Ends in `SlicesSummed`, after
     /// `TreeFailed` if the files are damaged.
-    SumHalves {
+    SumSlices {
         /// The shard.
         shard: ShardId,
         /// Its replica.
         replica: ReplicaId,
-        /// The job ends as soon as both halves have so many bytes.
+        /// The job ends as soon as some cut leaves so many bytes on each side.
         enough_bytes: u64,
     },
     /// Looks in a replica's tree for records that are left of split children. Ends in `Leftovers`, after
@@ -471,12 +489,12 @@ pub enum CheckpointEvent {
         /// The result; `None` if there is none now.
         child: Option<DroppedChild>,
     },
-    /// The halves of a shard are summed.
-    HalvesSummed {
+    /// The slices of a shard are summed.
+    SlicesSummed {
         /// The replica.
         replica: ReplicaId,
         /// The result; `None` if there is none now.
-        halves: Option<Halves>,
+        slices: Option<Box<Slices>>,
     },
     /// Records that are left of split children.
     Leftovers {

@@ -352,8 +352,8 @@ impl<S: StateStore> Node<S> {
             | CheckpointEvent::Leftovers { .. } => {
                 return self.splits.checkpoint_event(event, replicas, &mut self.lifecycle, cx);
             }
-            &CheckpointEvent::HalvesSummed { replica, halves } => {
-                return self.planning.divisibility.summed(replica, halves);
+            CheckpointEvent::SlicesSummed { replica, slices } => {
+                return self.planning.divisibility.summed(*replica, slices.as_deref().copied());
             }
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
             // The shell stops the process; nothing may be done on the strength of this disk any more.

@@ -121,7 +121,10 @@ fn indivisible_shards(evidence: &Evidence<'_>) -> Option<Finding> {
     let told = evidence.vitals().flat_map(|(_, vitals)| &vitals.indivisible_shards);
     let shards: Vec<_> = told.copied().map(ShardId).collect::<BTreeSet<_>>().into_iter().collect();
 
-    let what = format!("Nearly all data of {} is in one half, so its size causes no split", shard_names(&shards));
+    let what = format!(
+        "Nearly all data of {} is in one sixteenth of its arc, so its size causes no split",
+        shard_names(&shards)
+    );
     let advice = "Most likely one hash tag or topic partition holds it, which no split can part. Spread the keys over \
                   more tags, or raise `split-bytes`. `kv shard split` still splits it.";
     (!shards.is_empty()).then(|| Finding::warning("indivisible-shard", what, advice))

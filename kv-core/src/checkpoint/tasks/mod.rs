@@ -3,11 +3,11 @@
 pub(crate) mod child_sum;
 mod confirmed_reader;
 pub(crate) mod context;
-pub(crate) mod halves;
 pub(crate) mod leftovers;
 pub(crate) mod load;
 pub(crate) mod merge;
 pub(crate) mod proof;
 pub(crate) mod scrub;
+pub(crate) mod slices;
 pub(crate) mod split_copy;
 pub(crate) mod write;

@@ -120,8 +120,8 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 return self.cx.offers.pin(replica, index);
             }
             CheckpointJob::SumChild { shard, replica, child } => return self.splits.sum(*shard, *replica, *child),
-            &CheckpointJob::SumHalves { shard, replica, enough_bytes } => {
-                return self.splits.sum_halves(shard, replica, enough_bytes);
+            &CheckpointJob::SumSlices { shard, replica, enough_bytes } => {
+                return self.splits.sum_slices(shard, replica, enough_bytes);
             }
             // The memtable is dropped here, with the job, because that takes a while.
             CheckpointJob::Free { .. } => return,

@@ -9,8 +9,8 @@ use crate::{
         tasks::{
             child_sum::ChildSumTask,
             context::WorkerContext,
-            halves::HalvesTask,
             leftovers::LeftoverTask,
+            slices::SlicesTask,
             split_copy::{Goal, SplitCopyTask},
         },
     },
@@ -29,21 +29,21 @@ enum Task {
 /// A task that reads a replica's whole checkpoint.
 enum Sum {
     Child(ChildSumTask),
-    Halves(HalvesTask),
+    Slices(Box<SlicesTask>),
 }
 
 impl Sum {
     fn replica(&self) -> ReplicaId {
         match self {
             Self::Child(task) => task.replica,
-            Self::Halves(task) => task.replica,
+            Self::Slices(task) => task.replica,
         }
     }
 
     fn pin(&self) -> Option<LogIndex> {
         match self {
             Self::Child(task) => task.pin(),
-            Self::Halves(task) => task.pin(),
+            Self::Slices(task) => task.pin(),
         }
     }
 }
@@ -110,15 +110,15 @@ impl SplitLane {
         self.sums.push_back(Sum::Child(ChildSumTask::new(parent, replica, child)));
     }
 
-    /// Queues the sums of the halves of a replica's shard.
-    pub(super) fn sum_halves(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
-        self.sums.push_back(Sum::Halves(HalvesTask::new(shard, replica, enough_bytes)));
+    /// Queues the sums of the slices of a replica's shard.
+    pub(super) fn sum_slices(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
+        self.sums.push_back(Sum::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
     }
 
     fn step_sum<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> bool {
         let progress = match self.sums.front_mut() {
             Some(Sum::Child(task)) => task.step(cx, step),
-            Some(Sum::Halves(task)) => task.step(cx, step),
+            Some(Sum::Slices(task)) => task.step(cx, step),
             None => return false,
         };
         if matches!(progress, Progress::Done) {

@@ -1,13 +1,14 @@
-//! Keeps the planner from splitting a shard whose data would stay in one half.
+//! Keeps the planner from splitting a shard whose data would stay together.
 //!
 //! Keys with one hash tag have one position, and no cut parts them. A split of such a shard copies gigabytes, leaves an
 //! empty shard that nothing removes, and the large one is due again. So the leader of an oversized shard first has the
-//! checkpoint thread sum both halves. The shard is *divisible* if each holds a quarter of the size for splits.
+//! checkpoint thread sum the slices of its arc. The shard is *divisible* if a cut between two of them leaves a quarter of
+//! the size for splits on each side. It may take up to four splits to get to that cut.
 
 use std::collections::BTreeMap;
 
 use crate::{
-    checkpoint::job::{CheckpointJob, Halves},
+    checkpoint::job::{CheckpointJob, Slices},
     membership::planner::ShardSize,
     model::types::{LogIndex, ReplicaId, ShardId},
     node::replicas::Replicas,
@@ -15,7 +16,7 @@ use crate::{
     turn::io::Output,
 };
 
-/// Each half of a divisible shard holds one part in so many of `split_bytes`. A shard that is not divisible is measured
+/// Each side of a divisible shard holds one part in so many of `split_bytes`. A shard that is not divisible is measured
 /// again when it has grown by the same share.
 const PARTS: u64 = 4;
 
@@ -28,7 +29,7 @@ struct Measurement {
     /// The confirmed checkpoint and the size for splits with which the last job began.
     basis: Option<(LogIndex, u64)>,
     is_running: bool,
-    halves: Option<Halves>,
+    slices: Option<Slices>,
 }
 
 impl Divisibility {
@@ -45,9 +46,9 @@ impl Divisibility {
         }
 
         let measurement = self.0.entry(leader.id()).or_default();
-        measurement.halves.take_if(|halves| Some(halves.arc) != size.arc);
+        measurement.slices.take_if(|slices| Some(slices.arc) != size.arc);
         let enough_bytes = split_bytes / PARTS;
-        if measurement.halves.is_some_and(|halves| halves.both_hold(enough_bytes)) {
+        if measurement.slices.is_some_and(|slices| slices.can_be_parted(enough_bytes)) {
             return size;
         }
 
@@ -57,16 +58,16 @@ impl Divisibility {
         if is_new && !measurement.is_running && measurement.is_outdated(size, split_bytes) {
             measurement.basis = basis;
             measurement.is_running = true;
-            let job = CheckpointJob::SumHalves { shard: leader.shard(), replica: leader.id(), enough_bytes };
+            let job = CheckpointJob::SumSlices { shard: leader.shard(), replica: leader.id(), enough_bytes };
             outputs.push(Output::Checkpoint(Box::new(job)));
         }
         ShardSize { arc: None, ..size }
     }
 
     /// Takes the checkpoint thread's sums. Without any, the next report requests them again.
-    pub(crate) fn summed(&mut self, replica: ReplicaId, halves: Option<Halves>) {
+    pub(crate) fn summed(&mut self, replica: ReplicaId, slices: Option<Slices>) {
         if let Some(measurement) = self.0.get_mut(&replica) {
-            *measurement = Measurement { basis: halves.and(measurement.basis), is_running: false, halves };
+            *measurement = Measurement { basis: slices.and(measurement.basis), is_running: false, slices };
         }
     }
 
@@ -78,11 +79,11 @@ impl Divisibility {
         });
     }
 
-    /// The oversized shards that this node leads and that a split would not part.
+    /// The oversized shards that this node leads and that splits would not part.
     pub(crate) fn indivisible(&self, replicas: &Replicas, split_bytes: u64) -> Vec<ShardId> {
         let is_indivisible = |replica: &&Replica| {
             let measurement = self.0.get(&replica.id()).filter(|it| !it.is_outdated(replica.size(), split_bytes));
-            measurement.and_then(|it| it.halves).is_some_and(|halves| !halves.both_hold(split_bytes / PARTS))
+            measurement.and_then(|it| it.slices).is_some_and(|slices| !slices.can_be_parted(split_bytes / PARTS))
         };
         replicas.iter().filter(|replica| replica.leads()).filter(is_indivisible).map(Replica::shard).collect()
     }
@@ -91,8 +92,8 @@ impl Divisibility {
 impl Measurement {
     /// Whether there are no sums, the shard has grown since, or they were taken for another size for splits.
     fn is_outdated(&self, size: ShardSize, split_bytes: u64) -> bool {
-        let Some(halves) = self.halves else { return true };
-        let measured_bytes: u64 = halves.bytes.iter().sum();
+        let Some(slices) = self.slices else { return true };
+        let measured_bytes = slices.total_bytes();
         size.bytes >= measured_bytes + measured_bytes / PARTS || self.basis.is_none_or(|(_, of)| of != split_bytes)
     }
 }

@@ -190,7 +190,7 @@ impl Hooks for Wiretap {
             | CheckpointJob::Confirmed { .. }
             | CheckpointJob::Free { .. }
             | CheckpointJob::SumChild { .. }
-            | CheckpointJob::SumHalves { .. }
+            | CheckpointJob::SumSlices { .. }
             | CheckpointJob::FindLeftovers { .. }
             | CheckpointJob::Pin { .. }
             | CheckpointJob::Release { .. }

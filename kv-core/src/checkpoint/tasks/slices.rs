@@ -1,9 +1,9 @@
-//! Sums the data in each half of a shard's arc, which shows whether a split would part it.
+//! Sums the data in each slice of a shard's arc, which shows whether splits would part it.
 
 use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
     checkpoint::{
-        job::{CheckpointEvent, Halves},
+        job::{CheckpointEvent, Slices},
         step::{Damaged, Progress, StepReport},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
@@ -11,16 +11,16 @@ use crate::{
     storage::disk::FileDisk,
 };
 
-pub(crate) struct HalvesTask {
+pub(crate) struct SlicesTask {
     shard: ShardId,
     pub(crate) replica: ReplicaId,
-    /// The task ends as soon as both halves have so many bytes.
+    /// The task ends as soon as some cut leaves so many bytes on each side.
     enough_bytes: u64,
     /// The sums so far.
-    reading: Option<(ConfirmedReader, Halves)>,
+    reading: Option<(ConfirmedReader, Slices)>,
 }
 
-impl HalvesTask {
+impl SlicesTask {
     pub(crate) fn new(shard: ShardId, replica: ReplicaId, enough_bytes: u64) -> Self {
         Self { shard, replica, enough_bytes, reading: None }
     }
@@ -32,16 +32,16 @@ impl HalvesTask {
 
     pub(crate) fn step<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Progress {
         let Self { shard, replica, .. } = *self;
-        let halves = match self.read(cx, step) {
+        let slices = match self.read(cx, step) {
             Ok(Progress::More) => return Progress::More,
-            Ok(Progress::Done) => self.reading.take().map(|(_, halves)| halves),
+            Ok(Progress::Done) => self.reading.take().map(|(_, slices)| Box::new(slices)),
             Err(Damaged(reason)) => {
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
                 None
             }
         };
-        step.events.push(CheckpointEvent::HalvesSummed { replica, halves });
+        step.events.push(CheckpointEvent::SlicesSummed { replica, slices });
         Progress::Done
     }
 
@@ -50,22 +50,40 @@ impl HalvesTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, Damaged> {
-        let Some((reader, halves)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
+        let Some((reader, slices)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
             let opened = ConfirmedReader::open(self.replica, cx)?;
-            self.reading =
-                opened.and_then(|(reader, header)| Some((reader, Halves { arc: header.arc?, bytes: [0; 2] })));
+            self.reading = opened.and_then(|(reader, header)| Some((reader, Slices::empty(header.arc?))));
             return Ok(if self.reading.is_some() { Progress::More } else { Progress::Done });
         };
 
         let mut records = Vec::new();
         let is_end = reader.read(cx, step, &mut records)?;
         for (key, value) in &records {
-            if let Some(position) = position_of(key).filter(|position| halves.arc.contains(*position)) {
-                halves.bytes[usize::from(position > halves.arc.middle())] += data_bytes(key, value);
+            if let Some(position) = position_of(key) {
+                slices.add(position, data_bytes(key, value));
             }
         }
 
         // Keys come in their own order, not in that of their positions. So evenly spread keys end the read early.
-        Ok(if is_end || halves.both_hold(self.enough_bytes) { Progress::Done } else { Progress::More })
+        Ok(if is_end || slices.can_be_parted(self.enough_bytes) { Progress::Done } else { Progress::More })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{shard_map::Arc, types::Position};
+
+    fn with_tags_at(positions: &[u64]) -> Slices {
+        let mut slices = Slices::empty(Arc::RING);
+        positions.iter().for_each(|position| slices.add(Position(*position), 100));
+        slices
+    }
+
+    #[test]
+    fn two_large_tags_in_one_half_can_be_parted_and_one_cannot() {
+        assert!(with_tags_at(&[0, u64::MAX / 4]).can_be_parted(100));
+        assert!(!with_tags_at(&[0, u64::MAX / 4]).can_be_parted(101));
+        assert!(!with_tags_at(&[u64::MAX, u64::MAX]).can_be_parted(100));
     }
 }
