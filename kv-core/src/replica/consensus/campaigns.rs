@@ -5,12 +5,15 @@
 //! # When the leader is lost
 //!
 //! A follower whose node has [lost](crate::turn::PeerHealth) the leader forgets it, which lifts raft's refusal of
-//! votes. If the follower is fit to lead, it *hurries*: it asks for pre-votes at once, and again at each tick.
+//! votes. If the follower can lead, it *hurries*: it asks for pre-votes at once, and again at each tick.
 //!
 //! All followers do so within a millisecond or two, and would split the vote. So those that hurry rank each other by
 //! their logs, and then by a hash. A replica yields to a higher one. It ignores a lower one, and repeats its own
 //! request, because the lower one may have ignored the first while it still trusted the leader. Three replicas thus
 //! produce one candidate. Five can still split the vote, and then wait for their timeouts.
+//!
+//! A replica on a slow node has the lowest hash, and campaigns only in answer to a shorter log. The others could not
+//! win without its vote then, and it passes the leadership on.
 //!
 //! A single named successor would fail often. Its request may come before a voter has lost the leader, or its log may
 //! be too short.
@@ -55,6 +58,8 @@ struct Hurry {
     ticks_left: u64,
     /// A replica of a higher rank campaigns, so this one doesn't.
     has_yielded: bool,
+    /// This node is slow, so the replica leaves the election to the others if they can win it.
+    is_slow: bool,
 }
 
 impl Campaigns {
@@ -105,7 +110,9 @@ impl Consensus {
     /// would give up for a new one with all votes that are under way, or one that it has just voted for.
     fn may_campaign_early(&self, steady: Time) -> bool {
         let raft = &self.raft.raft;
-        let is_vote_fresh = ![0, raft.id].contains(&raft.vote) && raft.election_elapsed < VOTE_TICKS;
+        // The vote of a replica that hurries is that of an election which has ended. The lost leader has won it.
+        let has_voted = ![0, raft.id].contains(&raft.vote) && self.hurry().is_none();
+        let is_vote_fresh = has_voted && raft.election_elapsed < VOTE_TICKS;
         point!(EarlyCampaignSpared if raft.state == StateRole::Candidate || is_vote_fresh);
         // raft does not check whether a replica that is told to campaign has a vote.
         let has_vote = raft.promotable();
@@ -120,18 +127,19 @@ impl Consensus {
 
 /// The election after the loss of the leader.
 impl Consensus {
-    /// Forgets the leader, and hurries if this replica is fit to lead.
+    /// Forgets the leader, and hurries if this replica can lead.
     pub(crate) fn lose_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
         debug_assert_eq!(self.role(), StateRole::Follower, "only a follower knows another leader");
         self.raft.raft.leader_id = 0;
 
         // A lone voter would lead at once, and raft requires that a new leader's log is synced.
         let can_win = self.raft.raft.promotable() && self.other_voters() > 0;
-        if can_win && has_state && !self.is_installing() && !cx.pressure.is_unfit_to_lead() {
+        if can_win && has_state && !self.is_installing() && !cx.pressure.is_troubled() {
             point!(LeaderLost);
             let ticks_left = cx.settings.election_ticks;
-            self.campaigns.hurry = Some(Hurry { term: self.term(), ticks_left, has_yielded: false });
-            self.campaign_in_a_hurry(cx.steady);
+            let is_slow = cx.pressure.is_slow();
+            self.campaigns.hurry = Some(Hurry { term: self.term(), ticks_left, has_yielded: false, is_slow });
+            self.campaign_unasked(cx.steady);
         }
     }
 
@@ -144,7 +152,13 @@ impl Consensus {
     pub(super) fn hurry_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
         let hurry = self.hurry().filter(|hurry| hurry.ticks_left > 0);
         self.campaigns.hurry = hurry.map(|hurry| Hurry { ticks_left: hurry.ticks_left - 1, ..hurry });
-        self.campaign_in_a_hurry(cx.steady);
+        self.campaign_unasked(cx.steady);
+    }
+
+    fn campaign_unasked(&mut self, steady: Time) {
+        if self.hurry().is_some_and(|hurry| !hurry.is_slow) {
+            self.campaign_in_a_hurry(steady);
+        }
     }
 
     fn campaign_in_a_hurry(&mut self, steady: Time) {
@@ -158,7 +172,8 @@ impl Consensus {
         // raft refuses a request for an old term, and tells its sender the present one.
         let Some(hurry) = self.hurry().filter(|hurry| request.term > hurry.term) else { return true };
 
-        let own_rank = self.rank(self.last_term(), self.last_index(), self.id);
+        let (last_term, last_index, hash) = self.rank(self.last_term(), self.last_index(), self.id);
+        let own_rank = (last_term, last_index, if hurry.is_slow { 0 } else { hash });
         if self.rank(request.log_term, request.index, request.from) < own_rank {
             point!(LowerRankIgnored);
             self.campaign_in_a_hurry(cx.steady);

@@ -308,7 +308,7 @@ impl Consensus {
         self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(index)
     }
 
-    fn is_on_unfit_node<S>(&self, replica: ReplicaId, cx: &Context<'_, S>) -> bool {
+    pub(super) fn is_on_unfit_node<S>(&self, replica: ReplicaId, cx: &Context<'_, S>) -> bool {
         self.node_of(replica).is_some_and(|node| cx.health.is_unfit(node))
     }
 

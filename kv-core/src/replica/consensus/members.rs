@@ -223,11 +223,14 @@ impl Consensus {
                 let number = plan.map_or(self.configuration.plan, |plan| plan.number);
                 self.propose_change(&ConfigurationChange { plan: number, step });
             }
-            NextStep::HandOver(ready) => {
+            NextStep::HandOver(mut ready) => {
                 if self.waits_for_new_voters() {
                     return false;
                 }
                 point!(HandOverToLeaveTheGroup);
+                if ready.iter().any(|replica| !self.is_on_unfit_node(*replica, cx)) {
+                    ready.retain(|replica| !self.is_on_unfit_node(*replica, cx));
+                }
                 let turn = usize::try_from(self.plan_progress.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
                 self.transfer_leadership(ready[turn]);
             }

@@ -2,16 +2,18 @@
 
 use kv_core::types::Term;
 
-use super::means::{MILLI, NO_PAUSE};
+use super::means::{MILLI, NO_PAUSE, leaderships};
 use crate::simulator::{
     plan::Plan,
     scenarios::changes::stage::{Reached, SECOND, Stage},
-    world::World,
+    world::{World, faults::bursts::slowness::Slow},
 };
 
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
 /// The followers' promises must run out first.
 const KILL_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
+/// Each commit now waits for the slow node. Without its campaign the election alone would take over a second.
+const KILL_BESIDE_SLOW_MICROS_MAX: u64 = 950 * MILLI;
 const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
 
 pub(super) fn leases(plan: &mut Plan) {
@@ -63,6 +65,24 @@ pub(super) fn kill_gathered(stage: &mut Stage) -> Reached {
     let victim = stage.gather()?;
     stage.world.stop(victim, false, "killed");
     stage.bound_pause(KILL_MICROS_MAX);
+    Ok(())
+}
+
+/// Only a follower on a slow node gets the leader's last appends, so the other one can't win the election.
+pub(super) fn kill_beside_a_slow_node(stage: &mut Stage) -> Reached {
+    let slow = stage.draw_leader();
+    stage.world.set_slow(slow, Slow::Disk, true);
+    stage.pass(8 * SECOND);
+    if leaderships(stage.world)[slow] > 0 {
+        return Err("the slow node gives its leaderships away");
+    }
+
+    let victim = stage.draw_leader();
+    let healthy = 3 - slow - victim;
+    stage.world.network.hold(victim, healthy, stage.world.now + SECOND);
+    stage.pass(200 * MILLI);
+    stage.world.stop(victim, false, "killed");
+    stage.bound_pause(KILL_BESIDE_SLOW_MICROS_MAX);
     Ok(())
 }
 

@@ -43,6 +43,7 @@ const SCENARIOS: &[Scenario] = &[
     ("leaders are gathered, and spread again", placement::zones, placement::modes),
     ("an operator chooses leaders", usual, placement::choices),
     ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),
+    ("a node is killed while another is slow", usual, failover::kill_beside_a_slow_node),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -126,8 +126,9 @@ impl World {
         let peer = NodeId(other as u64 + 1);
         let starts = (self.machines[node].start, self.machines[other].start);
         let is_let_in = self.machines[other].process.is_some() && self.are_on_terms(node, other);
+        // A starved node stands still at nearly every look, but runs in between.
         let answers = is_let_in
-            && self.machines[other].stands_until(self.now) <= self.now
+            && self.machines[other].stands_until(self.now) < self.now + LOOK_MICROS
             && self.network.is_open(node, other)
             && self.network.is_open(other, node);
         let is_dark = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];
