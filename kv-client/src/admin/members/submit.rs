@@ -233,8 +233,10 @@ impl Submitter<'_> {
                 nodes.sort_by_key(|node| *node != to);
                 Ok(nodes)
             };
-            // The cluster marks the choice as an operator's even if the node is preferred already.
-            self.plan(layout, shard, layout.level >= Level::LEADER_PLACEMENT.0, to_first).await?;
+            // The cluster marks the choice as an operator's even if the node is preferred already. It would refuse that
+            // during a split, which must not keep the leadership from being handed over.
+            let can_mark = layout.level >= Level::LEADER_PLACEMENT.0 && layout.known_shard(shard)?.reason.is_none();
+            self.plan(layout, shard, can_mark, to_first).await?;
         }
         self.send(&AdminOperation::Lead { shard, to }).await?;
         Ok(Goal::Led(shard, to))

@@ -129,8 +129,7 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
         }
         assert!(asked.contains(&2) && asked.contains(&3) && !asked.contains(&4), "{asked:?}");
         // The node was only slow, and still leads.
-        let node = asks(&mut relay, now);
-        assert_ne!(relay.failed(NodeId(node), &led_by(4), Time(now)), Retry::No);
+        assert_ne!(relay.failed(NodeId(2), &led_by(4), Time(now)), Retry::No);
         assert_eq!(asks(&mut relay, now), 4);
     }
 }

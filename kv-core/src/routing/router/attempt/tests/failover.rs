@@ -29,11 +29,11 @@ fn without_a_leader_the_wait_is_a_quarter_of_the_time_since_the_first_failure() 
 
 #[test]
 fn under_overload_the_wait_still_doubles() {
-    let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
     let overloaded = Error::overloaded("too much", 0);
 
-    let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router, Last::Nothing, &overloaded, now).1);
+    // A router that remembered the refusals would hold the operation back for longer.
+    let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router(), Last::Nothing, &overloaded, now).1);
     assert_eq!(waits, [WAIT_MICROS_MIN, 2 * WAIT_MICROS_MIN, 4 * WAIT_MICROS_MIN]);
 }
 

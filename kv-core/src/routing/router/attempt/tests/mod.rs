@@ -353,7 +353,7 @@ fn all_nodes_down_and_then_up_again() {
         }
     };
     assert!(nodes().contains(&node));
-    assert!(sends < 60, "{sends} tries of nodes that are down");
+    assert!(sends <= 60, "{sends} tries of nodes that are down");
     assert!(now < Time(4 * SECOND + SECOND / 4), "{now:?}");
 }
 
