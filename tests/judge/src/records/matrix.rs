@@ -58,7 +58,7 @@ pub const ROWS: &[Row] = &[
         "L S R",
     ),
     row("full disk", (&["disk-full", "merge-full"], ""), (&["disk-full"], ""), "L S A"),
-    row("slow or hanging disk", (&["slow-disk", "stalled-disk"], ""), (&["sync-slow"], ""), "L S A B"),
+    row("slow or hanging disk", (&["slow-disk", "stalled-disk"], ""), (&["sync-slow", "slow-node"], ""), "L S A B"),
     row("bit rot in a minority's logs", (&["rot-log", "rot-badly"], ""), (&["flip", "log-flip"], ""), "L S R"),
     row(
         "checkpoints or key index rotten, lost or outdated",
@@ -96,6 +96,7 @@ pub const ROWS: &[Row] = &[
                 "ring",
                 "flap",
                 "stays-away",
+                "reject",
             ],
             "every network of five",
         ),
@@ -104,7 +105,7 @@ pub const ROWS: &[Row] = &[
     ),
     row(
         "messages lost, duplicated, reordered, damaged, minutes late",
-        (&["loss", "duplicates", "reorder", "minutes", "clog", "corrupt"], ""),
+        (&["loss", "duplicates", "reorder", "minutes", "clog", "corrupt", "reset"], ""),
         (&["loss", "slow", "cut"], "no duplicates"),
         "L S O A",
     ),
@@ -121,7 +122,7 @@ pub const ROWS: &[Row] = &[
         "L, ages, sessions",
     ),
     row("repeated hand-overs", (&["transfer", "transfers"], ""), (&["transfer"], ""), "L S O"),
-    row("starved CPU", (&["starve"], ""), (&["starve"], ""), "L A"),
+    row("starved CPU; nodes that stay slow", (&["starve", "slow"], ""), (&["starve"], ""), "L A"),
     row(
         "clients that time out, reorder, lose sessions, or have old maps",
         (NONE, "half of all runs"),

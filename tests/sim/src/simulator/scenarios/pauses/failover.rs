@@ -12,8 +12,8 @@ use crate::simulator::{
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
 /// The followers' promises must run out first.
 const KILL_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
-/// Each commit now waits for the slow node. Without its campaign the election alone would take over a second.
-const KILL_BESIDE_SLOW_MICROS_MAX: u64 = 950 * MILLI;
+/// Each step of the election waits for a slow sync. A slow node's own election timeout is over a second.
+const ELECTION_BESIDE_SLOW_MICROS_MAX: u64 = 700 * MILLI;
 const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
 
 pub(super) fn leases(plan: &mut Plan) {
@@ -82,7 +82,15 @@ pub(super) fn kill_beside_a_slow_node(stage: &mut Stage) -> Reached {
     stage.world.network.hold(victim, healthy, stage.world.now + SECOND);
     stage.pass(200 * MILLI);
     stage.world.stop(victim, false, "killed");
-    stage.bound_pause(KILL_BESIDE_SLOW_MICROS_MAX);
+
+    let mut leaderless = stage.world.shards();
+    for _ in 0..ELECTION_BESIDE_SLOW_MICROS_MAX / (10 * MILLI) {
+        stage.pass(10 * MILLI);
+        leaderless.retain(|shard| stage.world.leader_of(*shard).is_none());
+    }
+    if !leaderless.is_empty() {
+        stage.world.fail(NO_PAUSE, format!("the shards {leaderless:?} have elected no leader"));
+    }
     Ok(())
 }
 
