@@ -21,6 +21,7 @@ mod metrics;
 mod nodes;
 mod recovery;
 mod services;
+mod slow_nodes;
 mod stopping;
 mod support;
 mod tls;

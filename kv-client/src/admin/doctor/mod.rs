@@ -99,3 +99,6 @@ impl Checkup {
         Self { findings, capacity, detail }
     }
 }
+
+#[cfg(test)]
+mod tests;

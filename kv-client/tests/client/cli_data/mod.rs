@@ -6,6 +6,7 @@ mod backups;
 mod blobs;
 mod files;
 mod keys;
+mod leaders;
 mod operating;
 mod published_lines;
 mod running;

@@ -2,6 +2,7 @@
 
 mod hosts;
 mod inputs;
+mod leaders;
 mod zones;
 
 use super::*;

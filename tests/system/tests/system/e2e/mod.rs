@@ -8,6 +8,7 @@ mod bad_frames;
 mod bad_requests;
 mod faults;
 mod founding;
+mod leaders;
 mod operations;
 mod peers;
 mod python;

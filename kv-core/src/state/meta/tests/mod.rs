@@ -1,5 +1,7 @@
 //! The account is read back whole, and nothing that comes late or is wrong spoils it.
 
+mod chosen;
+
 use super::*;
 use crate::model::command::Newcomer;
 use crate::{

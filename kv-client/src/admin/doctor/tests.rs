@@ -1,0 +1,121 @@
+//! The findings on slow nodes, busy leaders and indivisible shards, from answers that are made up.
+
+use kv_core::{
+    shard_map::{NodeDescription, ReplicaPlace, ShardRow},
+    types::{Epoch, Incarnation, META_SHARD, ReplicaId},
+};
+use kv_proto::v1::SlowReason;
+
+use super::*;
+
+/// Three nodes, each with a replica of the meta shard.
+fn map_of_three() -> ShardMap {
+    let node = |id: u64| NodeDescription {
+        node: NodeId(id),
+        incarnation: Incarnation(u128::from(id)),
+        peer_address: format!("host-{id}:1"),
+        client_address: format!("host-{id}:2"),
+        zone: String::new(),
+        weight: 1,
+    };
+    let replicas = (1..=3).map(|id| ReplicaPlace { replica: ReplicaId(id), node: NodeId(id) }).collect();
+    let meta = ShardRow { shard: META_SHARD, arc: None, epoch: Epoch(1), replicas };
+    ShardMap { nodes: (1..=3).map(node).collect(), shards: vec![meta], ..ShardMap::default() }
+}
+
+/// The status of a node with these vitals. Node 1 leads the meta shard, so it alone has an outlook.
+fn status_of(node: u64, vitals: v1::Vitals, gathers_leaders: bool) -> v1::StatusResponse {
+    let role = if node == 1 { v1::ReplicaRole::Leader } else { v1::ReplicaRole::Follower };
+    let meta = v1::ShardStatus { replica: node, role: role.into(), term: 1, leader: 1, ..Default::default() };
+    let outlook = v1::Outlook { gathers_leaders, ..Default::default() };
+    v1::StatusResponse {
+        node,
+        ready: true,
+        shards: vec![meta],
+        outlook: (node == 1).then_some(outlook),
+        vitals: Some(vitals),
+        ..Default::default()
+    }
+}
+
+/// The finding with this id, if nodes 1 to 3 have these vitals.
+fn found(id: &str, vitals: [v1::Vitals; 3], gathers_leaders: bool) -> Option<Finding> {
+    let mut answers: BTreeMap<NodeId, Answer> = BTreeMap::new();
+    for (node, vitals) in (1..=3).zip(vitals) {
+        let during = SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH;
+        answers.insert(NodeId(node), Ok((status_of(node, vitals, gathers_leaders), during)));
+    }
+
+    let checkup = Checkup::of(ClusterId(1), &map_of_three(), answers);
+    checkup.findings.into_iter().find(|finding| finding.id == id)
+}
+
+fn slow_node(reasons: [SlowReason; 3]) -> Option<Finding> {
+    found("slow-node", reasons.map(|reason| v1::Vitals { slow_reason: reason.into(), ..Default::default() }), false)
+}
+
+fn leader_busy(cores: [f64; 3], gathers_leaders: bool) -> Option<Finding> {
+    found("leader-busy", cores.map(|loop_cores| v1::Vitals { loop_cores, ..Default::default() }), gathers_leaders)
+}
+
+fn indivisible_shard(shards: [Vec<u64>; 3]) -> Option<Finding> {
+    let vitals = shards.map(|indivisible_shards| v1::Vitals { indivisible_shards, ..Default::default() });
+    found("indivisible-shard", vitals, false)
+}
+
+#[test]
+fn a_slow_node_is_named_with_the_advice_for_its_reason() {
+    for (reason, symptom, advice, other_advice) in
+        [(SlowReason::Disk, "syncs", "IOPS", "CPU"), (SlowReason::Delay, "answers", "CPU", "IOPS")]
+    {
+        let finding = slow_node([SlowReason::Unspecified, reason, SlowReason::Unspecified]).unwrap();
+        assert_eq!(finding.severity, Severity::Warning);
+        assert!(finding.what.contains(&format!("{symptom} take over three times as long on node 2 ")), "{finding:?}");
+        assert!(finding.advice.contains(advice), "{finding:?}");
+        assert!(!finding.advice.contains(other_advice), "{finding:?}");
+    }
+}
+
+#[test]
+fn nodes_that_are_slow_for_different_reasons_share_one_finding() {
+    let finding = slow_node([SlowReason::Delay, SlowReason::Unspecified, SlowReason::Disk]).unwrap();
+    assert!(finding.what.contains("syncs take over three times as long on node 3 "), "{finding:?}");
+    assert!(finding.what.contains("answers take over three times as long on node 1 "), "{finding:?}");
+}
+
+#[test]
+fn no_node_is_slow_unless_it_says_so() {
+    assert_eq!(slow_node([SlowReason::Unspecified; 3]), None);
+}
+
+#[test]
+fn a_busy_node_with_gathered_leaders_is_advised_to_spread_them() {
+    let finding = leader_busy([0.93, 0.2, 0.2], true).unwrap();
+    assert_eq!(finding.severity, Severity::Warning);
+    assert!(finding.what.contains("node 1 used 93 % of a core"), "{finding:?}");
+    assert!(finding.advice.contains("`kv config set leaders spread`"), "{finding:?}");
+}
+
+#[test]
+fn gathered_leaders_are_no_finding_while_their_node_has_room() {
+    assert_eq!(leader_busy([0.79, 0.2, 0.2], true), None);
+}
+
+#[test]
+fn a_busy_node_is_not_advised_to_spread_leaders_that_are_spread() {
+    assert_eq!(leader_busy([0.93, 0.2, 0.2], false), None);
+}
+
+#[test]
+fn each_indivisible_shard_is_named_once_and_in_order() {
+    // During a hand-over two nodes may tell of the same shard.
+    let finding = indivisible_shard([vec![9], Vec::new(), vec![7, 9]]).unwrap();
+    assert_eq!(finding.severity, Severity::Warning);
+    assert!(finding.what.contains("of shards 7 and 9 is"), "{finding:?}");
+    assert!(finding.advice.contains("`split-bytes`"), "{finding:?}");
+}
+
+#[test]
+fn no_shard_is_indivisible_unless_its_leader_says_so() {
+    assert_eq!(indivisible_shard([Vec::new(), Vec::new(), Vec::new()]), None);
+}

@@ -1,0 +1,197 @@
+//! The preferred leaders: spread, gathered, in a zone, or chosen by an operator.
+
+use super::*;
+use crate::{
+    membership::founding::{Placement, tests::zoned},
+    model::{cluster_settings::zone_hash, level::Level},
+};
+
+/// A new cluster at the level that places its leaders.
+fn placing(record: &FoundingRecord) -> Cluster {
+    let mut cluster = Cluster::founded(record);
+    cluster.meta.level = Level::LEADER_PLACEMENT;
+    cluster
+}
+
+/// The number of shards that prefer each node.
+fn counts(cluster: &Cluster) -> Vec<usize> {
+    cluster.map().nodes.iter().map(|node| cluster.preferred(node.node)).collect()
+}
+
+/// The node that all shards with keys prefer, if there is one.
+fn leader_of_all(cluster: &Cluster) -> Option<NodeId> {
+    let map = cluster.map();
+    map.nodes.iter().map(|node| node.node).find(|node| cluster.preferred(*node) == map.shards.len() - 1)
+}
+
+/// Makes a node the preferred leader of a shard, as an operator does.
+fn choose(cluster: &mut Cluster, shard: ShardId, leader: NodeId) {
+    let map = cluster.map();
+    let row = map.row(shard).unwrap();
+    let mut nodes = row.nodes();
+    nodes.sort_by_key(|node| *node != leader);
+
+    cluster.plan(&ClusterCommand::Lead { shard, epoch: row.epoch, nodes });
+    cluster.planner_input.chosen.insert(shard);
+}
+
+#[test]
+fn the_leaders_of_a_new_cluster_end_within_one_of_even_and_no_replica_moves() {
+    for nodes in 3..=12_u32 {
+        // As the founder does: it forms groups once there are nodes for two.
+        let placement = if nodes >= 6 { Placement::ByZones } else { Placement::ByLoad };
+        for shards in [12, 4 * nodes] {
+            let mut cluster = placing(&FoundingRecord { placement, ..record(u64::from(nodes), shards, 3) });
+            cluster.settle();
+
+            let led = counts(&cluster);
+            let gap = led.iter().max().unwrap() - led.iter().min().unwrap();
+            assert!(gap <= 1, "{nodes} nodes lead {led:?} of {shards} shards");
+            assert_eq!(cluster.moved, 0, "{nodes} nodes with {shards} shards");
+        }
+    }
+}
+
+#[test]
+fn the_leaders_stay_as_founded_until_the_cluster_has_the_level_and_its_plan_is_accepted() {
+    let mut below_the_level = Cluster::new(3, 12, 3);
+    below_the_level.settle();
+    assert_eq!(counts(&below_the_level), [2, 5, 5]);
+
+    let mut map = record(3, 12, 3).layout();
+    map.members.awaits_acceptance = true;
+    let mut upgraded = Cluster { meta: TestCluster::new(&map), ..Cluster::new(3, 12, 3) };
+    upgraded.meta.level = Level::LEADER_PLACEMENT;
+    upgraded.settle();
+    assert_eq!(counts(&upgraded), [2, 5, 5]);
+
+    upgraded.plan(&ClusterCommand::Accept);
+    upgraded.settle();
+    assert_eq!(counts(&upgraded), [4, 4, 4]);
+}
+
+#[test]
+fn spread_leaders_follow_the_weights() {
+    let mut founding = record(3, 12, 3);
+    founding.members[0].weight = 2;
+    let mut cluster = placing(&founding);
+    cluster.settle();
+    assert_eq!(counts(&cluster), [6, 3, 3]);
+}
+
+#[test]
+fn the_leaders_of_three_nodes_gather_on_one_and_spread_again() {
+    let mut cluster = placing(&record(3, 12, 3));
+    cluster.planner_input.gathers_leaders = true;
+    cluster.settle();
+    assert!(leader_of_all(&cluster).is_some(), "{:?}", counts(&cluster));
+
+    cluster.planner_input.gathers_leaders = false;
+    cluster.settle();
+    assert_eq!(counts(&cluster), [4, 4, 4]);
+    assert_eq!(cluster.moved, 0);
+}
+
+#[test]
+fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
+    let mut gathered = placing(&record(3, 12, 3));
+    gathered.planner_input.gathers_leaders = true;
+    gathered.settle();
+    let highest = leader_of_all(&gathered).unwrap();
+
+    // Its shards keep preferring it, so a restart reorders nothing.
+    gathered.silent.insert(highest);
+    assert!(gathered.commands().is_empty(), "{:?}", gathered.commands());
+
+    // Shards that prefer other nodes wait for it, and don't gather on the second best meanwhile.
+    let mut waiting = placing(&record(3, 12, 3));
+    waiting.planner_input.gathers_leaders = true;
+    waiting.silent.insert(highest);
+    assert!(waiting.commands().is_empty(), "{:?}", waiting.commands());
+
+    waiting.silent.clear();
+    waiting.settle();
+    assert_eq!(leader_of_all(&waiting), Some(highest));
+}
+
+#[test]
+fn leaders_gather_on_the_node_of_the_highest_weight() {
+    for heavy in 0..3 {
+        let mut founding = record(3, 12, 3);
+        founding.members[heavy].weight = 2;
+        let mut cluster = placing(&founding);
+        cluster.planner_input.gathers_leaders = true;
+        cluster.settle();
+        assert_eq!(leader_of_all(&cluster), Some(founding.members[heavy].node));
+    }
+}
+
+#[test]
+fn the_leader_zone_comes_before_the_weights_in_both_modes() {
+    let mut founding = zoned("abc", 12, 3);
+    founding.members[0].weight = 3;
+
+    for gathers_leaders in [false, true] {
+        let mut cluster = placing(&founding);
+        cluster.planner_input.gathers_leaders = gathers_leaders;
+        for (zone, node) in [("b", 2), ("c", 3), ("a", 1)] {
+            cluster.planner_input.leader_zone = Some(zone_hash(zone));
+            cluster.settle();
+            assert_eq!(leader_of_all(&cluster), Some(NodeId(node)), "zone {zone}, gathered: {gathers_leaders}");
+        }
+    }
+}
+
+#[test]
+fn spread_leaders_are_even_within_the_leader_zone() {
+    let mut cluster = placing(&zoned("aab", 12, 3));
+    cluster.planner_input.leader_zone = Some(zone_hash("a"));
+    cluster.settle();
+    assert_eq!(counts(&cluster), [6, 6, 0]);
+}
+
+#[test]
+fn shards_without_a_replica_in_the_leader_zone_are_spread_over_the_other_nodes() {
+    let mut cluster = placing(&zoned("abcd", 12, 3));
+    cluster.planner_input.leader_zone = Some(zone_hash("a"));
+    cluster.settle();
+
+    assert_eq!(cluster.replicas(NodeId(1)), 9);
+    assert_eq!(counts(&cluster), [9, 1, 1, 1]);
+    assert_eq!(cluster.moved, 0);
+}
+
+#[test]
+fn a_silent_node_of_the_leader_zone_gets_no_leaders() {
+    let mut cluster = placing(&zoned("abc", 12, 3));
+    cluster.settle();
+
+    cluster.planner_input.leader_zone = Some(zone_hash("a"));
+    cluster.silent.insert(NodeId(1));
+    assert!(cluster.commands().is_empty(), "{:?}", cluster.commands());
+}
+
+#[test]
+fn a_chosen_leader_stays_in_each_mode_until_its_mark_is_gone() {
+    for (gathers_leaders, zone, with_marks, without_marks) in [
+        (false, None, [8, 2, 2], [4, 4, 4]),
+        (false, Some("b"), [8, 4, 0], [0, 12, 0]),
+        (true, Some("c"), [8, 0, 4], [0, 0, 12]),
+    ] {
+        let mut cluster = placing(&zoned("abc", 12, 3));
+        cluster.planner_input.gathers_leaders = gathers_leaders;
+        cluster.planner_input.leader_zone = zone.map(zone_hash);
+        for shard in 1..=8 {
+            choose(&mut cluster, ShardId(shard), NodeId(1));
+        }
+
+        let before = cluster.map();
+        cluster.settle();
+        assert_eq!(cluster.map().shards[1..=8], before.shards[1..=8], "zone {zone:?}");
+        assert_eq!(counts(&cluster), with_marks, "zone {zone:?}");
+
+        cluster.planner_input.chosen.clear();
+        cluster.settle();
+        assert_eq!(counts(&cluster), without_marks, "zone {zone:?}");
+    }
+}
