@@ -7,6 +7,7 @@ mod cluster;
 mod ports;
 mod process;
 mod server;
+mod tamper;
 pub mod usage;
 mod wait;
 
@@ -15,5 +16,6 @@ pub use self::{
     ports::free_ports,
     process::{Process, last_lines, open_log},
     server::find_server,
+    tamper::Tampered,
     wait::until,
 };

@@ -300,14 +300,14 @@ fn finish(
     let mut all = world.violations.borrow().clone();
     all.extend(violations);
     let faults = world.faults.borrow().clone();
-    let failovers = world.failovers.borrow().clone();
+    let failovers = world.failovers.borrow();
     println!("operations  {operations}: {answers:?}");
     world.findings.borrow().iter().for_each(|finding| println!("{finding}"));
     println!("waits       {waits}");
     println!("faults      {faults:?}");
     let resident: Vec<_> = world.resident_bytes_max.borrow().values().map(|bytes| bytes / 1024 / 1024).collect();
     println!("memory      at most {resident:?} MiB");
-    print_failovers(&failovers);
+    failovers.print();
     if let Some(campaign) = &options.campaign {
         let now = campaign::now();
         let line = Line {
@@ -326,7 +326,7 @@ fn finish(
             secs: world.recorder.micros() / 1_000_000,
             faults,
             operations: operations as u64,
-            failover_ms: failovers.iter().flatten().map(|took| took.as_millis() as u64).collect(),
+            failover_ms: failovers.kills.iter().flatten().map(|took| took.as_millis() as u64).collect(),
             violations: all.clone(),
         };
         campaign::add(campaign, &line)?;
@@ -337,22 +337,4 @@ fn finish(
     }
     println!("violations  {}", all.len());
     Ok((all, silent))
-}
-
-/// Prints the time until the next write after kills of the busiest node.
-fn print_failovers(failovers: &[Vec<Duration>]) {
-    let mut first: Vec<_> = failovers.iter().filter_map(|waits| waits.iter().min().copied()).collect();
-    let mut every: Vec<_> = failovers.iter().flatten().copied().collect();
-    for (name, waits) in [("first write", &mut first), ("each shard", &mut every)] {
-        waits.sort_unstable();
-        let Some(worst) = waits.last() else { return };
-        let at = |share: usize| waits[(waits.len() * share / 100).min(waits.len() - 1)].as_secs_f64();
-        println!(
-            "failover    {name} after a kill: p50 {:.3} s, p99 {:.3} s, worst {:.3} s of {}",
-            at(50),
-            at(99),
-            worst.as_secs_f64(),
-            waits.len()
-        );
-    }
 }

@@ -10,14 +10,13 @@ use std::{
     process::{Command, ExitStatus, Stdio},
 };
 
-use kv_tests::harness::{Process, free_ports, last_lines, open_log};
+use kv_tests::harness::{Process, Tampered, free_ports, last_lines, open_log};
 use rustix::process::Signal;
 
 use super::{
     disks::Disk,
     links::Links,
     namespaces::{Namespaces, Network},
-    tamper::Tampered,
     tools::Tool,
 };
 

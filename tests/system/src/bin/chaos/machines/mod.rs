@@ -5,5 +5,4 @@ pub(crate) mod disks;
 pub(crate) mod flips;
 pub(crate) mod links;
 pub(crate) mod namespaces;
-pub(crate) mod tamper;
 pub(crate) mod tools;

@@ -12,6 +12,7 @@ mod network;
 mod power;
 mod process;
 mod slow;
+mod slow_node;
 mod split;
 mod sync;
 mod transfer;
@@ -57,6 +58,7 @@ pub(crate) enum Nemesis {
     Drain,
     Split,
     Backup,
+    SlowNode,
 }
 
 /// A requirement of a nemesis.
@@ -84,7 +86,7 @@ pub(crate) enum Need {
 }
 
 impl Nemesis {
-    pub(crate) const ALL: [Self; 28] = [
+    pub(crate) const ALL: [Self; 29] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -113,6 +115,7 @@ impl Nemesis {
         Self::Drain,
         Self::Split,
         Self::Backup,
+        Self::SlowNode,
     ];
 
     /// Its name on the command line and in histories.
@@ -132,6 +135,7 @@ impl Nemesis {
             Self::DiskFull => "disk-full",
             Self::SyncFails => "sync-fails",
             Self::SyncSlow => "sync-slow",
+            Self::SlowNode => "slow-node",
             Self::Power => "power",
             Self::PowerAll => "power-all",
             Self::Clock => "clock",
@@ -170,6 +174,7 @@ impl Nemesis {
             Self::DiskFull => "a node's disk is filled: below the reserve, or to the last byte",
             Self::SyncFails => "a node's next fdatasync fails with EIO",
             Self::SyncSlow => "each fdatasync of a node takes up to 700 ms more",
+            Self::SlowNode => "the disk of the node that leads most shards stays slow; it must give them away",
             Self::Power => "a node loses what the kernel had not written to its disk",
             Self::PowerAll => "all nodes do, at once",
             Self::Clock => "a node's wall clock jumps by up to a year, forth or back",
@@ -203,7 +208,7 @@ impl Nemesis {
             Self::Loss => &[Need::Root, Need::Namespaces],
             Self::Slow | Self::Cut => &[Need::Proxies],
             Self::DiskFull | Self::Power | Self::PowerAll => &[Need::Root, Need::Disks],
-            Self::SyncFails | Self::SyncSlow => &[Need::Strace],
+            Self::SyncFails | Self::SyncSlow | Self::SlowNode => &[Need::Strace],
             Self::Clock => &[Need::Clocks],
         }
     }
@@ -231,6 +236,7 @@ impl Nemesis {
             Self::DiskFull => disk::full(world, random).await,
             Self::SyncFails => sync::fails(world, random).await,
             Self::SyncSlow => sync::slow(world, random).await,
+            Self::SlowNode => slow_node::slow_disk(world, random).await,
             Self::Power => power::one(world, random).await,
             Self::PowerAll => power::all(world, random).await,
             Self::Clock => clock::jump(world, random).await,

@@ -25,6 +25,8 @@ const WHOLE_WAIT: Duration = Duration::from_secs(15);
 const AWAY_MS: std::ops::Range<u64> = 500..4_000;
 /// Milliseconds that a node is stopped: up to eight times the longest election timeout.
 const STOPPED_MS: std::ops::Range<u64> = 300..8_000;
+/// A stop of this length outlasts an election, so it shows the time of a failover.
+const FREEZE: Duration = Duration::from_secs(2);
 /// All threads of a stopped node must stand still within this time. A thread that waits for a disk stops afterwards.
 const STOP_WAIT: Duration = Duration::from_secs(1);
 /// Pause between two checks of the threads.
@@ -62,7 +64,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let took: Vec<_> = waits.into_iter().flatten().collect();
     // With another fault at the same time this would not measure the kill.
     if !took.is_empty() && alone.still(world) {
-        world.failovers.borrow_mut().push(took);
+        world.failovers.borrow_mut().kills.push(took);
     }
     world.record("kill", from, &[taken.node], format!("SIGKILL; it led {} shards", led.len()));
     Ok(true)
@@ -90,18 +92,32 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     Ok(true)
 }
 
-/// Stops a node for a while. The fault counts if no thread of it ran meanwhile.
+/// Stops a node for a while. The fault counts if no thread of it ran meanwhile. If it is the busiest node, this measures
+/// when each of its shards takes a write again.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let busy = if random.bool() { busiest(world, &world.status().await?).0 } else { None };
+    let alone = world.alone().await;
+    let (busy, led) = if random.bool() { busiest(world, &world.status().await?) } else { (None, Vec::new()) };
     let taken = busy.and_then(|node| world.take(node)).or_else(|| world.take_any(random));
     let Some(taken) = taken else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
+    let time = Duration::from_millis(random.u64(STOPPED_MS));
+    let led = if busy == Some(taken.node) && time >= FREEZE { led } else { Vec::new() };
+
     let from = world.recorder.micros();
     world.cluster.borrow_mut().stop(taken.node);
-    let used_before = still(process).await;
-    world.hold(Duration::from_millis(random.u64(STOPPED_MS))).await;
-    let stood = used_before.is_some() && used_before == used_if_still(process);
-    world.cluster.borrow_mut().resume(taken.node);
+    let hold = async {
+        let used_before = still(process).await;
+        world.hold(time).await;
+        let stood = used_before.is_some() && used_before == used_if_still(process);
+        world.cluster.borrow_mut().resume(taken.node);
+        stood
+    };
+    let (waits, stood) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), hold);
+
+    let took: Vec<_> = waits.into_iter().flatten().collect();
+    if stood && !took.is_empty() && alone.still(world) {
+        world.failovers.borrow_mut().freezes.push(took);
+    }
     if stood {
         world.record("pause", from, &[taken.node], "SIGSTOP, SIGCONT; no thread of it ran".to_owned());
     }
@@ -159,7 +175,7 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
 }
 
 /// The node that leads most shards, and these shards.
-fn busiest(world: &World, status: &ClusterStatus) -> (Option<usize>, Vec<ShardId>) {
+pub(super) fn busiest(world: &World, status: &ClusterStatus) -> (Option<usize>, Vec<ShardId>) {
     let mut leads: BTreeMap<u64, Vec<ShardId>> = BTreeMap::new();
     // Clients do not write to the meta shard.
     for shard in status.shards.iter().filter(|shard| shard.shard.0 > 0) {

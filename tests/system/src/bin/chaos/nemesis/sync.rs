@@ -5,12 +5,13 @@
 
 use std::time::{Duration, Instant};
 
+use kv_tests::harness::Tampered;
 use tokio::time::sleep;
 
-use crate::{machines::tamper::Tampered, world::World};
+use crate::world::World;
 
 /// The system calls that sync.
-const SYNCS: &str = "fdatasync,fsync";
+pub(super) const SYNCS: &str = "fdatasync,fsync";
 /// The system call that syncs the log.
 const LOG_SYNC: &str = "fdatasync";
 /// The exit code of a node whose disk failed.

@@ -2,6 +2,7 @@
 
 pub(crate) mod arcs;
 pub(crate) mod changes;
+pub(crate) mod failovers;
 pub(crate) mod watch;
 
 use std::{
@@ -27,7 +28,7 @@ use kv_tests::{
 };
 use tokio::time::sleep;
 
-use self::{arcs::Arcs, changes::Changes};
+use self::{arcs::Arcs, changes::Changes, failovers::Failovers};
 use crate::machines::{
     cluster::Cluster,
     links::Links,
@@ -71,8 +72,7 @@ pub(crate) struct World {
     pub(crate) out: RefCell<BTreeSet<usize>>,
     /// How many faults of each name were made.
     pub(crate) faults: RefCell<BTreeMap<String, u64>>,
-    /// After each kill of the busiest node: for each shard that it led, the time until a write to it succeeded.
-    pub(crate) failovers: RefCell<Vec<Vec<Duration>>>,
+    pub(crate) failovers: RefCell<Failovers>,
     pub(crate) violations: RefCell<Vec<String>>,
     /// How often each node has ended by itself.
     pub(crate) deaths: RefCell<BTreeMap<usize, u32>>,

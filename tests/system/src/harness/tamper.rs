@@ -6,14 +6,13 @@ use std::{
     process::{Command, Stdio},
 };
 
-use kv_tests::harness::Process;
 use rustix::process::Signal;
 
-use super::tools::Tool;
+use super::Process;
 
 /// A node whose system calls are tampered with until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Tampered {
+pub struct Tampered {
     strace: Process,
     trace: PathBuf,
 }
@@ -24,9 +23,11 @@ const MARKS: [&str; 2] = ["(INJECTED)", "(DELAYED)"];
 impl Tampered {
     /// Attaches to the process. From about now on this is injected into these calls, and all of them are recorded in
     /// the file.
-    pub(crate) fn new(process: u32, calls: &str, injection: &str, trace: PathBuf) -> Result<Self, String> {
-        let program = Tool::Strace.path().ok_or_else(|| Tool::Strace.missing().unwrap_or_default())?;
-        let mut command = Command::new(program);
+    ///
+    /// # Errors
+    /// If strace can't be run.
+    pub fn new(process: u32, calls: &str, injection: &str, trace: PathBuf) -> Result<Self, String> {
+        let mut command = Command::new("strace");
         command
             .args(["-f", "-qq", "-p", &process.to_string()])
             .arg("-o")
@@ -39,7 +40,8 @@ impl Tampered {
     }
 
     /// Detaches from the node, and returns how many calls of this name were tampered with.
-    pub(crate) fn end(self, call: &str) -> usize {
+    #[must_use]
+    pub fn end(self, call: &str) -> usize {
         let trace = self.trace.clone();
         drop(self);
         tampered_in(&trace, call)
