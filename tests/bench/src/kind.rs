@@ -11,6 +11,8 @@ use crate::workload::Tier;
 pub enum Kind {
     /// kv with its defaults.
     Kv,
+    /// kv with all leaders on one node.
+    KvGathered,
     /// kv with read leases.
     KvLease,
     /// kv by single calls to any node, as gRPC clients in any language make them.
@@ -29,13 +31,23 @@ pub enum Kind {
 
 impl Kind {
     /// All of them, in the order of their runs.
-    pub const ALL: [Self; 8] =
-        [Self::Kv, Self::KvLease, Self::KvUnary, Self::KvAsync, Self::Etcd, Self::RedisWait, Self::Redis, Self::Echo];
+    pub const ALL: [Self; 9] = [
+        Self::Kv,
+        Self::KvGathered,
+        Self::KvLease,
+        Self::KvUnary,
+        Self::KvAsync,
+        Self::Etcd,
+        Self::RedisWait,
+        Self::Redis,
+        Self::Echo,
+    ];
 
     /// Its name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kv => "kv",
+            Self::KvGathered => "kv, gathered leaders",
             Self::KvLease => "kv, read leases",
             Self::KvUnary => "kv, single calls",
             Self::KvAsync => "kv async",
@@ -46,11 +58,18 @@ impl Kind {
         }
     }
 
+    /// Whether it is a cluster of kv.
+    pub fn is_kv(self) -> bool {
+        matches!(self, Self::Kv | Self::KvGathered | Self::KvLease | Self::KvUnary | Self::KvAsync)
+    }
+
     /// The promises under which it is compared.
     pub fn tiers(self) -> &'static [Tier] {
         match self {
             Self::KvLease => &[Tier::Read],
-            Self::Kv | Self::KvUnary | Self::Etcd | Self::RedisWait => &[Tier::QuorumDisk, Tier::Read],
+            Self::Kv | Self::KvGathered | Self::KvUnary | Self::Etcd | Self::RedisWait => {
+                &[Tier::QuorumDisk, Tier::Read]
+            }
             Self::KvAsync => &[Tier::LeaderMemory],
             Self::Redis => &[Tier::LeaderMemory, Tier::Read],
             // The echo promises nothing. It stands beside the others as the limit that they can't exceed.

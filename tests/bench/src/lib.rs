@@ -3,6 +3,7 @@
 //! Nothing here starts a process or needs a client of another store. So every `cargo test` can check that
 //! docs/benchmarks.md shows the saved results.
 
+pub mod fault;
 pub mod kind;
 pub mod manual;
 pub mod plots;

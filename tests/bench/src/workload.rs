@@ -45,6 +45,10 @@ pub const ALL: &[Workload] = &[
     workload("async-put-256", Tier::LeaderMemory, 256, 128),
 ];
 
+/// Workloads that keep kv's servers busy all the time. They run only if they are named.
+pub const SATURATING: &[Workload] =
+    &[workload("put-4096", Tier::QuorumDisk, 4_096, 128), workload("get-4096", Tier::Read, 4_096, 128)];
+
 /// The workloads with these names, in this order; all if there are none.
 ///
 /// # Errors
@@ -54,8 +58,8 @@ pub fn named(names: &[String]) -> Result<Vec<&'static Workload>, String> {
         return Ok(ALL.iter().collect());
     }
     let find = |name: &String| {
-        ALL.iter().find(|workload| workload.name == name).ok_or_else(|| {
-            let known: Vec<_> = ALL.iter().map(|workload| workload.name).collect();
+        ALL.iter().chain(SATURATING).find(|workload| workload.name == name).ok_or_else(|| {
+            let known: Vec<_> = ALL.iter().chain(SATURATING).map(|workload| workload.name).collect();
             format!("there is no workload {name:?}; there are {}", known.join(", "))
         })
     };

@@ -40,6 +40,7 @@ fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
     let results = Results::parse(&read(RESULTS)?).map_err(|error| format!("{RESULTS}: {error}"))?;
     let plots = plots::files(&rows(&results)).into_iter().filter(|(name, _)| PLOTS.contains(name));
     let mut files: Vec<_> = plots.map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).collect();
+    files.extend(plots::failover(&results.series).map(|svg| ("docs/benchmarks/failover.svg".to_owned(), svg)));
     for path in PAGES {
         let page = with_parts(&read(path)?, "measured", |name| tables::named(name, &results));
         files.push((path.to_owned(), page.map_err(|error| format!("{path}: {error}"))?));

@@ -1,6 +1,7 @@
 //! The generated parts of the manual's pages, in Markdown. Each figure is the median of its runs.
 
 use crate::{
+    fault::{Fault, LONGEST, P99_AFTER, P99_BEFORE},
     kind::Kind,
     results::{
         CPU, ERRORS, GENERATOR_CORES, LAYOUTS, P50, P99, PARTNERS, PER_SECOND, Results, Series, number, quantile,
@@ -42,7 +43,8 @@ const EXPIRY: &[Pair] = &[
     ("other calls while expiring keys are written, p99 ms", "while they are written: p99 of the probe, ms"),
     ("other calls while keys expire, p99 ms", "while they expire: p99 of the probe, ms"),
 ];
-const FAILOVER: Pair = ("failover, ms", "kill of the leader to the next put, ms");
+const FAILOVER: [(Fault, &str); 4] =
+    [(Fault::Kill, LONGEST), (Fault::Freeze, LONGEST), (Fault::SlowDisk, P99_BEFORE), (Fault::SlowDisk, P99_AFTER)];
 /// Only etcd can read a range without pages. The figure competes with kv's later scan.
 const UNPAGED: Pair = ("scan without pages: entries per CPU-second", "one range without pages: entries a CPU-second");
 
@@ -61,6 +63,7 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "long values" => workloads(results, &["put-64-1k", "put-16-64k"]),
         "async puts" => workloads(results, &["async-put-64"]),
         "gets" => workloads(results, &["get-1", "get-64", "get-256"]),
+        "saturation" => workloads(results, &["put-4096", "get-4096"]),
         "scans" => {
             let unpaged = cell(results, Series::OPERATIONS, Kind::Etcd, UNPAGED.1)?;
             Ok(pairs(results, SCANS)? + &line(&[UNPAGED.0, "", &unpaged]))
@@ -120,6 +123,10 @@ fn headline(results: &Results) -> Result<String, String> {
         let [kv, etcd, redis] = [Kind::Kv, Kind::Etcd, redis].map(|kind| cell(results, workload, kind, figure));
         text += &line(&[label, &kv?, &etcd?, &redis?]);
     }
+
+    let kill = Fault::Kill.figure(Kind::Kv, LONGEST);
+    let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| cell(results, Series::OPERATIONS, kind, &kill));
+    text += &line(&["longest put when a leader is killed, ms", &kv?, &etcd?, ""]);
     Ok(text)
 }
 
@@ -142,6 +149,7 @@ fn workloads(results: &Results, names: &[&str]) -> Result<String, String> {
 /// The number of outstanding operations, and the size of their values if it is not the usual one.
 fn load(workload: &Workload) -> String {
     match workload.value_bytes / 1_024 {
+        0 if workload.out > 1_000 => format!("{} {}s", number(f64::from(workload.out), 0), workload.operation()),
         0 => workload.out.to_string(),
         kib => format!("{} × {kib} KiB", workload.out),
     }
@@ -157,8 +165,16 @@ fn pairs(results: &Results, rows: &[Pair]) -> Result<String, String> {
 }
 
 fn failover(results: &Results) -> Result<String, String> {
-    let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| cell(results, Series::OPERATIONS, kind, FAILOVER.1));
-    Ok(format!("The next put is acknowledged **{} ms** after the kill; with etcd, {} ms.\n", kv?, etcd?))
+    let kinds = [Kind::Kv, Kind::KvGathered, Kind::Etcd];
+    let mut text = head(&[&[""][..], &kinds.map(Kind::name)].concat());
+    for (fault, name) in FAILOVER {
+        let [spread, gathered, etcd] = kinds.map(|kind| {
+            let system = if kind.is_kv() { Kind::Kv } else { kind };
+            cell(results, Series::OPERATIONS, system, &fault.figure(kind, name))
+        });
+        text += &line(&[&fault.figure(Kind::Kv, name), &spread?, &gathered?, &etcd?]);
+    }
+    Ok(text)
 }
 
 fn members(results: &Results) -> Result<String, String> {
@@ -217,7 +233,11 @@ fn lost_workloads(results: &Results) -> String {
 
 /// A list of the figures of other operations in which etcd beats kv.
 fn lost_operations(results: &Results) -> Result<String, String> {
-    let (mut text, rows) = (String::new(), [SCANS, WATCHES, TRANSACTIONS, EXPIRY, &[FAILOVER]].concat());
+    let failover = FAILOVER.map(|(fault, name)| fault.figure(Kind::Kv, name));
+    let failover = failover.each_ref().map(|figure| (figure.as_str(), figure.as_str()));
+    let rows = [SCANS, WATCHES, TRANSACTIONS, EXPIRY, &failover].concat();
+
+    let mut text = String::new();
     let rows = rows.into_iter().map(|(label, figure)| (label, figure, figure));
     for (label, ours, theirs) in rows.chain([(UNPAGED.0, LATER_SCAN.1, UNPAGED.1)]) {
         let kv = median(results, Series::OPERATIONS, Kind::Kv, ours)?;

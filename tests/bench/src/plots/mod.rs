@@ -4,13 +4,14 @@ mod cost;
 mod curves;
 mod distribution;
 mod plot;
+mod timeline;
 
 use kv_judge::report::svg::escaped;
 use plot::Plot;
 
 use crate::{
     kind::Kind,
-    results::FIGURES,
+    results::{FIGURES, Series},
     workload::{Tier, Workload},
 };
 
@@ -114,10 +115,16 @@ pub fn files(rows: &[Row]) -> Vec<(&'static str, String)> {
     plots.into_iter().filter_map(|(name, plot)| Some((name, plot?.file()))).collect()
 }
 
+/// The plot of latency over time as a file; `None` if no fault was measured.
+pub fn failover(series: &[Series]) -> Option<String> {
+    Some(timeline::plot(series)?.file())
+}
+
 /// The name of a system's colour.
 fn class(kind: Kind) -> &'static str {
     match kind {
         Kind::Kv => "kv",
+        Kind::KvGathered => "kv-gathered",
         Kind::KvLease => "kv-lease",
         Kind::KvUnary => "kv-unary",
         Kind::KvAsync => "kv-async",
@@ -170,9 +177,9 @@ fn table(rows: &[Row]) -> String {
 /// Colours that people with colour blindness can tell apart (Okabe and Ito's), for light and dark pages.
 const STYLE: &str = "
 :root{--paper:#fff;--ink:#1c2733;--faint:#68778a;--grid:#e6eaef;--card:#fafbfc;
---kv:#0072b2;--kv-async:#56b4e9;--kv-unary:#009e73;--kv-lease:#003f63;--etcd:#e69f00;--redis-wait:#d55e00;--redis:#cc79a7;--echo:#8a97a6}
+--kv:#0072b2;--kv-gathered:#56b4e9;--kv-async:#7a5fc7;--kv-unary:#009e73;--kv-lease:#003f63;--etcd:#e69f00;--redis-wait:#d55e00;--redis:#cc79a7;--echo:#8a97a6}
 @media(prefers-color-scheme:dark){:root{--paper:#11161c;--ink:#e4eaf1;--faint:#93a1b2;--grid:#262f3a;--card:#171d25;
---kv:#4aa8e0;--kv-async:#8fd0f5;--kv-unary:#3fc79a;--kv-lease:#d6ecfa;--etcd:#f0b840;--redis-wait:#f0803c;--redis:#e29cc4;--echo:#8a97a6}}
+--kv:#4aa8e0;--kv-gathered:#8fd0f5;--kv-async:#b19cf0;--kv-unary:#3fc79a;--kv-lease:#d6ecfa;--etcd:#f0b840;--redis-wait:#f0803c;--redis:#e29cc4;--echo:#8a97a6}}
 body{background:var(--paper);color:var(--ink);font:15px/1.5 system-ui,sans-serif;margin:0}
 main{max-width:1080px;margin:0 auto;padding:32px 24px 64px}
 h1{font-size:28px;margin:0 0 4px}h2{font-size:19px;margin:40px 0 4px}p{margin:4px 0 12px;color:var(--faint)}
@@ -183,7 +190,7 @@ i{display:inline-block;width:11px;height:11px;border-radius:50%;margin-right:7px
 .plots{display:flex;flex-wrap:wrap;gap:16px}
 svg{background:var(--card);border:1px solid var(--grid);border-radius:8px;max-width:100%;height:auto}
 .kv{--c:var(--kv)}.kv-async{--c:var(--kv-async)}.kv-unary{--c:var(--kv-unary)}.kv-lease{--c:var(--kv-lease)}.etcd{--c:var(--etcd)}.redis-wait{--c:var(--redis-wait)}
-.redis{--c:var(--redis)}.echo{--c:var(--echo)}
+.kv-gathered{--c:var(--kv-gathered)}.redis{--c:var(--redis)}.echo{--c:var(--echo)}
 text{font:12px system-ui,sans-serif;fill:var(--faint)}.title{font-size:14px;font-weight:600;fill:var(--ink)}
 .name{fill:var(--ink)}.grid{stroke:var(--grid)}.row{stroke:var(--grid)}
 circle{fill:var(--c);stroke:var(--card);stroke-width:1.5}.curve{fill:none;stroke:var(--c);stroke-width:2}

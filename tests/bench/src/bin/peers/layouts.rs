@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use kv_bench::{
     kind::Kind,
     results::{CPU, ERRORS, LAYOUTS, PARTNERS, PER_SECOND, Series, quantile},
-    workload::{Tier, Workload},
+    workload::{SATURATING, Workload},
 };
 use kv_client::admin::{Layout, Shard};
 
@@ -15,8 +15,7 @@ use crate::{
     systems::{self, System},
 };
 
-const PUTS: Workload =
-    Workload { name: "put-4096", tier: Tier::QuorumDisk, out: 4_096, value_bytes: 128, is_new: false };
+const PUTS: &Workload = &SATURATING[0];
 
 /// Loads the clusters in turn, and prints a table in Markdown.
 ///
@@ -28,12 +27,12 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
     for (name, shape) in LAYOUTS {
         let place = data.path().join(clusters.len().to_string());
         let (system, layout) = System::start_shaped(args.server.clone(), shape, &["--shards", "48"], &place).await?;
-        fill(&system, &PUTS, args.keys).await?;
+        fill(&system, PUTS, args.keys).await?;
         clusters.push((name, system.drivers(PUTS.out).await?, system, partners(&layout), Vec::new()));
     }
     for run in 0..args.repeat {
         for (_, drivers, system, _, cells) in &mut clusters {
-            cells.push(measure(system, drivers.clone(), plan(&PUTS, args.keys, run), args.secs).await?);
+            cells.push(measure(system, drivers.clone(), plan(PUTS, args.keys, run), args.secs).await?);
         }
     }
     println!("| members | partners | per second | CPU us | errors |\n|---|---|---|---|---|");

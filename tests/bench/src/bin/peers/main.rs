@@ -41,7 +41,7 @@ use options::Args;
 fn main() -> ExitCode {
     let args = Args::parse();
     if args.list {
-        for workload in workload::ALL {
+        for workload in workload::ALL.iter().chain(workload::SATURATING) {
             println!("{:24} {}", workload.name, workload.describe());
         }
         return ExitCode::SUCCESS;

@@ -113,7 +113,7 @@ pub(crate) enum Part {
     Transactions,
     /// Many keys with deadlines; one run, whatever --repeat says
     Expiry,
-    /// The time from the kill of a leader to the next acknowledged put
+    /// The latency of puts while a leader is killed, frozen, or has a slow disk. Needs strace
     Failover,
 }
 

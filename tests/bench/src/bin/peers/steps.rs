@@ -18,14 +18,15 @@ use crate::{measure, options::Args, systems};
 /// The results of the running measurement. They stay here if it fails.
 const UNFINISHED: &str = "target/benchmarks.jsonl";
 
-/// The arguments of `peers` for each step. Together they take about fifteen minutes.
-const STEPS: [&str; 13] = [
-    "--systems kv,kv-unary,etcd,redis-wait --workloads put-1,put-64,put-256 --repeat 3 --secs 2",
-    "--systems kv,kv-lease,kv-unary,etcd,redis --workloads get-1,get-64,get-256 --repeat 3 --secs 1",
+/// The arguments of `peers` for each step. Together they take about twenty minutes.
+const STEPS: [&str; 14] = [
+    "--systems kv,kv-gathered,kv-unary,etcd,redis-wait --workloads put-1,put-64,put-256 --repeat 3 --secs 2",
+    "--systems kv,kv-gathered,kv-lease,kv-unary,etcd,redis --workloads get-1,get-64,get-256 --repeat 3 --secs 1",
     "--systems kv-async,redis --workloads async-put-64 --repeat 3 --secs 2",
-    "--systems kv,etcd,redis-wait --workloads put-64-1k --keys 20000 --repeat 3 --secs 2",
-    "--systems kv,etcd,redis-wait --workloads put-16-64k --keys 2000 --repeat 3 --secs 2",
-    "--bounds failover --repeat 5",
+    "--systems kv,kv-gathered,etcd,redis-wait --workloads put-64-1k --keys 20000 --repeat 3 --secs 2",
+    "--systems kv,kv-gathered,etcd,redis-wait --workloads put-16-64k --keys 2000 --repeat 3 --secs 2",
+    "--systems kv,kv-gathered --workloads put-4096,get-4096 --repeat 5 --secs 2",
+    "--bounds failover --repeat 3",
     "--bounds scan --repeat 3",
     "--bounds watch --repeat 1",
     "--bounds transactions --repeat 3 --secs 1",

@@ -24,7 +24,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(super) struct Cluster {
     /// The processes. They end before the directory is removed.
     pub(super) system: System,
-    _directory: TempDir,
+    directory: TempDir,
 }
 
 impl Cluster {
@@ -36,9 +36,8 @@ impl Cluster {
         data: &Path,
     ) -> Result<Self, String> {
         let directory = tempfile::tempdir_in(data).map_err(|error| format!("{}: {error}", data.display()))?;
-        let cluster =
-            Self { system: System::start(kind, server, settings, directory.path()).await?, _directory: directory };
-        if kind == Kind::Kv {
+        let cluster = Self { system: System::start(kind, server, settings, directory.path()).await?, directory };
+        if kind.is_kv() {
             in_time("settled cluster", cluster.settled()).await?;
         }
         Ok(cluster)
@@ -55,6 +54,11 @@ impl Cluster {
             }
             sleep(PAUSE).await;
         }
+    }
+
+    /// A path for a file that goes with the cluster.
+    pub(super) fn file(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
     }
 
     /// A new client of kv.

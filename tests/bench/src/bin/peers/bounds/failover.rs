@@ -1,63 +1,159 @@
-//! Failover: the time from the kill of a leader to the next acknowledged put, on an otherwise idle cluster.
+//! Failover: the latency of puts while a leader is killed, frozen, or has a slow disk.
 //!
-//! A new put begins every few milliseconds while the earlier ones still wait. So the figure shows the cluster's election,
-//! and not the timeout of a call that went to the dead leader.
+//! A put begins each millisecond, also while earlier ones wait, and its latency includes all of its attempts. kv-client
+//! repeats a put by itself. The puts for etcd go to a follower, and this module repeats them.
 
 use std::time::{Duration, Instant};
 
-use kv_bench::kind::Kind;
-use tokio::{task::JoinSet, time::sleep};
+use kv_bench::{
+    fault::{Fault, HEALTHY, INTERVAL, LONGEST, P99_AFTER, P99_BEFORE, REACTION, TIMELINE},
+    kind::Kind,
+    results::{Series, quantile},
+};
+use kv_tests::harness::Tampered;
+use rustix::process::Signal;
+use tokio::{
+    task::JoinSet,
+    time::{interval, sleep, timeout},
+};
 
 use super::{
-    Run, in_time, millis,
+    Run,
+    cluster::Cluster,
+    in_time, joined, millis,
     store::Store,
     table::{Bound, Table},
     value,
 };
 use crate::systems::NODES;
 
-const KEY: &str = "failover/0000000";
-/// Pause before the kill, in which the new cluster's heartbeats become regular.
-const REST: Duration = Duration::from_secs(1);
-/// Pause between the beginnings of two puts.
-const PAUSE: Duration = Duration::from_millis(10);
+/// Time between the beginnings of two puts.
+const PACE: Duration = Duration::from_millis(1);
+/// Different keys.
+const KEYS: u64 = 1_000;
+/// etcd has so long for an attempt. kv-client leaves a silent node after the same time.
+const ETCD_ATTEMPT: Duration = Duration::from_millis(500);
+/// Pause after an attempt that etcd has refused.
+const ETCD_PAUSE: Duration = Duration::from_millis(10);
+/// The argument of strace that adds 100 ms to a system call.
+const SLOW_SYNC: &str = "delay_enter=100000";
 
-/// One run, with one kill.
+/// An acknowledged put.
+struct Put {
+    /// Its beginning, counted from that of the first put.
+    began: Duration,
+    took: Duration,
+}
+
+/// One run of each fault, on a new cluster each. kv has them with both placements of leaders.
 pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
-    let mut cluster = run.cluster(&[]).await?;
-    sleep(REST).await;
-    let leader = cluster.leader(KEY).await?;
-    let store = match run.kind {
-        Kind::Etcd => Store::Etcd(cluster.channel((leader + 1) % NODES).await?),
-        _ => cluster.store().await?,
-    };
-    let before = store.put(KEY, value(0)).await?;
-    let killed = Instant::now();
-    cluster.system.kill(leader);
-    let after = in_time("put after the kill", first_put(&store)).await?;
-    let took = killed.elapsed();
-    if after <= before {
-        return Err(format!("the put after the kill has revision {after}, and the one before it {before}"));
+    let kinds: &[Kind] = if run.kind == Kind::Etcd { &[Kind::Etcd] } else { &[Kind::Kv, Kind::KvGathered] };
+    for &kind in kinds {
+        for fault in Fault::ALL {
+            let mut cluster = Run { kind, ..*run }.cluster(&[]).await?;
+            let puts = put_through(fault, &mut cluster).await?;
+            report(fault, kind, &puts, table);
+        }
     }
-    table.row("kill of the leader to the next put, ms", 0, Bound::None).add(run.kind, millis(took));
     Ok(())
 }
 
-/// Begins puts until one succeeds, and returns its revision.
-async fn first_put(store: &Store) -> Result<u64, String> {
-    let mut puts = JoinSet::new();
-    loop {
-        tokio::select! {
-            // The pause comes first, so that the killed process has ended before the first put.
-            () = sleep(PAUSE) => {
-                let store = store.clone();
-                puts.spawn(async move { store.put(KEY, value(1)).await });
-            }
-            Some(ended) = puts.join_next() => {
-                if let Ok(Ok(revision)) = ended {
-                    return Ok(revision);
-                }
-            }
+/// Sends puts, and makes the fault meanwhile.
+async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, String> {
+    let leader = cluster.leader(&key(0)).await?;
+    let store = match cluster.system.kind {
+        Kind::Etcd => Store::Etcd(cluster.channel((leader + 1) % NODES).await?),
+        _ => cluster.store().await?,
+    };
+    // The first puts open the connections and the sessions.
+    for number in 0..100 {
+        store.put(&key(number), value(number)).await?;
+    }
+
+    let make_fault = async {
+        sleep(HEALTHY).await;
+        begin(fault, cluster, leader)
+    };
+    let (puts, slow_disk) = tokio::join!(put_steadily(&store, HEALTHY + fault.lasts()), make_fault);
+    if slow_disk?.is_some_and(|tampered| tampered.end("sync") == 0) {
+        return Err("strace has delayed no sync: may this user trace processes?".to_owned());
+    }
+    puts
+}
+
+/// Makes a fault. A disk is slow until the result is dropped.
+fn begin(fault: Fault, cluster: &mut Cluster, node: usize) -> Result<Option<Tampered>, String> {
+    match fault {
+        Fault::Kill => cluster.system.signal(node, Signal::KILL),
+        Fault::Freeze => cluster.system.signal(node, Signal::STOP),
+        Fault::SlowDisk => {
+            let process = cluster.system.processes()[node];
+            return Tampered::new(process, "fsync,fdatasync", SLOW_SYNC, cluster.file("trace")).map(Some);
         }
     }
+    Ok(None)
+}
+
+/// Begins puts for so long, and waits for all of them.
+async fn put_steadily(store: &Store, time: Duration) -> Result<Vec<Put>, String> {
+    let start = Instant::now();
+    let mut pace = interval(PACE);
+    let mut puts = JoinSet::new();
+    for number in 0.. {
+        pace.tick().await;
+        let began = start.elapsed();
+        if began >= time {
+            break;
+        }
+        let store = store.clone();
+        puts.spawn(async move {
+            in_time("answer to a put", put(&store, number)).await?;
+            Ok(Put { began, took: start.elapsed() - began })
+        });
+    }
+    joined(puts).await
+}
+
+async fn put(store: &Store, number: u64) -> Result<(), String> {
+    let key = key(number);
+    if let Store::Kv(_) = store {
+        return store.put(&key, value(number)).await.map(drop);
+    }
+    loop {
+        match timeout(ETCD_ATTEMPT, store.put(&key, value(number))).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(_)) => sleep(ETCD_PAUSE).await,
+            Err(_) => {}
+        }
+    }
+}
+
+fn key(number: u64) -> String {
+    format!("failover/{:07}", number % KEYS)
+}
+
+/// Adds the figures and the timeline of a run to the table.
+fn report(fault: Fault, kind: Kind, puts: &[Put], table: &mut Table) {
+    let latency = |from: Duration, until: Duration, share: f64| {
+        let chosen = puts.iter().filter(|put| (from..until).contains(&put.began));
+        let latencies: Vec<_> = chosen.map(|put| millis(put.took)).collect();
+        quantile(&latencies, share).unwrap_or(0.0)
+    };
+    let end = HEALTHY + fault.lasts();
+
+    let mut add = |name, bound, value| table.row(&fault.figure(kind, name), 1, bound).add(kind, value);
+    // The fault also meets the puts that began just before it.
+    let longest = latency(HEALTHY - INTERVAL, end, 1.0);
+    match fault {
+        Fault::Kill => add(LONGEST, Bound::AtMost(60.0), longest),
+        Fault::Freeze => add(LONGEST, Bound::AtMost(600.0), longest),
+        Fault::SlowDisk => {
+            add(P99_BEFORE, Bound::None, latency(Duration::ZERO, HEALTHY - INTERVAL, 0.99));
+            add(P99_AFTER, Bound::None, latency(HEALTHY + REACTION, end, 0.99));
+        }
+    }
+
+    let starts = (0..).map(|number| INTERVAL * number).take_while(|start| *start < end);
+    let timeline = starts.map(|start| latency(start, start + INTERVAL, 1.0));
+    table.timelines.push(Series::new(fault.name(), kind, TIMELINE, timeline));
 }

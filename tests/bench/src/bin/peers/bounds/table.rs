@@ -20,7 +20,11 @@ pub(super) enum Bound {
 
 /// Rows in the order in which they were first named.
 #[derive(Debug, Default)]
-pub(super) struct Table(Vec<Row>);
+pub(super) struct Table {
+    rows: Vec<Row>,
+    /// Latencies over time. They are saved for a plot, and not printed.
+    pub(super) timelines: Vec<Series>,
+}
 
 /// One figure, with its value in each round.
 #[derive(Debug)]
@@ -36,18 +40,20 @@ pub(super) struct Row {
 impl Table {
     /// The row with this name. It is added if it is new.
     pub(super) fn row(&mut self, name: &str, digits: usize, bound: Bound) -> &mut Row {
-        let at = self.0.iter().position(|row| row.name == name).unwrap_or_else(|| {
-            self.0.push(Row { name: name.to_owned(), digits, bound, kv: Vec::new(), etcd: Vec::new() });
-            self.0.len() - 1
+        let at = self.rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
+            self.rows.push(Row { name: name.to_owned(), digits, bound, kv: Vec::new(), etcd: Vec::new() });
+            self.rows.len() - 1
         });
-        &mut self.0[at]
+        &mut self.rows[at]
     }
 
     /// All values.
     pub(super) fn series(&self) -> Vec<Series> {
-        let sides = self.0.iter().flat_map(|row| [(row, Kind::Kv, &row.kv), (row, Kind::Etcd, &row.etcd)]);
+        let sides = self.rows.iter().flat_map(|row| [(row, Kind::Kv, &row.kv), (row, Kind::Etcd, &row.etcd)]);
         let measured = sides.filter(|(.., values)| !values.is_empty());
-        measured.map(|(row, kind, values)| Series::new(Series::OPERATIONS, kind, &row.name, values.clone())).collect()
+        let figures =
+            measured.map(|(row, kind, values)| Series::new(Series::OPERATIONS, kind, &row.name, values.clone()));
+        figures.chain(self.timelines.iter().cloned()).collect()
     }
 }
 
@@ -88,7 +94,7 @@ impl Row {
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "| figure | kv | etcd | bound for kv | |\n|---|---|---|---|---|")?;
-        for row in &self.0 {
+        for row in &self.rows {
             let (bound, verdict) = row.verdict();
             writeln!(f, "| {} | {} | {} | {bound} | {verdict} |", row.name, row.cell(&row.kv), row.cell(&row.etcd))?;
         }

@@ -22,6 +22,8 @@ use crate::drivers::Driver;
 pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
 /// Time for new members to get their shares.
 const SETTLE_WAIT: Duration = Duration::from_secs(180);
+/// A client has so many operations outstanding at a node. With gathered leaders all of them go to one.
+const CALLERS_OF_A_CLIENT: u32 = 1_024;
 
 /// The given server, or else the one in this program's directory.
 pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
@@ -74,27 +76,58 @@ pub(super) async fn start_shaped(
             .args(&settings);
         system.processes.push(Process::spawn_logged(&mut command, &data.with_extension("log"))?);
     }
-    let settled = until(SETTLE_WAIT, async || {
+    let members = system.processes.len() * shape.members;
+    let has_its_members = async || {
         let layout = layout().await?;
         let active = layout.nodes.iter().filter(|node| node.standing == Standing::Active).count();
-        let is_led =
-            layout.shards.iter().all(|shard| shard.plan.is_none() && shard.leader == Some(shard.replicas[0].node));
-        if is_led && active == system.processes.len() * shape.members {
-            Ok(layout)
-        } else {
-            Err(format!("{shape:?} does not settle"))
-        }
-    });
-    let layout = settled.await?;
+        let is_placed = active == members && layout.shards.iter().all(|shard| shard.plan.is_none());
+        if is_placed { Ok(()) } else { Err(format!("{shape:?} does not settle")) }
+    };
+    until(SETTLE_WAIT, has_its_members).await?;
+
+    let layout = place_leaders(&system).await?;
     Ok((system, layout))
 }
 
-/// One client for all callers, with one connection to each node.
-pub(super) async fn drivers(system: &System) -> Result<Vec<Driver>, String> {
+/// Sets the placement of leaders that the system's kind names, and waits until each shard has its preferred leader.
+pub(super) async fn place_leaders(system: &System) -> Result<Layout, String> {
+    let admin = client(system).await?.admin();
+    if system.kind == Kind::KvGathered {
+        // A new cluster refuses the setting until it has reached its level.
+        until(SETTLE_WAIT, async || admin.set("leaders", "gathered").await).await.map_err(|error| error.to_string())?;
+    }
+
+    let is_planned = async || {
+        let layout = admin.layout().await.map_err(|error| error.to_string())?;
+        let is_at_rest = layout.outlook.as_ref().is_some_and(|outlook| !outlook.is_reordering);
+        // A new cluster is at level 1 for a moment, at which the planner leaves the leaders alone.
+        let is_current = layout.level > 1 && layout.gathers_leaders() == (system.kind == Kind::KvGathered);
+        if is_at_rest && is_current { Ok(layout) } else { Err("the planner still places leaders".to_owned()) }
+    };
+    let planned = until(SETTLE_WAIT, is_planned).await?;
+
+    // The leaders would hand over by themselves, but only after ten seconds.
+    for shard in planned.shards.iter().filter(|shard| shard.leader != Some(shard.replicas[0].node)) {
+        let transfer = async || admin.transfer_leadership(shard.shard, shard.replicas[0].node).wait(SETTLE_WAIT).await;
+        until(SETTLE_WAIT, transfer).await.map_err(|error| error.to_string())?;
+    }
+    admin.layout().await.map_err(|error| error.to_string())
+}
+
+async fn client(system: &System) -> Result<Client, String> {
     let builder = Client::builder().endpoints(system.addresses.clone()).deadline(Duration::from_secs(5));
-    let client = builder.connect().await.map_err(|error| error.to_string())?;
-    let durability = if system.kind == Kind::KvAsync { Durability::Async } else { Durability::Sync };
-    Ok(vec![Driver::Kv(Kv { client, consistency: Consistency::Linearizable, durability: Some(durability) })])
+    builder.connect().await.map_err(|error| error.to_string())
+}
+
+/// As few clients as so many callers need. Each has one connection to each node.
+pub(super) async fn drivers(system: &System, callers: u32) -> Result<Vec<Driver>, String> {
+    let durability = Some(if system.kind == Kind::KvAsync { Durability::Async } else { Durability::Sync });
+    let mut drivers = Vec::new();
+    for _ in 0..callers.div_ceil(CALLERS_OF_A_CLIENT) {
+        let client = client(system).await?;
+        drivers.push(Driver::Kv(Kv { client, consistency: Consistency::Linearizable, durability }));
+    }
+    Ok(drivers)
 }
 
 /// Some connections to each node, as for etcd. Callers take them in turn, without regard to the leaders.

@@ -41,7 +41,7 @@ pub(crate) struct System {
 }
 
 impl System {
-    /// Starts the system in this directory, and waits until a put succeeds. Only servers of kv get the settings.
+    /// Starts the system in this directory, and waits until a put succeeds and its leaders are in place. Only servers of kv get the settings.
     ///
     /// # Errors
     /// If its program is missing (the message names the package), or it does not serve in time.
@@ -54,14 +54,18 @@ impl System {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
+            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
                 kv::start(kind, NODES, server, settings, &place).await?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
             Kind::Echo => echo::start(kind, &place)?,
             Kind::RedisWait | Kind::Redis => redis::start(kind, &place)?,
         };
-        system.serving().await
+        let system = system.serving().await?;
+        if kind.is_kv() {
+            kv::place_leaders(&system).await?;
+        }
+        Ok(system)
     }
 
     /// Starts a cluster of kv of any shape, and waits until it has settled.
@@ -94,9 +98,9 @@ impl System {
         self.processes.iter().map(Process::id).collect()
     }
 
-    /// Kills a node with SIGKILL. The first is 0.
-    pub(crate) fn kill(&mut self, node: usize) {
-        self.processes[node].signal(Signal::KILL);
+    /// Sends a signal to a node. The first is 0.
+    pub(crate) fn signal(&mut self, node: usize, signal: Signal) {
+        self.processes[node].signal(signal);
     }
 
     /// The connections that so many callers share.
@@ -105,7 +109,9 @@ impl System {
     /// If it does not answer.
     pub(crate) async fn drivers(&self, callers: u32) -> Result<Vec<Driver>, String> {
         match self.kind {
-            Kind::Kv | Kind::KvLease | Kind::KvAsync | Kind::Echo => kv::drivers(self).await,
+            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvAsync | Kind::Echo => {
+                kv::drivers(self, callers).await
+            }
             Kind::KvUnary => kv::unary_drivers(self).await,
             Kind::Etcd => etcd::drivers(&self.addresses).await,
             Kind::RedisWait => redis::drivers(self, callers as usize, 1).await,
