@@ -66,7 +66,12 @@ async fn each_request_counts_once_whichever_node_is_asked() {
 /// An election outlasts a lease here in any case. `sim --leases` makes the moments in which a lease could be too long.
 #[tokio::test]
 async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
-    let cluster = TestCluster::start_with(3, None, |config| config.settings.read_lease = true).await.unwrap();
+    let with_leases = |config: &mut Config| {
+        config.settings.read_lease = true;
+        // A hand-over that meets a partition would leave its shard without leases until the next election.
+        config.settings.hand_over_ticks = 1_000_000;
+    };
+    let cluster = TestCluster::start_with(3, None, with_leases).await.unwrap();
     let client = cluster.client().await.unwrap();
     for node in cluster.nodes() {
         let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;

@@ -196,6 +196,6 @@ impl Consensus {
     /// Orders replicas as all of them would, so their maps must not count. The hash spreads the leaderships of a lost
     /// node over the others.
     fn rank(&self, last_term: Term, last_index: LogIndex, replica: ReplicaId) -> (Term, LogIndex, u64) {
-        (last_term, last_index, xxh3_64_with_seed(&replica.0.to_le_bytes(), self.shard.0))
+        (last_term, last_index, xxh3_64_with_seed(&self.shard.0.to_le_bytes(), replica.0))
     }
 }
