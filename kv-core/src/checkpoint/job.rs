@@ -5,12 +5,13 @@
 
 use bytes::Bytes;
 
+pub use super::slices::Slices;
 pub use crate::model::backup::FileDescription;
 use crate::{
     model::{
         codec::put_u128,
-        shard_map::{Arc, DroppedChild, Split},
-        types::{Digest, LogIndex, Position, ReplicaId, SessionId, ShardId, Term},
+        shard_map::{DroppedChild, Split},
+        types::{Digest, LogIndex, ReplicaId, SessionId, ShardId, Term},
     },
     state::{
         memtable::FrozenMemtable,
@@ -18,41 +19,6 @@ use crate::{
     },
     storage::log::record::{Install, StagingId},
 };
-
-/// Four splits in a row cut an arc into so many parts.
-const SLICES: usize = 16;
-
-/// The data of a shard in each of the equal slices of its arc.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slices {
-    pub(crate) arc: Arc,
-    /// Bytes of the users' entries. If the shard can be parted, there may be more.
-    bytes: [u64; SLICES],
-}
-
-impl Slices {
-    pub(crate) fn empty(arc: Arc) -> Self {
-        Self { arc, bytes: [0; SLICES] }
-    }
-
-    /// Counts the bytes of an entry, unless it lies outside the arc.
-    pub(crate) fn add(&mut self, position: Position, bytes: u64) {
-        if self.arc.contains(position) {
-            let slice_width = (self.arc.last.0 - self.arc.first.0) / SLICES as u64 + 1;
-            self.bytes[((position.0 - self.arc.first.0) / slice_width) as usize] += bytes;
-        }
-    }
-
-    pub(crate) fn total_bytes(&self) -> u64 {
-        self.bytes.iter().sum()
-    }
-
-    /// Whether some cut between two slices leaves at least so many bytes on each side.
-    pub(crate) fn can_be_parted(&self, bytes: u64) -> bool {
-        let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
-        (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))
-    }
-}
 
 /// The files of one checkpoint: a base and its deltas, the oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

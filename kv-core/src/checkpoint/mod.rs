@@ -25,7 +25,7 @@
 //!
 //! | part | holds |
 //! |---|---|
-//! | [`job`], [`step`] | the jobs that a turn gives, the events that come back, and the bounds of one step of work |
+//! | [`slices`], [`job`], [`step`] | the jobs that a turn gives, the events that come back, and the bounds of one step of work |
 //! | [`mod@format`] | one file: its bytes, its writer and its readers |
 //! | [`chain`] | the files of one replica, which of them are confirmed, and which to merge |
 //! | [`transfer`] | files for and from peers |
@@ -38,6 +38,7 @@ mod chain;
 mod format;
 pub mod job;
 mod offline;
+mod slices;
 mod step;
 pub(crate) mod tasks;
 pub(crate) mod transfer;

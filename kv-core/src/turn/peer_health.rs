@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use crate::model::types::NodeId;
 
-/// What a node has lately heard of its peers.
+/// The peers that a node has lost, and those that are unfit to lead.
 #[derive(Debug, Default)]
 pub(crate) struct PeerHealth {
     /// The ticks since each peer's last message. A peer leaves the table when it has fallen silent.

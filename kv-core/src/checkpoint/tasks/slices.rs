@@ -68,22 +68,3 @@ impl SlicesTask {
         Ok(if is_end || slices.can_be_parted(self.enough_bytes) { Progress::Done } else { Progress::More })
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::model::{shard_map::Arc, types::Position};
-
-    fn with_tags_at(positions: &[u64]) -> Slices {
-        let mut slices = Slices::empty(Arc::RING);
-        positions.iter().for_each(|position| slices.add(Position(*position), 100));
-        slices
-    }
-
-    #[test]
-    fn two_large_tags_in_one_half_can_be_parted_and_one_cannot() {
-        assert!(with_tags_at(&[0, u64::MAX / 4]).can_be_parted(100));
-        assert!(!with_tags_at(&[0, u64::MAX / 4]).can_be_parted(101));
-        assert!(!with_tags_at(&[u64::MAX, u64::MAX]).can_be_parted(100));
-    }
-}

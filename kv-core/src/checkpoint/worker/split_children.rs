@@ -28,7 +28,7 @@ enum Task {
 
 /// A task that reads a replica's whole checkpoint.
 enum Sum {
-    Child(ChildSumTask),
+    Child(Box<ChildSumTask>),
     Slices(Box<SlicesTask>),
 }
 
@@ -107,7 +107,7 @@ impl SplitLane {
 
     /// Queues the sum of a child's records in a replica of its parent.
     pub(super) fn sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
-        self.sums.push_back(Sum::Child(ChildSumTask::new(parent, replica, child)));
+        self.sums.push_back(Sum::Child(Box::new(ChildSumTask::new(parent, replica, child))));
     }
 
     /// Queues the sums of the slices of a replica's shard.

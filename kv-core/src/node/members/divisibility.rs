@@ -71,7 +71,7 @@ impl Divisibility {
         }
     }
 
-    /// Forgets the shards that are gone, or no longer oversized.
+    /// Forgets the shards that are gone or not oversized.
     pub(super) fn forget_outdated(&mut self, replicas: &Replicas, split_bytes: u64) {
         self.0.retain(|id, measurement| {
             let still_counts = |replica: &Replica| replica.id() == *id && is_oversized(replica.size(), split_bytes);

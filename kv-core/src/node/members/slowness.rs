@@ -20,7 +20,7 @@ const RELAPSE_MICROS: u64 = 600_000_000;
 /// A loop that uses more than so many thousandths of a core is busy.
 const BUSY_THOUSANDTHS: u32 = 333;
 
-/// What a node's partners have lately said.
+/// The latest verdicts of a node's partners.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Verdicts {
     /// All partners, including those that have said nothing.

@@ -196,7 +196,8 @@ impl Consensus {
             && hand_overs.preferred_fit_ticks >= 2 * cx.settings.election_ticks;
         if is_urgent || (hand_overs.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving) {
             point!(HandOverToPreferredLeader);
-            (hand_overs.has_handed_over, hand_overs.is_handing_over) = (true, true);
+            hand_overs.has_handed_over = true;
+            hand_overs.is_handing_over = true;
             hand_overs.since_hand_over_ticks = 0;
             hand_overs.preferred_fit_ticks = 0;
             self.transfer_leadership(preferred);

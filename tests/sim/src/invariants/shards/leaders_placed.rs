@@ -29,7 +29,8 @@ pub fn check(
     // With gathered leaders: the first shard in which each node comes before another.
     let mut outranks = BTreeMap::new();
     for row in rows.iter().filter(is_judged) {
-        let (shard, leader) = (row.shard, row.replicas[0].node);
+        let shard = row.shard;
+        let leader = row.replicas[0].node;
         for other in row.nodes().into_iter().skip(1) {
             if is_in_zone(other) != is_in_zone(leader) {
                 if is_in_zone(other) {

@@ -22,7 +22,8 @@ pub(super) fn leases(plan: &mut Plan) {
 }
 
 pub(super) fn five_replicas(plan: &mut Plan) {
-    (plan.nodes, plan.replication) = (5, 5);
+    plan.nodes = 5;
+    plan.replication = 5;
     plan.shards = 60;
 }
 

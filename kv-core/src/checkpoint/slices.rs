@@ -1,0 +1,56 @@
+//! The spread of a shard's data over its arc, which shows whether splits would part the shard.
+
+use crate::model::{shard_map::Arc, types::Position};
+
+/// Four splits in a row cut an arc into so many parts.
+const SLICES: usize = 16;
+
+/// The data of a shard in each of the equal slices of its arc.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Slices {
+    pub(crate) arc: Arc,
+    /// Bytes of the users' entries. If the shard can be parted, there may be more.
+    bytes: [u64; SLICES],
+}
+
+impl Slices {
+    pub(crate) fn empty(arc: Arc) -> Self {
+        Self { arc, bytes: [0; SLICES] }
+    }
+
+    /// Counts the bytes of an entry, unless it lies outside the arc.
+    pub(crate) fn add(&mut self, position: Position, bytes: u64) {
+        if self.arc.contains(position) {
+            let slice_width = (self.arc.last.0 - self.arc.first.0) / SLICES as u64 + 1;
+            self.bytes[((position.0 - self.arc.first.0) / slice_width) as usize] += bytes;
+        }
+    }
+
+    pub(crate) fn total_bytes(&self) -> u64 {
+        self.bytes.iter().sum()
+    }
+
+    /// Whether some cut between two slices leaves at least so many bytes on each side.
+    pub(crate) fn can_be_parted(&self, bytes: u64) -> bool {
+        let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
+        (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_tags_at(positions: &[u64]) -> Slices {
+        let mut slices = Slices::empty(Arc::RING);
+        positions.iter().for_each(|position| slices.add(Position(*position), 100));
+        slices
+    }
+
+    #[test]
+    fn two_large_tags_in_one_half_can_be_parted_and_one_cannot() {
+        assert!(with_tags_at(&[0, u64::MAX / 4]).can_be_parted(100));
+        assert!(!with_tags_at(&[0, u64::MAX / 4]).can_be_parted(101));
+        assert!(!with_tags_at(&[u64::MAX, u64::MAX]).can_be_parted(100));
+    }
+}
