@@ -217,21 +217,28 @@ impl FileReader {
 
     /// Takes the next bytes of the file, and adds them to the hash.
     fn take<F: FileSource>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
-        if self.buffer.len() < count {
-            let at = self.at();
-            let left = usize::try_from(self.end.description.bytes.saturating_sub(at)).unwrap_or(usize::MAX);
-            if left < count {
-                return Err(self.damaged(CodecError("more bytes")));
-            }
-
-            // The rest of the buffer is read again. Joining it with the next bytes would copy all of them.
-            let length = left.min(count + READ_BYTES);
-            self.buffer = read_exactly(files, &self.path, at, length)?;
-            self.offset = at + length as u64;
-        }
-        let taken = self.buffer.split_to(count);
+        let taken = if self.buffer.len() < count { self.read_on(files, count)? } else { self.buffer.split_to(count) };
         self.hasher.update(&taken);
         Ok(taken)
+    }
+
+    /// Takes the rest of the buffer and the first of the bytes behind it, and keeps the others as the new buffer.
+    ///
+    /// Only this piece is copied. No byte is read twice, since a backup's store would download it again.
+    fn read_on<F: FileSource>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
+        let missing = count - self.buffer.len();
+        let left = usize::try_from(self.end.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);
+        if left < missing {
+            return Err(self.damaged(CodecError("more bytes")));
+        }
+
+        let length = missing.max(READ_BYTES).min(left);
+        let mut read = read_exactly(files, &self.path, self.offset, length)?;
+        self.offset += length as u64;
+
+        let end = read.split_to(missing);
+        let beginning = std::mem::replace(&mut self.buffer, read);
+        Ok(if beginning.is_empty() { end } else { [&beginning[..], &end[..]].concat().into() })
     }
 
     fn damaged(&self, what: CodecError) -> Damaged {
