@@ -176,6 +176,8 @@ impl Consensus {
         let own_rank = (last_term, last_index, if hurry.is_slow { 0 } else { hash });
         if self.rank(request.log_term, request.index, request.from) < own_rank {
             point!(LowerRankIgnored);
+            // Once a slow replica campaigns, the others rank it by its hash. It must too, or two would yield to each other.
+            self.campaigns.hurry = Some(Hurry { is_slow: false, ..hurry });
             self.campaign_in_a_hurry(cx.steady);
             return false;
         }
