@@ -22,7 +22,7 @@ KEYS = 16
 # New keys come after this time. Each unknown write stays possible for ever, and the checker's work grows with them.
 KEY_SECS = 5
 
-# It is shorter than an election, so that faults give unknown outcomes.
+# It ends before a cut-off leader is replaced, so that faults give unknown outcomes.
 kv = kv_client.Client(timeout=0.5)
 aio_kv = kv_client.aio.Client(timeout=0.5)
 
