@@ -129,7 +129,10 @@ impl Consensus {
 impl Consensus {
     /// Forgets the leader, and hurries if this replica can lead.
     pub(crate) fn lose_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
-        debug_assert_eq!(self.role(), StateRole::Follower, "only a follower knows another leader");
+        // A leader names its own node, which counts as lost if a faulty peer has once sent a message under its name.
+        if self.role() != StateRole::Follower {
+            return;
+        }
         self.raft.raft.leader_id = 0;
 
         // A lone voter would lead at once, and raft requires that a new leader's log is synced.
