@@ -122,10 +122,16 @@ async fn is_not_believed(by: By) {
     for key in keys(20) {
         client.put(&key, "unharmed").await.unwrap();
     }
-    let map = until("the map has every node's address, and the newest level", || async {
+    let map = until("the map has every node's address, the newest level, and even leaders", || async {
         let map = raw::topology(&address(&cluster, 1)).await.map.unwrap();
         let is_raised = map.level == kv_core::level::Level::NEWEST.0;
-        (is_raised && map.nodes.iter().all(|node| !node.client_address.is_empty())).then_some(map)
+        let has_addresses = map.nodes.iter().all(|node| !node.client_address.is_empty());
+
+        // Until the preferred leaders are even, the planner changes the map.
+        let leads = |node| map.shards.iter().filter(|row| row.shard != 0 && row.replicas[0].node == node).count();
+        let mut shares = [1, 2, 3].map(leads);
+        shares.sort_unstable();
+        (is_raised && has_addresses && shares[2] - shares[0] <= 1).then_some(map)
     })
     .await;
     let (welcome, outgoing) = greet(&cluster, by, hello(&cluster).await).await;
