@@ -88,6 +88,8 @@ points! {
     ReplicaDestroyed: "the files of a removed replica were deleted",
     ScanMetASplit: "a shard's page covered less of the ring than the scan had asked for",
     ScanWaitedForOrder: "a scan waited for another turn, in which the memtables are ordered further or it gets its share",
+    GapSkipped: "a scan began behind a range in which an earlier one had found only tombstones",
+    GapCut: "a key was stored in a range that scans skip",
     PageCut: "a page ended before the end of its range",
     WatchMetASplit: "a shard's changes covered less of the ring than the watch had asked for",
     WatchLeftAShard: "a watch got the last changes of an arc from the shard that it was split off from",

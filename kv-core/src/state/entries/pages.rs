@@ -14,7 +14,10 @@ use crate::{
         totals::{Grouping, Tally},
     },
     state::{
-        memtable::tables::{Memtables, Tree},
+        memtable::{
+            gaps::Gap,
+            tables::{Memtables, Tree, Visited},
+        },
         record::{
             SPACE_ENTRIES,
             codec::{decode_record, value_in_record},
@@ -50,10 +53,13 @@ pub(crate) fn page<S: StateStore>(
     }
     let (mut entries, mut bytes, mut cost, mut count) = (Vec::new(), 0, 0, count_max);
     while from < to {
-        let walked = memtables
-            .walk(tree, &Span { from: &from, to: &to, reverse, count_max: count, bytes_max, shares_buffers: false })?;
-        let (mut last, mut is_full) = (walked.last, false);
-        for (key, record) in walked.records {
+        let span = Span { from: &from, to: &to, reverse, count_max: count, bytes_max, shares_buffers: false };
+        let mut records = Vec::new();
+        let (mut last, walk_cost) = visit_entries(memtables, tree, &span, |record| records.extend(record.into_live()))?;
+        cost += walk_cost;
+
+        let mut is_full = false;
+        for (key, record) in records {
             // The tree may still have records of a split child, which are stale here.
             if !arc.contains(ring::position(&key[1..])) {
                 continue;
@@ -63,7 +69,7 @@ pub(crate) fn page<S: StateStore>(
                 // The copy frees the record, which the key may be a part of.
                 let next = if reverse { successor(&key[1..]) } else { Bytes::copy_from_slice(&key[1..]) };
                 let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()), groups: Vec::new() };
-                return Ok((page, cost + walked.cost));
+                return Ok((page, cost));
             }
             bytes += found.bytes();
             entries.push(found);
@@ -73,7 +79,7 @@ pub(crate) fn page<S: StateStore>(
                 break;
             }
         }
-        cost += walked.cost;
+
         let Some(last) = last else { break };
         let next = if reverse { last } else { successor(&last) };
         if is_full || cost >= PAGE_COST_MAX {
@@ -98,7 +104,7 @@ fn totals<S: StateStore>(
     arc: Arc,
 ) -> Result<(Page, usize), StoreError> {
     let (mut tally, mut is_damaged) = (Tally::new(grouping), false);
-    let (last, cost) = memtables.visit(tree, span, |visited| {
+    let (last, cost) = visit_entries(memtables, tree, span, |visited| {
         if let ([_space, key @ ..], Some(record)) = visited.get()
             && arc.contains(ring::position(key))
         {
@@ -113,6 +119,59 @@ fn totals<S: StateStore>(
     }
     let next = last.map(|last| successor(&last[1..]));
     Ok((Page { arc, entries: Vec::new(), next, left_out: None, groups: tally.finish() }, cost))
+}
+
+/// As [`Memtables::visit`], but begins behind a [gap](crate::state::memtable::gaps), and notes the tombstones before
+/// the first live record as one.
+fn visit_entries<S: StateStore>(
+    memtables: &Memtables,
+    tree: &Tree<'_, S>,
+    span: &Span<'_>,
+    mut visitor: impl FnMut(Visited<'_>),
+) -> Result<(Option<Bytes>, usize), StoreError> {
+    let mut gaps = memtables.gaps.borrow_mut();
+    let mut span = *span;
+    if span.reverse {
+        span.to = gaps.below(span.to).map_or(span.to, |gap| &gap.from);
+    } else {
+        span.from = gaps.at(span.from).map_or(span.from, |gap| &gap.to);
+    }
+    if span.from >= span.to {
+        return Ok((None, 0));
+    }
+
+    let mut tombstones = 0;
+    let mut has_met_live = false;
+    let mut first_live = None;
+    let (last, cost) = memtables.visit(tree, &span, |visited| {
+        if !has_met_live {
+            let (key, value) = visited.get();
+            has_met_live = value.is_some();
+            tombstones += usize::from(!has_met_live);
+            first_live = (has_met_live && tombstones > 0).then(|| Bytes::copy_from_slice(key));
+        }
+        visitor(visited);
+    })?;
+
+    if tombstones > 0 {
+        let gap = passed_gap(&span, first_live, last.as_ref(), tombstones);
+        gaps.add(gap);
+    }
+    Ok((last, cost))
+}
+
+/// The range that a walk has passed before its first live record, or up to the last key that it looked at.
+fn passed_gap(span: &Span<'_>, first_live: Option<Bytes>, last: Option<&Bytes>, tombstones: usize) -> Gap {
+    let mut from = Bytes::copy_from_slice(span.from);
+    let mut to = Bytes::copy_from_slice(span.to);
+    match (first_live, last) {
+        (Some(live), _) if span.reverse => from = successor(&live),
+        (Some(live), _) => to = live,
+        (None, Some(last)) if span.reverse => from = last.clone(),
+        (None, Some(last)) => to = successor(last),
+        (None, None) => {}
+    }
+    Gap { from, to, tombstones }
 }
 
 fn found(key: Bytes, record: Bytes, keys_only: bool, now: LogTime) -> Result<Found, StoreError> {

@@ -252,9 +252,12 @@ impl<S: StateStore> Writer<'_, S> {
         revision
     }
 
+    /// Stores an entry. No other function does, so this one keeps entries out of the gaps that scans skip.
     #[inline]
     fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
-        self.memtables.active.set_joined(&entry_key(key), Some([&record_head(revision, deadline), value.as_bytes()]));
+        let key = entry_key(key);
+        self.memtables.gaps.get_mut().cut(&key);
+        self.memtables.active.set_joined(&key, Some([&record_head(revision, deadline), value.as_bytes()]));
     }
 
     /// Deletes a key at the next revision. Returns 0 if it is absent.

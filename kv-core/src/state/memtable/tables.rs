@@ -3,13 +3,14 @@
 //! The memtables also have tombstones, so that a record that was deleted after the tree was written is not found in the
 //! tree.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
 pub use super::tree::Tree;
 use super::{
     arena::Place,
+    gaps::Gaps,
     order::{MergedKeys, Order, RUN_RECORDS_MAX},
     table::{FrozenMemtable, Memtable},
 };
@@ -49,7 +50,7 @@ impl Visited<'_> {
         }
     }
 
-    fn into_live(self) -> Option<(Bytes, Bytes)> {
+    pub(crate) fn into_live(self) -> Option<(Bytes, Bytes)> {
         match self {
             Self::Stored(key, value) => Some((key, value?)),
             Self::Changed(table, place) => {
@@ -70,6 +71,8 @@ pub(crate) struct Memtables {
     /// keys of the frozen memtable, which has none of these.
     gathered: BTreeMap<RecordKey, Option<Bytes>>,
     gathered_bytes: usize,
+    /// Scans add to these, although they only read the state.
+    pub(crate) gaps: RefCell<Gaps>,
 }
 
 impl Memtables {
