@@ -95,6 +95,7 @@ points! {
     WatchLeftAShard: "a watch got the last changes of an arc from the shard that it was split off from",
     WatchLostHistory: "no replica had the changes behind the place of a watch",
     WatchCutOff: "a replica ended a watch's wait, since it could not prove that its state is recent",
+    ExpiryWentOn: "the next expiry followed a full one without waiting for a tick",
     KeyExpired: "a key was deleted at its deadline",
     ExpiryOvertaken: "an expiry found its key with another deadline, or with none",
     TimeNoted: "a leader noted the shard's time in the log before a hand-over",

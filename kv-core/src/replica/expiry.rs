@@ -1,18 +1,14 @@
 //! The leader's part in expiry: at each tick it proposes the keys that are due.
 //!
 //! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest
-//! first. A full expiry with keys of topics is followed by the next at once, or a busy topic would outrun it.
+//! first. A full expiry is followed by the next as soon as it is applied, unless the node refuses deletes.
 
-use super::{
-    consensus::Consensus,
-    machine::{Applied, Machine},
-    requests::Requests,
-};
+use super::{consensus::Consensus, machine::Machine, requests::Requests};
 use crate::{
     model::{
-        command::{Command, CommandOutcome},
-        topic::{Expired, Partition},
-        types::{Key, LogTime, Revision},
+        command::Command,
+        topic::Expired,
+        types::{Key, LogTime},
     },
     state::{EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::{StateStore, StoreError},
@@ -25,13 +21,18 @@ use crate::{
 /// An expiry ends with the timer at which its delayed messages reach so many bytes, since one entry appends them all.
 const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// The search for due keys, as far as it has missed.
+/// An expiry also ends with the key at which its keys reach so many bytes.
+const DUE_KEY_BYTES_MAX: usize = 512 * 1024;
+
+/// The search for due keys, from one expiry to the next.
 #[derive(Default)]
 pub(super) struct Search {
     pub(super) is_fetching: bool,
     misses: u8,
-    /// Whether the next search does not wait for a tick.
+    /// Whether the last expiry was full, so that the next search does not wait for a tick.
     pub(super) is_urgent: bool,
+    /// The last row of that expiry.
+    last_row: Option<(LogTime, Key)>,
 }
 
 /// Queues the expiry of the keys that are due, if this replica is the one to decide that.
@@ -48,6 +49,8 @@ pub(super) fn queue_due<S: StateStore>(
     if search.is_fetching || requests.is_expiring() {
         return Ok(());
     }
+    search.is_urgent = false;
+
     let keeps_time = keeps_time(consensus, machine);
     let mut due = Vec::new();
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
@@ -56,15 +59,25 @@ pub(super) fn queue_due<S: StateStore>(
             Ok(found) => (due, search.misses) = (found, 0),
             Err(miss) => {
                 point!(ExpiryWaitedForAFetch);
-                *search = Search { is_fetching: true, misses: search.misses.saturating_add(1), is_urgent: false };
+                search.is_fetching = true;
+                search.misses = search.misses.saturating_add(1);
                 cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Expiry);
                 return Ok(());
             }
         }
     }
+
     let Some(state) = machine.state() else { return Ok(()) };
+    let has_found_many = due.len() >= EXPIRY_KEYS_MAX;
     requests.spare_locked(&mut due, state);
-    due.truncate(full_length(&due).unwrap_or(due.len()));
+    let length = fitting_length(&due);
+    let is_full = has_found_many || length < due.len();
+    due.truncate(length);
+
+    // An expiry that leaves its rows in place must not be repeated without a pause.
+    let last_row = due.last().filter(|_| is_full).cloned();
+    search.is_urgent = last_row.is_some() && last_row != search.last_row;
+    search.last_row = last_row;
 
     // An expiry without keys only notes the time.
     if !due.is_empty() || (keeps_time && state.is_note_due(machine.time(cx))) {
@@ -73,26 +86,16 @@ pub(super) fn queue_due<S: StateStore>(
     Ok(())
 }
 
-/// The number of these keys that fill an expiry; `None` if it has room for more.
-fn full_length(due: &[(LogTime, Key)]) -> Option<usize> {
-    let mut bytes = 0_u64;
+/// The number of these keys that one entry can take.
+fn fitting_length(due: &[(LogTime, Key)]) -> usize {
+    let mut key_bytes = 0;
+    let mut appended_bytes = 0_u64;
     let last = due.iter().position(|(_, key)| {
-        bytes = bytes.saturating_add(Expired::appended_bytes(key));
-        bytes >= APPENDED_BYTES_MAX
+        key_bytes += key.as_bytes().len();
+        appended_bytes = appended_bytes.saturating_add(Expired::appended_bytes(key));
+        key_bytes >= DUE_KEY_BYTES_MAX || appended_bytes >= APPENDED_BYTES_MAX
     });
-    last.map(|last| last + 1).or((due.len() == EXPIRY_KEYS_MAX).then_some(EXPIRY_KEYS_MAX))
-}
-
-/// Whether an entry has expired keys of topics, and more are probably due.
-#[inline]
-pub(super) fn has_left_messages(applied: &Applied) -> bool {
-    // Only an entry with a time can have an expiry.
-    matches!(applied.commands.first(), Some(Command::Time(_)))
-        && applied.commands.iter().zip(&applied.outcomes).any(|pair| {
-            let (Command::Expire(due), CommandOutcome::Expired(revisions)) = pair else { return false };
-            let mut gone = due.iter().zip(revisions).filter(|(_, revision)| **revision > Revision(0));
-            full_length(due).is_some() && gone.any(|((_, key), _)| Partition::of_key(key.as_bytes()).is_some())
-        })
+    last.map_or(due.len(), |last| last + 1)
 }
 
 /// Whether the replica must write the time to its log before its node stops. An only voter hands nothing over, so it

@@ -187,7 +187,8 @@ impl Replica {
             if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
                 self.consensus.start_transfer();
             }
-            if std::mem::take(&mut self.search.is_urgent) {
+            if self.search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
+                point!(ExpiryWentOn);
                 self.queue_due(cx);
                 self.propose(cx);
             }
@@ -294,7 +295,6 @@ impl Replica {
             is_first = false;
 
             let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
-            self.search.is_urgent |= expiry::has_left_messages(&applied);
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             self.machine.end_entry();
             if is_mark {

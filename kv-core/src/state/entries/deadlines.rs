@@ -33,9 +33,11 @@ pub const NOTE_MICROS: u64 = 60_000_000;
 const NOTE_MICROS_LEAST: u64 = 1_000_000;
 /// Between the two, such a crash costs the first key one part in so many of the time that it has left.
 const NOTE_PARTS: u64 = 30;
-/// Most keys of one expiry. A leader proposes one a tick, so a shard deletes up to 5,120 keys a second.
-/// Keys of topics go faster.
+/// Most keys of one expiry, if no writes have set deadlines since the last one.
 pub(crate) const EXPIRY_KEYS_MAX: usize = 256;
+/// An expiry takes one more key for each deadline that writes have set since the last one, up to so many more. So it
+/// outruns the writes even where a commit takes long.
+const EXTRA_KEYS_MAX: usize = 2_048;
 /// Bytes of work that one search for due keys may take.
 const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -44,6 +46,8 @@ const SEARCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) struct Deadlines {
     /// No row of a deadline in the arc is below this key; `None` if there is none.
     first_row: Option<RecordKey>,
+    /// The rows that were added since the last search.
+    added_rows: usize,
 }
 
 impl Deadlines {
@@ -51,7 +55,7 @@ impl Deadlines {
     pub(crate) fn unknown(header: &StateHeader) -> Self {
         // A shard gets its time with its first deadline.
         let may_have_rows = header.time > LogTime(0);
-        Self { first_row: may_have_rows.then(|| RecordKey::from_slice(&[SPACE_DEADLINES])) }
+        Self { first_row: may_have_rows.then(|| RecordKey::from_slice(&[SPACE_DEADLINES])), added_rows: 0 }
     }
 
     /// Whether keys may have deadlines.
@@ -78,7 +82,7 @@ impl Deadlines {
         let mut budget = SEARCH_BYTES_MAX;
         // The first row may be gone long before its deadline. Then no time has to be noted for it.
         let is_doubted = self.is_note_due(header, now);
-        let count_max = EXPIRY_KEYS_MAX;
+        let count_max = EXPIRY_KEYS_MAX + self.added_rows.min(EXTRA_KEYS_MAX);
         let (mut next, mut due) = (self.first_row.clone(), Vec::new());
         // A walk may find few rows, because deleted ones count for its bound.
         while let Some(from) = &next
@@ -110,6 +114,8 @@ impl Deadlines {
             next = next.filter(|_| rows.last().is_none_or(|(deadline, _)| *deadline <= now));
             due.extend(rows.into_iter().filter(|(deadline, _)| *deadline <= now));
         }
+
+        self.added_rows = 0;
         due.truncate(count_max);
         debug_assert!(
             due.iter().all(|(deadline, _)| *deadline <= now),
@@ -133,6 +139,7 @@ impl Deadlines {
         if let Some(new) = new.filter(|_| old != new) {
             let row = deadline_key(new, key);
             memtables.active.set(&row, Some(&[]));
+            self.added_rows += 1;
             if self.first_row.as_ref().is_none_or(|first| row < *first) {
                 self.first_row = Some(row);
             }

@@ -128,7 +128,21 @@ fn deleted_keys_between_the_due_ones_do_not_slow_expiry() {
     let deletes = (0..3_000).filter(|number| number % 10 > 0).map(|number| change(name(number), Action::Delete));
     replica.apply(Term(1), &deletes.collect::<Vec<_>>());
     let due = replica.state.due(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000)).unwrap();
-    assert!(due.into_iter().map(|(_, key)| key).eq((0..2_560).step_by(10).map(name)));
+    assert!(due.into_iter().map(|(_, key)| key).eq((0..3_000).step_by(10).map(name)));
+}
+
+#[test]
+fn an_expiry_grows_by_the_deadlines_that_were_set_since_the_last_search() {
+    let mut replica = raised();
+    replica.apply(Term(1), &[Command::Time(LogTime(1))]);
+    let mut due_after_puts = |numbers: std::ops::Range<usize>| {
+        replica.apply(Term(1), &Vec::from_iter(numbers.map(|number| timed(number, 1))));
+        replica.state.due(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000)).unwrap().len()
+    };
+
+    assert_eq!(due_after_puts(0..3_000), 256 + 2_048);
+    assert_eq!(due_after_puts(3_000..3_100), 256 + 100);
+    assert_eq!(due_after_puts(0..0), 256);
 }
 
 #[test]

@@ -241,6 +241,16 @@ impl Requests {
         self.proposals.has_expiry()
     }
 
+    /// Whether the last expiry has ended, and the node has room for deletes.
+    pub(crate) fn admits_expiry<S: StateStore>(
+        &self,
+        consensus: &Consensus,
+        machine: &Machine,
+        cx: &Context<'_, S>,
+    ) -> bool {
+        !self.is_expiring() && self.check_room(WriteKind::Essential, consensus, machine, cx).is_ok()
+    }
+
     /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
     pub(crate) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
         self.blocked.spare_locked(due, state);
