@@ -103,6 +103,7 @@ points! {
     SplitBySize: "the cluster planned to split a shard that was too large",
     SplitByNodes: "the cluster planned to split a shard because it had too few for its nodes",
     SplitGaveWay: "a plan for replicas ended a split that was not prepared yet",
+    RepairHurried: "the replacement of a lost replica went faster than other moves",
     PieceWaitedForTheRate: "a piece of a file for a new replica waited for the rate of moves",
     SplitChildWasPrepared: "a node had copied most of a shard before it was split off",
     SplitChildMade: "a replica of a shard that was split off was made from one of the other shard",

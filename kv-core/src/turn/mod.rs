@@ -33,17 +33,20 @@ use self::{
     fetch::{Fetch, Purpose},
     io::{Answer, Notice, Output},
     message::PeerMessage,
-    settings::Settings,
+    settings::{MOVE_BYTES_PER_SECOND_DEFAULT, Settings},
 };
 use crate::{
     checkpoint::job::CheckpointJob,
     model::{
         error::Error,
-        shard_map::CheckedMap,
+        shard_map::{CheckedMap, Standing},
         types::{ClusterId, NodeId, ReplicaId, RequestId, ShardId, Time},
     },
     storage::disk::{Lookup, StateStore},
 };
+
+/// At the default rate of moves, a lost replica is replaced so many times as fast.
+const REPAIR_RATE_FACTOR: u64 = 4;
 
 /// Numbers that this node never uses twice, over all its starts: the start's own number plus a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -91,6 +94,18 @@ impl<S: StateStore> Context<'_, S> {
 
     pub(crate) fn reply(&mut self, request: RequestId, result: Result<Answer, Error>) {
         self.outputs.push(Output::Reply { request, result });
+    }
+
+    /// The bytes for which so many bytes of a new replica count, at the rate of moves. A shard that has lost a replica
+    /// is at risk until the new one is there, so its bytes count less. A rate that an operator has set holds for all.
+    pub(crate) fn paced_bytes(&self, shard: ShardId, bytes: u64) -> u64 {
+        let members = &self.map.map().members;
+        let is_lost = |node: NodeId| matches!(members.standing(node), Standing::Dead | Standing::Leaving);
+        let is_repair = self.map.row(shard).is_some_and(|row| row.replicas.iter().any(|place| is_lost(place.node)));
+
+        let is_hurried = is_repair && self.settings.move_bytes_per_second == MOVE_BYTES_PER_SECOND_DEFAULT;
+        point!(RepairHurried if is_hurried);
+        if is_hurried { bytes.div_ceil(REPAIR_RATE_FACTOR) } else { bytes }
     }
 
     pub(crate) fn notice(&mut self, notice: Notice) {

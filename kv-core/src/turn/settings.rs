@@ -3,6 +3,9 @@
 
 use crate::{model::level::Level, state::sessions::SessionBounds, storage::log::record::BLOCK_BYTES_MAX};
 
+/// The default of [`Settings::move_bytes_per_second`].
+pub(crate) const MOVE_BYTES_PER_SECOND_DEFAULT: u64 = 32 * 1024 * 1024;
+
 /// Settings of one node. All nodes of a cluster should have the same timing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -189,7 +192,7 @@ impl Default for Settings {
             stream_ticks_max: 12_000,
             raise_ticks: 1_200,
             silence_ticks: 1_200,
-            move_bytes_per_second: 32 * MIB as u64,
+            move_bytes_per_second: MOVE_BYTES_PER_SECOND_DEFAULT,
             split_bytes: 4_096 * MIB as u64,
             shards_per_node: 4,
             shards_max: Level::NEWEST.shards_max(),

@@ -191,7 +191,7 @@ impl SnapshotSender {
             }
             CheckpointEvent::OfferFailed { stream } => self.end(stream, Ending::GivenUp, replicas, cx),
             CheckpointEvent::PieceRead { stream, file, offset, bytes } => {
-                self.piece_read(stream, file, offset, bytes, cx.outputs);
+                self.piece_read(stream, file, offset, bytes, cx);
                 self.read_next_piece(stream, cx.settings, cx.outputs);
             }
             _ => debug_assert!(false, "the node gives the snapshot sender only its own events"),
@@ -265,7 +265,14 @@ impl SnapshotSender {
         }
     }
 
-    fn piece_read(&mut self, number: u64, file: u32, offset: u64, bytes: Bytes, outputs: &mut Vec<Output>) {
+    fn piece_read<S: StateStore>(
+        &mut self,
+        number: u64,
+        file: u32,
+        offset: u64,
+        bytes: Bytes,
+        cx: &mut Context<'_, S>,
+    ) {
         let Some(stream) = self.streams.get_mut(&number) else { return };
         debug_assert!(stream.is_reading, "one piece of a stream is read at a time");
         stream.is_reading = false;
@@ -274,11 +281,12 @@ impl SnapshotSender {
         stream.sent_index = stream.sent_index.max(description.and_then(index_of));
         let before: u64 = stream.files.iter().take(file as usize).map(|file| file.bytes).sum();
         stream.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
+
         if stream.is_new {
-            self.owed_bytes += bytes.len() as u64;
+            self.owed_bytes += cx.paced_bytes(stream.shard, bytes.len() as u64);
         }
         let message = PeerMessage::SnapshotChunk { shard: stream.shard, stream: number, file, offset, bytes };
-        outputs.push(Output::Send { to: stream.to, message });
+        cx.send(stream.to, message);
     }
 
     /// The receiver is done.

@@ -287,6 +287,7 @@ impl Receiver {
 
     /// A job has verified so many bytes, and more are left.
     pub(crate) fn verified_part<S: StateStore>(&mut self, staging: StagingId, bytes: u64, cx: &mut Context<'_, S>) {
+        let bytes = cx.paced_bytes(self.shard, bytes);
         if let Some(Transfer { stage: Stage::Verifying(verification), .. }) = self.transfer_at(staging) {
             verification.end_job(bytes);
             self.verify_next_part(cx);
