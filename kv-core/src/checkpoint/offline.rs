@@ -116,7 +116,7 @@ pub fn begin_anew<F: FileDisk>(files: &mut F, replica: ReplicaId, header: StateH
     sync_names(files, replica, 1)?;
     let footer = Footer { digest: RecordSum::default().digest(&header), header };
     let confirmed = (footer.header.index, footer.digest);
-    let mut writer = Box::new(FileWriter::new(place.clone(), footer.header.index, None));
+    let mut writer = Box::new(FileWriter::new(place.clone(), &footer.header, None, 0));
     let description = writer.finish(files, footer)?;
     let mut closing = ClosingFile::new(writer, description);
     while closing.step(files, &mut StepReport::default())?.is_none() {}

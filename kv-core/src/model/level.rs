@@ -9,7 +9,7 @@
 //! | 1 | all that release 0.1.0 writes |
 //! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
 //! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time; `Drop`, and dropped children in state headers; the policy, with the settings of the cluster; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
-//! | 4 | batches of commands of format 4; blocks of the log of version 4; timers of topics, with delays, fair retries, deduplication and order; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; leaders that an operator has chosen |
+//! | 4 | batches of commands of format 4; blocks of the log of version 4; timers of topics, with delays, fair retries, deduplication and order; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; leaders that an operator has chosen; checkpoint files of format 2, with compressed blocks |
 //!
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.
@@ -52,6 +52,8 @@ impl Level {
     pub const SLOW_NODES: Self = Self(4);
     /// The level from which on the cluster places its leaders, and remembers those that an operator has chosen.
     pub const LEADER_PLACEMENT: Self = Self(4);
+    /// The level from which on checkpoint files have format 2, and may have compressed blocks.
+    pub const COMPRESSION: Self = Self(4);
     /// The level of this build.
     pub const NEWEST: Self = Self(4);
 

@@ -1,4 +1,4 @@
-//! Decides which files of a replica to merge, by their sizes.
+//! Decides which files of a replica to merge, by their sizes before compression.
 //!
 //! A *small merge* makes one delta of about eight adjacent deltas of similar size. So the number of files, and the
 //! number of times that a byte is rewritten, grow with the logarithm of the data. A *base merge* rewrites everything. It
@@ -109,8 +109,7 @@ impl MergeBounds {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
             let worthwhile = if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES };
             // A restore only adds keys. It would have the base rewritten each time that the shard has doubled.
-            let is_outweighed =
-                bytes(deltas) > base.description.bytes.max(worthwhile) && !known.footer.header.is_closed();
+            let is_outweighed = bytes(deltas) > base.logical_bytes.max(worthwhile) && !known.footer.header.is_closed();
             // The drop of a child that is cut off will have the base rewritten anyway.
             frees(if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 })
                 || newest.dropped_children > base.dropped_children
@@ -140,7 +139,7 @@ impl MergeBounds {
 
     /// Whether many checkpoints could come during the merge of a run.
     fn is_large(self, files: &[ChainFile], run: &Range<usize>) -> bool {
-        let newest = files.last().map_or(0, |file| file.description.bytes);
+        let newest = files.last().map_or(0, |file| file.logical_bytes);
         bytes(&files[run.clone()]) > (2 * self.width() as u64 * newest).max(self.large_bytes)
     }
 
@@ -153,7 +152,7 @@ impl MergeBounds {
         within.clone().filter_map(move |start| {
             let (mut sum, mut largest, mut run) = (0, 0, None);
             for (file, count) in files[start..within.end].iter().zip(1..) {
-                let bytes = file.description.bytes.max(TINY_FILE_BYTES);
+                let bytes = file.logical_bytes.max(TINY_FILE_BYTES);
                 (sum, largest) = (sum + bytes, largest.max(bytes));
                 if count >= self.width() && 4 * sum >= 3 * largest * self.width() as u64 {
                     run = Some(start..start + count);
@@ -171,8 +170,9 @@ impl MergeBounds {
     }
 }
 
+/// The size of a state is logical too. Compressed files would seem to have no obsolete bytes beside it.
 fn bytes(files: &[ChainFile]) -> u64 {
-    files.iter().map(|file| file.description.bytes).sum()
+    files.iter().map(|file| file.logical_bytes).sum()
 }
 
 #[cfg(test)]
@@ -206,10 +206,11 @@ mod tests {
 
         fn file(&mut self, index: LogIndex, bytes: u64) -> ChainFile {
             self.written += bytes;
-            let description = FileDescription { name: String::new(), bytes, hash: 0 };
+            let description = FileDescription { name: String::new(), bytes: bytes / 3, hash: 0 };
             let size = Some(StateSize { data_bytes: 0, live_bytes: self.live_bytes });
             ChainFile {
                 description,
+                logical_bytes: bytes,
                 kind: Kind::Delta,
                 index,
                 digest: Digest(0),
@@ -267,7 +268,7 @@ mod tests {
             model.live_bytes += 5 * MIB;
             model.checkpoint(5 * MIB);
         }
-        assert_eq!(model.known.files[0].description.bytes, MIB);
+        assert_eq!(model.known.files[0].logical_bytes, MIB);
         assert!(model.most_files <= MERGE_FILES + 1);
 
         model.known.footer.header.notes.restore.progress = Restore::ENDED;

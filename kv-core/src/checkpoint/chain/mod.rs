@@ -33,6 +33,8 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChainFile {
     pub(crate) description: FileDescription,
+    /// The size that the file would have without compression.
+    pub(crate) logical_bytes: u64,
     pub(crate) kind: Kind,
     /// The index of the state that the chain up to this file holds.
     pub(crate) index: LogIndex,
@@ -45,8 +47,9 @@ pub(crate) struct ChainFile {
 }
 
 impl ChainFile {
-    pub(crate) fn new(description: FileDescription, kind: Kind, footer: &Footer) -> Self {
+    pub(crate) fn new(description: FileDescription, saved_bytes: u64, kind: Kind, footer: &Footer) -> Self {
         Self {
+            logical_bytes: description.bytes + saved_bytes,
             description,
             kind,
             index: footer.header.index,
@@ -142,8 +145,8 @@ fn chain_to(ends: &[FileEnd], newest: usize) -> Option<Chain> {
     let mut files = Vec::new();
     let mut next = Some(newest);
     while let Some(end) = next.and_then(|next| ends.get(next)) {
-        let FileFooter { footer, based_on, .. } = &end.footer;
-        files.push(ChainFile::new(end.description.clone(), end.footer.kind(), footer));
+        let FileFooter { footer, based_on, saved_bytes, .. } = &end.footer;
+        files.push(ChainFile::new(end.description.clone(), *saved_bytes, end.footer.kind(), footer));
         let Some((index, digest)) = *based_on else {
             files.reverse();
             return Some(Chain { files, footer: ends[newest].footer.footer.clone() });

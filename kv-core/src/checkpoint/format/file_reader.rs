@@ -9,8 +9,8 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::{
     checkpoint::{
         format::{
-            BLOCK_HEAD_BYTES, FileFooter, HASH_BYTES, HEAD_BYTES, Kind, TAIL_BYTES, check_head, checksum,
-            decode_file_footer, decode_tail, read_block_head, read_record,
+            FileFooter, HASH_BYTES, HEAD_BYTES, Kind, TAIL_BYTES, check_head, decode_file_footer, decode_tail,
+            read_record,
             stored_index::{StateSize, StoredIndex},
         },
         job::FileDescription,
@@ -19,7 +19,10 @@ use crate::{
     model::codec::{CodecError, Reader},
     storage::{
         disk::{DiskError, FileDisk},
-        file_tree::{IndexBuilder, IndexPlan},
+        file_tree::{
+            IndexBuilder, IndexPlan,
+            block::{BLOCK_HEAD_BYTES, BlockHead, checksum},
+        },
     },
 };
 
@@ -95,6 +98,9 @@ pub(crate) struct FileReader {
     block: Reader,
     head: Option<(Bytes, Option<Bytes>)>,
     records: u64,
+    /// The footer's [`FileFooter::saved_bytes`], less those of the blocks so far. It is 0 in format 1, which thus can
+    /// have no compressed block.
+    saved_bytes_left: u64,
     proven: bool,
     index: Option<Box<IndexBuilder>>,
 }
@@ -111,8 +117,10 @@ impl FileReader {
         let states = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
         let index =
             plan.map(|plan| Box::new(IndexBuilder::new(plan, states, end.description.bytes, end.footer.records)));
+
         let mut reader = Self {
             path: format!("{directory}/{name}"),
+            saved_bytes_left: end.footer.saved_bytes,
             end,
             offset: 0,
             hasher: Xxh3::new(),
@@ -123,9 +131,10 @@ impl FileReader {
             proven: false,
             index,
         };
+
         let head = reader.take(files, HEAD_BYTES)?;
-        let kind = reader.end.footer.kind();
-        check_head(&head, kind).map_err(|what| reader.damaged(what))?;
+        let footer = &reader.end.footer;
+        check_head(&head, footer.kind(), footer.footer.header.level).map_err(|what| reader.damaged(what))?;
         reader.advance(files)?;
         Ok(reader)
     }
@@ -182,20 +191,24 @@ impl FileReader {
         if at > self.end.footer_offset {
             return Err(self.damaged(CodecError("blocks that end at the footer")));
         }
-        let head = self.take(files, BLOCK_HEAD_BYTES)?;
-        let (length, crc) = read_block_head(&mut Reader::new(head)).map_err(|what| self.damaged(what))?;
-        let payload = self.take(files, length)?;
-        if checksum(at, &payload) != crc {
-            return Err(self.damaged(CodecError("the checksum of a block")));
+
+        let head = BlockHead::decode(self.take(files, BLOCK_HEAD_BYTES)?).map_err(|what| self.damaged(what))?;
+        let payload = self.take(files, head.payload_bytes)?;
+        let records = head.records(at, payload, self.saved_bytes_left).map_err(|what| self.damaged(what))?;
+        if head.is_compressed {
+            self.saved_bytes_left -= (records.len() - head.block_bytes()) as u64;
         }
-        if let Some(index) = &mut self.index {
-            index.block(at + BLOCK_HEAD_BYTES as u64, &payload).map_err(|what| self.damaged(what))?;
-        }
-        self.block = Reader::new(payload);
-        Ok(())
+
+        let indexed = match &mut self.index {
+            Some(index) if head.is_compressed => index.compressed_block(at..at + head.block_bytes() as u64, &records),
+            Some(index) => index.block(at + BLOCK_HEAD_BYTES as u64, &records),
+            None => Ok(()),
+        };
+        self.block = Reader::new(records);
+        indexed.map_err(|what| self.damaged(what))
     }
 
-    /// Reads the rest of the file from the footer on, and checks the hash of the file and the count of records.
+    /// Reads the rest of the file from the footer on, and checks the hash of the file and the footer's counts.
     fn prove<F: FileSource>(&mut self, files: &mut F) -> Result<(), Damaged> {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
         let rest = usize::try_from(rest).map_err(|_| self.damaged(CodecError("a footer")))?;
@@ -205,6 +218,9 @@ impl FileReader {
         }
         if self.records != self.end.footer.records {
             return Err(self.damaged(CodecError("the number of records")));
+        }
+        if self.saved_bytes_left > 0 {
+            return Err(self.damaged(CodecError("the bytes that compression has saved")));
         }
         self.proven = true;
         Ok(())

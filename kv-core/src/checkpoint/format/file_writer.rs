@@ -6,14 +6,19 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::{
     checkpoint::{
         format::{
-            BLOCK_BYTES, BLOCK_HEAD_BYTES, FileFooter, HEAD_BYTES, Kind, encode_end, encode_head, put_record,
-            seal_block,
+            BLOCK_BYTES, FileFooter, HEAD_BYTES, Kind, compression::Compression, encode_end, encode_head, put_record,
         },
         job::FileDescription,
     },
-    model::types::{Digest, LogIndex},
-    state::record::Footer,
-    storage::disk::{DiskError, FileDisk},
+    model::{
+        level::Level,
+        types::{Digest, LogIndex},
+    },
+    state::record::{Footer, StateHeader},
+    storage::{
+        disk::{DiskError, FileDisk},
+        file_tree::block::{BLOCK_HEAD_BYTES, BlockHead},
+    },
 };
 
 /// Suffix of the name of an unfinished file.
@@ -31,18 +36,50 @@ pub(crate) struct FileWriter {
     hasher: Xxh3,
     /// The bytes from `offset` on. Records go straight to their place here, so that a value is copied only once.
     buffer: Vec<u8>,
-    /// The bytes of the buffer that can be written. The block that is being filled follows them.
+    /// The bytes of the buffer that can be written. The raw block that is being filled follows them.
     sealed: usize,
+    /// So many of the buffer's last bytes are records that may still become a compressed block.
+    undecided: usize,
+    compression: Compression,
     records: u64,
+    saved_bytes: u64,
 }
 
 impl FileWriter {
-    pub(crate) fn new(directory: String, index: LogIndex, based_on: Option<(LogIndex, Digest)>) -> Self {
+    /// Begins the file of the state with this header. If its level allows that, records are compressed in blocks of so
+    /// many bytes; with 0 they stay raw.
+    pub(crate) fn new(
+        directory: String,
+        header: &StateHeader,
+        based_on: Option<(LogIndex, Digest)>,
+        compressed_block_bytes: usize,
+    ) -> Self {
         let kind = if based_on.is_some() { Kind::Delta } else { Kind::Base };
-        let name = file_name(kind, index);
-        let buffer = encode_head(kind).to_vec();
-        let hasher = Xxh3::new();
-        Self { directory, name, based_on, offset: 0, hasher, sealed: buffer.len(), buffer, records: 0 }
+        let buffer = encode_head(kind, header.level).to_vec();
+        let may_compress = header.level >= Level::COMPRESSION;
+        Self {
+            directory,
+            name: file_name(kind, header.index),
+            based_on,
+            offset: 0,
+            hasher: Xxh3::new(),
+            sealed: buffer.len(),
+            buffer,
+            undecided: 0,
+            compression: Compression::new(if may_compress { compressed_block_bytes } else { 0 }),
+            records: 0,
+            saved_bytes: 0,
+        }
+    }
+
+    /// The bytes that compression has saved so far.
+    pub(crate) fn saved_bytes(&self) -> u64 {
+        self.saved_bytes
+    }
+
+    /// The bytes that are in the file so far.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.offset
     }
 
     pub(crate) fn directory(&self) -> &str {
@@ -59,21 +96,59 @@ impl FileWriter {
 
     /// Adds the next record. Its key must be above the last one.
     pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
+        if self.undecided + key.len() + value.map_or(0, <[u8]>::len) > self.compression.block_bytes {
+            self.decide();
+        }
         if self.buffer.len() == self.sealed {
             self.buffer.extend_from_slice(&[0; BLOCK_HEAD_BYTES]);
         }
+
+        let before = self.buffer.len();
         put_record(&mut self.buffer, key, value);
+        self.undecided += self.buffer.len() - before;
         self.records += 1;
-        if self.buffer.len() - self.sealed >= BLOCK_HEAD_BYTES + BLOCK_BYTES {
-            self.close_block();
+
+        if self.undecided >= self.compression.block_bytes {
+            self.decide();
         }
     }
 
-    fn close_block(&mut self) {
-        if self.buffer.len() > self.sealed {
-            seal_block(&mut self.buffer[self.sealed..], self.offset + self.sealed as u64);
-            self.sealed = self.buffer.len();
+    /// Makes a compressed block of the undecided records, or leaves them in the raw block.
+    fn decide(&mut self) {
+        let record_bytes = std::mem::take(&mut self.undecided);
+        if record_bytes == 0 {
+            return;
         }
+
+        let begin = self.buffer.len() - record_bytes;
+        let Some(payload) = self.compression.attempt(&self.buffer[begin..]) else {
+            if self.buffer.len() - self.sealed >= BLOCK_HEAD_BYTES + BLOCK_BYTES {
+                self.close_raw_block();
+            }
+            return;
+        };
+
+        point!(BlockCompressed);
+        self.buffer.truncate(begin);
+        self.close_raw_block();
+
+        let head = BlockHead::of(self.offset + self.sealed as u64, &payload, true);
+        self.buffer.extend_from_slice(&head.encode());
+        self.buffer.extend_from_slice(&payload);
+        self.sealed = self.buffer.len();
+        self.saved_bytes += (record_bytes - head.block_bytes()) as u64;
+    }
+
+    /// Fills in the head of the raw block, or drops it if the block has no records.
+    fn close_raw_block(&mut self) {
+        let begin = self.sealed + BLOCK_HEAD_BYTES;
+        if self.buffer.len() <= begin {
+            return self.buffer.truncate(self.sealed);
+        }
+
+        let head = BlockHead::of(self.offset + self.sealed as u64, &self.buffer[begin..], false);
+        self.buffer[self.sealed..begin].copy_from_slice(&head.encode());
+        self.sealed = self.buffer.len();
     }
 
     /// Writes the blocks that are full.
@@ -102,13 +177,17 @@ impl FileWriter {
 
     /// Writes the remaining blocks, the footer and the tail. The caller syncs them.
     pub(crate) fn finish<F: FileDisk>(&mut self, files: &mut F, footer: Footer) -> Result<FileDescription, DiskError> {
-        self.close_block();
+        self.decide();
+        self.close_raw_block();
+
         let offset = self.offset + self.sealed as u64;
         assert!(offset >= HEAD_BYTES as u64, "the head was written first");
-        let footer = FileFooter { footer, based_on: self.based_on, records: self.records };
+        let footer =
+            FileFooter { footer, based_on: self.based_on, records: self.records, saved_bytes: self.saved_bytes };
         self.buffer.extend_from_slice(&encode_end(offset, &footer));
         self.sealed = self.buffer.len();
         self.flush(files)?;
+
         let hash = self.hasher.digest128();
         files.write(&self.unfinished_path(), self.offset, &hash.to_le_bytes())?;
         self.offset += 16;

@@ -3,29 +3,32 @@
 //!
 //! | part | bytes |
 //! |---|---|
-//! | head | `kvckpt`, format (1), kind: `b` base, `d` delta |
-//! | block, many | payload length (4), CRC32 of the payload seeded with its offset (4), payload |
-//! | footer | state header and digest; the state it is based on: 0, or 1 with index (varint) and digest (16); count of records (varint) |
+//! | head | `kvckpt`, format (1 or 2), kind: `b` base, `d` delta |
+//! | block, many | see `file_tree/block.rs`; only format 2 has compressed ones |
+//! | footer | state header and digest; the state it is based on: 0, or 1 with index (varint) and digest (16); count of records (varint); in format 2 the bytes that compression has saved (varint) |
 //! | tail, 32 bytes | offset of the footer (8), its length (4), its CRC32 seeded with its offset (4), xxh3-128 of all before (16) |
 //!
-//! A payload has records in ascending order of keys: the key (preceded by its length), and 0 for a tombstone or 1 and
+//! A file has format 2 exactly if the state in its footer has [`Level::COMPRESSION`]. A chain may have both formats.
+//!
+//! A block has records in ascending order of keys: the key (preceded by its length), and 0 for a tombstone or 1 and
 //! the value (preceded by its length). A base has no tombstones. A delta names the state that it is based on by index
 //! and digest, not by file, so that a merged file with the same state can replace its predecessor.
 //!
 //! `file_tree/section.rs` decodes records too.
 
 pub(crate) mod closing;
+pub(crate) mod compression;
 pub(crate) mod file_reader;
 pub(crate) mod file_writer;
 pub(crate) mod merged_reader;
 pub(crate) mod stored_index;
 
 use bytes::Bytes;
-use crc32fast::Hasher;
 
 use crate::{
     model::{
         codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
+        level::Level,
         types::{Digest, LogIndex},
     },
     state::record::{
@@ -33,24 +36,21 @@ use crate::{
         codec::{decode_footer, encode_footer},
         is_resident,
     },
+    storage::file_tree::block::checksum,
 };
 
-const FORMAT: u8 = 1;
 const MAGIC: &[u8] = b"kvckpt";
 
 /// Bytes before the first block.
 pub(crate) const HEAD_BYTES: usize = 8;
-/// Bytes before a block's payload.
-pub(crate) const BLOCK_HEAD_BYTES: usize = 8;
 /// Bytes after the footer.
 pub(crate) const TAIL_BYTES: usize = 32;
 /// Bytes of the tail that its hash does not cover: the hash itself.
 pub(crate) const HASH_BYTES: usize = 16;
-/// A block takes records until it has this many bytes.
+/// A raw block takes records until it has this many bytes.
 pub(crate) const BLOCK_BYTES: usize = 64 * 1024;
-/// Most bytes of a block. A record is never split, and the largest is a session of about 4.2 MiB. A larger block is
-/// refused.
-pub(crate) const BLOCK_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// Compression can't have saved so many bytes in a file. Sums of smaller numbers do not overflow.
+const SAVED_BYTES_LIMIT: u64 = 1 << 48;
 
 /// The kind of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,6 +79,8 @@ pub(crate) struct FileFooter {
     pub(crate) based_on: Option<(LogIndex, Digest)>,
     /// Number of records.
     pub(crate) records: u64,
+    /// By so many bytes the records of the compressed blocks are longer than these blocks.
+    pub(crate) saved_bytes: u64,
 }
 
 impl FileFooter {
@@ -91,16 +93,16 @@ impl FileFooter {
     }
 }
 
-pub(crate) fn encode_head(kind: Kind) -> [u8; HEAD_BYTES] {
+pub(crate) fn encode_head(kind: Kind, level: Level) -> [u8; HEAD_BYTES] {
     let mut out = [0; HEAD_BYTES];
     out[..6].copy_from_slice(MAGIC);
-    out[6] = FORMAT;
+    out[6] = if level >= Level::COMPRESSION { 2 } else { 1 };
     out[7] = kind.byte();
     out
 }
 
-pub(crate) fn check_head(bytes: &[u8], kind: Kind) -> Result<(), CodecError> {
-    if bytes == encode_head(kind) { Ok(()) } else { Err(CodecError("the head of a checkpoint file")) }
+pub(crate) fn check_head(bytes: &[u8], kind: Kind, level: Level) -> Result<(), CodecError> {
+    if bytes == encode_head(kind, level) { Ok(()) } else { Err(CodecError("the head of a checkpoint file")) }
 }
 
 pub(crate) fn put_record(out: &mut Vec<u8>, key: &[u8], value: Option<&[u8]>) {
@@ -122,30 +124,6 @@ pub(crate) fn read_record(reader: &mut Reader) -> Result<(Bytes, Option<Bytes>),
     Ok((key, value))
 }
 
-/// Fills in the head of a block that begins at this offset of the file. The payload follows the head.
-pub(crate) fn seal_block(block: &mut [u8], offset: u64) {
-    let (head, payload) = block.split_at_mut(BLOCK_HEAD_BYTES);
-    let length = u32::try_from(payload.len()).expect("a block has at most 8 MiB");
-    head[..4].copy_from_slice(&length.to_le_bytes());
-    head[4..].copy_from_slice(&checksum(offset, payload).to_le_bytes());
-}
-
-/// The payload's length and CRC.
-pub(crate) fn read_block_head(reader: &mut Reader) -> Result<(usize, u32), CodecError> {
-    let length = reader.u32()? as usize;
-    if length == 0 || length > BLOCK_BYTES_MAX {
-        return Err(CodecError("a block of 1 byte to 8 MiB"));
-    }
-    Ok((length, reader.u32()?))
-}
-
-pub(crate) fn checksum(offset: u64, payload: &[u8]) -> u32 {
-    let mut hasher = Hasher::new();
-    hasher.update(&offset.to_le_bytes());
-    hasher.update(payload);
-    hasher.finalize()
-}
-
 /// Footer and tail without the hash, which the caller appends.
 pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
     let mut out = Vec::new();
@@ -156,6 +134,10 @@ pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
         put_u128(&mut out, digest.0);
     }
     put_varint(&mut out, footer.records);
+    if footer.footer.header.level >= Level::COMPRESSION {
+        put_varint(&mut out, footer.saved_bytes);
+    }
+
     let (length, crc) = (out.len(), checksum(offset, &out));
     put_u64(&mut out, offset);
     put_u32(&mut out, u32::try_from(length).expect("a footer has some 100 KiB"));
@@ -192,28 +174,32 @@ pub(crate) fn decode_file_footer(bytes: Bytes) -> Result<FileFooter, CodecError>
     let footer = decode_footer(&mut reader)?;
     let based_on = if reader.bool()? { Some((LogIndex(reader.varint()?), Digest(reader.u128()?))) } else { None };
     let records = reader.varint()?;
+    let saved_bytes = if footer.header.level >= Level::COMPRESSION { reader.varint()? } else { 0 };
     reader.finish()?;
+
+    if saved_bytes >= SAVED_BYTES_LIMIT {
+        return Err(CodecError("a file of less than 256 TiB"));
+    }
     if based_on.is_some_and(|(index, _)| index >= footer.header.index) {
         return Err(CodecError("a delta above its base state"));
     }
-    Ok(FileFooter { footer, based_on, records })
+    Ok(FileFooter { footer, based_on, records, saved_bytes })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::record::StateHeader;
+    use crate::{state::record::StateHeader, storage::file_tree::block::BlockHead};
 
     #[test]
     fn the_bytes_of_each_part() {
-        assert_eq!(&encode_head(Kind::Base), b"kvckpt\x01b");
+        assert_eq!(&encode_head(Kind::Base, Level::GENERATIONS), b"kvckpt\x01b");
+        assert_eq!(&encode_head(Kind::Delta, Level::COMPRESSION), b"kvckpt\x02d");
         let mut block = Vec::new();
         put_record(&mut block, b"ka", Some(b"xy"));
         put_record(&mut block, b"kb", None);
         assert_eq!(block, b"\x02ka\x01\x02xy\x02kb\x00");
-        let mut out = [&[0; BLOCK_HEAD_BYTES][..], &block].concat();
-        seal_block(&mut out, 8);
-        assert_eq!(&out[..8], [11, 0, 0, 0, 0x81, 0xfe, 0x1c, 0x18]);
+        assert_eq!(BlockHead::of(8, &block, false).encode(), [11, 0, 0, 0, 0x81, 0xfe, 0x1c, 0x18]);
         let mut reader = Reader::new(block.into());
         assert_eq!(read_record(&mut reader).unwrap(), (Bytes::from("ka"), Some(Bytes::from("xy"))));
         assert_eq!(read_record(&mut reader).unwrap(), (Bytes::from("kb"), None));
@@ -226,6 +212,7 @@ mod tests {
             footer: Footer { header, digest: Digest(7) },
             based_on: Some((LogIndex(4), Digest(6))),
             records: 3,
+            saved_bytes: 0,
         };
         let mut end = encode_end(100, &footer);
         put_u128(&mut end, 99);
@@ -240,5 +227,18 @@ mod tests {
         let itself = FileFooter { based_on: Some((LogIndex(5), Digest(7))), ..footer };
         let end = Bytes::from(encode_end(100, &itself));
         assert!(decode_file_footer(end.slice(..end.len() - 16)).is_err(), "a file can't stand on itself");
+    }
+
+    #[test]
+    fn a_footer_of_format_2_ends_with_the_saved_bytes() {
+        let encode = |saved_bytes| {
+            let header = StateHeader { level: Level::COMPRESSION, ..StateHeader::default() };
+            let footer = Footer { header, digest: Digest(7) };
+            let end = Bytes::from(encode_end(100, &FileFooter { footer, based_on: None, records: 3, saved_bytes }));
+            end.slice(..end.len() - (TAIL_BYTES - HASH_BYTES))
+        };
+        assert!(encode(300).ends_with(&[0, 3, 0xac, 2]));
+        assert_eq!(decode_file_footer(encode(300)).unwrap().saved_bytes, 300);
+        assert!(decode_file_footer(encode(SAVED_BYTES_LIMIT)).is_err());
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | part | bytes |
 //! |---|---|
-//! | format | 1 |
+//! | format | 2 if the file has compressed blocks, otherwise 1 |
 //! | size | 0 if it is unknown, or 1 with the bytes of data and of all live records (varints) |
 //! | index | see `file_tree/index/codec.rs` |
 //! | checksum | xxh3-128 of all before, XOR the hash of the file (16) |
@@ -22,7 +22,8 @@ use crate::{
     storage::file_tree::{FileIndex, FileTrees},
 };
 
-const FORMAT: u8 = 1;
+const FORMAT_RAW: u8 = 1;
+const FORMAT_COMPRESSED: u8 = 2;
 /// Bytes that a record of usual size takes in a file, beside its key and value.
 const RECORD_OVERHEAD_BYTES: usize = 4;
 
@@ -31,7 +32,7 @@ const RECORD_OVERHEAD_BYTES: usize = 4;
 pub(crate) struct StateSize {
     /// Of the users' entries.
     pub(crate) data_bytes: u64,
-    /// Of a base that holds it. A merge into a base frees all that the files have beyond this.
+    /// Of an uncompressed base that holds it. A merge into a base frees all that the files have beyond this.
     pub(crate) live_bytes: u64,
 }
 
@@ -87,7 +88,7 @@ impl StoredIndex {
 
     fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(usize::try_from(self.index.memory_bytes()).unwrap_or(0));
-        put_u8(&mut out, FORMAT);
+        put_u8(&mut out, if self.index.has_compressed_sections() { FORMAT_COMPRESSED } else { FORMAT_RAW });
         put_u8(&mut out, u8::from(self.size.is_some()));
         if let Some(size) = self.size {
             put_varint(&mut out, size.data_bytes);
@@ -105,15 +106,16 @@ impl StoredIndex {
             return Err(CodecError("the checksum of a stored index"));
         }
         let mut reader = Reader::new(bytes);
-        if reader.u8()? != FORMAT {
-            return Err(CodecError("a stored index of format 1"));
+        let format = reader.u8()?;
+        if ![FORMAT_RAW, FORMAT_COMPRESSED].contains(&format) {
+            return Err(CodecError("a stored index of format 1 or 2"));
         }
         let size = if reader.bool()? {
             Some(StateSize { data_bytes: reader.varint()?, live_bytes: reader.varint()? })
         } else {
             None
         };
-        let index = FileIndex::decode(&mut reader)?;
+        let index = FileIndex::decode(&mut reader, format == FORMAT_COMPRESSED)?;
         reader.finish()?;
         Ok(Self { file_hash, index, size })
     }
@@ -149,6 +151,31 @@ mod tests {
             )
         );
         assert_eq!(StoredIndex::decode(sample().into(), 77).unwrap().encode(), sample());
+    }
+
+    #[test]
+    fn the_bytes_of_a_stored_index_with_a_compressed_block() {
+        let plan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: 12, seed: 1 };
+        let mut builder = IndexBuilder::new(plan, (None, LogIndex(5)), 1_000, 3);
+        builder.compressed_block(500..509, &Bytes::from_static(b"\x04kaaa\0\x04kabb\0")).unwrap();
+        builder.block(517, &Bytes::from_static(b"\x04kbcc\0")).unwrap();
+        let bytes = StoredIndex { file_hash: 77, index: builder.finish(), size: None }.encode();
+        assert_eq!(
+            hex(&bytes),
+            concat!(
+                "0200",
+                "0005e807",
+                "3e8500a134785dfd0100000000000000060110068c01200e410d",
+                "056b6b626363",
+                "02f401000000100000a7342b880100000005020000000b00007cd7df5105000000",
+                "0c00000000000000",
+                "a50e4279f9f0af70bed1a9bcb498527e"
+            )
+        );
+
+        let decoded = StoredIndex::decode(bytes.clone().into(), 77).unwrap();
+        assert_eq!(decoded.index.logical_bytes(), 1_003);
+        assert_eq!(decoded.encode(), bytes);
     }
 
     #[test]

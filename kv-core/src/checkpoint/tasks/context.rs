@@ -6,7 +6,7 @@ use super::scrub::Scrub;
 use crate::{
     checkpoint::{
         chain::{directory, known::ReplicaFiles, set_directory, sets},
-        format::stored_index::StateSize,
+        format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
         step::{Failure, SLICE_RECORDS_MAX, Slice, StepReport},
         transfer::{offers::Offers, staging::Stagings},
     },
@@ -35,6 +35,8 @@ pub(crate) struct CopiedState {
 pub(crate) struct WorkerContext<F, S> {
     /// Most records that one step handles: [`SLICE_RECORDS_MAX`], or fewer in simulations.
     pub(crate) slice_records_max: usize,
+    /// Most bytes of records in a compressed block of new files; 0 for no compression.
+    pub(crate) compressed_block_bytes: usize,
 
     pub(crate) files: F,
     pub(crate) store: S,
@@ -71,6 +73,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
     pub(crate) fn new(files: F, store: S) -> Self {
         Self {
             slice_records_max: SLICE_RECORDS_MAX,
+            compressed_block_bytes: COMPRESSED_BLOCK_BYTES,
             files,
             store,
             replicas: BTreeMap::new(),

@@ -71,6 +71,15 @@ impl MergeTask {
         self.based_on.is_none()
     }
 
+    /// The bytes that it has written so far.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        match &self.phase {
+            Phase::Open => 0,
+            Phase::Records(_, writer) => writer.written_bytes(),
+            Phase::Close(closing) => closing.writer.written_bytes(),
+        }
+    }
+
     /// Whether a split child was dropped since its oldest source.
     pub(crate) fn follows_a_drop(&self) -> bool {
         self.merged[0].dropped_children < self.merged[self.merged.len() - 1].dropped_children
@@ -97,7 +106,12 @@ impl MergeTask {
                 }
                 let newest = merge.readers().last().ok_or_else(|| Damaged("there is nothing to merge".to_owned()))?;
                 self.footer = newest.end().footer.footer.clone();
-                let writer = FileWriter::new(self.directory.clone(), self.footer.header.index, self.based_on);
+                let writer = FileWriter::new(
+                    self.directory.clone(),
+                    &self.footer.header,
+                    self.based_on,
+                    cx.compressed_block_bytes,
+                );
                 self.phase = Phase::Records(merge, Box::new(writer));
             }
             Phase::Records(..) => self.records(cx, step)?,
@@ -124,7 +138,10 @@ impl MergeTask {
         let description = synced?.expect("the sync of the name is the last step");
 
         let kind = if self.based_on.is_some() { Kind::Delta } else { Kind::Base };
-        let file = ChainFile { size: self.size, ..ChainFile::new(description, kind, &self.footer) };
+        let file = ChainFile {
+            size: self.size,
+            ..ChainFile::new(description, closing.writer.saved_bytes(), kind, &self.footer)
+        };
         let known =
             cx.replicas.get_mut(&self.replica).expect("the merge of a replica that is loaded again is abandoned");
         point!(BaseMerged if kind == Kind::Base);

@@ -218,7 +218,7 @@ impl SplitCopyTask {
             }
         };
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
-        let writer = FileWriter::new(target, split_child.index, based_on);
+        let writer = FileWriter::new(target, &split_child.header(), based_on, cx.compressed_block_bytes);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
         let made = CopiedState {
             from: self.from,
@@ -303,7 +303,7 @@ impl Copy {
         let header = self.split_child.header();
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
-        let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), LogIndex(0), None));
+        let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), &footer.header, None, 0));
         let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
         let made = CopiedState { footer, ..std::mem::take(&mut self.made) };
         Ok(Some(Phase::Close { closing, made: Box::new(made) }))

@@ -13,7 +13,10 @@ use crate::{
         step::{Damaged, Failure, Progress, StepReport},
         tasks::context::WorkerContext,
     },
-    model::types::{ReplicaId, ShardId},
+    model::{
+        level::Level,
+        types::{ReplicaId, ShardId},
+    },
     state::{
         memtable::{FrozenMemtable, Place},
         record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any},
@@ -75,7 +78,8 @@ impl WriteTask {
                 closing.store_index(&cx.store, self.replica, Some(self.size));
                 if let Some(description) = closing.step(&mut cx.files, step)? {
                     let (footer, attached) = (std::mem::take(footer), closing.attach(&cx.store, self.replica));
-                    self.durable(cx, step, description, *footer);
+                    let saved_bytes = closing.writer.saved_bytes();
+                    self.durable(cx, step, description, saved_bytes, *footer);
                     attached?;
                     let (shard, replica, index) = (self.shard, self.replica, self.header.index);
                     step.events.push(CheckpointEvent::Inserted { shard, replica, index });
@@ -121,7 +125,7 @@ impl WriteTask {
             sync_names(&mut cx.files, self.replica, known.set)?;
         }
         let based_on = known.files.last().map(|file| (file.index, file.digest));
-        let writer = Box::new(FileWriter::new(directory, self.header.index, based_on));
+        let writer = Box::new(FileWriter::new(directory, &self.header, based_on, cx.compressed_block_bytes));
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
         (self.order, self.size) = (self.table.order(), known.size());
         self.phase = Phase::Records { writer, sum, done: 0 };
@@ -183,12 +187,16 @@ impl WriteTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
         description: FileDescription,
+        saved_bytes: u64,
         footer: Footer,
     ) {
         let known =
             cx.replicas.get_mut(&self.replica).expect("a checkpoint was begun only for a replica that is loaded");
         let kind = if known.files.is_empty() { Kind::Base } else { Kind::Delta };
-        known.files.push(ChainFile { size: Some(self.size), ..ChainFile::new(description, kind, &footer) });
+        known
+            .files
+            .push(ChainFile { size: Some(self.size), ..ChainFile::new(description, saved_bytes, kind, &footer) });
+        point!(ChainOfTwoFormats if known.files.len() > 1 && known.footer.header.level < Level::COMPRESSION && footer.header.level >= Level::COMPRESSION);
         known.footer = footer.clone();
         let data_bytes = self.size.data_bytes;
         known.assert_chain();

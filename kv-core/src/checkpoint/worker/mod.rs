@@ -25,6 +25,7 @@ use self::{
 };
 use super::{
     chain::{confirmed::note_confirmed, directory, merge_policy::MergeBounds, set_directory},
+    format::compression::COMPRESSED_BLOCK_BYTES,
     job::{CheckpointEvent, CheckpointJob},
     step::{SLICE_RECORDS_MAX, StepReport},
     tasks::{context::WorkerContext, scrub::slices_due},
@@ -101,6 +102,14 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
     #[must_use]
     pub fn with_merges_of(mut self, deltas: usize) -> Self {
         self.merges.bounds = MergeBounds::of(deltas);
+        self
+    }
+
+    /// Sets the most bytes of records in a compressed block; with 0 new files are not compressed. The default is
+    /// [`COMPRESSED_BLOCK_BYTES`], and only simulations set another size.
+    #[must_use]
+    pub fn with_compression(mut self, block_bytes: usize) -> Self {
+        self.cx.compressed_block_bytes = block_bytes.min(COMPRESSED_BLOCK_BYTES);
         self
     }
 

@@ -45,7 +45,7 @@ impl<F: OpenFile> FileTree<F> {
                     continue;
                 };
                 let slot = *slots.entry((file, number)).or_insert_with(|| {
-                    bytes += self.files[file].extent(number).bytes;
+                    bytes += self.files[file].extent(number).record_bytes;
                     sections.push((&self.files[file], number));
                     sections.len() - 1
                 });

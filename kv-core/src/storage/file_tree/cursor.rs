@@ -29,9 +29,11 @@ pub(super) struct Cursor<'a, F, E> {
     section: Section,
     /// The records of `section` that are left. The current one is the last.
     left: Vec<Record>,
-    /// The bytes that it has read from the file.
+    /// The bytes of records that it has read.
     pub(super) read_bytes: usize,
-    /// The value of `read_bytes` at which it announces further reads.
+    /// The bytes that these take in the file.
+    stored_bytes: usize,
+    /// The value of `stored_bytes` at which it announces further reads.
     announces_at: usize,
 }
 
@@ -51,6 +53,7 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
             section: Section::default(),
             left: Vec::new(),
             read_bytes: 0,
+            stored_bytes: 0,
             announces_at: AHEAD_BYTES_LEAST,
             read_extent,
         };
@@ -99,14 +102,17 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
 
     fn read(&mut self, number: usize) -> Result<(), E> {
         let mut extent = self.file.extent(number);
-        if self.read_bytes >= self.announces_at && !self.ahead.is_empty() {
-            let count = self.read_bytes.min(AHEAD_BYTES_MAX);
-            self.announces_at = self.read_bytes + count;
+        if self.stored_bytes >= self.announces_at && !self.ahead.is_empty() {
+            let count = self.stored_bytes.min(AHEAD_BYTES_MAX);
+            self.announces_at = self.stored_bytes + count;
             let (begin, end, count) = (extent.offset, extent.offset + extent.bytes as u64, count as u64);
             extent.ahead = if self.span.reverse { begin.saturating_sub(count)..end } else { begin..end + count };
         }
+
         self.section = self.file.check(number, (self.read_extent)(&self.file.file, &extent)?)?;
-        self.read_bytes += extent.bytes;
+        self.read_bytes += extent.record_bytes;
+        self.stored_bytes += extent.bytes;
+
         for record in self.section.records() {
             let record = record.map_err(undecodable)?;
             if self.is_within(self.section.key(&record)) {

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{index::FileIndex, section::Section};
+use super::{block::decompress_all, index::FileIndex, section::Section};
 use crate::storage::span::StoreError;
 
 /// The bytes of a section in its file.
@@ -14,13 +14,23 @@ pub struct Extent {
     pub offset: u64,
     /// Their number.
     pub bytes: usize,
+    /// The size of its records. It is larger exactly if the section is compressed.
+    pub record_bytes: usize,
     /// Whether the section has one record only.
     pub is_one_record: bool,
     /// The bytes that a scan expects to read next; mostly none.
     pub(super) ahead: Range<u64>,
 }
 
-/// A way to read a section, which may fail with `E`.
+impl Extent {
+    /// Whether the section consists of compressed blocks.
+    #[must_use]
+    pub fn is_compressed(&self) -> bool {
+        self.record_bytes > self.bytes
+    }
+}
+
+/// A way to read the records of a section, which may fail with `E`.
 pub type ReadExtent<'a, F, E> = &'a dyn Fn(&F, &Extent) -> Result<Bytes, E>;
 
 /// An open file. It should stay readable when it is replaced or removed; otherwise a read beside a merge may fail.
@@ -34,21 +44,32 @@ pub trait OpenFile {
     /// Announces reads of these bytes, which may reach past the end.
     fn read_ahead(&self, _bytes: Range<u64>) {}
 
-    /// Reads a section, and announces those that follow it.
+    /// The records of a section, from its bytes in the file.
     ///
     /// # Errors
-    /// As [`OpenFile::read_at`].
+    /// If it is compressed, and has changed.
+    fn decompress(&self, extent: &Extent, stored: Bytes) -> Result<Bytes, StoreError> {
+        if !extent.is_compressed() {
+            return Ok(stored);
+        }
+        decompress_all(extent.offset, stored, extent.record_bytes).map_err(|_| has_changed(self.path(), extent.offset))
+    }
+
+    /// Reads the records of a section, and announces those that follow it.
+    ///
+    /// # Errors
+    /// As [`OpenFile::read_at`] and [`OpenFile::decompress`].
     fn read(&self, extent: &Extent) -> Result<Bytes, StoreError> {
         if !extent.ahead.is_empty() {
             self.read_ahead(extent.ahead.clone());
         }
-        self.read_at(extent.offset, extent.bytes)
+        self.decompress(extent, self.read_at(extent.offset, extent.bytes)?)
     }
 
-    /// Reads sections, if possible at the same time. Returns them in the given order.
+    /// Reads the records of sections, if possible at the same time. Returns them in the given order.
     ///
     /// # Errors
-    /// As [`OpenFile::read_at`].
+    /// As [`OpenFile::read`].
     fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
         extents.iter().map(|(file, extent)| file.read(extent)).collect()
     }
@@ -69,17 +90,26 @@ pub(super) struct IndexedFile<F> {
 impl<F: OpenFile> IndexedFile<F> {
     pub(super) fn extent(&self, number: usize) -> Extent {
         let place = self.index.place(number);
-        Extent { offset: place.offset, bytes: place.bytes as usize, is_one_record: place.is_single, ahead: 0..0 }
+        Extent {
+            offset: place.offset,
+            bytes: place.bytes as usize,
+            record_bytes: self.index.record_bytes(place) as usize,
+            is_one_record: place.is_single,
+            ahead: 0..0,
+        }
     }
 
-    /// The section with this number, from the bytes that were read for it.
+    /// The section with this number, from the records that were read for it.
     pub(super) fn check(&self, number: usize, bytes: Bytes) -> Result<Section, StoreError> {
         let place = self.index.place(number);
         if crc32fast::hash(&bytes) != place.crc {
-            point!(SectionRotten);
-            let path = self.file.path();
-            return Err(StoreError(format!("{path} has changed near byte {} since it was written", place.offset)));
+            return Err(has_changed(self.file.path(), place.offset));
         }
         Ok(Section::new(bytes))
     }
+}
+
+fn has_changed(path: &str, offset: u64) -> StoreError {
+    point!(SectionRotten);
+    StoreError(format!("{path} has changed near byte {offset} since it was written"))
 }

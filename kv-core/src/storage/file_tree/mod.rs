@@ -11,6 +11,7 @@
 //! replica is loaded again.
 
 mod batch;
+pub(crate) mod block;
 mod cursor;
 mod file;
 mod index;
@@ -37,7 +38,7 @@ use crate::{
     },
 };
 
-/// Bytes of files after which a scan in a turn ends.
+/// Bytes of records after which a scan in a turn ends.
 pub const TURN_READ_BYTES_MAX: usize = 2 * 1024 * 1024;
 
 /// The calls by which the checkpoint thread fills a key index of [`FileTree`]s.

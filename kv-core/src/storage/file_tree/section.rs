@@ -1,4 +1,4 @@
-//! Consecutive records of one block of a checkpoint file, in the format of `checkpoint/format.rs`.
+//! Consecutive records of a checkpoint file, decompressed, in the format of `checkpoint/format/mod.rs`.
 
 use std::{cmp::Ordering, ops::Range};
 

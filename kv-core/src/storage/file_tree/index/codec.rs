@@ -7,13 +7,17 @@
 //! | filter | [`filter_fingerprint`] (8), seed (8), number of hashes (1), count (varint) and words (8 each) |
 //! | bounds | their length (varint), their bytes |
 //! | places | count (varint); for each its extent (8), CRC32 (4) and the end of its bound (4) |
+//! | decompressed sizes | only if a section is compressed: one for each place (4), 0 if it is raw |
 
 use fastbloom::BloomFilter;
 
 use super::{FileIndex, HASHES_MAX, PackedPlace};
-use crate::model::{
-    codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
-    types::LogIndex,
+use crate::{
+    model::{
+        codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
+        types::LogIndex,
+    },
+    storage::file_tree::block::BLOCK_BYTES_MAX,
 };
 
 /// Changes if the library of the filter sets other bits for a hash. Its older filters would then hide keys.
@@ -40,9 +44,14 @@ impl FileIndex {
             put_u32(out, place.crc);
             put_u32(out, place.key_end);
         }
+        self.decompressed.iter().for_each(|bytes| put_u32(out, *bytes));
     }
 
-    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
+    pub(crate) fn has_compressed_sections(&self) -> bool {
+        !self.decompressed.is_empty()
+    }
+
+    pub(crate) fn decode(reader: &mut Reader, has_compressed_sections: bool) -> Result<Self, CodecError> {
         let based_on = reader.varint()?.checked_sub(1).map(LogIndex);
         let (state, file_bytes) = (LogIndex(reader.varint()?), reader.varint()?);
         if reader.u64()? != filter_fingerprint() {
@@ -52,6 +61,7 @@ impl FileIndex {
         let words = list(reader, Reader::u64)?;
         let filter =
             (hashes > 0 && !words.is_empty()).then(|| BloomFilter::from_vec(words).seed(&0).hashes(hashes.into()));
+
         let keys = reader.bytes()?.to_vec();
         let places = list(reader, |reader| {
             Ok(PackedPlace { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
@@ -60,7 +70,18 @@ impl FileIndex {
         if based_on >= Some(state) || keys_end != keys.len() || !places.is_sorted_by_key(|place| place.key_end) {
             return Err(CodecError("states and bounds that follow each other"));
         }
-        let index = Self { based_on, state, file_bytes, seed, filter, keys, places, checksum: 0 };
+
+        let count = if has_compressed_sections { places.len() } else { 0 };
+        let mut decompressed = Vec::with_capacity(count);
+        for _ in 0..count {
+            decompressed.push(reader.u32()?);
+        }
+        let largest = decompressed.iter().max().map_or(0, |bytes| *bytes as usize);
+        if has_compressed_sections && !(1..=BLOCK_BYTES_MAX).contains(&largest) {
+            return Err(CodecError("compressed sections of at most 8 MiB"));
+        }
+
+        let index = Self { based_on, state, file_bytes, seed, filter, keys, places, decompressed, checksum: 0 };
         Ok(Self { checksum: index.sum(), ..index })
     }
 }

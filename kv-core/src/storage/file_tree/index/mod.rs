@@ -1,30 +1,26 @@
 //! The index of one checkpoint file: a Bloom filter of its keys, and the lower bound, place and checksum of each
 //! *section*.
 //!
-//! A section is a part of a block that one read fetches. Its bound is the shortest prefix of its first key that is above
-//! all keys before it, so long keys cost little. A section with one record keeps its whole key. The index is made while
-//! the file is read and verified.
+//! One read fetches a section, which is a part of a raw block, or whole compressed blocks. Its bound is the shortest
+//! prefix of its first key that is above all keys before it, so long keys cost little. A section with one record keeps
+//! its whole key. The index is made while the file is read and verified.
 //!
 //! Invariant: an index keeps to the memory of its [`IndexPlan`], by a smaller filter and longer sections. The exception
-//! is one section for each block, which it always has.
+//! is one section for about 64 KiB of records, which it always has.
 
+mod builder;
 mod codec;
 
 use std::ops::Range;
 
-use bytes::Bytes;
 use fastbloom::BloomFilter;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::section::Section;
+pub(crate) use self::builder::IndexBuilder;
 use crate::model::{codec::CodecError, types::LogIndex};
 
-/// Most bytes of a section with several records, where memory allows it.
+/// Most bytes of a raw section with several records, where memory allows it.
 pub const SECTION_BYTES: usize = 4 * 1024;
-/// Bits of a base's filter for each key, where memory allows it. With [`HASHES_MAX`] that gives 0.4 % false positives.
-const BASE_BITS_PER_KEY: u64 = 12;
-/// The same for a delta, with 0.1 %. Most lookups pass all deltas, so their false positives add up.
-const DELTA_BITS_PER_KEY: u64 = 16;
 /// A place has so many bits for its offset, which limits a file to 1 TiB.
 const OFFSET_BITS: u32 = 40;
 /// Most bits that a key sets.
@@ -54,6 +50,8 @@ pub struct FileIndex {
     /// The bounds of all sections, one after the other.
     keys: Vec<u8>,
     places: Vec<PackedPlace>,
+    /// The decompressed size of each section, 0 for a raw one. Empty if all are raw.
+    decompressed: Vec<u32>,
     /// Of the filter, the keys and the places.
     checksum: u64,
 }
@@ -63,9 +61,21 @@ pub struct FileIndex {
 struct PackedPlace {
     /// From the lowest bit on: the offset, whether the section has one record, its length less one.
     extent: u64,
+    /// Of its records, after decompression.
     crc: u32,
     /// The end of its bound in [`FileIndex::keys`], where that of the next section begins.
     key_end: u32,
+}
+
+impl PackedPlace {
+    fn new(extent: Range<u64>, is_single: bool, crc: u32, key_end: usize) -> Result<Self, CodecError> {
+        let key_end = u32::try_from(key_end).ok().filter(|_| extent.start >> OFFSET_BITS == 0);
+        let key_end = key_end.ok_or(CodecError("a file of at most 1 TiB, with at most 4 GiB of bounds"))?;
+
+        // A block has at most 8 MiB, so the length fits into the 23 bits that are left.
+        let rest = (extent.end - extent.start - 1) << 1 | u64::from(is_single);
+        Ok(Self { extent: extent.start | rest << OFFSET_BITS, crc, key_end })
+    }
 }
 
 /// The place of a section in its file.
@@ -84,6 +94,20 @@ impl FileIndex {
     #[must_use]
     pub fn file_bytes(&self) -> u64 {
         self.file_bytes
+    }
+
+    /// The size that the file would have without compression.
+    #[must_use]
+    pub fn logical_bytes(&self) -> u64 {
+        let places = (0..self.decompressed.len()).map(|number| self.place(number));
+        let saved_bytes: u64 = places.map(|place| u64::from(self.record_bytes(place) - place.bytes)).sum();
+        self.file_bytes.saturating_add(saved_bytes)
+    }
+
+    /// The size of all compressed sections after decompression.
+    #[must_use]
+    pub fn decompressed_bytes(&self) -> u64 {
+        self.decompressed.iter().copied().map(u64::from).sum()
     }
 
     /// The memory that the index takes.
@@ -111,17 +135,23 @@ impl FileIndex {
     fn sum(&self) -> u64 {
         let words = self.filter.iter().flat_map(BloomFilter::iter);
         let words = words.chain(self.places.iter().flat_map(|place| [place.extent, place.key_end.into()]));
+        let words = words.chain(self.decompressed.iter().copied().map(u64::from));
         words.fold(xxh3_64_with_seed(&self.keys, self.seed), |sum, word| sum.rotate_left(1).wrapping_add(word))
     }
 
     fn sections_bytes(&self) -> u64 {
-        (self.keys.len() + self.places.len() * size_of::<PackedPlace>()) as u64
+        (self.keys.len() + size_of_val(&self.places[..]) + size_of_val(&self.decompressed[..])) as u64
     }
 
     pub(super) fn place(&self, number: usize) -> Place {
         let PackedPlace { extent, crc, .. } = self.places[number];
         let (offset, rest) = (extent & ((1 << OFFSET_BITS) - 1), (extent >> OFFSET_BITS) as u32);
         Place { offset, bytes: (rest >> 1) + 1, crc, number, is_single: rest & 1 == 1 }
+    }
+
+    /// The size of a section's records.
+    pub(super) fn record_bytes(&self, place: Place) -> u32 {
+        self.decompressed.get(place.number).map_or(place.bytes, |decompressed| place.bytes.max(*decompressed))
     }
 
     /// The key of a section with one record.
@@ -167,98 +197,6 @@ impl FileIndex {
     }
 }
 
-/// Makes the index of a file from its blocks.
-pub(crate) struct IndexBuilder {
-    index: FileIndex,
-    section_bytes: usize,
-    /// The memory that the sections of the whole file may take.
-    sections_bytes_max: u64,
-    /// The last key of the sections so far.
-    last_key: Vec<u8>,
-}
-
-impl IndexBuilder {
-    /// Begins the index of a file with these states, of this size and with so many records.
-    pub(crate) fn new(
-        plan: IndexPlan,
-        (based_on, state): (Option<LogIndex>, LogIndex),
-        file_bytes: u64,
-        records: u64,
-    ) -> Self {
-        // No index needs more than its file has, whatever number of records a footer claims.
-        let bytes_max = part(file_bytes, plan.bytes_per_mib, 1 << 20).min(file_bytes);
-        // A lookup reads from every file whose filter passes it, so the filter comes first, above all in a delta.
-        let bits = match based_on {
-            None => records.saturating_mul(BASE_BITS_PER_KEY).min(part(bytes_max, 2 * 8, 3)),
-            Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min(part(bytes_max, 9 * 8, 10)),
-        };
-        let hashes = part(bits, 2, records.max(1).saturating_mul(3)).min(HASHES_MAX);
-        let size = usize::try_from(bits).ok().filter(|_| hashes > 0);
-        let filter = size.map(|bits| BloomFilter::with_num_bits(bits).seed(&0).hashes(hashes as u32));
-        let sections_bytes_max = (bytes_max - size.map_or(0, |_| bits / 8)).min(u64::from(u32::MAX / 2));
-        let (keys, places) = (Vec::new(), Vec::new());
-        let index = FileIndex { based_on, state, file_bytes, seed: plan.seed, filter, keys, places, checksum: 0 };
-        Self { index, section_bytes: plan.section_bytes, sections_bytes_max, last_key: Vec::new() }
-    }
-
-    /// Adds the payload of the next block, which begins at this offset of the file.
-    pub(crate) fn block(&mut self, offset: u64, payload: &Bytes) -> Result<(), CodecError> {
-        let block = Section::new(payload.clone());
-        // The section that is still open: its first and its last key, and its beginning.
-        let mut open: Option<(&[u8], &[u8], usize)> = None;
-        for record in block.records() {
-            let record = record?;
-            let key = block.key(&record);
-            if let Some(filter) = &mut self.index.filter {
-                filter.insert_hash(xxh3_64_with_seed(key, self.index.seed));
-            }
-            if let Some((first, last, begin)) = open
-                && record.whole.end - begin > self.section_bytes
-                && self.has_room(offset + record.whole.start as u64, self.bound(first, last).len())
-            {
-                self.section(offset + begin as u64, &payload[begin..record.whole.start], first, last)?;
-                open = None;
-            }
-            open.get_or_insert((key, key, record.whole.start)).1 = key;
-        }
-        if let Some((first, last, begin)) = open {
-            self.section(offset + begin as u64, &payload[begin..], first, last)?;
-        }
-        Ok(())
-    }
-
-    /// Whether the file up to this offset has earned the memory for two more sections with a bound of so many bytes.
-    fn has_room(&self, offset: u64, key_bytes: usize) -> bool {
-        let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedPlace>()) as u64;
-        needed <= part(self.sections_bytes_max, offset, self.index.file_bytes)
-    }
-
-    /// The bound of the next section, which has these keys.
-    fn bound<'a>(&self, first: &'a [u8], last: &[u8]) -> &'a [u8] {
-        let shared = first.iter().zip(&self.last_key).take_while(|(ours, theirs)| ours == theirs).count();
-        first.get(..=shared).filter(|_| first != last).unwrap_or(first)
-    }
-
-    fn section(&mut self, offset: u64, bytes: &[u8], first: &[u8], last: &[u8]) -> Result<(), CodecError> {
-        let bound = self.bound(first, last);
-        self.index.keys.extend_from_slice(bound);
-        last.clone_into(&mut self.last_key);
-        let key_end = u32::try_from(self.index.keys.len()).ok().filter(|_| offset >> OFFSET_BITS == 0);
-        let key_end = key_end.ok_or(CodecError("a file of at most 1 TiB, with at most 4 GiB of bounds"))?;
-        // A block has at most 8 MiB, so the length fits into the 23 bits that are left.
-        let extent = offset | ((bytes.len() as u64 - 1) << 1 | u64::from(first == last)) << OFFSET_BITS;
-        self.index.places.push(PackedPlace { extent, crc: crc32fast::hash(bytes), key_end });
-        Ok(())
-    }
-
-    pub(crate) fn finish(mut self) -> FileIndex {
-        self.index.keys.shrink_to_fit();
-        self.index.places.shrink_to_fit();
-        self.index.checksum = self.index.sum();
-        self.index
-    }
-}
-
 /// `whole * numerator / denominator`, without overflow.
 fn part(whole: u64, numerator: u64, denominator: u64) -> u64 {
     u64::try_from(u128::from(whole) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
@@ -266,6 +204,8 @@ fn part(whole: u64, numerator: u64, denominator: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     #[test]
