@@ -100,6 +100,11 @@ pub struct Config {
     pub weight: u32,
     /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
     pub sets_weight: bool,
+    /// Whether `settings.disk_reserve_bytes` was chosen although it has its default value. A chosen reserve is all
+    /// that puts leave free; otherwise they also leave room for a merge of the largest replica.
+    pub sets_disk_reserve: bool,
+    /// Whether new checkpoint files are compressed. The node reads compressed files in any case.
+    pub compression: bool,
     /// Allows listening on addresses that other machines can reach, although connections are not encrypted.
     pub insecure: bool,
     /// The certificates for all three ports. If `None`, no connection is encrypted.
@@ -159,6 +164,8 @@ impl Config {
             zone: String::new(),
             weight: 1,
             sets_weight: false,
+            sets_disk_reserve: false,
+            compression: true,
             insecure: false,
             tls: None,
             audit_log: None,

@@ -151,9 +151,10 @@ impl Server {
             description: OwnDescription::new(description, &config),
         };
         let (inbox, stop) = (Arc::clone(&shared.inbox), Arc::clone(&shared.stop));
+        let worker = checkpoint_thread::worker(files, store.clone(), config.compression);
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
-            checkpoint_thread::start(files, store.clone(), jobs_in, &shared.identity, &shared.metrics, inbox, stop)
+            checkpoint_thread::start(worker, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
                 .map_err(no_thread)?,
         ];
         let (ended, has_ended) = watch::channel(false);

@@ -3,6 +3,8 @@
 use prometheus::{Gauge, IntCounter};
 
 pub(super) struct Meters {
+    pub(super) stored: Gauge,
+    pub(super) logical: Gauge,
     pub(super) memory: Gauge,
     pub(super) filter_memory: Gauge,
     pub(super) skipped: IntCounter,
@@ -19,6 +21,8 @@ impl Meters {
         gauge: impl Fn(&'static str, &'static str) -> Gauge,
     ) -> Self {
         Self {
+            stored: gauge("kv_checkpoint_stored_bytes", "Size of the checkpoint files in use."),
+            logical: gauge("kv_checkpoint_logical_bytes", "Size that these files would have without compression."),
             memory: gauge("kv_index_files_bytes", "Memory of the indexes of checkpoint files, with their filters."),
             filter_memory: gauge("kv_index_filter_bytes", "Memory of the key index's Bloom filters."),
             skipped: counter("kv_index_filter_skipped_total", "Lookups of absent keys that needed no read."),

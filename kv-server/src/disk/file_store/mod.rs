@@ -87,6 +87,9 @@ struct Share {
 struct Used {
     memory_bytes: u64,
     file_bytes: u64,
+    logical_bytes: u64,
+    /// Of the compressed sections alone.
+    decompressed_bytes: u64,
     filter_bytes: u64,
 }
 
@@ -108,8 +111,17 @@ impl Share {
         *used = Used {
             memory_bytes: operation(used.memory_bytes, part.memory_bytes),
             file_bytes: operation(used.file_bytes, part.file_bytes),
+            logical_bytes: operation(used.logical_bytes, part.logical_bytes),
+            decompressed_bytes: operation(used.decompressed_bytes, part.decompressed_bytes),
             filter_bytes: operation(used.filter_bytes, part.filter_bytes),
         };
+
+        // The other half stays free for the indexes of the files that are being written.
+        let unused_bytes = self.limits.memory_bytes_max.saturating_sub(used.memory_bytes);
+        self.sections.set_extra_bytes((unused_bytes / 2).min(used.decompressed_bytes));
+
+        self.meters.stored.set(used.file_bytes as f64);
+        self.meters.logical.set(used.logical_bytes as f64);
         self.meters.memory.set(used.memory_bytes as f64);
         self.meters.filter_memory.set(used.filter_bytes as f64);
     }
@@ -231,6 +243,8 @@ impl FileTrees for KeyIndex {
         let used = Used {
             memory_bytes: index.memory_bytes(),
             file_bytes: index.file_bytes(),
+            logical_bytes: index.logical_bytes(),
+            decompressed_bytes: index.decompressed_bytes(),
             filter_bytes: index.filter_bytes(),
         };
         share.count(used, u64::saturating_add);

@@ -58,20 +58,27 @@ impl KeyIndex {
 impl TreeFile {
     /// Reads for the event loop. A failure counts as a miss: if it lasts, a read that waits reports it.
     pub(super) fn try_read(&self, extent: &Extent) -> Result<Bytes, NotRead> {
-        let read = self.share.sections.get((self.number, extent.offset)).or_else(|| {
-            let (mut stalls, began) = (lock(&self.share.stalls), Instant::now());
-            if !stalls.allow_a_read(began) {
-                return None;
-            }
-            let read = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
-            stalls.note_read(began, began.elapsed(), extent.bytes);
-            // Consumers read their messages in order, so a section that is read twice in a row will be read again.
-            if self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset && !extent.is_one_record {
-                self.share.sections.put((self.number, extent.offset), read.clone()?);
-            }
-            read
-        });
-        read.ok_or(NotRead::Cold { record_bytes: if extent.is_one_record { extent.bytes } else { 0 } })
+        let record_bytes = if extent.is_one_record { extent.record_bytes } else { 0 };
+        let cached = self.share.sections.get((self.number, extent.offset));
+        cached.or_else(|| self.read_unless_slow(extent)).ok_or(NotRead::Cold { record_bytes })
+    }
+
+    fn read_unless_slow(&self, extent: &Extent) -> Option<Bytes> {
+        let mut stalls = lock(&self.share.stalls);
+        let began = Instant::now();
+        if !stalls.allow_a_read(began) {
+            return None;
+        }
+        let stored = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
+        let records = stored.and_then(|stored| self.decompress(extent, stored).ok());
+        stalls.note_read(began, began.elapsed(), extent.record_bytes);
+
+        // Consumers read their messages in order, so a section that is read twice in a row will be read again.
+        let is_repeated = self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset;
+        if extent.is_compressed() || (is_repeated && !extent.is_one_record) {
+            self.share.sections.put((self.number, extent.offset), records.clone()?);
+        }
+        records
     }
 
     pub(super) fn fetch(&self, extent: &Extent) -> Result<Bytes, StoreError> {
@@ -79,7 +86,7 @@ impl TreeFile {
         sections.get(place).map_or_else(|| self.read(extent).inspect(|read| sections.put(place, read.clone())), Ok)
     }
 
-    /// The bytes, if the page cache has them.
+    /// The stored bytes, if the page cache has them.
     ///
     /// # Errors
     /// If the system can't tell.
@@ -122,7 +129,7 @@ impl OpenFile for TreeFile {
         let mut handles = std::collections::BTreeMap::new();
         for (at, (file, extent)) in extents.iter().enumerate() {
             if let Ok(Some(bytes)) = file.read_cached(extent) {
-                all[at] = bytes;
+                all[at] = file.decompress(extent, bytes)?;
             } else {
                 let handle =
                     handles.entry(file.number).or_insert_with(|| file.open().map_err(|error| file.failed(&error)));
@@ -132,6 +139,7 @@ impl OpenFile for TreeFile {
         if cold.is_empty() {
             return Ok(all);
         }
+
         let (done, results) = mpsc::channel();
         for part in cold.chunks(cold.len().div_ceil(CHECKPOINT_THREADS_MAX)) {
             let (part, done) = (part.to_vec(), done.clone());
@@ -142,8 +150,9 @@ impl OpenFile for TreeFile {
         }
         drop(done);
         for (at, read) in results.into_iter().flatten() {
-            let file = extents[at].0;
-            all[at] = file.counted(read.map_err(|error| file.failed(&error))?);
+            let (file, extent) = &extents[at];
+            let stored = file.counted(read.map_err(|error| file.failed(&error))?);
+            all[at] = file.decompress(extent, stored)?;
         }
         Ok(all)
     }

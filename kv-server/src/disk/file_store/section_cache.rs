@@ -1,4 +1,6 @@
 //! Keeps fetched sections until the event loop has used them. Under pressure the page cache may not keep them so long.
+//!
+//! It also keeps decompressed sections, so that a hot one is decompressed only once.
 
 use std::{
     sync::{Condvar, Mutex},
@@ -10,10 +12,10 @@ use lru::LruCache;
 
 use crate::support::locks::lock;
 
-/// Most bytes. The section that was used longest ago gives way. They are part of the base of the memory budget.
-const BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Bytes that are added during one turn, after which no fetch begins until the next. A section must outlast two turns.
-const TURN_BYTES_MAX: usize = BYTES_MAX / 3;
+/// Bytes that the cache may always take. They are part of the base of the memory budget.
+const BASE_BYTES: usize = 8 * 1024 * 1024;
+/// The cache has room for the sections of so many turns, since a fetched section must outlast two.
+const TURNS_KEPT: usize = 3;
 /// Bytes for which a section counts beside its own.
 const ENTRY_BYTES: usize = 128;
 /// A fetch begins after this time in any case, since the loop may have ended.
@@ -30,13 +32,35 @@ pub(super) struct SectionCache {
 struct State {
     sections: LruCache<Place, Bytes>,
     bytes: usize,
+    /// Past these, the section that was used longest ago gives way.
+    bytes_max: usize,
     turn_bytes: usize,
+}
+
+impl State {
+    /// Whether so much was added during this turn that no fetch begins until the next.
+    fn is_turn_full(&self) -> bool {
+        self.turn_bytes >= self.bytes_max / TURNS_KEPT
+    }
+
+    fn evict(&mut self) {
+        while self.bytes > self.bytes_max
+            && let Some((_, old)) = self.sections.pop_lru()
+        {
+            self.bytes -= ENTRY_BYTES + old.len();
+        }
+    }
 }
 
 impl SectionCache {
     pub(super) fn new() -> Self {
         Self {
-            state: Mutex::new(State { sections: LruCache::unbounded(), bytes: 0, turn_bytes: 0 }),
+            state: Mutex::new(State {
+                sections: LruCache::unbounded(),
+                bytes: 0,
+                bytes_max: BASE_BYTES,
+                turn_bytes: 0,
+            }),
             turned: Condvar::new(),
         }
     }
@@ -51,20 +75,28 @@ impl SectionCache {
             state.bytes += bytes;
             state.turn_bytes += bytes;
         }
-        while state.bytes > BYTES_MAX
-            && let Some((_, old)) = state.sections.pop_lru()
-        {
-            state.bytes -= ENTRY_BYTES + old.len();
-        }
+        state.evict();
+    }
+
+    /// Lets the cache take so many bytes beyond its base.
+    pub(super) fn set_extra_bytes(&self, bytes: u64) {
+        let mut state = lock(&self.state);
+        state.bytes_max = BASE_BYTES.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
+        state.evict();
     }
 
     /// Waits until a further section would push out none that the loop has yet to use.
     pub(super) fn wait_for_room(&self) {
-        drop(self.turned.wait_timeout_while(lock(&self.state), TURN_WAIT, |state| state.turn_bytes >= TURN_BYTES_MAX));
+        drop(self.turned.wait_timeout_while(lock(&self.state), TURN_WAIT, |state| state.is_turn_full()));
     }
 
     pub(super) fn begin_turn(&self) {
-        if std::mem::take(&mut lock(&self.state).turn_bytes) >= TURN_BYTES_MAX {
+        let mut state = lock(&self.state);
+        let turn_bytes = std::mem::take(&mut state.turn_bytes);
+        drop(state);
+
+        // A fetch may have begun to wait while the bound was lower than it is now.
+        if turn_bytes >= BASE_BYTES / TURNS_KEPT {
             self.turned.notify_all();
         }
     }
@@ -76,8 +108,22 @@ mod tests {
 
     #[test]
     fn the_newest_sections_stay_within_the_bound() {
-        let (cache, section) = (SectionCache::new(), Bytes::from(vec![0; BYTES_MAX / 4 - ENTRY_BYTES]));
+        let (cache, section) = (SectionCache::new(), Bytes::from(vec![0; BASE_BYTES / 4 - ENTRY_BYTES]));
         [0, 1, 2, 3, 4, 4, 5].into_iter().for_each(|file| cache.put((file, 0), section.clone()));
         assert_eq!(Vec::from_iter((0..6).filter(|file| cache.get((*file, 0)).is_some())), [2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn extra_bytes_are_used_and_given_back() {
+        let cache = SectionCache::new();
+        let section = Bytes::from(vec![0; BASE_BYTES / 4 - ENTRY_BYTES]);
+        let kept = || Vec::from_iter((0..7).filter(|file| cache.get((*file, 0)).is_some()));
+
+        cache.set_extra_bytes(BASE_BYTES as u64 / 2);
+        (0..7).for_each(|file| cache.put((file, 0), section.clone()));
+        assert_eq!(kept(), [1, 2, 3, 4, 5, 6]);
+
+        cache.set_extra_bytes(0);
+        assert_eq!(kept(), [3, 4, 5, 6]);
     }
 }

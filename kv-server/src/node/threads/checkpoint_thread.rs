@@ -10,7 +10,7 @@ use std::{
 };
 
 use kv_core::{
-    checkpoint::{Worker, job::CheckpointEvent},
+    checkpoint::{COMPRESSED_BLOCK_BYTES, Worker, job::CheckpointEvent},
     io::Input,
 };
 
@@ -30,10 +30,14 @@ use crate::{
 
 type RealWorker = Worker<RealFiles, KeyIndex>;
 
+/// The worker of a node, which compresses its new files if asked to.
+pub(crate) fn worker(files: RealFiles, store: KeyIndex, compresses: bool) -> RealWorker {
+    Worker::new(files, store).with_compression(if compresses { COMPRESSED_BLOCK_BYTES } else { 0 })
+}
+
 /// Starts the thread. It ends when the sender of jobs is dropped, or after its current step if the node is killed.
 pub(crate) fn start(
-    files: RealFiles,
-    store: KeyIndex,
+    mut worker: RealWorker,
     jobs: JobReceiver,
     identity: &NodeIdentity,
     metrics: &Metrics,
@@ -49,7 +53,6 @@ pub(crate) fn start(
     let span = identity.span();
     thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
         let _span = span.entered();
-        let mut worker = Worker::new(files, store);
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop, measure))) {
             stop.panicked("the checkpoint thread", panic.as_ref());
         }

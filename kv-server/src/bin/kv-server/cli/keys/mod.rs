@@ -167,6 +167,10 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
+    /// Write new checkpoint files without compression. That takes less CPU and more disk space.
+    #[arg(long, env = "KV_NO_COMPRESSION", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    no_compression: Option<bool>,
     /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB].
     #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
@@ -231,7 +235,7 @@ impl Keys {
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, ui, ui_write, traces, http_hosts, http_origins, watch_history_bytes,
-            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes,
+            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes, no_compression,
             move_bytes_per_second, split_bytes, shards_per_node, engine, members, loops, memory_bytes, unread_bytes_max, connections_max)
     }
 
@@ -344,6 +348,8 @@ impl Keys {
         config.loops = self.loops.unwrap_or(config.loops);
         config.zone = self.zone.unwrap_or_default();
         (config.weight, config.sets_weight) = (self.weight.unwrap_or(config.weight), self.weight.is_some());
+        config.sets_disk_reserve = self.disk_reserve_bytes.is_some();
+        config.compression = !self.no_compression.unwrap_or(false);
         config.hold_level = self.hold_level.unwrap_or(false);
         config.insecure = self.insecure.unwrap_or(false);
         config.connections_max = self.connections_max.unwrap_or(config.connections_max);
