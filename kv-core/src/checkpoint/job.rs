@@ -164,13 +164,15 @@ pub enum CheckpointJob {
         /// The key at which the last report ended.
         from: Bytes,
     },
-    /// Reads a slice of a replica's files again. Ends in `TreeFailed` if the content is damaged,
-    /// otherwise without an event. At most one such job waits: a further one is dropped.
+    /// Reads a slice of a replica's files again. Ends in `TreeFailed` if the content is damaged, and in
+    /// `MergeRoom` if that has changed. At most one such job waits: a further one is dropped.
     Scrub {
         /// The shard.
         shard: ShardId,
         /// The replica.
         replica: ReplicaId,
+        /// Whether the disk has no room for puts, so that merges should free what they can.
+        is_disk_full: bool,
     },
     /// Lists the files of the newest confirmed checkpoint for a stream, and keeps them until `Release`. Ends in
     /// `Offered` or `OfferFailed`.
@@ -472,6 +474,11 @@ pub enum CheckpointEvent {
         keys: Vec<Bytes>,
         /// The key from which on others may follow; `None` at the end.
         next: Option<Bytes>,
+    },
+    /// The room that merges need on the disk has changed.
+    MergeRoom {
+        /// The size of the largest replica's files, less what the running merge has written already.
+        bytes: u64,
     },
     /// The disk failed: the process must stop.
     DiskFailed {

@@ -57,6 +57,7 @@ impl<S: StateStore> Node<S> {
             }
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
             Input::DiskFree { bytes } => outputs.extend(pressure.note_disk_free(bytes, settings).map(Output::Notice)),
+            Input::KeepRoomForMerges => pressure.disk.keep_room_for_merges(),
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
@@ -109,7 +110,7 @@ impl<S: StateStore> Node<S> {
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         coordinator.tick(&mut shards, &mut cx);
         self.surroundings.pressure.tick_full_log(&mut self.surroundings.outbox.batcher);
-        self.upkeep.scrub(&self.replicas, outputs);
+        self.upkeep.scrub(&self.replicas, self.surroundings.pressure.is_disk_full(), outputs);
     }
 
     fn tick_members(&mut self, outputs: &mut Vec<Output>) {
@@ -303,7 +304,7 @@ impl<S: StateStore> Node<S> {
     fn synced(&mut self, report: &LogReport, outputs: &mut Vec<Output>) {
         self.surroundings.outbox.batcher.synced(report.number);
         self.pings.note_sync(report.sync_micros, self.surroundings.clock.steady());
-        self.surroundings.pressure.note_log_bytes(report.bytes, &self.surroundings.settings);
+        self.surroundings.pressure.note_log(report, &self.surroundings.settings);
         let cx = &mut self.surroundings.lend(outputs);
         self.replicas.synced(report.number, cx, |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
@@ -356,6 +357,7 @@ impl<S: StateStore> Node<S> {
                 return self.planning.divisibility.summed(*replica, slices.as_deref().copied());
             }
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
+            CheckpointEvent::MergeRoom { bytes } => return self.surroundings.pressure.disk.note_merge_bytes(*bytes),
             // The shell stops the process; nothing may be done on the strength of this disk any more.
             CheckpointEvent::DiskFailed { .. } => return,
         };

@@ -65,7 +65,7 @@ pub use self::{
 };
 use crate::{
     model::types::Time,
-    storage::disk::StateStore,
+    storage::{disk::StateStore, log::record::LogBatch},
     turn::{
         Context,
         io::{Input, Output},
@@ -116,7 +116,7 @@ impl<S: StateStore> Node<S> {
         if now < self.surroundings.clock.now() {
             self.clock_went_back(self.surroundings.clock.now().micros_since(now));
         }
-        self.surroundings.begin_turn(now, self.replicas.begin_turn());
+        self.surroundings.begin_turn(now, self.replicas.begin_turn(), self.replicas.shards().len());
         self.surroundings.budget.share_among(self.replicas.shards().len());
         let (mut has_ticked, first_output) = (false, outputs.len());
         for input in inputs.drain(..) {
@@ -138,7 +138,8 @@ impl<S: StateStore> Node<S> {
         // The level is required first: the block may hold entries that older builds must not be sent.
         self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
         if let Some(block) = self.surroundings.outbox.batcher.emit() {
-            outputs.push(Output::LogBatch(block));
+            let is_disk_full = self.surroundings.pressure.is_disk_full();
+            outputs.push(Output::LogBatch(LogBatch { is_disk_full, ..block }));
         }
         self.coordinator.take_replies(first_output, outputs);
         self.replicas.end_turn();

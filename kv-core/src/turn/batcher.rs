@@ -74,7 +74,7 @@ impl Batcher {
     }
 
     fn open_block(&mut self) {
-        self.waiting.push_back(LogBatch { number: self.next, records: Vec::new(), level: self.level });
+        self.waiting.push_back(LogBatch { number: self.next, level: self.level, ..LogBatch::default() });
         self.next = self.next.next();
         self.last_bytes = 0;
     }

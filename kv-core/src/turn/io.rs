@@ -70,6 +70,9 @@ pub enum Input {
         /// Free bytes for this process.
         bytes: u64,
     },
+    /// Puts are to leave room on the disk for a merge of the largest replica, beside the reserve. Given once at the
+    /// start, unless the operator has chosen the reserve.
+    KeepRoomForMerges,
     /// The CPU time of the thread that takes the turns, reported about once a second.
     Busy {
         /// The share of a core that it has used since the last report.

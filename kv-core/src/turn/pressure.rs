@@ -3,28 +3,29 @@
 //!
 //! The node notes what it measures, and every replica checks here before it queues a write.
 
-use super::{batcher::Batcher, io::Notice, settings::Settings};
-use crate::model::error::{Error, ErrorKind, RETRY_LATER_MS, RETRY_MUCH_LATER_MS, RETRY_SOON_MS};
+use super::{
+    batcher::Batcher,
+    disk_room::{DiskRoom, Room},
+    io::Notice,
+    settings::Settings,
+};
+use crate::{
+    model::error::{Error, ErrorKind, RETRY_LATER_MS, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
+    storage::log::record::LogReport,
+};
 
-/// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
-/// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
-const RESERVE_PARTS_FOR_DELETES: u64 = 2;
-
-/// The content of memtables goes to the disk twice for a while: to a delta, and to the file into which that is merged.
-const MEMTABLE_COPIES: u64 = 2;
-
-/// An empty block is written so many ticks after the last one, while the log is past its bound.
+/// An empty block is written so many ticks after the last one, while the log has to shrink.
 const LOG_FULL_TICKS: u64 = 20;
 
 /// How close a node is to its bounds.
 #[derive(Debug, Default)]
 pub(crate) struct WritePressure {
-    /// `None` until the first report.
-    disk_free_bytes: Option<u64>,
-    disk: DiskRoom,
+    pub(crate) disk: DiskRoom,
     /// The log's segments are past `log_bytes_max`.
     is_log_full: bool,
-    /// Ticks since the log last said how large it is, while it is past its bound.
+    /// See [`LogReport::can_shrink`].
+    can_log_shrink: bool,
+    /// Ticks since the log last said how large it is, while it has to shrink.
     log_full_ticks: u64,
     /// The log's disk has been silent for an election timeout.
     is_log_stalled: bool,
@@ -39,16 +40,10 @@ pub(crate) struct WritePressure {
     /// Bytes of the memtables of all shards, as of the start of the turn.
     tables_bytes: usize,
     memtables: MemtableRoom,
+    /// The even share of a replica in half of `tables_bytes_max`.
+    table_share_bytes: usize,
     /// Bytes of the sessions of all shards, as of the last tick.
     sessions_bytes: usize,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum DiskRoom {
-    #[default]
-    Enough,
-    ForDeletes,
-    Spent,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -86,12 +81,12 @@ impl WritePressure {
     /// The refusal, which says when to retry.
     #[inline]
     pub(crate) fn admit(&self, kind: WriteKind, shard: ShardPressure) -> Result<(), Error> {
-        match (self.disk, kind) {
-            (DiskRoom::Enough, _) | (DiskRoom::ForDeletes, WriteKind::Essential) => {}
-            (DiskRoom::ForDeletes, WriteKind::Grows) => {
+        match (self.disk.room, kind) {
+            (Room::Enough, _) | (Room::ForDeletes, WriteKind::Essential) => {}
+            (Room::ForDeletes, WriteKind::Grows) => {
                 return Err(no_disk("the node's disk is nearly full: until space is freed it takes deletes only"));
             }
-            (DiskRoom::Spent, _) => {
+            (Room::Spent, _) => {
                 return Err(no_disk(
                     "the node's disk is full: it takes no writes and no deletes until space is freed by other means",
                 ));
@@ -119,8 +114,9 @@ impl WritePressure {
     }
 
     /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
-    pub(crate) fn begin_turn(&mut self, tables_bytes: usize, settings: &Settings) {
+    pub(crate) fn begin_turn(&mut self, tables_bytes: usize, replicas: usize, settings: &Settings) {
         self.tables_bytes = tables_bytes;
+        self.table_share_bytes = settings.tables_bytes_max / 2 / replicas.max(1);
         self.memtables = match tables_bytes {
             bytes if bytes < settings.tables_bytes_max / 2 => MemtableRoom::Enough,
             bytes if bytes < settings.tables_bytes_max => MemtableRoom::LessThanHalf,
@@ -131,14 +127,7 @@ impl WritePressure {
     /// Notes the free space on the disk. Returns a notice if that ends puts, or allows them again.
     pub(crate) fn note_disk_free(&mut self, free_bytes: u64, settings: &Settings) -> Option<Notice> {
         let was_full = self.is_disk_full();
-        // Writes that were accepted must still find room.
-        let unwritten_bytes = (self.tables_bytes as u64).saturating_mul(MEMTABLE_COPIES);
-        self.disk_free_bytes = Some(free_bytes);
-        self.disk = match free_bytes {
-            bytes if bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES => DiskRoom::Spent,
-            bytes if bytes < settings.disk_reserve_bytes.saturating_add(unwritten_bytes) => DiskRoom::ForDeletes,
-            _ => DiskRoom::Enough,
-        };
+        self.disk.note_free(free_bytes, self.tables_bytes, settings);
         match (was_full, self.is_disk_full()) {
             (false, true) => Some(Notice::DiskLow { free_bytes }),
             (true, false) => Some(Notice::DiskEnough { free_bytes }),
@@ -154,17 +143,19 @@ impl WritePressure {
     }
 
     /// Notes the size of the log on disk, which the log reports with each sync.
-    pub(crate) fn note_log_bytes(&mut self, bytes: u64, settings: &Settings) {
-        self.is_log_full = bytes > settings.log_bytes_max;
+    pub(crate) fn note_log(&mut self, report: &LogReport, settings: &Settings) {
+        self.disk.note_log(report);
+        self.is_log_full = report.bytes > settings.log_bytes_max;
+        self.can_log_shrink = report.can_shrink;
         self.log_full_ticks = 0;
     }
 
-    /// Each tick: has an empty block written now and then while the log is past its bound.
+    /// Each tick: has an empty block written now and then while the log is past its bound, or takes room on a full disk.
     ///
     /// A log must be written to in order to shrink: a segment goes when a later block has said so, and the shards that
     /// pin the oldest one are reported with a block. While writes are refused there may be nothing else to write.
     pub(crate) fn tick_full_log(&mut self, batcher: &mut Batcher) {
-        self.log_full_ticks += u64::from(self.is_log_full);
+        self.log_full_ticks += u64::from(self.is_log_full || (self.can_log_shrink && self.is_disk_full()));
         if self.log_full_ticks >= LOG_FULL_TICKS && batcher.is_idle() {
             point!(LogWrittenToShrink);
             self.log_full_ticks = 0;
@@ -217,9 +208,14 @@ impl WritePressure {
         self.is_stopping || self.is_log_stalled
     }
 
-    /// Whether the memtables take half of their bound, so that a checkpoint is due for every shard that has changed.
+    /// Whether the memtables take half of their bound, so that checkpoints are due for the larger ones.
     pub(crate) fn needs_checkpoints(&self) -> bool {
         self.memtables != MemtableRoom::Enough
+    }
+
+    /// Whether a memtable of this size is one of those. A checkpoint of a small one would free little for its syncs.
+    pub(crate) fn needs_checkpoint_of(&self, table_bytes: usize) -> bool {
+        self.needs_checkpoints() && table_bytes >= self.table_share_bytes
     }
 
     /// Whether the memtables are at their bound. No replica applies entries then, until a checkpoint has freed one.
@@ -229,7 +225,7 @@ impl WritePressure {
 
     /// Whether the disk has no room for puts.
     pub(crate) fn is_disk_full(&self) -> bool {
-        self.disk != DiskRoom::Enough
+        self.disk.is_full()
     }
 
     pub(crate) fn is_log_full(&self) -> bool {
@@ -246,11 +242,6 @@ impl WritePressure {
 
     pub(crate) fn stands_aside(&self) -> bool {
         self.stands_aside
-    }
-
-    /// The free space on the disk; unlimited until it was reported.
-    pub(crate) fn disk_free_bytes(&self) -> u64 {
-        self.disk_free_bytes.unwrap_or(u64::MAX)
     }
 
     pub(crate) fn sessions_bytes(&self) -> usize {

@@ -201,6 +201,11 @@ impl Config {
         contacts
     }
 
+    /// Whether puts leave room for a merge, as they do unless the reserve was chosen.
+    pub(crate) fn keeps_room_for_merges(&self) -> bool {
+        !self.sets_disk_reserve && self.settings.disk_reserve_bytes == Settings::default().disk_reserve_bytes
+    }
+
     /// Settings that all members must agree on to found a cluster.
     pub(crate) fn founding(&self) -> FoundingSettings {
         FoundingSettings {

@@ -149,6 +149,7 @@ impl Server {
             index: store.clone(),
             tick: Duration::from_micros(config.settings.tick_micros),
             description: OwnDescription::new(description, &config),
+            keeps_room_for_merges: config.keeps_room_for_merges(),
         };
         let (inbox, stop) = (Arc::clone(&shared.inbox), Arc::clone(&shared.stop));
         let worker = checkpoint_thread::worker(files, store.clone(), config.compression);

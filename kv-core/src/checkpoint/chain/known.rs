@@ -36,6 +36,11 @@ impl ReplicaFiles {
         self.files.last().and_then(|newest| newest.size).unwrap_or_default()
     }
 
+    /// The size of the newest confirmed state, or of the newest one if that is not known.
+    pub(crate) fn confirmed_size(&self) -> StateSize {
+        self.confirmed_files().last().and_then(|newest| newest.size).unwrap_or(self.size())
+    }
+
     /// The files of the newest confirmed checkpoint; empty if it is not among the files.
     pub(crate) fn confirmed_files(&self) -> &[ChainFile] {
         let newest = self.files.iter().position(|file| file.index == self.confirmed);

@@ -3,7 +3,7 @@
 //! A *small merge* makes one delta of about eight adjacent deltas of similar size. So the number of files, and the
 //! number of times that a byte is rewritten, grow with the logarithm of the data. A *base merge* rewrites everything. It
 //! is due when it frees about a quarter of the state's size, when the deltas outweigh the base, or when a split child
-//! was dropped.
+//! was dropped. On a full disk it is due as soon as it frees a twentieth.
 //!
 //! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
@@ -42,6 +42,8 @@ const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// shards under an even load don't merge at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
+/// The same while the disk has no room for puts.
+const FULL_DISK_PERCENT: u64 = 5;
 /// The same in spite of a pin. A move under writes at a quarter of its rate ends at about half of this.
 const PINNED_PERCENT: u64 = 200;
 /// For each so many percent beyond [`OBSOLETE_PERCENT`], checkpoints leave one more turn to a base merge. Memtables then fill, and slow the
@@ -56,6 +58,16 @@ pub(crate) struct MergeBounds {
     deltas: usize,
     large_bytes: u64,
     pub(crate) files_max: usize,
+}
+
+/// The room on the disk, as far as it decides about merges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DiskState {
+    Ample,
+    /// The node refuses puts.
+    NoRoomForPuts,
+    /// A merge of this replica has just filled the disk. Only small merges go on.
+    NoRoomForMerge,
 }
 
 /// The merges that are due, as ranges of [`ReplicaFiles::files`].
@@ -77,14 +89,16 @@ impl MergeBounds {
         Self { deltas, large_bytes, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
     }
 
-    /// The merges that are due for a replica, whose newest pin is given. Without room for a base, small merges go on.
-    pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>, has_room: bool) -> Due {
+    /// The merges that are due for a replica, whose newest pin is given.
+    pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>, disk: DiskState) -> Due {
+        let has_room = disk != DiskState::NoRoomForMerge;
         let (files, confirmed) = (&known.files, known.confirmed_files());
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
         let Some((base, deltas)) = confirmed.split_first() else {
             return Due { long: (is_full && has_room).then_some(0..files.len()), ..Due::default() };
         };
+
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
         let large = self.similar(files, free.clone()).next().filter(|run| self.is_large(files, run));
@@ -96,12 +110,13 @@ impl MergeBounds {
             similar => similar,
         };
 
-        let live = confirmed.last().and_then(|newest| newest.size).unwrap_or(known.size()).live_bytes;
+        let live = known.confirmed_size().live_bytes;
         // Dropped records don't grow, so they are no reason to break a pin or to slow checkpoints down.
         let newest = deltas.last().unwrap_or(base);
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
         let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
+        let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
             frees(PINNED_PERCENT) || (is_full && small.is_none())
@@ -115,10 +130,13 @@ impl MergeBounds {
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || is_outweighed
+                || frees_room_for_puts
         };
+
         // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
         let lacks_places = confirmed.len() > FILES_NEARLY_MAX && small.is_some();
         let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
+        point!(MergeForAFullDisk if base.is_some() && frees_room_for_puts);
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
@@ -227,7 +245,7 @@ mod tests {
             self.most_files = self.most_files.max(self.known.files.len());
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
-                let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin, true);
+                let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin, DiskState::Ample);
                 let Some(run) = due.long.or(due.small) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);
@@ -282,7 +300,7 @@ mod tests {
         (model.live_bytes, model.known.confirmed) = (490 * MIB, LogIndex(2));
         let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
         model.known.files.push(delta);
-        let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, true);
+        let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, DiskState::Ample);
         assert_eq!(due(None), Due { long: Some(0..2), ..Due::default() });
         assert_eq!(due(Some(LogIndex(2))), Due::default());
     }
@@ -292,7 +310,7 @@ mod tests {
         // A pin that follows the checkpoints, as those of moves and splits do.
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
-        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true);
+        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample);
         assert!(due.long.is_none() && due.small.is_some(), "{due:?}");
         let passed = |index| MergeBounds::of(MERGE_FILES).due_up_to(&model.known, LogIndex(index));
         assert_eq!((passed(8), passed(9)), (None, Some(1..9)));
@@ -306,16 +324,28 @@ mod tests {
         let lateness = |obsolete_mib| {
             let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(1_000 * MIB) };
             model.checkpoint(obsolete_mib * MIB);
-            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true).lateness
+            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample).lateness
         };
         assert_eq!([340, 400, 600, 900].map(lateness), [0, 2, 9, 15]);
+    }
+
+    #[test]
+    fn on_a_full_disk_a_base_merge_is_due_once_it_frees_a_twentieth() {
+        let is_due = |obsolete_mib, disk| {
+            let mut model = Model::of(1_000 * MIB);
+            model.checkpoint(obsolete_mib * MIB);
+            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, disk).long.is_some()
+        };
+        assert!(!is_due(49, DiskState::NoRoomForPuts));
+        assert!(is_due(51, DiskState::NoRoomForPuts));
+        assert!(!is_due(51, DiskState::Ample));
     }
 
     #[test]
     fn small_merges_go_on_beside_one_of_large_deltas() {
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(4_000 * MIB) };
         [[100; 8], [2; 8]].concat().into_iter().for_each(|mib| model.checkpoint(mib * MIB));
-        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, true);
+        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample);
         assert_eq!((due.long, due.small), (Some(1..17), Some(9..17)));
     }
 

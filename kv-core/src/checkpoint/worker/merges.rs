@@ -9,7 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 use super::split_children::SplitLane;
 use crate::{
     checkpoint::{
-        chain::merge_policy::{Due, MERGE_FILES, MergeBounds},
+        chain::{
+            ChainFile,
+            merge_policy::{DiskState, Due, MERGE_FILES, MergeBounds},
+        },
         job::CheckpointEvent,
         step::{Failure, Progress, StepReport},
         tasks::{context::WorkerContext, merge::MergeTask, proof::ProofTask},
@@ -81,9 +84,19 @@ pub(super) struct MergeLane {
     /// Whether the last long task was a proof. Proofs and base merges alternate.
     was_proof: bool,
     scrubs_before_proofs: u32,
-    /// Replicas whose files could not be merged for lack of room, with the number of scrub slices after which the merge
-    /// is tried again. Nothing else may trigger the merge, since a full disk refuses writes.
-    without_room: BTreeMap<ReplicaId, u32>,
+    /// Replicas whose files could not be merged for lack of room. Nothing else may trigger the merge again, since a
+    /// full disk refuses puts.
+    without_room: BTreeMap<ReplicaId, NoRoom>,
+    /// Whether the node refuses puts for lack of room.
+    pub(super) is_disk_full: bool,
+}
+
+/// A merge that has filled the disk.
+struct NoRoom {
+    /// It is tried again after so many scrub slices.
+    scrubs_left: u32,
+    /// Or as soon as deletes have brought the confirmed state below this size, since it may then fit.
+    retry_below_bytes: u64,
 }
 
 impl MergeLane {
@@ -97,6 +110,7 @@ impl MergeLane {
             was_proof: false,
             scrubs_before_proofs: SCRUBS_BEFORE_PROOFS,
             without_room: BTreeMap::new(),
+            is_disk_full: false,
         }
     }
 
@@ -116,6 +130,20 @@ impl MergeLane {
     /// The [`Due::lateness`] of the running base merge.
     pub(super) fn lateness(&self) -> u32 {
         self.long.running.as_ref().map_or(0, |running| running.lateness)
+    }
+
+    /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
+    /// that the running one has written are part of that room.
+    pub(super) fn room_bytes<F, S>(&self, cx: &WorkerContext<F, S>) -> u64 {
+        let merged_bytes =
+            |file: &ChainFile| if cx.compressed_block_bytes > 0 { file.description.bytes } else { file.logical_bytes };
+        let largest: Option<u64> = cx.replicas.values().map(|known| known.files.iter().map(merged_bytes).sum()).max();
+
+        let written_bytes = match &self.long.running {
+            Some(Running { task: Task::Merge(merge), .. }) => merge.written_bytes(),
+            _ => 0,
+        };
+        largest.unwrap_or(0).saturating_sub(written_bytes)
     }
 
     /// The number of replicas whose proof waits or runs.
@@ -172,8 +200,10 @@ impl MergeLane {
             // waits for a while, since each attempt fills the disk.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(MergeHadNoRoom);
+                let live_bytes = if let Task::Merge(merge) = &running.task { merge.live_bytes() } else { 0 };
                 slot.abandon(&mut cx.files, replica)?;
-                self.without_room.insert(replica, SCRUBS_WITHOUT_ROOM);
+                let no_room = NoRoom { scrubs_left: SCRUBS_WITHOUT_ROOM, retry_below_bytes: live_bytes / 10 * 9 };
+                self.without_room.insert(replica, no_room);
             }
             Err(failure) => {
                 let reason = failure.reason()?;
@@ -224,8 +254,15 @@ impl MergeLane {
 
     fn due<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, replica: ReplicaId) -> Due {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Due::default() };
-        let due =
-            self.bounds.due(replica, known, self.pin(cx, splits, replica), !self.without_room.contains_key(&replica));
+        let disk = match self.without_room.get(&replica) {
+            Some(no_room) if known.confirmed_size().live_bytes >= no_room.retry_below_bytes => {
+                DiskState::NoRoomForMerge
+            }
+            _ if self.is_disk_full => DiskState::NoRoomForPuts,
+            _ => DiskState::Ample,
+        };
+        let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk);
+
         let passed = splits.passed(cx, replica).filter(|_| self.long.running_for(replica).is_none());
         // That also frees the places for which a base merge would break the pin.
         let small = passed.filter(|_| due.small.is_none()).and_then(|passed| self.bounds.due_up_to(known, passed));
@@ -265,7 +302,9 @@ impl MergeLane {
     ) {
         self.scrubs_before_proofs = self.scrubs_before_proofs.saturating_sub(1);
         match self.without_room.remove(&replica) {
-            Some(scrubs @ 2..) => drop(self.without_room.insert(replica, scrubs - 1)),
+            Some(no_room @ NoRoom { scrubs_left: 2.., .. }) => {
+                self.without_room.insert(replica, NoRoom { scrubs_left: no_room.scrubs_left - 1, ..no_room });
+            }
             _ => self.queue_if_due(cx, splits, shard, replica),
         }
     }

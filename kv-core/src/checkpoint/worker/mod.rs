@@ -53,6 +53,8 @@ pub struct Worker<F, S> {
     scrub: Option<(ShardId, ReplicaId, u64)>,
     /// Number of steps for which it has waited.
     scrub_waited: u32,
+    /// The last [`CheckpointEvent::MergeRoom`].
+    merge_room_bytes: Option<u64>,
     /// Whether the first step was taken.
     has_begun: bool,
     /// Whether the disk has failed. Then no more work is done.
@@ -76,6 +78,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
             turn: 0,
             scrub: None,
             scrub_waited: 0,
+            merge_room_bytes: None,
             has_begun: false,
             is_stopped: false,
         }
@@ -116,7 +119,8 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
     /// Takes a job; [`Worker::step`] works on it.
     pub fn submit(&mut self, job: CheckpointJob) {
         let queue = match &job {
-            CheckpointJob::Scrub { shard, replica } => {
+            CheckpointJob::Scrub { shard, replica, is_disk_full } => {
+                self.merges.is_disk_full = *is_disk_full;
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));
                 self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);
@@ -253,6 +257,14 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
             // The scrub only reads, so even a failure of the disk is damage of this replica alone.
             let reason = failure.reason().unwrap_or_else(|error| error.message);
             step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
+        }
+
+        // While replicas are being loaded, the largest may not be known yet.
+        if !self.states.is_loading() {
+            let bytes = self.merges.room_bytes(&self.cx);
+            if self.merge_room_bytes.replace(bytes) != Some(bytes) {
+                step.events.push(CheckpointEvent::MergeRoom { bytes });
+            }
         }
         true
     }

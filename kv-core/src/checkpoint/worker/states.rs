@@ -54,6 +54,11 @@ impl StateLane {
         self.load.is_some() || self.write.is_some() || !self.jobs.is_empty()
     }
 
+    /// Whether a load runs or waits.
+    pub(super) fn is_loading(&self) -> bool {
+        self.load.is_some() || self.jobs.iter().any(|job| matches!(job, CheckpointJob::Load { .. }))
+    }
+
     /// Runs a step of the current load or checkpoint, or begins the next one. Returns whether there was work.
     pub(super) fn step<F: FileDisk, S: FileTrees>(
         &mut self,

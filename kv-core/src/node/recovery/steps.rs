@@ -178,6 +178,6 @@ impl<D: LogDisk> Writer<D> {
 
     fn append(&mut self, records: Vec<Record>) -> Result<(), LogError> {
         self.number = self.number.next();
-        self.log.append(&LogBatch { number: self.number, records, level: Level::NEWEST }).map(drop)
+        self.log.append(&LogBatch { number: self.number, records, level: Level::NEWEST, is_disk_full: false }).map(drop)
     }
 }

@@ -34,7 +34,7 @@ pub(crate) struct Upkeep {
 impl Upkeep {
     /// Each tick: has a slice of the next replica's files and key index read again, so slowly that callers don't
     /// notice.
-    pub(crate) fn scrub(&mut self, replicas: &Replicas, outputs: &mut Vec<Output>) {
+    pub(crate) fn scrub(&mut self, replicas: &Replicas, is_disk_full: bool, outputs: &mut Vec<Output>) {
         self.ticks_since_scrub += 1;
         if self.ticks_since_scrub < SCRUB_TICKS {
             return;
@@ -43,8 +43,8 @@ impl Upkeep {
         let mut live = replicas.iter().filter(|replica| replica.state().is_some());
         if let Some(next) = live.clone().find(|replica| replica.shard() > self.scrubbed).or_else(|| live.next()) {
             self.scrubbed = next.shard();
-            outputs
-                .push(Output::Checkpoint(Box::new(CheckpointJob::Scrub { shard: next.shard(), replica: next.id() })));
+            let job = CheckpointJob::Scrub { shard: next.shard(), replica: next.id(), is_disk_full };
+            outputs.push(Output::Checkpoint(Box::new(job)));
         }
     }
 

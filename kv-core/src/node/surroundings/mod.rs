@@ -64,14 +64,14 @@ impl<S> Surroundings<S> {
 
     /// Begins a turn at this time, with so many bytes in all memtables.
     #[inline]
-    pub(super) fn begin_turn(&mut self, now: Time, tables_bytes: usize) {
+    pub(super) fn begin_turn(&mut self, now: Time, tables_bytes: usize, replicas: usize) {
         let elapsed_micros = self.clock.advance(now);
         // The steady clock loses no time between two such pauses, so that leases can go by it.
         if elapsed_micros > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
             self.outbox.rounds.note_pause(self.clock.steady());
         }
         self.budget = TurnBudget::new(&self.settings);
-        self.pressure.begin_turn(tables_bytes, &self.settings);
+        self.pressure.begin_turn(tables_bytes, replicas, &self.settings);
     }
 
     /// Bytes of data for which the disk has room above its reserve.
@@ -79,6 +79,6 @@ impl<S> Surroundings<S> {
         if self.pressure.is_disk_full() {
             return 0;
         }
-        self.pressure.disk_free_bytes().saturating_sub(self.settings.disk_reserve_bytes) / DISK_BYTES_PER_BYTE
+        self.pressure.disk.free_bytes().saturating_sub(self.settings.disk_reserve_bytes) / DISK_BYTES_PER_BYTE
     }
 }

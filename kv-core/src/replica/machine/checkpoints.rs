@@ -187,7 +187,7 @@ impl Machine {
         // A checkpoint is due well before the bounds, so that its mark has time to commit.
         let share = |bytes_max: usize| bytes_max * settings.checkpoint_percent / 100;
         let has_grown = active >= share(settings.active_bytes_max)
-            || cx.pressure.needs_checkpoints()
+            || cx.pressure.needs_checkpoint_of(active)
             || log_bytes >= share(settings.kept_bytes_max)
             || self.checkpointing.ticks >= settings.checkpoint_ticks;
         let is_changed = state.is_changed();

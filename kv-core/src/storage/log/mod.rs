@@ -86,6 +86,8 @@ impl Default for LogSettings {
 const SEGMENT_SECTORS_MIN: usize = 4;
 /// Bytes that are reserved in a segment for its last block.
 const CLOSE_BYTES: usize = SECTOR_BYTES;
+/// Segments in use to which the log shrinks on a full disk. With one, each new segment would force checkpoints.
+const FULL_DISK_SEGMENTS: u64 = 2;
 
 /// The log of a node on its disk.
 #[derive(Debug)]
@@ -201,6 +203,9 @@ impl<D: LogDisk> Log<D> {
         self.tail.level = self.tail.level.max(batch.level);
         self.tail.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
         self.recycle(oldest)?;
+        if batch.is_disk_full {
+            self.remove_spares()?;
+        }
         debug_assert!(
             self.tail.offset + CLOSE_BYTES <= self.settings.segment_bytes,
             "a segment keeps room for the block that closes it"
@@ -314,15 +319,37 @@ impl<D: LogDisk> Log<D> {
         Ok(())
     }
 
+    /// Removes all spares but the next, without which the log could not go on. The last goes first, so that the
+    /// numbers of those that a crash leaves have no gap.
+    fn remove_spares(&mut self) -> Result<(), LogError> {
+        while self.spares.len() > 1
+            && let Some(spare) = self.spares.pop_back()
+        {
+            point!(SpareSegmentRemoved);
+            self.disk.remove(spare)?;
+        }
+        Ok(())
+    }
+
     fn report(&self, batch: &LogBatch) -> LogReport {
         let segments = self.tail.segment.0 - self.oldest.0 + 1;
         let bytes = segments * self.settings.segment_bytes as u64;
-        let pinned = bytes > self.settings.log_bytes_max / 2 && self.oldest < self.tail.segment;
+        let is_too_large =
+            bytes > self.settings.log_bytes_max / 2 || (batch.is_disk_full && segments > FULL_DISK_SEGMENTS);
+        let pinned = is_too_large && self.oldest < self.tail.segment;
         let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
+
+        // Shards that were told to let go will write a record when they have. Empty blocks until then would only use
+        // up the last segment.
+        let waits_for_shards = batch.is_disk_full && !pinned_by.is_empty();
+        let can_shrink = self.spares.len() > 1 || (segments > FULL_DISK_SEGMENTS && !waits_for_shards);
+
         LogReport {
             number: batch.number,
             block_bytes: self.block.block_bytes() as u64,
             bytes,
+            spare_bytes: (self.spares.len() * self.settings.segment_bytes) as u64,
+            can_shrink,
             pinned_by,
             sync_micros: 0,
         }

@@ -24,6 +24,8 @@ pub struct LogBatch {
     pub records: Vec<Record>,
     /// The level that a build needs to read the records.
     pub level: Level,
+    /// Whether the disk has no room for puts, so that the log should take as little of it as it can.
+    pub is_disk_full: bool,
 }
 
 /// The log's report after a batch is synced.
@@ -35,7 +37,11 @@ pub struct LogReport {
     pub number: BatchNumber,
     /// Size of the segments in use, in bytes, without those that are kept for later.
     pub bytes: u64,
-    /// If the log is past half of its bound: the shards that still need the oldest segment.
+    /// Size of the segments that are kept for later, in bytes.
+    pub spare_bytes: u64,
+    /// Whether a further batch would bring the log closer to its size on a full disk.
+    pub can_shrink: bool,
+    /// If the log is past half of its bound, or has to shrink for a full disk: the shards that still need the oldest segment.
     pub pinned_by: Vec<ShardId>,
     /// The time that the write and the sync took. The log has no clock, so its thread fills this in.
     pub sync_micros: u64,

@@ -70,6 +70,8 @@ pub(crate) struct EventLoopParts {
     pub(crate) index: KeyIndex,
     pub(crate) tick: Duration,
     pub(crate) description: OwnDescription,
+    /// Whether the node gets [`Input::KeepRoomForMerges`].
+    pub(crate) keeps_room_for_merges: bool,
 }
 
 /// A longer turn is logged, since it delays everything else, heartbeats included.
@@ -122,6 +124,7 @@ pub(crate) struct EventLoop {
     index: KeyIndex,
     tick: Duration,
     description: OwnDescription,
+    keeps_room_for_merges: bool,
     readiness: Readiness,
     answers: Answers,
     slow_turns: SlowSteps,
@@ -136,7 +139,18 @@ pub(crate) struct EventLoop {
 impl EventLoop {
     /// Creates the event loop. Must be called inside its runtime.
     pub(crate) fn new(parts: EventLoopParts) -> Self {
-        let EventLoopParts { shared, entry, node, open, batches, jobs, index, tick, description } = parts;
+        let EventLoopParts {
+            shared,
+            entry,
+            node,
+            open,
+            batches,
+            jobs,
+            index,
+            tick,
+            description,
+            keeps_room_for_merges,
+        } = parts;
         let peers = Peers::start(&shared);
         let answers = Answers::new(&shared);
         let mut this = Self {
@@ -150,6 +164,7 @@ impl EventLoop {
             index,
             tick,
             description,
+            keeps_room_for_merges,
             readiness: Readiness::new(clock::now()),
             answers,
             slow_turns: SlowSteps::new(SLOW_TURN),
@@ -332,6 +347,8 @@ impl EventLoop {
         self.shared.lifecycle.set_unready(Some("the replicas load their state".to_owned()));
         (self.node, self.readiness) = (Some(node), Readiness::new(clock::now()));
         self.outputs.extend(outputs);
+
+        self.inputs.extend(self.keeps_room_for_merges.then_some(Input::KeepRoomForMerges));
         // The free space was reported before the node existed.
         if let bytes @ 1.. = self.disk.free_bytes {
             self.inputs.push(Input::DiskFree { bytes });

@@ -82,7 +82,8 @@ mod tests {
     #[test]
     fn only_one_scrub_slice_waits_but_all_other_jobs() {
         let (sender, receiver) = channel();
-        let scrub = |shard| CheckpointJob::Scrub { shard: ShardId(shard), replica: ReplicaId(shard) };
+        let scrub =
+            |shard| CheckpointJob::Scrub { shard: ShardId(shard), replica: ReplicaId(shard), is_disk_full: false };
         for round in 0..3 {
             for shard in 1..1_000 {
                 sender.send(scrub(shard)).unwrap();

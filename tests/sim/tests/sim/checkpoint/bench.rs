@@ -64,6 +64,8 @@ impl Bench {
         while !self.worker.is_idle() {
             events.append(&mut self.step().events);
         }
+        // Any scrub may report this, and it says nothing about the replica's state.
+        events.retain(|event| !matches!(event, CheckpointEvent::MergeRoom { .. }));
         events
     }
 
@@ -172,13 +174,13 @@ impl Bench {
 
     /// Lets a second pass in which the scrub reads nothing.
     pub(crate) fn pass_second(&mut self) {
-        self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: ReplicaId(0) });
+        self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: ReplicaId(0), is_disk_full: false });
     }
 
     /// Lets so many seconds pass, with a slice of the scrub in each, and returns the events.
     pub(crate) fn scrub(&mut self, slices: usize) -> Vec<CheckpointEvent> {
         let slice = |_| {
-            self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA });
+            self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full: false });
             self.run()
         };
         (0..slices).flat_map(slice).collect()

@@ -61,7 +61,7 @@ fn checkpoints_and_merges_in_the_midst_of_a_pass_are_not_taken_for_damage() {
         }
         while !bench.worker.is_idle() {
             if random.u8(..3) == 0 {
-                bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA });
+                bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full: false });
             }
             let events = bench.step().events;
             assert!(!events.iter().any(|event| matches!(event, CheckpointEvent::TreeFailed { .. })), "{events:?}");

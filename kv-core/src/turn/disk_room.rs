@@ -1,0 +1,180 @@
+//! Decides from the free space on the disk which writes a node takes.
+//!
+//! Only a base merge frees deleted keys, and it writes the rest of its shard before it frees anything. So puts end
+//! while the disk still has room for that merge, beside the reserve.
+
+use super::settings::Settings;
+use crate::storage::log::record::LogReport;
+
+/// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
+/// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
+const RESERVE_PARTS_FOR_DELETES: u64 = 2;
+
+/// The content of memtables goes to the disk twice for a while: to a delta, and to the file into which that is merged.
+const MEMTABLE_COPIES: u64 = 2;
+
+/// The writes for which the disk has room.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Room {
+    #[default]
+    Enough,
+    ForDeletes,
+    Spent,
+}
+
+/// Whether puts leave room for a base merge.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum MergeReserve {
+    /// The operator has chosen the reserve.
+    #[default]
+    Off,
+    /// They will, once the disk has had that room. An upgrade of a nearly full node must not stop its puts.
+    Wanted,
+    Kept,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct DiskRoom {
+    pub(super) room: Room,
+    /// `None` until the first report.
+    free_bytes: Option<u64>,
+    /// The room that the largest base merge needs; `None` until all replicas are loaded.
+    merge_bytes: Option<u64>,
+    merge_reserve: MergeReserve,
+    /// The size of the log's segments, with its spares.
+    log_bytes: u64,
+    /// The bytes that the log has given up while the disk was full, and has not taken back.
+    lent_bytes: u64,
+}
+
+impl DiskRoom {
+    /// Whether the disk has no room for puts.
+    pub(crate) fn is_full(&self) -> bool {
+        self.room != Room::Enough
+    }
+
+    /// The free space; unlimited until it was reported.
+    pub(crate) fn free_bytes(&self) -> u64 {
+        self.free_bytes.unwrap_or(u64::MAX)
+    }
+
+    /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
+    pub(crate) fn lacks_room_for_a_merge(&self, settings: &Settings) -> bool {
+        let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.merge_bytes.unwrap_or(0));
+        !self.is_full() && self.merge_reserve != MergeReserve::Kept && self.free_bytes() < needed_bytes
+    }
+
+    pub(crate) fn keep_room_for_merges(&mut self) {
+        if self.merge_reserve == MergeReserve::Off {
+            self.merge_reserve = MergeReserve::Wanted;
+        }
+    }
+
+    pub(crate) fn note_merge_bytes(&mut self, bytes: u64) {
+        self.merge_bytes = Some(bytes);
+    }
+
+    pub(super) fn note_log(&mut self, report: &LogReport) {
+        let bytes = report.bytes + report.spare_bytes;
+        let before = std::mem::replace(&mut self.log_bytes, bytes);
+        if bytes > before {
+            self.lent_bytes = self.lent_bytes.saturating_sub(bytes - before);
+        } else if self.is_full() {
+            self.lent_bytes += before - bytes;
+        }
+    }
+
+    pub(super) fn note_free(&mut self, free_bytes: u64, tables_bytes: usize, settings: &Settings) {
+        self.free_bytes = Some(free_bytes);
+
+        // Writes that were accepted must still find room.
+        let unwritten_bytes = (tables_bytes as u64).saturating_mul(MEMTABLE_COPIES);
+        let reserve_bytes = settings.disk_reserve_bytes.saturating_add(unwritten_bytes);
+        let has_room_for = |bytes: u64| free_bytes >= reserve_bytes.saturating_add(bytes);
+        if self.merge_reserve == MergeReserve::Wanted && self.merge_bytes.is_some_and(has_room_for) {
+            self.merge_reserve = MergeReserve::Kept;
+        }
+
+        // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing.
+        let merge_bytes = self.merge_bytes.unwrap_or(0);
+        let is_kept = self.merge_reserve == MergeReserve::Kept;
+        let kept_bytes = if is_kept { merge_bytes } else { merge_bytes.min(self.lent_bytes) };
+
+        self.room = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
+            Room::Spent
+        } else if has_room_for(kept_bytes) {
+            Room::Enough
+        } else {
+            Room::ForDeletes
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RESERVE: u64 = 100;
+
+    fn settings() -> Settings {
+        Settings { disk_reserve_bytes: RESERVE, ..Settings::default() }
+    }
+
+    fn room_at(disk: &mut DiskRoom, free_bytes: u64) -> Room {
+        disk.note_free(free_bytes, 0, &settings());
+        disk.room
+    }
+
+    fn note_log(disk: &mut DiskRoom, bytes: u64) {
+        disk.note_log(&LogReport { bytes, ..LogReport::default() });
+    }
+
+    #[test]
+    fn puts_leave_room_for_the_largest_merge() {
+        let mut disk = DiskRoom::default();
+        disk.keep_room_for_merges();
+        disk.note_merge_bytes(500);
+
+        let rooms = [600, 599, 50, 49, 600].map(|free_bytes| room_at(&mut disk, free_bytes));
+        assert_eq!(rooms, [Room::Enough, Room::ForDeletes, Room::ForDeletes, Room::Spent, Room::Enough]);
+    }
+
+    #[test]
+    fn a_node_that_starts_without_that_room_takes_puts_until_it_has_had_it() {
+        let mut disk = DiskRoom::default();
+        disk.keep_room_for_merges();
+        assert_eq!(room_at(&mut disk, 300), Room::Enough);
+
+        disk.note_merge_bytes(500);
+        assert_eq!(room_at(&mut disk, 300), Room::Enough);
+        assert!(disk.lacks_room_for_a_merge(&settings()));
+
+        assert_eq!(room_at(&mut disk, 600), Room::Enough);
+        assert!(!disk.lacks_room_for_a_merge(&settings()));
+        assert_eq!(room_at(&mut disk, 300), Room::ForDeletes);
+    }
+
+    #[test]
+    fn a_chosen_reserve_is_all_that_puts_leave() {
+        let mut disk = DiskRoom::default();
+        disk.note_merge_bytes(500);
+
+        let rooms = [600, RESERVE, RESERVE - 1].map(|free_bytes| room_at(&mut disk, free_bytes));
+        assert_eq!(rooms, [Room::Enough, Room::Enough, Room::ForDeletes]);
+    }
+
+    #[test]
+    fn the_room_that_the_log_gives_up_is_for_merges() {
+        let mut disk = DiskRoom::default();
+        disk.note_merge_bytes(500);
+        note_log(&mut disk, 400);
+        assert_eq!(room_at(&mut disk, 99), Room::ForDeletes);
+
+        note_log(&mut disk, 100);
+        assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
+        assert_eq!(room_at(&mut disk, 400), Room::Enough);
+
+        note_log(&mut disk, 400);
+        assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);
+    }
+}
