@@ -41,6 +41,7 @@ mod leases;
 mod locks;
 mod lost_hard_state;
 mod offers;
+mod pings;
 mod previous;
 mod probes;
 mod quiescence;

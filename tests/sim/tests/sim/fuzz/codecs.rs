@@ -30,7 +30,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::fuzz::{
     bounded, mode,
-    samples::{DROPPED, changed_map, cluster_commands, commands, description, record, split, user_commands},
+    samples::{
+        DROPPED, changed_map, cluster_commands, commands, description, leader_commands, record, split, user_commands,
+    },
     with_mode,
 };
 
@@ -59,7 +61,10 @@ fn command() {
     let many = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); 1_000]).to_vec();
     let most = encode_batch(&vec![Command::OpenSession(UserId::NOBODY); BATCH_COMMANDS_MAX]).to_vec();
     let cluster = encode_batch(&cluster_commands()).to_vec();
-    let seeds = vec![all, many, most, cluster, encode_batch(&user_commands()).to_vec()];
+    let users = encode_batch(&user_commands()).to_vec();
+    let leaders = encode_batch(&leader_commands()).to_vec();
+
+    let seeds = vec![all, many, most, cluster, users, leaders];
     let target = Target { name: "command", runs: 100_000, bytes_max: BATCH_BYTES_MAX, seeds };
     target.run(|input| {
         let data = Bytes::copy_from_slice(input);

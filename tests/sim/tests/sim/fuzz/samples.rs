@@ -105,6 +105,16 @@ pub(super) fn cluster_commands() -> Vec<Command> {
     levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
 }
 
+/// An operator's choices of a leader. They need a batch of their own, since they raise the format of any that has them.
+pub(super) fn leader_commands() -> Vec<Command> {
+    let choices = [
+        ClusterCommand::Lead { shard: ShardId(1), epoch: Epoch(2), nodes: vec![NodeId(4), NodeId(1)] },
+        ClusterCommand::Lead { shard: ShardId(0), epoch: Epoch(0), nodes: Vec::new() },
+        ClusterCommand::Lead { shard: ShardId(u64::MAX), epoch: Epoch(u64::MAX), nodes: vec![NodeId(u64::MAX); 9] },
+    ];
+    choices.into_iter().map(|command| Command::Cluster(Box::new(command))).collect()
+}
+
 /// Commands with times to live, counters and transactions.
 fn data_commands() -> Vec<Command> {
     let (key, ttl) = (|| Key::new("key").unwrap(), Ttl::from_millis(1_500).unwrap());

@@ -9,8 +9,11 @@ use kv_core::{
     configuration::Configuration,
     io::{Consistency, Input},
     log::record::{EntryKind, LogEntry},
-    message::{MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, RaftMessage, RaftMessageKind, SnapshotMark},
-    types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term, UserId},
+    message::{
+        MARKS_TOLD_MAX, MarkDigest, MarkReport, PeerMessage, Ping, Pong, RaftMessage, RaftMessageKind, SlowReason,
+        SnapshotMark,
+    },
+    types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term, Time, UserId},
 };
 
 use super::{HONEST, LIAR, NODES, spared::Spared, world::Cluster};
@@ -53,6 +56,13 @@ impl Cluster {
         // If the liar leaves a shard alone, its leader may be the node in whose name the liar speaks.
         let asked = if spared.is_some_and(|spared| spared.shard == shard) { &NODES[..] } else { &HONEST[..] };
         let step = script.byte();
+
+        // These lies come on top of a step and read a copy of the script, so they shift no script of the corpus.
+        if step % 8 == 7 {
+            let message = ping_or_pong(self.driver.now, &mut Script(script.0));
+            self.tell(node, LIAR, message, 1, spared);
+        }
+
         // Steps that were added later took over only a few numbers, so that the scripts in the corpus keep their
         // meaning.
         match step % 20 {
@@ -305,6 +315,18 @@ const KINDS: [RaftMessageKind; 13] = [
     RaftMessageKind::HeartbeatResponse,
     RaftMessageKind::TimeoutNow,
 ];
+
+/// A ping with any verdict, or the answer to a ping that nobody sent. Their times may lie in the future.
+fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
+    let flags = script.byte();
+    let sent = Time(script.number(now.0));
+    if flags & 1 == 0 {
+        return PeerMessage::Pong(Pong { sent, sync_micros: script.number(0) });
+    }
+
+    let verdict = [None, Some(SlowReason::Disk), Some(SlowReason::Delay)][script.below(3)];
+    PeerMessage::Ping(Ping { sent, verdict, is_unfit: flags & 2 == 0 })
+}
 
 fn manifest(index: u64, script: &mut Script) -> Manifest {
     let files = (0..script.below(4) * if script.byte() < 250 { 1 } else { 30 })

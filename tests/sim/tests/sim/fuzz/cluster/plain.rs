@@ -161,6 +161,8 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
         (PeerMessage::MapAsk { .. } | PeerMessage::LeadershipAsk { .. } | PeerMessage::LeadershipAnswer { .. }, _) => {
             false
         }
+        // A node can't check another's measurements or verdicts.
+        (PeerMessage::Ping(_) | PeerMessage::Pong(_), _) => false,
         (_, None) => true,
         (PeerMessage::ReadProbeAnswer { index, .. }, _) => index.is_some_and(|index| index.0 > INDEX_MAX),
         (PeerMessage::Raft { message, .. }, Some(row)) => {

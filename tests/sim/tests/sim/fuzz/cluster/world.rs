@@ -223,6 +223,8 @@ impl Wiretap {
                 self.probes.insert((node, *shard), *probe);
                 self.fresh_probes.entry(node).or_default().insert(*shard, (to, *probe));
             }
+            // Scripts pick kept messages by their position, which the answers to the liar's pings must not shift.
+            PeerMessage::Pong(_) => return,
             _ => {}
         }
         if message.bytes_about() <= KEPT_BYTES_MAX {

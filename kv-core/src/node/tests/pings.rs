@@ -1,0 +1,56 @@
+//! A partner that lies in its pings and in its answers to them.
+//!
+//! The fuzzer's nodes stay at the first level, where they measure nobody. Here the lies reach medians and verdicts.
+
+use super::*;
+use crate::turn::message::{Ping, Pong, SlowReason};
+
+const LIAR: NodeId = NodeId(3);
+/// Enough for the lies to replace all samples of a median.
+const LYING_TICKS: u64 = 120;
+
+/// Runs a tick in which these two replace every ping and every answer of the liar.
+fn tick_with_lies(cluster: &mut Cluster, ping: Ping, pong: Pong) {
+    cluster.run_ticks(1);
+
+    while !cluster.hooks.delayed.is_empty() {
+        for (to, mut input) in std::mem::take(&mut cluster.hooks.delayed) {
+            match &mut input {
+                Input::Peer { from: LIAR, message: PeerMessage::Ping(told) } => *told = ping,
+                Input::Peer { from: LIAR, message: PeerMessage::Pong(told) } => *told = pong,
+                _ => {}
+            }
+            cluster.give(to, input);
+        }
+        cluster.settle();
+    }
+}
+
+#[test]
+fn extreme_times_and_verdicts_of_one_partner_make_no_other_node_slow() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    cluster.raise_level();
+    cluster.delay(|_, message| matches!(message, PeerMessage::Ping(_) | PeerMessage::Pong(_)));
+
+    for (sent, sync_micros, reason, is_unfit) in [
+        (Time(u64::MAX), u64::MAX, SlowReason::Disk, false),
+        (Time(u64::MAX), 1, SlowReason::Delay, false),
+        (Time(0), u64::MAX, SlowReason::Delay, true),
+        (Time(0), 0, SlowReason::Disk, true),
+    ] {
+        let ping = Ping { sent, verdict: Some(reason), is_unfit };
+        let pong = Pong { sent, sync_micros };
+        for _ in 0..LYING_TICKS {
+            tick_with_lies(&mut cluster, ping, pong);
+        }
+
+        for honest in [NodeId(1), NodeId(2)] {
+            let status = cluster.nodes[&honest].status();
+            assert_eq!(status.slow, None, "node {honest} after {ping:?} and {pong:?}");
+
+            // The lies were taken: an answer from the future took no time, and one from the start took seconds.
+            let (_, micros) = status.round_trips.into_iter().find(|(partner, _)| *partner == LIAR).unwrap();
+            assert_eq!(micros > 1_000_000, sent == Time(0), "{micros} microseconds after {pong:?}");
+        }
+    }
+}
