@@ -4,6 +4,7 @@
 //! them. Whatever happens in between, the loaded state must equal that of some checkpoint, record by record, and not be
 //! older than the last one that was reported as durable.
 
+mod backup_reads;
 mod bench;
 mod crashes;
 mod damage;

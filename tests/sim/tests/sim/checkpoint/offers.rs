@@ -11,7 +11,8 @@ use crate::checkpoint::{
     install::{offer, piece},
 };
 
-fn read_all(bench: &mut Bench, stream: u64, manifest: &Manifest) -> Vec<Vec<u8>> {
+/// The contents of all files of an offer.
+pub(crate) fn read_all(bench: &mut Bench, stream: u64, manifest: &Manifest) -> Vec<Vec<u8>> {
     let mut files = Vec::new();
     for (number, file) in (0..).zip(&manifest.files) {
         let mut bytes = Vec::new();
