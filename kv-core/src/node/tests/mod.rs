@@ -28,6 +28,7 @@ use crate::{
 };
 
 mod backup_cut;
+mod campaigns;
 mod catch_up;
 mod clock;
 mod cluster;

@@ -1,0 +1,47 @@
+//! Followers that have lost their leader agree on one candidate, without waiting for a timeout.
+
+use super::*;
+
+fn role(cluster: &Cluster, node: NodeId, shard: ShardId) -> Role {
+    cluster.nodes[&node].shard_status(shard).unwrap().role
+}
+
+/// Three of five replicas lose their leader, so a winner needs all their votes. One is behind, and one is slow.
+/// `slow` and `rival` are positions among the followers.
+fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
+    let mut cluster = Cluster::found(None, (5, 1, 5), &Settings::default());
+    let (shard, leader) = cluster.place(&key("a"));
+    let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
+    let slow = followers[slow];
+    let rival = followers[rival];
+    let behind = followers[2];
+
+    cluster.hooks.cut = Some([leader, behind]);
+    cluster.ask(leader, shard, put(write("a", "1"), Durability::Sync));
+    cluster.settle();
+    cluster.nodes.get_mut(&slow).unwrap().surroundings.pressure.note_slow(true);
+
+    // The shorter log makes the slow replica campaign. The fourth follower still trusts the leader, and ignores that.
+    let loss = Input::Contact { peer: leader, level: None };
+    cluster.hooks.silent = Some(leader);
+    cluster.delay(move |to, _| to == rival);
+    cluster.give(slow, loss.clone());
+    cluster.give(behind, loss.clone());
+    cluster.settle();
+    assert_eq!(role(&cluster, slow, shard), Role::PreCandidate);
+
+    // The rival campaigns before it hears the others, so its request and that of the slow replica cross.
+    cluster.give(rival, loss);
+    cluster.end_delay();
+    cluster.settle();
+
+    let roles = [slow, rival].map(|node| role(&cluster, node, shard));
+    assert!(roles.contains(&Role::Leader), "slow node {slow} and node {rival} are {roles:?}");
+}
+
+#[test]
+fn a_slow_replica_that_campaigns_does_not_yield_to_one_that_yields_to_it() {
+    // The two could yield to each other only if the slow one has the higher hash, which it has in one of these runs.
+    elect_with_a_slow_candidate(0, 1);
+    elect_with_a_slow_candidate(1, 0);
+}
