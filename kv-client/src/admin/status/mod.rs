@@ -6,6 +6,7 @@ pub(super) mod diagnosis;
 mod due;
 mod hosts;
 pub(super) mod layout;
+mod leader_placement;
 pub(super) mod outlook;
 mod readiness;
 pub(super) mod reason;

@@ -147,8 +147,14 @@ fn unsettled(layout: &Layout) -> Option<String> {
     if !layout.shards.iter().all(is_at_rest) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
         return Some([layout.sentences(), notes(layout)].concat().join("; "));
     }
-    if layout.outlook.as_ref().is_some_and(|outlook| outlook.is_reordering) {
-        return Some("the preferred leaders are being placed".to_owned());
+
+    if layout.is_placing_leaders() {
+        let needed = Level::LEADER_PLACEMENT;
+        return Some(if layout.level < needed.0 {
+            format!("the cluster is about to rise to level {needed}, and then places its preferred leaders")
+        } else {
+            "the preferred leaders are being placed".to_owned()
+        });
     }
 
     // A node that is slow, or whose disk is full, gives its leaderships away.

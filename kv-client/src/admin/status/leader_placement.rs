@@ -1,0 +1,108 @@
+//! Tells whether a cluster has yet to place its preferred leaders.
+
+use kv_core::{cluster_settings::Setting, level::Level};
+
+use super::layout::Layout;
+
+impl Layout {
+    /// Whether the planner may still change preferred leaders, or will once the cluster has reached the level for that.
+    /// False if a hold, an older node, a silent node or a broken link keeps the level down.
+    #[must_use]
+    pub fn is_placing_leaders(&self) -> bool {
+        if self.level < Level::LEADER_PLACEMENT.0 {
+            return !self.is_level_held && self.broken_links.is_empty() && self.can_all_nodes_place_leaders();
+        }
+
+        match &self.outlook {
+            Some(outlook) => outlook.is_reordering,
+            // The meta shard's leader was asked just before the level rose, or before it began to lead.
+            None => self.can_all_nodes_place_leaders(),
+        }
+    }
+
+    /// Whether all nodes answer, and run a build that places leaders. A node does not tell the level of its build, but
+    /// only such a build tells the setting `leaders`.
+    fn can_all_nodes_place_leaders(&self) -> bool {
+        let setting = self.settings.iter().find(|setting| setting.name == Setting::Leaders.name());
+        setting.is_some_and(|setting| setting.in_force.values().map(Vec::len).sum::<usize>() == self.nodes.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeMap, time::UNIX_EPOCH};
+
+    use kv_core::{
+        shard_map::{NodeDescription, ReplicaPlace, ShardMap, ShardRow},
+        types::{Epoch, Incarnation, META_SHARD, NodeId, ReplicaId},
+    };
+    use kv_proto::v1;
+
+    use super::*;
+    use crate::admin::status::report::{Asked, NodeAnswer};
+
+    /// The status of a node of this build that knows node 1 as the leader of the meta shard.
+    fn status() -> v1::StatusResponse {
+        let leaders = v1::SettingStatus { name: "leaders".to_owned(), value: "spread".to_owned(), is_set: false };
+        let meta = v1::ShardStatus { term: 1, leader: 1, ..Default::default() };
+        v1::StatusResponse { settings: vec![leaders], shards: vec![meta], ..Default::default() }
+    }
+
+    /// The layout of two nodes at a level. Node 1 gives this answer, or none.
+    fn layout(level: Level, first: Option<v1::StatusResponse>) -> Layout {
+        let mut map = ShardMap::default();
+        map.members.level = level;
+        let replicas = vec![ReplicaPlace { replica: ReplicaId(1), node: NodeId(1) }];
+        map.shards.push(ShardRow { shard: META_SHARD, arc: None, epoch: Epoch(1), replicas });
+
+        let mut told = BTreeMap::new();
+        for (node, status) in [(NodeId(1), first), (NodeId(2), Some(status()))] {
+            map.nodes.push(NodeDescription {
+                node,
+                incarnation: Incarnation(u128::from(node.0)),
+                peer_address: format!("host-{node}:1"),
+                client_address: format!("host-{node}:2"),
+                zone: String::new(),
+                weight: 1,
+            });
+            let answer = status.map(|status| NodeAnswer { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH });
+            let answer = answer.ok_or_else(|| "it is silent".to_owned());
+            told.insert(node, Asked { address: String::new(), answer, is_denied: false });
+        }
+        Layout::new(&map, &told)
+    }
+
+    #[test]
+    fn a_cluster_whose_level_is_about_to_rise_has_yet_to_place_its_leaders() {
+        assert!(layout(Level::FIRST, Some(status())).is_placing_leaders());
+        assert!(layout(Level::TOPICS, Some(status())).is_placing_leaders());
+    }
+
+    #[test]
+    fn a_cluster_whose_level_can_not_rise_places_no_leaders() {
+        let unreached = vec![v1::UnreachedPeer { node: 2, address: "host-2:1".into(), reason: "refused".into() }];
+        for (obstacle, first) in [
+            ("a hold", Some(v1::StatusResponse { holds_level: true, ..status() })),
+            ("an older build", Some(v1::StatusResponse { settings: Vec::new(), ..status() })),
+            ("a broken link", Some(v1::StatusResponse { unreached, ..status() })),
+            ("a silent node", None),
+        ] {
+            assert!(!layout(Level::TOPICS, first).is_placing_leaders(), "{obstacle}");
+        }
+    }
+
+    #[test]
+    fn at_the_level_the_leaders_are_placed_once_the_planner_says_so() {
+        for (is_reordering, expected) in [(None, true), (Some(true), true), (Some(false), false)] {
+            let outlook = is_reordering.map(|is_reordering| v1::Outlook { is_reordering, ..Default::default() });
+            let first = v1::StatusResponse { outlook, ..status() };
+            let is_placing = layout(Level::LEADER_PLACEMENT, Some(first)).is_placing_leaders();
+            assert_eq!(is_placing, expected, "{is_reordering:?}");
+        }
+    }
+
+    #[test]
+    fn a_planner_that_does_not_answer_is_not_waited_for() {
+        assert!(!layout(Level::LEADER_PLACEMENT, None).is_placing_leaders());
+    }
+}
