@@ -1,14 +1,14 @@
 //! The findings on slow nodes, busy leaders and indivisible shards, from answers that are made up.
 
 use kv_core::{
-    shard_map::{NodeDescription, ReplicaPlace, ShardRow},
-    types::{Epoch, Incarnation, META_SHARD, ReplicaId},
+    shard_map::{Arc, NodeDescription, ReplicaPlace, ShardRow},
+    types::{Epoch, Incarnation, META_SHARD, Position, ReplicaId, ShardId},
 };
 use kv_proto::v1::SlowReason;
 
 use super::*;
 
-/// Three nodes, each with a replica of the meta shard.
+/// Three nodes, each with a replica of the meta shard and of shard 1, which has all keys.
 fn map_of_three() -> ShardMap {
     let node = |id: u64| NodeDescription {
         node: NodeId(id),
@@ -20,18 +20,26 @@ fn map_of_three() -> ShardMap {
     };
     let replicas = (1..=3).map(|id| ReplicaPlace { replica: ReplicaId(id), node: NodeId(id) }).collect();
     let meta = ShardRow { shard: META_SHARD, arc: None, epoch: Epoch(1), replicas };
-    ShardMap { nodes: (1..=3).map(node).collect(), shards: vec![meta], ..ShardMap::default() }
+
+    let replicas = (1..=3).map(|id| ReplicaPlace { replica: ReplicaId(3 + id), node: NodeId(id) }).collect();
+    let arc = Some(Arc { first: Position(0), last: Position(u64::MAX) });
+    let with_keys = ShardRow { shard: ShardId(1), arc, epoch: Epoch(1), replicas };
+
+    ShardMap { nodes: (1..=3).map(node).collect(), shards: vec![meta, with_keys], ..ShardMap::default() }
 }
 
 /// The status of a node with these vitals. Node 1 leads the meta shard, so it alone has an outlook.
+/// Node 2 leads shard 1.
 fn status_of(node: u64, vitals: v1::Vitals, gathers_leaders: bool) -> v1::StatusResponse {
-    let role = if node == 1 { v1::ReplicaRole::Leader } else { v1::ReplicaRole::Follower };
-    let meta = v1::ShardStatus { replica: node, role: role.into(), term: 1, leader: 1, ..Default::default() };
+    let replica = |shard: u64, leader: u64| {
+        let role = if node == leader { v1::ReplicaRole::Leader } else { v1::ReplicaRole::Follower };
+        v1::ShardStatus { shard, replica: 3 * shard + node, role: role.into(), term: 1, leader, ..Default::default() }
+    };
     let outlook = v1::Outlook { gathers_leaders, ..Default::default() };
     v1::StatusResponse {
         node,
         ready: true,
-        shards: vec![meta],
+        shards: vec![replica(0, 1), replica(1, 2)],
         outlook: (node == 1).then_some(outlook),
         vitals: Some(vitals),
         ..Default::default()
@@ -90,20 +98,28 @@ fn no_node_is_slow_unless_it_says_so() {
 
 #[test]
 fn a_busy_node_with_gathered_leaders_is_advised_to_spread_them() {
-    let finding = leader_busy([0.93, 0.2, 0.2], true).unwrap();
+    let finding = leader_busy([0.2, 0.93, 0.2], true).unwrap();
     assert_eq!(finding.severity, Severity::Warning);
-    assert!(finding.what.contains("node 1 used 93 % of a core"), "{finding:?}");
+    assert!(finding.what.contains("node 2 used 93 % of a core"), "{finding:?}");
     assert!(finding.advice.contains("`kv config set leaders spread`"), "{finding:?}");
 }
 
 #[test]
+fn a_busy_node_that_leads_no_keys_is_not_named_as_a_busy_leader() {
+    assert_eq!(leader_busy([0.99, 0.2, 0.99], true), None);
+
+    let finding = leader_busy([0.99, 0.85, 0.99], true).unwrap();
+    assert!(finding.what.contains("and node 2 used 85 % of a core"), "{finding:?}");
+}
+
+#[test]
 fn gathered_leaders_are_no_finding_while_their_node_has_room() {
-    assert_eq!(leader_busy([0.79, 0.2, 0.2], true), None);
+    assert_eq!(leader_busy([0.2, 0.79, 0.2], true), None);
 }
 
 #[test]
 fn a_busy_node_is_not_advised_to_spread_leaders_that_are_spread() {
-    assert_eq!(leader_busy([0.93, 0.2, 0.2], false), None);
+    assert_eq!(leader_busy([0.2, 0.93, 0.2], false), None);
 }
 
 #[test]

@@ -110,7 +110,14 @@ fn hot_shard(evidence: &Evidence<'_>) -> Option<Finding> {
 
 /// With spread leaders a busy loop needs more members or nodes, which no single command gives.
 fn busy_leader(evidence: &Evidence<'_>) -> Option<Finding> {
-    let (nodes, cores) = evidence.vitals_with(|vitals| Some(vitals.loop_cores).filter(|it| *it > LOOP_CORES_MAX))?;
+    // Spreading relieves only a node that leads shards with keys. The meta shard's leader does not follow the setting.
+    let with_keys = evidence.layout.shards.iter().filter(|shard| shard.shard != META_SHARD);
+    let leaders: BTreeSet<_> = with_keys.filter_map(|shard| shard.leader).collect();
+    let (nodes, cores) = evidence.nodes_with(|node| {
+        let cores = evidence.answers.get(&node.node)?.status.vitals.as_ref()?.loop_cores;
+        (leaders.contains(&node.node) && cores > LOOP_CORES_MAX).then_some(cores)
+    })?;
+
     let what =
         format!("The leaders are gathered, and {nodes} used {:.0} % of a core in the last minute", 100.0 * cores);
     let advice = "One core is all that a node's event loop can use. Run `kv config set leaders spread`.";
