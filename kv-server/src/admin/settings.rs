@@ -12,6 +12,8 @@ use kv_proto::v1;
 
 /// No name or value is longer, and no error quotes more.
 const TEXT_CHARS_MAX: usize = 64;
+/// Stands in the status for a `leader-zone` that is not set.
+const NO_ZONE: &str = "none";
 /// Pairs of off and on.
 const SWITCHES: [&str; 8] = ["false", "true", "no", "yes", "off", "on", "0", "1"];
 
@@ -39,6 +41,8 @@ pub(super) fn check_zone(typed: &str, map: &ShardMap) -> Result<(), Error> {
     let zones: Vec<&str> = zones(map).collect();
     let advice = match position(typed.trim(), &zones) {
         Ok(_) => return Ok(()),
+        // `kv config list` shows this word while no zone is set.
+        Err(_) if plain(typed) == NO_ZONE => "to prefer no zone, run `kv config unset leader-zone`".to_owned(),
         Err("") => "start the nodes with `--zone` first".to_owned(),
         Err(nearest) => format!("the nearest is {nearest:?}"),
     };
@@ -132,7 +136,7 @@ pub(crate) fn to_wire(settings: &SettingSync, map: &ShardMap) -> Vec<v1::Setting
         let is_set = settings.of_cluster().get(setting).is_some();
         let value = match setting {
             Setting::LogLevel if !is_set => String::new(),
-            Setting::LeaderZone if !is_set => "none".to_owned(),
+            Setting::LeaderZone if !is_set => NO_ZONE.to_owned(),
             _ => shown(setting, settings.value(setting), map),
         };
         v1::SettingStatus { name: setting.name().to_owned(), value, is_set }
@@ -142,6 +146,11 @@ pub(crate) fn to_wire(settings: &SettingSync, map: &ShardMap) -> Vec<v1::Setting
 
 #[cfg(test)]
 mod tests {
+    use kv_core::{
+        shard_map::NodeDescription,
+        types::{Incarnation, NodeId},
+    };
+
     use super::*;
 
     fn read(name: &str, value: &str) -> Result<PolicyChange, Error> {
@@ -161,6 +170,28 @@ mod tests {
         for typed in ["1MiB", " 1\u{a0}mib\r", "1_048_576", "1024 KiB"] {
             assert_eq!(read("Split_Bytes", typed).unwrap(), PolicyChange::Set(Setting::SplitBytes, Some(1 << 20)));
         }
+    }
+
+    fn map_with_zone(zone: &str) -> ShardMap {
+        let node = NodeDescription {
+            node: NodeId(1),
+            incarnation: Incarnation(1),
+            peer_address: "host:1".to_owned(),
+            client_address: "host:2".to_owned(),
+            zone: zone.to_owned(),
+            weight: 1,
+        };
+        ShardMap { nodes: vec![node], ..ShardMap::default() }
+    }
+
+    #[test]
+    fn the_leader_zone_none_is_refused_with_the_way_to_unset_it_unless_a_zone_has_that_name() {
+        for (typed, zone) in [("none", "north"), (" None ", "north"), ("none", "")] {
+            let error = check_zone(typed, &map_with_zone(zone)).unwrap_err();
+            assert!(error.message().contains("`kv config unset leader-zone`"), "{error}");
+        }
+
+        check_zone("none", &map_with_zone("none")).unwrap();
     }
 
     #[test]
