@@ -100,16 +100,22 @@ impl<S: StateStore> Node<S> {
     /// If the node must not take part: see [`OpenError`].
     pub fn open(opening: Opening, store: S, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
         let Opening { node, record, map: stored, users, mut recovered, footers, settings, seed, run, now } = opening;
+
+        // A node that joined later is only on the stored map.
         let is_in_map = |map: &ShardMap| map.nodes.iter().any(|known| known.node == node);
         if record.member(node).is_none() && !stored.as_ref().is_some_and(is_in_map) {
             return Err(OpenError::NotMember);
         }
+
         let founding = record.layout();
         let (levels, lifecycle) = (Levels::new(&recovered), Lifecycle::open(&recovered, outputs));
+
+        // Replicas are opened from the log, so those of the founding must be in it first.
         let mut outbox = Outbox::new(run, &settings);
         let campaigning = create_founded(node, &founding, &mut recovered, &mut outbox.batcher);
         let replicas = open_replicas(node, &founding, recovered, &footers, &settings, seed)?;
         let (map_sync, map) = MapSync::open(founding, stored);
+
         let mut opened = Self {
             setting_sync: SettingSync::new(&settings, record.replication),
             surroundings: Surroundings {
@@ -141,6 +147,7 @@ impl<S: StateStore> Node<S> {
             splits: Splits::default(),
             coordinator: Coordinator::default(),
         };
+
         start_replicas(&campaigning, &mut opened.replicas, &mut opened.surroundings.lend(outputs));
         Ok(opened)
     }

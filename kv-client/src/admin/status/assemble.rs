@@ -28,6 +28,7 @@ impl Layout {
         let answers: BTreeMap<_, _> =
             told.iter().filter_map(|(node, told)| Some((*node, told.answer.as_ref().ok()?))).collect();
         let groups = Group::all(map.shards.iter().map(|row| row.shard), &answers);
+
         let nodes = map.nodes.iter().map(|node| {
             let answer = answers.get(&node.node);
             let report = match told.get(&node.node).map(|told| &told.answer) {
@@ -35,6 +36,7 @@ impl Layout {
                 Some(Err(reason)) => Err(reason.clone()),
                 None => Err("the cluster has changed too often to ask it".to_owned()),
             };
+
             Node {
                 node: node.node,
                 host: map.members.hosts.of(node.node),
@@ -68,15 +70,20 @@ impl Layout {
                 is_too_old: answer.and_then(|answer| Some(answer.map.as_ref()?.level == 0)),
             }
         });
+
         let removed = map.members.standings.iter().filter(|(_, standing)| **standing == shard_map::Standing::Removed);
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
+
+        // A node that is not founded yet, or runs an older build, tells a replication of 0.
         let founded = answers.values().map(|answer| &answer.status).filter(|status| status.replication > 0);
         let founding = founded.max_by_key(|status| status.settings_version);
+
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
         let (seconds, restore) = (notes.backup_seconds, restore_from_wire(notes.restore));
         // After a recovery a shard may be closed although the meta shard knows of no restore. Older nodes tell only of that one.
         let restoring = restore.is_running().then_some(restore.backup);
         let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leading?.restoring));
+
         let mut layout = Self {
             last_backup: UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0),
             restoring: restoring.map(|backup| format!("{backup:016x}")),
@@ -94,6 +101,8 @@ impl Layout {
             removed: removed.map(|(node, _)| *node).collect(),
             shards: map.shards.iter().map(|row| shard(row, map, groups.get(&row.shard))).collect(),
         };
+
+        // The tolerance and the reasons are derived from the rest of the layout, so they come last.
         layout.tolerance = layout.tolerance_by(map, &answers);
         let reasons: Vec<_> =
             layout.shards.iter().map(|shard| groups.get(&shard.shard)?.reason(shard, &layout)).collect();

@@ -207,6 +207,7 @@ impl fmt::Display for NotChanged {
             Self::Level => f.write_str("not all nodes run a version that can do this; upgrade them first"),
             Self::NoNode(node) => write!(f, "the cluster has no node {node}"),
             Self::Users(refused) => refused.fmt(f),
+
             Self::NoShard => f.write_str("there is no such shard"),
             Self::Outdated => {
                 f.write_str("the shard's replicas have changed meanwhile; see `kv shard list`, and order again")
@@ -215,10 +216,12 @@ impl fmt::Display for NotChanged {
             Self::StillThere(node) => {
                 write!(f, "node {node} has not deleted its former replica of the shard yet; ask again later")
             }
+
             Self::WasRemoved(node) => write!(
                 f,
                 "this data directory is that of node {node}, which was removed from the cluster; start with an empty one"
             ),
+            // `is_address_in_use` recognises this refusal by its first words.
             Self::AddressInUse(node) => write!(
                 f,
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
@@ -228,6 +231,7 @@ impl fmt::Display for NotChanged {
                 "the cluster has as many members as it can have (1,024, or 100 below level 3); remove one first",
             ),
             Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
+
             Self::UnderWay => f.write_str(
                 "the shard is being split, or its replicas are being moved; `kv shard list` shows when that is done",
             ),

@@ -227,6 +227,7 @@ impl ClusterState {
             // A recovery writes at the level of its own build, so no node can go back.
             ClusterCommand::Recover(_) => self.change_policy(&PolicyChange::HoldLevel(false), changes),
             ClusterCommand::Policy(change) => self.change_policy(change, changes),
+
             ClusterCommand::Join(newcomer) => match self.join(newcomer, level, nodes, changes) {
                 Ok(node) => return (ClusterOutcome::Joined(node.node), Some(node)),
                 Err(refused) => Err(refused),
@@ -238,6 +239,7 @@ impl ClusterState {
                 self.note_minute(silent, nodes, changes);
                 Ok(())
             }
+
             ClusterCommand::UserStore(command) => self.change_users(command, changes),
             ClusterCommand::Accept => {
                 if self.awaits_acceptance {
@@ -249,6 +251,8 @@ impl ClusterState {
                 self.await_acceptance(false, changes);
                 Ok(())
             }
+
+            // These two reports may come late or twice, so each changes only the standing that it is about.
             ClusterCommand::Back { node } => {
                 if self.standing(*node) == Standing::Dead {
                     self.note_standing(*node, Standing::Filling, changes);
@@ -261,12 +265,14 @@ impl ClusterState {
                 }
                 Ok(())
             }
+
             ClusterCommand::Plan { shard, epoch, nodes: wanted } => {
                 self.plan(*shard, *epoch, wanted, version, nodes, changes)
             }
             ClusterCommand::Lead { shard, epoch, nodes: wanted } => {
                 self.plan(*shard, *epoch, wanted, version, nodes, changes).map(|()| self.mark_chosen(*shard, changes))
             }
+
             ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, level, changes),
             ClusterCommand::Ready { shard, node } => {
                 self.ready(*shard, *node, changes);
@@ -277,6 +283,7 @@ impl ClusterState {
                 self.settle(*shard, *child, changes);
                 Ok(())
             }
+
             ClusterCommand::Follow { shard, index, plan, voters, others } => {
                 self.follow(*shard, (*index, *plan), voters, others, changes)
             }
@@ -290,6 +297,7 @@ impl ClusterState {
                 Ok(())
             }
         };
+
         (changed.map_or_else(ClusterOutcome::NotChanged, |()| ClusterOutcome::Done), None)
     }
 

@@ -411,9 +411,11 @@ proptest! {
         let mut router = router();
         let mut attempt = attempt(kind);
         let is_write = matches!(kind, OperationKind::Write | OperationKind::SessionWrite);
+
         let (mut now, mut sends, mut unknown) = (Time(0), 0, false);
         let mut turns = worlds.iter().cycle();
         let mut decision = attempt.next(&mut router, Last::Nothing, now, 0);
+
         let error = loop {
             let (world, latency, random) = turns.next().unwrap();
             match decision {
@@ -432,6 +434,7 @@ proptest! {
                     sends += 1;
                     prop_assert!(now < DEADLINE && now.plus_micros(answer_micros_max) <= DEADLINE);
                     prop_assert!(!(unknown && kind == OperationKind::Write), "sent again though it may have run");
+
                     now = now.plus_micros((*latency).min(answer_micros_max));
                     decision = match world {
                         World::Refuses(kind, may_have, leader, retry) => {
@@ -457,8 +460,11 @@ proptest! {
                 }
             }
         };
+
         // 5 s allow for at most 57 rounds: six that double, then one for every 100 ms.
         prop_assert!(sends <= 57 * SENDS_PER_ROUND_MAX, "{} sendings", sends);
+
+        // A conflict proves that nothing was applied. Any other error must keep the doubt of an earlier sending.
         if error.kind() == ErrorKind::Conflict {
             prop_assert_eq!(error.outcome(), Outcome::NotApplied);
         } else {
