@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read, Take};
 
+use memchr::memchr;
+
 use super::binary::{BinaryDetector, is_unmarked_utf16};
 
 /// Stands for a unit that is no UTF-16. It is no UTF-8 either, so whoever checks the bytes refuses them.
@@ -128,6 +130,29 @@ impl<R: Read> Decoder<R> {
         }
     }
 
+    /// Appends the bytes that [`Self::next_byte`] would give, as far as they have arrived. It waits only for the first one,
+    /// and appends none at the end.
+    ///
+    /// # Errors
+    /// Those of the input.
+    pub fn read_arrived(&mut self, text: &mut Vec<u8>) -> io::Result<()> {
+        loop {
+            text.extend(self.next_byte()?);
+
+            // Up to the next CR, a text in UTF-8 stays as it is.
+            if !self.is_utf16() && self.detector.is_none() && !self.is_after_return {
+                let arrived = self.input.buffer();
+                let length = memchr(b'\r', arrived).unwrap_or(arrived.len());
+                text.extend_from_slice(&arrived[..length]);
+                self.input.consume(length);
+            }
+
+            if self.may_wait() {
+                return Ok(());
+            }
+        }
+    }
+
     fn raw_byte(&mut self) -> io::Result<Option<u8>> {
         let buffer = fill(&mut self.input)?;
         let Some(&byte) = buffer.first() else { return Ok(None) };
@@ -184,4 +209,39 @@ fn fill<R: Read>(input: &mut BufReader<R>) -> io::Result<&[u8]> {
         }
     }
     Ok(input.buffer())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pieces_have_the_same_bytes_as_single_reads_wherever_the_input_is_cut() {
+        let text = "\u{feff}a\r\nb\r\r\n\n\rü\u{a0d}🏔\r\n🏔z\r";
+        let wide = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<_>>();
+        let broken = b"\xff\xfe\x00\xd8a\0\r\0\n\0\x00\xd8\x00\xd8\r\0b".to_vec();
+
+        for bytes in [text.as_bytes().to_vec(), wide(u16::to_le_bytes), wide(u16::to_be_bytes), broken] {
+            let (first, rest) = bytes.split_at(2);
+            let mut bytewise = Decoder::new(first.to_vec(), rest);
+            let expected: Vec<u8> = std::iter::from_fn(|| bytewise.next_byte().unwrap()).collect();
+
+            for cut in 0..=rest.len() {
+                let (before, behind) = rest.split_at(cut);
+                let decoder = Decoder::new(first.to_vec(), before.chain(behind));
+                assert_eq!(in_pieces(decoder), expected, "{} cut at {cut}", bytes.escape_ascii());
+            }
+        }
+    }
+
+    fn in_pieces(mut decoder: Decoder<impl Read>) -> Vec<u8> {
+        let mut text = Vec::new();
+        loop {
+            let length = text.len();
+            decoder.read_arrived(&mut text).unwrap();
+            if text.len() == length {
+                return text;
+            }
+        }
+    }
 }

@@ -201,4 +201,88 @@ mod tests {
             assert!((1..=lines as u64).contains(&line) && is_plain, "{}: {line}: {cause:?}", bytes.escape_ascii());
         }
     }
+
+    /// The entries of an input, and how it ends.
+    fn outcome(input: impl Read, from_line: u64) -> (Vec<Entry>, Result<(), Mistake>) {
+        let mut entries = Vec::new();
+        let end = read(input, from_line, |entry| {
+            entries.push(entry);
+            true
+        });
+        (entries, end)
+    }
+
+    /// The text with each kind of line end, in each encoding.
+    fn as_editors_save(text: &str) -> Vec<Vec<u8>> {
+        let mut files = Vec::new();
+        for end in ["\n", "\r\n", "\r"] {
+            let text = text.replace('\n', end);
+            files.push(text.encode_utf16().flat_map(u16::to_le_bytes).collect());
+            files.push(text.encode_utf16().flat_map(u16::to_be_bytes).collect());
+            files.push(text.into_bytes());
+        }
+        files
+    }
+
+    #[test]
+    fn entries_and_mistakes_are_the_same_wherever_a_read_ends() {
+        let escapes = r#"{"key":"\\","value":"ü\"}🏔\\\"{"}"#;
+        let spread = "{\n \"key\": \"b\",\n \"value\": [{}, \"]\"]\n}";
+        for (text, entries, mistake) in [
+            (format!("\u{feff}[{escapes},\n\n{spread}]\n\u{feff}{GOOD}\n"), 3, None),
+            (format!("{spread} {GOOD}x"), 1, Some((4, "column 26: trailing characters"))),
+            (format!("{spread} {{\"key\":01}}"), 1, Some((4, "column 11: invalid number"))),
+            (format!("{escapes}\n{{\"key\":\"a\\\n{GOOD}"), 1, Some((2, "within quotes"))),
+            (format!("{GOOD}\n{{\"key\":\"a\"\n{GOOD}"), 1, Some((2, "ends too early"))),
+            (format!("[{GOOD},\n"), 1, Some((2, "cut short"))),
+        ] {
+            let (found, end) = outcome(text.as_bytes(), 1);
+            assert_eq!(found.len(), entries, "{text}");
+            assert_eq!(end.as_ref().err().map(|found| found.line), mistake.map(|(line, _)| line), "{text}");
+            if let (Err(found), Some((_, cause))) = (&end, mistake) {
+                assert!(found.cause.contains(cause), "{text}: {found:?}");
+            }
+
+            for from_line in [1, 2] {
+                let expected = outcome(text.as_bytes(), from_line);
+                for file in as_editors_save(&text) {
+                    for cut in 0..=file.len() {
+                        let (before, behind) = file.split_at(cut);
+                        let found = outcome(before.chain(behind), from_line);
+                        assert_eq!(found, expected, "{} cut at {cut}", file.escape_ascii());
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn an_entry_may_be_longer_than_the_buffer() {
+        let value = "ü\"\\ and so on ".repeat(10_000);
+        let text = format!("{}\n{GOOD}x", serde_json::json!({ "key": "long", "value": value }));
+        for file in as_editors_save(&text) {
+            let (entries, end) = outcome(&file[..], 1);
+            assert_eq!(entries.len(), 1);
+            assert_eq!(entries[0].value, value);
+            assert_eq!(end, Err(Mistake { line: 2, cause: "column 24: trailing characters".to_owned() }));
+        }
+    }
+
+    /// Stands for a pipe that has nothing more yet.
+    struct Stalled;
+
+    impl Read for Stalled {
+        fn read(&mut self, _: &mut [u8]) -> std::io::Result<usize> {
+            Err(std::io::Error::other("it would wait"))
+        }
+    }
+
+    #[test]
+    fn a_whole_line_is_given_out_before_the_next_read() {
+        for file in as_editors_save(&format!("{GOOD}\n{GOOD}\n")) {
+            let (entries, end) = outcome(file.as_slice().chain(Stalled), 1);
+            assert_eq!(entries.len(), 2, "{}", file.escape_ascii());
+            assert_eq!(end, Err(Mistake { line: 3, cause: "it can't be read: it would wait".to_owned() }));
+        }
+    }
 }

@@ -6,6 +6,8 @@
 
 use std::io::Read;
 
+use memchr::{memchr_iter, memchr3};
+
 use super::text::Text;
 
 /// Most bytes of an object: room for the largest key and value, with every byte escaped. More are refused.
@@ -13,6 +15,7 @@ const OBJECT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Files that were joined have one in the middle.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 const ENDS_EARLY: &str = "the JSON ends too early";
+const ENDS_WITHIN_QUOTES: &str = "the JSON ends too early, within quotes; write a line break as \\n";
 
 /// The text of one object.
 #[derive(Debug)]
@@ -37,8 +40,7 @@ pub(super) struct Mistake {
 pub(super) struct Objects<R> {
     text: Text<R>,
     from_line: u64,
-    /// The next byte, if it was read already, and its place.
-    ahead: Option<Option<u8>>,
+    /// The place of the next byte.
     line: u64,
     offset: usize,
     is_in_array: bool,
@@ -47,7 +49,7 @@ pub(super) struct Objects<R> {
 impl<R: Read> Objects<R> {
     pub(super) fn new(input: R, from_line: u64) -> Result<Self, Mistake> {
         let text = Text::new(input).map_err(|cause| Mistake { line: 1, cause })?;
-        Ok(Self { text, from_line, ahead: None, line: 1, offset: 0, is_in_array: false })
+        Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false })
     }
 
     /// The next object. It is given out at the end of its line or the beginning of the next object, so a pipe may stall
@@ -57,7 +59,7 @@ impl<R: Read> Objects<R> {
             self.skip_gap(None)?;
             match self.peek()? {
                 None => return self.end().map(|()| None),
-                Some(b'\n') => self.pass(),
+                Some(b'\n') => self.pass(1),
                 Some(_) if self.line < self.from_line => {
                     // It may be no object at all, and hide the beginning of one in a line that counts.
                     let (line, mut skipped) = (self.line, Vec::new());
@@ -85,29 +87,24 @@ impl<R: Read> Objects<R> {
 
     /// Reads from an opening brace to its closing one. The inner error says why there is none.
     fn read_object(&mut self, bytes: &mut Vec<u8>) -> Result<Result<(), &'static str>, Mistake> {
-        let (mut open, mut quotes, mut last) = (Vec::new(), Quotes::default(), b':');
-        while let Some(byte) = self.peek()? {
-            if bytes.len() >= OBJECT_BYTES_MAX {
+        let mut brackets = Brackets::new();
+        loop {
+            let arrived = self.arrived()?;
+            if arrived.is_empty() {
+                return Ok(Err(ENDS_EARLY));
+            }
+            let room = OBJECT_BYTES_MAX - bytes.len();
+            if room == 0 {
                 return Ok(Err("the entry is longer than 16 MiB; a value has at most 1 MiB"));
             }
-            match (quotes.cover(byte), byte) {
-                (true, b'\n') => return Ok(Err("the JSON ends too early, within quotes; write a line break as \\n")),
-                // No value can stand here, so the next object begins.
-                (false, b'{') if last != b':' && open.last() != Some(&b'[') => return Ok(Err(ENDS_EARLY)),
-                (false, b'{' | b'[') => open.push(byte),
-                (false, b'}' | b']') => drop(open.pop()),
-                _ => {}
-            }
-            if !byte.is_ascii_whitespace() {
-                last = byte;
-            }
-            bytes.push(byte);
-            self.pass();
-            if open.is_empty() {
-                return Ok(Ok(()));
+
+            let (length, end) = brackets.follow(&arrived[..arrived.len().min(room)]);
+            bytes.extend_from_slice(&arrived[..length]);
+            self.pass(length);
+            if let Some(end) = end {
+                return Ok(end);
             }
         }
-        Ok(Err(ENDS_EARLY))
     }
 
     /// Passes all that may stand between objects, up to an object or the end of the line. Anything else is a mistake of the
@@ -122,7 +119,7 @@ impl<R: Read> Objects<R> {
                 (b',' | b' ' | b'\t' | 0x0b | 0x0c, _) => {}
                 _ => (strange, column) = (vec![byte], self.offset + 1),
             }
-            self.pass();
+            self.pass(1);
             match std::str::from_utf8(&strange).map(|text| text.chars().next()) {
                 Ok(Some(blank)) if blank == BYTE_ORDER_MARK || blank.is_whitespace() => strange.clear(),
                 // A file without line ends is not read to its end.
@@ -158,23 +155,71 @@ impl<R: Read> Objects<R> {
         Ok(())
     }
 
-    fn peek(&mut self) -> Result<Option<u8>, Mistake> {
-        match self.ahead {
-            Some(byte) => Ok(byte),
-            None => Ok(*self.ahead.insert(self.text.next().map_err(|cause| Mistake { line: self.line, cause })?)),
-        }
+    fn arrived(&mut self) -> Result<&[u8], Mistake> {
+        let line = self.line;
+        self.text.arrived().map_err(|cause| Mistake { line, cause })
     }
 
-    fn pass(&mut self) {
-        match self.ahead.take() {
-            Some(Some(b'\n')) => (self.line, self.offset) = (self.line + 1, 0),
-            _ => self.offset += 1,
+    fn peek(&mut self) -> Result<Option<u8>, Mistake> {
+        Ok(self.arrived()?.first().copied())
+    }
+
+    /// Passes so many of the bytes that have arrived, and counts their lines.
+    fn pass(&mut self, length: usize) {
+        self.offset += length;
+        for line_end in memchr_iter(b'\n', self.text.pass(length)) {
+            self.line += 1;
+            self.offset = length - line_end - 1;
         }
     }
 }
 
 fn has_text(line: &[u8]) -> bool {
     !line.trim_ascii().is_empty()
+}
+
+/// Follows the brackets of one object, from its opening brace on.
+#[derive(Debug)]
+struct Brackets {
+    open: Vec<u8>,
+    quotes: Quotes,
+    /// Outside of strings, the last byte that is no white space.
+    last: u8,
+}
+
+impl Brackets {
+    fn new() -> Self {
+        // The object itself stands where a value may.
+        Self { open: Vec::new(), quotes: Quotes::default(), last: b':' }
+    }
+
+    /// Takes the next piece of the text. Returns how many of its bytes belong to the object. If the object ends there, it
+    /// also returns whether that is whole, or why not.
+    fn follow(&mut self, piece: &[u8]) -> (usize, Option<Result<(), &'static str>>) {
+        let mut at = 0;
+        loop {
+            at += self.quotes.plain_bytes(&piece[at..]);
+            let Some(&byte) = piece.get(at) else { return (at, None) };
+            match (self.quotes.cover(byte), byte) {
+                (true, b'\n') => return (at, Some(Err(ENDS_WITHIN_QUOTES))),
+                // No value can stand here, so the next object begins.
+                (false, b'{') if self.last != b':' && self.open.last() != Some(&b'[') => {
+                    return (at, Some(Err(ENDS_EARLY)));
+                }
+                (false, b'{' | b'[') => self.open.push(byte),
+                (false, b'}' | b']') => _ = self.open.pop(),
+                _ => {}
+            }
+
+            if !byte.is_ascii_whitespace() {
+                self.last = byte;
+            }
+            at += 1;
+            if self.open.is_empty() {
+                return (at, Some(Ok(())));
+            }
+        }
+    }
 }
 
 /// Follows the strings of a JSON text.
@@ -191,5 +236,29 @@ impl Quotes {
         self.is_open ^= byte == b'"' && !self.is_escaped;
         self.is_escaped = was_open && byte == b'\\' && !self.is_escaped;
         was_open || self.is_open
+    }
+
+    /// The number of the next bytes that need no look: those within a string, up to a quote, an escape or a line end.
+    fn plain_bytes(&self, next: &[u8]) -> usize {
+        if !self.is_open || self.is_escaped {
+            return 0;
+        }
+        memchr3(b'"', b'\\', b'\n', next).unwrap_or(next.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_object_may_have_16_mib_and_no_byte_more() {
+        let first_of = |bytes: usize| {
+            let text = format!("{{\"{}\"}}", "a".repeat(bytes - 4));
+            let mut objects = Objects::new(text.as_bytes(), 1).unwrap();
+            objects.next().map(|object| object.unwrap().text.len())
+        };
+        assert_eq!(first_of(OBJECT_BYTES_MAX), Ok(OBJECT_BYTES_MAX));
+        assert!(first_of(OBJECT_BYTES_MAX + 1).unwrap_err().cause.contains("longer than 16 MiB"));
     }
 }

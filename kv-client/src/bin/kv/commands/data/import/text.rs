@@ -6,7 +6,15 @@ use kv_client::text::Decoder;
 
 /// The bytes of an input as UTF-8, with a LF for every line end. They are not checked.
 #[derive(Debug)]
-pub(super) struct Text<R>(Decoder<R>);
+pub(super) struct Text<R> {
+    decoder: Decoder<R>,
+    /// The bytes of the decoder's last read.
+    piece: Vec<u8>,
+    /// So many of them are passed.
+    passed: usize,
+    /// The end is read only once, since a terminal would wait for a second Ctrl-D.
+    has_ended: bool,
+}
 
 impl<R: Read> Text<R> {
     /// Recognizes the encoding by the first bytes.
@@ -20,18 +28,31 @@ impl<R: Read> Text<R> {
             [0xff, 0xfe, 0, 0] | [_, 0, 0, 0] | [0, 0, ..] => {
                 Err("it is UTF-32 or no text; save the file as UTF-8".to_owned())
             }
-            _ => Ok(Self(Decoder::new(first, input))),
+            _ => Ok(Self { decoder: Decoder::new(first, input), piece: Vec::new(), passed: 0, has_ended: false }),
         }
     }
 
-    /// The next byte; `None` at the end.
-    pub(super) fn next(&mut self) -> Result<Option<u8>, String> {
-        self.0.next_byte().map_err(unreadable)
+    /// The next bytes; none at the end. It waits for the input only if all that has arrived is passed.
+    pub(super) fn arrived(&mut self) -> Result<&[u8], String> {
+        if self.passed == self.piece.len() && !self.has_ended {
+            self.piece.clear();
+            self.passed = 0;
+            self.decoder.read_arrived(&mut self.piece).map_err(unreadable)?;
+            self.has_ended = self.piece.is_empty();
+        }
+        Ok(&self.piece[self.passed..])
+    }
+
+    /// Passes so many of the bytes that have [arrived](Self::arrived), and returns them.
+    pub(super) fn pass(&mut self, length: usize) -> &[u8] {
+        let begin = self.passed;
+        self.passed += length;
+        &self.piece[begin..self.passed]
     }
 
     /// Checks bytes that it has given.
     pub(super) fn checked<'a>(&self, bytes: &'a [u8]) -> Result<&'a str, String> {
-        std::str::from_utf8(bytes).map_err(|error| match self.0.is_utf16() {
+        std::str::from_utf8(bytes).map_err(|error| match self.decoder.is_utf16() {
             false => format!("the byte 0x{:02x} is no UTF-8; save the file as UTF-8", bytes[error.valid_up_to()]),
             true => "it is UTF-16 with half a character; save the file as UTF-8".to_owned(),
         })
@@ -56,9 +77,10 @@ mod tests {
     }
 
     fn all(input: impl Read) -> Result<String, String> {
-        let (mut text, mut bytes) = (Text::new(input)?, Vec::new());
-        while let Some(byte) = text.next()? {
-            bytes.push(byte);
+        let mut text = Text::new(input)?;
+        let mut bytes = Vec::new();
+        while let length @ 1.. = text.arrived()?.len() {
+            bytes.extend_from_slice(text.pass(length));
         }
         text.checked(&bytes).map(str::to_owned)
     }
