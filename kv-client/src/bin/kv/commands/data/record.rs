@@ -120,8 +120,9 @@ fn bytes(name: &str, fields: [Option<Value>; 3]) -> Result<Option<Vec<u8>>, Stri
 
 /// Reads both alphabets, with or without padding, and with the line breaks that the tool `base64` makes.
 fn from_base64(text: &str) -> Option<Vec<u8>> {
-    let plain = text.replace(['\n', '\r'], "").replace('-', "+").replace('_', "/");
-    STANDARD_NO_PAD.decode(plain.trim_end_matches('=')).ok()
+    let decode = |plain: &str| STANDARD_NO_PAD.decode(plain.trim_end_matches('=')).ok();
+    // Exports have the standard form, which needs no copies.
+    decode(text).or_else(|| decode(&text.replace(['\n', '\r'], "").replace('-', "+").replace('_', "/")))
 }
 
 fn from_hex(text: &str) -> Option<Vec<u8>> {

@@ -39,7 +39,7 @@ use crate::{
 
 /// No further write begins while the keys and values under way have this many bytes.
 const UNDER_WAY_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Most entries that are read ahead of the writes. Then the reader waits.
+/// Most entries in the channel from the reader, which then waits. The writer holds as many again that it has taken out.
 const READ_AHEAD: usize = 32;
 
 /// The exit code if a topic or a blob is left out: that of a condition that did not hold.
@@ -165,6 +165,7 @@ async fn write(
     let mut writes = FuturesOrdered::new();
     let mut keys = HashSet::new();
     let mut bytes = 0;
+    let mut taken = Vec::new();
     let mut waiting: Option<Entry> = None;
     let mut first_part_line = None;
     let mut end = None;
@@ -195,7 +196,7 @@ async fn write(
                 *next_line = entry.next_line;
                 bar.inc(1);
             }
-            next = read.recv(), if end.is_none() && waiting.is_none() => match next {
+            next = receive(&mut read, &mut taken), if end.is_none() && waiting.is_none() => match next {
                 Some(Ok(entry)) => waiting = Some(entry),
                 Some(Err(mistake)) => end = Some(Err(Stop::Mistake(mistake))),
                 None => end = Some(Ok(())),
@@ -212,6 +213,16 @@ async fn write(
         finished = import.finish() => finished.map_err(Stop::Failed),
         () = interrupted => Err(Stop::Interrupted),
     }
+}
+
+/// As `recv`, but it empties the channel at once, and keeps the rest in `taken`. Otherwise each entry would wake the reader's
+/// thread, which costs more than to read it. Nothing is lost if the future is dropped.
+async fn receive<T>(channel: &mut mpsc::Receiver<T>, taken: &mut Vec<T>) -> Option<T> {
+    if taken.is_empty() {
+        channel.recv_many(taken, READ_AHEAD).await;
+        taken.reverse();
+    }
+    taken.pop()
 }
 
 #[cfg(test)]
@@ -253,5 +264,23 @@ mod tests {
         assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(_))));
         let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();
         assert_eq!(values, ["7", "3", "11", "9"]);
+    }
+
+    #[tokio::test]
+    async fn the_reader_gets_room_for_many_entries_at_once_and_they_keep_their_order() {
+        let (sender, mut channel) = mpsc::channel(READ_AHEAD);
+        for number in 0..READ_AHEAD {
+            sender.try_send(number).unwrap();
+        }
+        let mut taken = Vec::new();
+        assert_eq!(receive(&mut channel, &mut taken).await, Some(0));
+        assert_eq!(sender.capacity(), READ_AHEAD);
+
+        sender.try_send(READ_AHEAD).unwrap();
+        drop(sender);
+        for number in 1..=READ_AHEAD {
+            assert_eq!(receive(&mut channel, &mut taken).await, Some(number));
+        }
+        assert_eq!(receive(&mut channel, &mut taken).await, None);
     }
 }
