@@ -8,6 +8,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io,
     num::NonZeroU64,
+    ops::Bound,
     os::unix::fs::FileExt,
     path::{Component, Path, PathBuf},
 };
@@ -67,9 +68,20 @@ impl RealFiles {
 
     /// Forgets the state of a path and everything below it.
     fn forget(&mut self, path: &Path) {
-        self.durable.retain(|directory| !directory.starts_with(path));
-        self.unsynced.retain(|open, _| !open.starts_with(path));
+        let from_path = (Bound::Included(path), Bound::Unbounded);
+        for directory in at_or_below(path, self.durable.range::<Path, _>(from_path)) {
+            self.durable.remove(&directory);
+        }
+        for open in at_or_below(path, self.unsynced.range::<Path, _>(from_path).map(|(open, _)| open)) {
+            self.unsynced.remove(&open);
+        }
     }
+}
+
+/// Of the ascending paths from `path` on, those that begin with it. They come first, since paths are ordered by their
+/// components: `1/a` is before `1.tmp`, although its bytes are not.
+fn at_or_below<'a>(path: &Path, ascending: impl Iterator<Item = &'a PathBuf>) -> Vec<PathBuf> {
+    ascending.take_while(|other| other.starts_with(path)).cloned().collect()
 }
 
 fn open_to_read(path: &Path) -> Result<File, DiskError> {
@@ -237,6 +249,28 @@ mod tests {
         assert_eq!(files.size("c").unwrap(), Some(11));
         files.remove("1").unwrap();
         assert_eq!(files.size("1/a").unwrap(), None);
+    }
+
+    #[test]
+    fn a_removal_forgets_all_below_its_path_and_nothing_beside_it() {
+        let root = tempfile::tempdir().unwrap();
+        let mut files = RealFiles::at(root.path());
+        // By their bytes, two of the neighbours stand between `1` and `1/a`.
+        let neighbours = ["0", "1-old", "1.tmp", "10", "2"];
+        for directory in neighbours.into_iter().chain(["1", "1/a", "1/a/b", "1/z"]) {
+            files.create_directory(directory).unwrap();
+            files.write(&format!("{directory}/file"), 0, b"x").unwrap();
+        }
+
+        files.remove("1").unwrap();
+        let directories = neighbours.map(|name| root.path().join(name));
+        assert_eq!(files.durable, BTreeSet::from(directories.clone()));
+        let open: Vec<_> = files.unsynced.keys().cloned().collect();
+        assert_eq!(open, directories.map(|directory| directory.join("file")));
+
+        files.remove("10/file").unwrap();
+        assert_eq!(files.unsynced.len(), neighbours.len() - 1);
+        assert_eq!(files.durable.len(), neighbours.len());
     }
 
     /// Bytes that were read from devices for this process; `None` if the system does not report it.
