@@ -34,7 +34,8 @@ pub const PAGE_ENTRIES_MAX: usize = 1_000;
 /// Most bytes of keys and values of a merged page with several entries. A shard's page ends with the entry that reaches
 /// them.
 pub const PAGE_BYTES_MAX: usize = 1024 * 1024;
-/// A shard is asked for at least so many entries and bytes, however many shards there are.
+/// A shard is asked for at least so many entries and bytes, however many shards there are. Only a scan that may give
+/// out few more entries asks for fewer.
 const SHARE_MIN: (usize, usize) = (16, 4 * 1024);
 /// Entries of the first page of a scan that may have many pages. Its first entry waits for all of them.
 const FIRST_PAGE_ENTRIES: usize = 128;
@@ -174,9 +175,13 @@ impl Merge {
     pub fn requests(&self) -> Vec<PageRequest> {
         let open = self.parts.iter().filter(|part| part.rest.is_some()).count().max(1);
         let left = usize::try_from(self.left).unwrap_or(usize::MAX).max(1);
-        let count = (self.page_entries.min(left) / open).max(SHARE_MIN.0).min(left);
+
+        // Shards read what they are asked for. Twice an even share of the limit and a few more seldom need a second round.
+        let count_min = SHARE_MIN.0.min((left.saturating_mul(2) / open).saturating_add(4));
+        let count = (self.page_entries.min(left) / open).max(count_min).min(left);
         let bytes = (PAGE_BYTES_MAX / open).max(SHARE_MIN.1);
         let (count_max, bytes_max) = ((count + count / 4).min(PAGE_ENTRIES_MAX).min(left), bytes + bytes / 4);
+
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
         let rests = short.filter_map(|part| Some((part, part.rest.as_ref()?)));
         let (long, usual): (Vec<_>, Vec<_>) = rests.partition(|(part, _)| part.left_out > bytes_max);
@@ -347,6 +352,43 @@ mod tests {
             }
         }
         page
+    }
+
+    #[test]
+    fn a_small_limit_asks_each_of_many_shards_for_few_entries() {
+        for (shards, limit, count_max) in [
+            (100, Some(3), 3),
+            (100, Some(50), 6),
+            (12, Some(50), 15),
+            (100, Some(600), 20),
+            (100, None, 20),
+            (1, None, 160),
+        ] {
+            let requests = Merge::new(Scan::default(), limit, &record(3, shards, 3).layout()).requests();
+            let counts: Vec<_> = requests.iter().map(|request| request.count_max).collect();
+            assert_eq!(counts, vec![count_max; shards as usize], "{shards} shards, limit {limit:?}");
+        }
+    }
+
+    #[test]
+    fn a_small_limit_is_reached_although_one_shard_has_all_first_keys() {
+        let found = |key: String| {
+            let entry = Entry { revision: Revision(1), value: Value::new(Bytes::new()).unwrap() };
+            Found { key: Key::new(key).unwrap(), entry, ttl_millis: None }
+        };
+        let tagged = (0..60).map(|number| format!("a{{tag}}{number:02}"));
+        let spread = (0..1_000).map(|number| format!("b{number:03}"));
+        let all: Vec<_> = tagged.chain(spread).map(found).collect();
+
+        let mut merge = Merge::new(Scan::default(), Some(50), &record(3, 100, 3).layout());
+        let mut entries = Vec::new();
+        while !merge.is_done() {
+            for request in merge.requests() {
+                merge.take(page(&all, &request)).unwrap();
+            }
+            entries.extend(merge.next_page());
+        }
+        assert_eq!(entries, all[..50]);
     }
 
     proptest! {
