@@ -11,6 +11,7 @@
 use std::{
     collections::BTreeMap,
     future::ready,
+    ops::Range,
     pin::pin,
     sync::Arc as Shared,
     time::{SystemTime, UNIX_EPOCH},
@@ -103,23 +104,21 @@ impl Verified {
         let shards = &self.backup.manifest.shards;
         let first = (restore.progress - Restore::WRITING) as usize;
         self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
-        let writes = stream::iter(first..shards.len()).map(|at| self.restore_shard(&nodes, restore, at, &wants));
-
-        // The results come in the order of the shards, so no note passes one that is still being written.
-        let mut writes = pin!(writes.buffered(self.store.jobs));
-        let mut progress = restore.progress;
-        let mut written = 0;
-        while let Some(keys) = writes.try_next().await? {
-            written += keys;
-            progress += 1;
-            // Somebody may repair the files, and go on with the whole backup. No note must tell that run to skip a shard.
-            if self.damaged.is_empty() {
-                advance(&nodes, Restore { progress, ..restore }).await?;
-            }
-        }
+        let write = |at| self.restore_shard(&nodes, restore, at, &wants);
+        let note_written = |count| self.note_written(&nodes, restore, count);
+        let written = write_shards(first..shards.len(), self.store.jobs, write, note_written).await?;
 
         advance(&nodes, restore).await?;
         end(&nodes, restore).await.map(|()| written)
+    }
+
+    /// Has the meta shard note that so many shards are written, from the first on.
+    async fn note_written(&self, nodes: &Nodes, restore: Restore, count: usize) -> Result<()> {
+        // Somebody may repair the files, and go on with the whole backup. No note must tell that run to skip a shard.
+        if !self.damaged.is_empty() {
+            return Ok(());
+        }
+        advance(nodes, Restore { progress: Restore::WRITING + count as u64, ..restore }).await
     }
 
     /// Adds to [`Self::left_out`] each topic and blob that has lost a part with a damaged shard, as [`Self::restore`] would
@@ -189,6 +188,27 @@ impl Verified {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Leap::new(now.as_micros() as u64, fastrand::u64(..)).from(highest)
     }
+}
+
+/// Writes `jobs` shards at once, and returns the sum of their keys. Once a shard and all before it are written, it gives
+/// their count to `note_written`.
+async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result<()>>>(
+    shards: Range<usize>,
+    jobs: usize,
+    write: impl FnMut(usize) -> W,
+    mut note_written: impl FnMut(usize) -> N,
+) -> Result<u64> {
+    let mut count = shards.start;
+    let mut all_keys = 0;
+
+    // The results come in the order of the shards, so no note passes one that is still being written.
+    let mut writes = pin!(stream::iter(shards).map(write).buffered(jobs));
+    while let Some(keys) = writes.try_next().await? {
+        all_keys += keys;
+        count += 1;
+        note_written(count).await?;
+    }
+    Ok(all_keys)
 }
 
 /// The restore of this backup that is under way, or else a new one.
@@ -343,4 +363,47 @@ async fn put(nodes: &Nodes, restore: Restore, batch: Vec<KeyEntry>) -> Result<()
 
 fn put_of(KeyEntry { key, value, ttl, .. }: KeyEntry) -> v1::Mutation {
     v1::Mutation { key, value, ttl_ms: ttl.map_or(0, |ttl| ttl.as_millis() as u64), ..v1::Mutation::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{cell::RefCell, time::Duration};
+
+    use super::*;
+
+    /// The time that each shard takes. The first one was written before an interruption.
+    const SECONDS: [u64; 5] = [0, 9, 1, 5, 2];
+
+    /// Writes three shards at once. Returns the number of keys, and all that has happened.
+    async fn write_with_failure_of(failing: Option<usize>) -> (Option<u64>, Vec<String>) {
+        let events = &RefCell::new(Vec::new());
+        let write = |at: usize| async move {
+            tokio::time::sleep(Duration::from_secs(SECONDS[at])).await;
+            if failing == Some(at) {
+                return Err(Error::Interrupted);
+            }
+            events.borrow_mut().push(format!("shard {at}"));
+            Ok(10)
+        };
+        let note_written = |count: usize| {
+            events.borrow_mut().push(format!("note {count}"));
+            ready(Ok(()))
+        };
+        let keys = write_shards(1..SECONDS.len(), 3, write, note_written).await.ok();
+        (keys, events.take())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_is_noted_only_after_all_earlier_ones() {
+        let (keys, events) = write_with_failure_of(None).await;
+        assert_eq!(events, ["shard 2", "shard 3", "shard 1", "note 2", "note 3", "note 4", "shard 4", "note 5"]);
+        assert_eq!(keys, Some(40));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_note_passes_a_shard_that_has_failed() {
+        let (keys, events) = write_with_failure_of(Some(1)).await;
+        assert_eq!(events, ["shard 2", "shard 3"]);
+        assert_eq!(keys, None);
+    }
 }
