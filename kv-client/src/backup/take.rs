@@ -38,7 +38,7 @@ use super::{
         Store,
         failure::Failure,
         lock::Lock,
-        manifest::{Backup, FORMAT, Hex, Manifest, Shard},
+        manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard, format_for},
         prune::Pruning,
         retention::Retention,
         upload::Uploads,
@@ -124,6 +124,8 @@ struct State {
     /// The rate allows the next read from then on.
     next_read: Option<Instant>,
     sent_bytes: u64,
+    /// The highest format of a manifest that any file needs which was read from a node.
+    manifest_format: Option<u32>,
 }
 
 /// The replica from which a shard is copied.
@@ -318,6 +320,7 @@ impl Run<'_> {
         const CALL_BYTES: usize = BACKUP_READS_MAX * CHUNK_BYTES_MAX;
         let mut upload = self.uploads.begin(source.shard, file)?;
         let mut check = FileCheck::new(file);
+        let mut needed_format: Option<u32> = None;
 
         for start in (0..file.bytes).step_by(CALL_BYTES) {
             let end = file.bytes.min(start + CALL_BYTES as u64);
@@ -326,6 +329,7 @@ impl Run<'_> {
             self.wait_for_rate(end - start).await;
             for piece in self.read(source.cut, calls).await? {
                 check.take(&piece);
+                needed_format = needed_format.or_else(|| Some(format_for(&piece)));
                 self.store.tracker.add(piece.len());
                 if let Err(failure) = upload.write(piece).await {
                     return Ok(Err(failure));
@@ -337,7 +341,13 @@ impl Run<'_> {
             let what = format!("the file {} of shard {} is damaged on node {}", file.name, source.shard, source.node);
             return Err(CoreError::not_applied(ErrorKind::Corrupt, what).into());
         }
+        self.raise_manifest_format(needed_format);
         Ok(upload.finish().await)
+    }
+
+    fn raise_manifest_format(&self, needed: Option<u32>) {
+        let mut state = lock(&self.state);
+        state.manifest_format = state.manifest_format.max(needed);
     }
 
     /// Another cut would hold transactions up again, and begin this file anew. So one lost answer does not bring it.
@@ -389,8 +399,12 @@ impl Run<'_> {
             data_bytes: offer.data_bytes,
             files: offer.files.iter().map(|file| copy_of(*shard, file)).collect(),
         });
+
+        // The files decide, since the map may be older than a rise of the level. Those that were reused need no look: each
+        // shard's last file ends at the mark of this cut, so it was read, and no earlier one has a later format.
+        let format = lock(&self.state).manifest_format.unwrap_or(FORMAT_NEWEST);
         Manifest {
-            format: FORMAT,
+            format,
             cluster: Hex(self.nodes.cluster_id().0),
             millis: began.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
             recipients: self.uploads.recipients(),

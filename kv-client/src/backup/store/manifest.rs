@@ -1,6 +1,10 @@
 //! Manifests: one JSON object for each backup. A backup's id is the beginning of its manifest's SHA-256.
 //!
-//! Invariant: every later build reads format 1. A new field is optional, or comes with a new format.
+//! Format 2 has the fields of format 1. It marks a backup with checkpoint files of level 4, which the `kv` of release 0.1.2
+//! would call damaged. For format 2 that `kv` asks for a later version instead, and prunes nothing. It labels its own backups
+//! as format 1 whatever their files are, so readers go by the head of each file.
+//!
+//! Invariant: every later build reads formats 1 and 2. A new field is optional, or comes with a new format.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +30,10 @@ use super::{
 };
 use crate::backup::error::{Error, Result};
 
-pub(crate) const FORMAT: u32 = 1;
+const FORMAT_FIRST: u32 = 1;
+pub(crate) const FORMAT_NEWEST: u32 = 2;
+/// The `kv` of release 0.1.2 reads only checkpoint files that begin so.
+const FIRST_FILE_HEAD: &[u8] = b"kvckpt\x01";
 /// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
 
@@ -84,6 +91,11 @@ pub struct Backup {
     /// Whether it takes an identity to read it.
     pub is_encrypted: bool,
     pub(crate) manifest: Arc<Manifest>,
+}
+
+/// The lowest format of a manifest that may name the checkpoint file with these first bytes.
+pub(crate) fn format_for(first_bytes: &[u8]) -> u32 {
+    if first_bytes.starts_with(FIRST_FILE_HEAD) { FORMAT_FIRST } else { FORMAT_NEWEST }
 }
 
 impl Store {
@@ -167,7 +179,7 @@ impl Listed {
         let advice = format!("put a copy back, or give it up with `kv backup remove URL {}`", self.id);
         let damaged = || Error::Damaged(format!("the manifest {name} is cut short or altered; {advice}"));
         let head = serde_json::from_slice::<Head>(bytes).ok().filter(|_| sha256(bytes).starts_with(&self.id));
-        if head.ok_or_else(damaged)?.format != FORMAT {
+        if !(FORMAT_FIRST..=FORMAT_NEWEST).contains(&head.ok_or_else(damaged)?.format) {
             return Err(Error::Invalid(format!("a later version of kv has written {name}; use that version")));
         }
         let manifest = serde_json::from_slice(bytes).ok().filter(|manifest: &Manifest| {
@@ -235,5 +247,18 @@ impl TryFrom<String> for Hex {
 
     fn try_from(text: String) -> std::result::Result<Self, Self::Error> {
         u128::from_str_radix(&text, 16).map(Self)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_files_of_the_first_format_leave_a_manifest_at_format_1() {
+        assert_eq!(format_for(b"kvckpt\x01b and its blocks"), 1);
+        assert_eq!(format_for(b"kvckpt\x01d and its blocks"), 1);
+        assert_eq!(format_for(b"kvckpt\x02b and its blocks"), 2);
+        assert_eq!(format_for(b"kvckpt\x02d and its blocks"), 2);
     }
 }

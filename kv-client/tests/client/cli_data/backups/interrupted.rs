@@ -8,7 +8,7 @@ use tonic::transport::Endpoint;
 use super::s3::{S3, Trouble, URL};
 use crate::cli_data::{Cluster, Running, json, until};
 
-fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
+pub(super) fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usize) -> Running {
     s3.trouble(request, after, Trouble::Hangs);
     let running = cluster.spawn(&format!("{command} {URL}"), None);
     until(|| s3.is_troubled());
@@ -16,7 +16,7 @@ fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, after: usiz
 }
 
 #[track_caller]
-fn ends(running: Running, code: i32, cause: &str) {
+pub(super) fn ends(running: Running, code: i32, cause: &str) {
     let end = running.end();
     assert!(end.0 == code && end.1.contains(cause), "{end:?}");
 }

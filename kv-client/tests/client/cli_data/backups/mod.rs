@@ -3,6 +3,7 @@
 mod bad_input;
 mod damage;
 mod directories;
+mod formats;
 mod interrupted;
 mod pruning;
 mod s3;

@@ -1,0 +1,124 @@
+//! The format of a manifest tells an older `kv` whether it can read the backup's files.
+
+use std::fs;
+
+use kv_core::level::Level;
+use kv_server::testing::TestCluster;
+use ring::digest::{SHA256, digest};
+
+use super::{
+    Cluster, backed_up, files,
+    interrupted::{ends, hanging},
+    json,
+    s3::{S3, URL},
+    until,
+};
+
+/// The place of the format in the head of a checkpoint file.
+const FILE_FORMAT_AT: usize = 6;
+
+/// A node of this build with 100 keys, whose cluster is held at level 3.
+fn held_at_level_3(s3: &S3) -> Cluster {
+    let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| {
+        config.shards = 3;
+        config.settings.level = Level(3);
+        config.settings.raise_ticks = 1;
+    })));
+    until(|| cluster.kv("upgrade hold").code == 0);
+    cluster.fill(100, 1000);
+
+    cluster.nodes.kill(1).unwrap();
+    let upgraded = cluster.nodes.configure(1, |config| {
+        config.settings.level = Level::NEWEST;
+        config.hold_level = true;
+    });
+    upgraded.unwrap();
+    cluster.nodes.restart(1).unwrap();
+    until(|| has_level(&cluster, Level(3)));
+    cluster
+}
+
+fn has_level(cluster: &Cluster, level: Level) -> bool {
+    let listed = cluster.kv("node list -o json");
+    listed.code == 0 && json(&listed.out)["level"] == level.0
+}
+
+/// The format of the newest manifest, and the highest format among its files.
+fn formats(s3: &S3) -> (u64, u64) {
+    let name = s3.names("backups/").pop().unwrap();
+    let manifest = json(&String::from_utf8(s3.read(&name)).unwrap());
+
+    let mut highest = 0;
+    for shard in manifest["shards"].as_array().unwrap() {
+        for file in shard["files"].as_array().unwrap() {
+            let bytes = s3.read(&format!("files/{}", file["name"].as_str().unwrap()));
+            highest = bytes[FILE_FORMAT_AT].max(highest);
+        }
+    }
+    (manifest["format"].as_u64().unwrap(), u64::from(highest))
+}
+
+/// Writes the only manifest of a store anew, with another format.
+fn relabel(url: &str, format: u32) {
+    let old = files(url, "backups").pop().unwrap();
+    let mut manifest = json(&fs::read_to_string(&old).unwrap());
+    manifest["format"] = format.into();
+
+    let text = manifest.to_string();
+    let id = kv_core::codec::hex(&digest(&SHA256, text.as_bytes()).as_ref()[..8]);
+    let (before_id, _) = old.to_str().unwrap().rsplit_once('-').unwrap();
+    fs::remove_file(&old).unwrap();
+    fs::write(format!("{before_id}-{id}.json"), text).unwrap();
+}
+
+#[test]
+fn a_cluster_held_at_level_3_gets_format_1_also_if_the_level_rises_behind_the_cut() {
+    let s3 = S3::start();
+    let cluster = held_at_level_3(&s3);
+    cluster.ok(&format!("backup {URL}"));
+    assert_eq!(formats(&s3), (1, 1));
+
+    let backup = hanging(&s3, &cluster, "backup", "PUT files/", 0);
+    cluster.ok("upgrade finish");
+    until(|| has_level(&cluster, Level::NEWEST));
+    s3.heal();
+    ends(backup, 0, "");
+    assert_eq!(formats(&s3), (1, 1));
+}
+
+#[test]
+fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
+    let s3 = S3::start();
+    let cluster = held_at_level_3(&s3);
+    cluster.ok(&format!("backup {URL}"));
+
+    // This backup has its map already, and waits for the store's lock.
+    let backup = hanging(&s3, &cluster, "backup", "PUT running/", 0);
+    cluster.ok("upgrade finish");
+    until(|| has_level(&cluster, Level::NEWEST));
+    s3.heal();
+    ends(backup, 0, "");
+    let (of_manifest, of_files) = formats(&s3);
+    assert_eq!(of_manifest, of_files);
+
+    // Without a write in between, this one reuses all files that it can.
+    cluster.ok(&format!("backup {URL}"));
+    assert_eq!(formats(&s3), (of_files, of_files));
+    assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 3);
+}
+
+#[test]
+fn formats_1_and_2_are_restored_and_a_later_one_is_neither_read_nor_pruned() {
+    let (cluster, url) = backed_up();
+    for format in [1, 2] {
+        relabel(&url, format);
+        let new = Cluster::start();
+        new.ok(&format!("restore {url}"));
+        assert_eq!(new.content(), cluster.content());
+    }
+
+    relabel(&url, 3);
+    cluster.kv(&format!("restore {url}")).fails(2, "a later version of kv");
+    cluster.kv(&format!("backup {url} --keep 1")).fails(9, "a later version of kv");
+    assert_eq!(files(&url, "backups").len(), 2);
+}
