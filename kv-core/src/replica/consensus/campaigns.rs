@@ -173,11 +173,25 @@ impl Consensus {
     /// Whether raft may see a request for a pre-vote. A replica that hurries keeps those of lower ranks from it.
     pub(super) fn gives_way_to<S: StateStore>(&mut self, request: &RaftMessage, cx: &Context<'_, S>) -> bool {
         // raft refuses a request for an old term, and tells its sender the present one.
-        let Some(hurry) = self.hurry().filter(|hurry| request.term > hurry.term) else { return true };
+        if request.term <= self.term() {
+            return true;
+        }
 
+        let sender_rank = self.rank(request.log_term, request.index, request.from);
         let (last_term, last_index, hash) = self.rank(self.last_term(), self.last_index(), self.id);
-        let own_rank = (last_term, last_index, if hurry.is_slow { 0 } else { hash });
-        if self.rank(request.log_term, request.index, request.from) < own_rank {
+        let Some(hurry) = self.hurry() else {
+            // Two followers of a frozen leader can time out together, just before their nodes lose it. Outside a
+            // hurry no request is ignored, since a replica that can't win might block the others for ever.
+            if sender_rank > (last_term, last_index, hash) {
+                self.end_pre_candidacy();
+            }
+            return true;
+        };
+
+        // A slow replica whose timeout has made it ask for pre-votes is ranked by its hash, like any other.
+        let stands_back = hurry.is_slow && self.role() != StateRole::PreCandidate;
+        let own_rank = (last_term, last_index, if stands_back { 0 } else { hash });
+        if sender_rank < own_rank {
             point!(LowerRankIgnored);
             // Once a slow replica campaigns, the others rank it by its hash. It must too, or two would yield to each other.
             self.campaigns.hurry = Some(Hurry { is_slow: false, ..hurry });
@@ -187,15 +201,19 @@ impl Consensus {
 
         point!(YieldedToAHigherRank);
         self.campaigns.hurry = Some(Hurry { has_yielded: true, ..hurry });
-        // Pre-votes that are still under way would make this replica a second candidate. Its timeout goes on, in case
-        // the other replica fails.
+        self.end_pre_candidacy();
+        true
+    }
+
+    /// Pre-votes that are still under way would make this replica a second candidate. Its timeout goes on, in case
+    /// the other replica fails.
+    fn end_pre_candidacy(&mut self) {
         let raft = &mut self.raft.raft;
         if raft.state == StateRole::PreCandidate {
             let election_elapsed = raft.election_elapsed;
-            raft.become_follower(hurry.term.0, 0);
+            raft.become_follower(raft.term, 0);
             raft.election_elapsed = election_elapsed;
         }
-        true
     }
 
     /// Orders replicas as all of them would, so their maps must not count. The hash spreads the leaderships of a lost
