@@ -316,6 +316,7 @@ impl Attempt {
             self.unanswered = self.unanswered.saturating_add(1);
             if now.micros_since(sent.at) >= SILENCE_MICROS {
                 self.silent = Some((node, now));
+                self.search_anew_after_first_silence(now);
             }
             router.node_was_silent(node, sent.at, now, random)
         };
@@ -334,6 +335,15 @@ impl Attempt {
         }
         self.problem = Some(problem);
         Reaction::Again
+    }
+
+    /// The others may have elected a leader meanwhile, so their earlier answers are out of date. This happens only
+    /// once, or two silent nodes could keep the operation from a third.
+    fn search_anew_after_first_silence(&mut self, now: Time) {
+        if self.unanswered == 1 {
+            self.tried.clear();
+            self.first_failure = Some(now);
+        }
     }
 
     fn send(&mut self, router: &mut Router, now: Time, random: u64) -> Decision {

@@ -127,6 +127,10 @@ impl Relay {
             self.unanswered = self.unanswered.saturating_add(1);
             self.silent = Some((node, now.plus_micros(SILENCE_MICROS)));
         }
+        // The others may have elected a leader during that silence, so the search for it begins only now.
+        if is_silent && self.unanswered == 1 {
+            self.first_failure = Some(now);
+        }
         let pause = leaderless_wait_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
 
         // The call could not be sent, because too many others wait for the silent node. That is not an overload.

@@ -195,3 +195,12 @@ fn a_call_keeps_the_outcome_of_all_its_tries() {
         assert_eq!(relay.give_up(conflict).outcome(), Outcome::NotApplied, "the first run met it");
     }
 }
+
+#[test]
+fn the_wait_for_a_frozen_leader_does_not_lengthen_the_next_pause() {
+    let mut relay = relay(3, OperationKind::SessionWrite);
+    assert_eq!(asks(&mut relay, 0), 3);
+    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(0)), Retry::AtOnce);
+    assert_eq!(asks(&mut relay, 0), 4);
+    assert_eq!(relay.failed(NodeId(4), &silence(), Time(SILENCE_MICROS)), PAUSE);
+}

@@ -65,3 +65,17 @@ fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
 fn a_write_without_a_session_waits_for_a_silent_node() {
     assert!(!attempt(OperationKind::Write).ends_at_silence());
 }
+
+#[test]
+fn a_node_that_named_the_frozen_leader_is_asked_again_without_a_wait() {
+    let [follower, other, frozen] = nodes();
+    let led_by = |leader| not_leader().with(|detail| detail.leader = Some(leader));
+    let mut router = router();
+    let mut attempt = attempt(OperationKind::SessionWrite);
+    let mut asks = |last: Last<'_>, now| sent_to(&attempt.next(&mut router, last, Time(now), 0));
+
+    assert_eq!(asks(Last::Nothing, 0), Some(follower));
+    assert_eq!(asks(Last::Refused(&led_by(frozen)), 0), Some(frozen));
+    assert_eq!(asks(Last::NoAnswer, SILENCE_MICROS), Some(follower));
+    assert_eq!(asks(Last::Refused(&led_by(other)), SILENCE_MICROS), Some(other));
+}
