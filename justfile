@@ -75,6 +75,12 @@ large *args:
     cargo build --release -p kv-bench --features peers --bin peers
     python3 -B tests/bench/scripts/large "$@"
 
+# Compression, deletes, expiry, many shards and repair with public data, beside RocksDB: `just real-data sizes cpu --older DIR`.
+[positional-arguments]
+real-data *args:
+    cargo build --profile dist -p kv-server -p kv-client
+    tests/bench/scripts/real-data "$@"
+
 # The manual's picture of the page; `just pictures --help` has all screens, and the page's cost. Needs chromium.
 pictures *args:
     .ci/python

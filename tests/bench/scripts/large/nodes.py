@@ -100,8 +100,12 @@ class Cluster:
             self.add(f"--node {number} --cluster {members} {flags}")
         for node in self.nodes:
             node.until_proven()
-        self.kv("status --wait 1h --settled")
+        self.until_placed()
         self.nodes[0].until(lambda: self.kv("node list")["level"] >= 2)
+
+    def until_placed(self) -> None:
+        """Waits until no replica moves, and the preferred leaders lead."""
+        self.kv("status --wait 1h --settled")
 
     def close(self) -> None:
         while self.nodes:
