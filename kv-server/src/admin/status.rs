@@ -83,6 +83,9 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         slow_reason: slow_reason_to_wire(report.node.as_ref().and_then(|node| node.slow)).into(),
         loop_cores: report.loop_cores,
         indivisible_shards: report.node.iter().flat_map(|node| &node.indivisible).map(|shard| shard.0).collect(),
+        index_bytes: report.index_bytes,
+        index_bytes_max: report.index_bytes_max,
+        lacks_merge_room: report.node.as_ref().is_some_and(|node| node.lacks_merge_room),
         ..shared.vitals.to_wire()
     }
 }

@@ -48,6 +48,10 @@ pub(crate) struct Report {
     pub(crate) request_bytes: usize,
     /// Messages in the queues to peers.
     pub(crate) peer_queue_messages: usize,
+    /// Memory of the indexes of checkpoint files.
+    pub(crate) index_bytes: u64,
+    /// The limit of that memory.
+    pub(crate) index_bytes_max: u64,
     /// Free bytes on the disk of the data directory.
     pub(crate) disk_free_bytes: u64,
     /// Size of the log's segments in bytes.

@@ -921,7 +921,7 @@ pub struct Vitals {
     /// With TLS: the days until its certificate, or an authority that has signed it, expires.
     #[prost(double, optional, tag = "4")]
     pub certificate_days: ::core::option::Option<f64>,
-    /// Whether it refuses writes for lack of space.
+    /// Whether it refuses puts, because its free space is needed for the reserve and for a merge of its largest shard.
     #[prost(bool, tag = "5")]
     pub disk_full: bool,
     /// Whether its disk does not answer.
@@ -963,6 +963,15 @@ pub struct Vitals {
     /// The shards that it leads and that are too large, but whose data a split would not part.
     #[prost(uint64, repeated, tag = "18")]
     pub indivisible_shards: ::prost::alloc::vec::Vec<u64>,
+    /// The memory that the indexes of its checkpoint files take.
+    #[prost(uint64, tag = "19")]
+    pub index_bytes: u64,
+    /// The limit of that memory; 0 = absent.
+    #[prost(uint64, tag = "20")]
+    pub index_bytes_max: u64,
+    /// Whether it takes puts although its disk has no room for a merge of its largest shard, beside the reserve.
+    #[prost(bool, tag = "21")]
+    pub lacks_merge_room: bool,
 }
 /// A part of a histogram of times.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]

@@ -54,6 +54,8 @@ impl Finding {
         "slow-syncs",
         "clocks",
         "file-limit",
+        "merge-room",
+        "index-memory",
         "certificates",
         "backup",
         "versions",

@@ -8,9 +8,13 @@ use super::{
     evidence::{Check, Evidence, quantile},
     finding::Finding,
 };
-use crate::admin::{format::span, status::report::NodeAnswer};
+use crate::admin::{
+    format::{size, span},
+    status::report::NodeAnswer,
+};
 
-pub(super) const CHECKS: &[Check] = &[full_disks, stalled_disks, slow_nodes, syncs, clocks, files];
+pub(super) const CHECKS: &[Check] =
+    &[full_disks, stalled_disks, slow_nodes, syncs, clocks, files, merge_room, index_memory];
 
 /// A disk is slow if a tenth of its syncs take longer.
 const SYNC_SECONDS_MAX: f64 = 0.05;
@@ -20,6 +24,8 @@ const SYNC_RATE_MIN: f64 = 0.5;
 const CLOCK_SECONDS_MAX: f64 = 2.0;
 /// With a lower limit a node keeps too few of its data files open.
 const FILES_MIN: u64 = 4_096;
+/// Indexes get sparser as they near their limit, and settle at eight ninths of it. This part leaves time to act.
+const INDEX_PART_MAX: f64 = 0.7;
 
 fn full_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.disk_full.then_some(()))?;
@@ -89,4 +95,26 @@ fn files(evidence: &Evidence<'_>) -> Option<Finding> {
     })?;
     let what = format!("The limit of open files is low on {nodes}: {limit}, with {open} in use");
     Some(Finding::warning("file-limit", what, "Raise `ulimit -n`, or `LimitNOFILE` in systemd, and restart the node."))
+}
+
+fn merge_room(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, ()) = evidence.vitals_with(|vitals| vitals.lacks_merge_room.then_some(()))?;
+
+    let what = format!("Puts go on, but the disk has no room to merge the largest shard on {nodes}");
+    let advice = "Only a merge frees deleted keys, so deletes may not help once the disk is full. Enlarge the disk, \
+                  or add a node. If you have set `--disk-reserve-bytes`, take it out, and puts will leave that room.";
+    Some(Finding::warning("merge-room", what, advice))
+}
+
+fn index_memory(evidence: &Evidence<'_>) -> Option<Finding> {
+    let (nodes, (part, limit)) = evidence.vitals_with(|vitals| {
+        let limit = vitals.index_bytes_max;
+        let part = vitals.index_bytes as f64 / limit as f64;
+        (limit > 0 && part > INDEX_PART_MAX).then_some((part, limit))
+    })?;
+
+    let what = format!("The key index takes up to {:.0} % of its {} on {nodes}", 100.0 * part, size(limit));
+    let advice = "Near that limit new files get sparser indexes, and gets read more. Restart the node with a higher \
+                  `--memory-bytes`, or add a node.";
+    Some(Finding::warning("index-memory", what, advice))
 }

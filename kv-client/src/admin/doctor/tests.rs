@@ -1,4 +1,4 @@
-//! The findings on slow nodes, busy leaders and indivisible shards, from answers that are made up.
+//! The findings on slow nodes, busy leaders, indivisible shards, disks and indexes, from answers that are made up.
 
 use kv_core::{
     shard_map::{Arc, NodeDescription, ReplicaPlace, ShardRow},
@@ -71,6 +71,16 @@ fn indivisible_shard(shards: [Vec<u64>; 3]) -> Option<Finding> {
     found("indivisible-shard", vitals, false)
 }
 
+fn merge_room(lacks: [bool; 3]) -> Option<Finding> {
+    found("merge-room", lacks.map(|lacks_merge_room| v1::Vitals { lacks_merge_room, ..Default::default() }), false)
+}
+
+fn index_memory(used_mib: [u64; 3], limit_mib: u64) -> Option<Finding> {
+    let index_bytes_max = limit_mib << 20;
+    let vitals = used_mib.map(|mib| v1::Vitals { index_bytes: mib << 20, index_bytes_max, ..Default::default() });
+    found("index-memory", vitals, false)
+}
+
 #[test]
 fn a_slow_node_is_named_with_the_advice_for_its_reason() {
     for (reason, symptom, advice, other_advice) in
@@ -134,4 +144,29 @@ fn each_indivisible_shard_is_named_once_and_in_order() {
 #[test]
 fn no_shard_is_indivisible_unless_its_leader_says_so() {
     assert_eq!(indivisible_shard([Vec::new(), Vec::new(), Vec::new()]), None);
+}
+
+#[test]
+fn a_node_that_takes_puts_without_room_for_a_merge_is_named() {
+    assert_eq!(merge_room([false; 3]), None);
+
+    let finding = merge_room([false, true, false]).unwrap();
+    assert_eq!(finding.severity, Severity::Warning);
+    assert!(finding.what.ends_with("on node 2"), "{finding:?}");
+    assert!(finding.advice.contains("`--disk-reserve-bytes`"), "{finding:?}");
+}
+
+#[test]
+fn indexes_above_70_percent_of_their_limit_are_named_with_the_fullest() {
+    assert_eq!(index_memory([0, 69, 70], 100), None);
+
+    let finding = index_memory([71, 70, 85], 100).unwrap();
+    assert_eq!(finding.severity, Severity::Warning);
+    assert!(finding.what.ends_with("85 % of its 100.0 MiB on nodes 1 and 3"), "{finding:?}");
+    assert!(finding.advice.contains("`--memory-bytes`"), "{finding:?}");
+}
+
+#[test]
+fn a_node_that_tells_no_limit_of_its_indexes_is_not_named() {
+    assert_eq!(index_memory([0, 0, 1], 0), None);
 }

@@ -195,6 +195,16 @@ impl KeyIndex {
         Self { faults, ..self }
     }
 
+    /// The memory that the indexes take.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        lock(&self.share.used).memory_bytes
+    }
+
+    /// The limit of that memory.
+    pub(crate) fn memory_bytes_max(&self) -> u64 {
+        self.share.limits.memory_bytes_max
+    }
+
     fn tree(&self, tree: ReplicaId) -> Result<Arc<FileTree<TreeFile>>, StoreError> {
         lock(&self.trees).get(&tree).cloned().ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
     }

@@ -437,6 +437,8 @@ impl EventLoop {
             unread_bytes: self.shared.clients.memory.bytes(),
             request_bytes: self.shared.clients.memory.request_bytes(),
             peer_queue_messages: self.peers.queued(),
+            index_bytes: self.index.memory_bytes(),
+            index_bytes_max: self.index.memory_bytes_max(),
             disk_free_bytes: self.disk.free_bytes,
             log_bytes: self.disk.log_bytes,
             log_syncs: self.disk.log_syncs,
