@@ -84,15 +84,16 @@ groups:
         expr: kv_disk_full == 1
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          action: "Free space on the disk of its data directory, or give it a larger one. Do not delete files of the directory."
+          summary: "{{ $labels.instance }} refuses puts: its disk is full, but for the room that it keeps for merges"
+          action: "Delete keys, free other space or enlarge the disk. Do not delete files of the data directory."
+      # Puts end while the room for a merge is still free. The `or` is for nodes of releases that keep no such room.
       - alert: KvDiskFillsUp
-        expr: kv_disk_free_bytes / kv_disk_size_bytes < 0.15
+        expr: (clamp_min(kv_disk_free_bytes - kv_disk_merge_bytes, 0) or kv_disk_free_bytes) / kv_disk_size_bytes < 0.15
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left"
-          action: "Delete keys, free other space or enlarge the disk before the node refuses writes."
+          summary: "{{ $labels.instance }} has {{ $value | humanizePercentage }} of its disk left, beside the room for a merge"
+          action: "Delete keys, free other space or enlarge the disk before the node refuses puts."
       - alert: KvLogStalled
         expr: kv_log_stalled == 1
         for: 10s

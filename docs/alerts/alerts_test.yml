@@ -139,3 +139,17 @@ tests:
           - { labels: '{alertname="KvClosedByRestore"}', value: 1 }
       - expr: count(ALERTS{alertstate="firing"}) by (alertname)
         eval_time: 12m
+  # Two disks with 30 % free. A merge needs two thirds of that on the first.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_disk_size_bytes{job="kv",instance="a:7301"}', values: '100x20' }
+      - { series: 'kv_disk_free_bytes{job="kv",instance="a:7301"}', values: '30x20' }
+      - { series: 'kv_disk_merge_bytes{job="kv",instance="a:7301"}', values: '20x20' }
+      - { series: 'kv_disk_size_bytes{job="kv",instance="b:7301"}', values: '100x20' }
+      - { series: 'kv_disk_free_bytes{job="kv",instance="b:7301"}', values: '30x20' }
+      - { series: 'kv_disk_merge_bytes{job="kv",instance="b:7301"}', values: '5x20' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname, instance)
+        eval_time: 19m
+        exp_samples:
+          - { labels: '{alertname="KvDiskFillsUp",instance="a:7301"}', value: 1 }

@@ -20,6 +20,7 @@ pub enum ErrorKind {
     /// Wait for [`Error::retry_after`] and try again. A queue is full, in this client or at the node.
     Overloaded,
     /// Free space on the node. Until then it accepts no puts, and deletes only while half of its reserve is left.
+    /// The disk may still have gigabytes free: by default puts leave room for a merge of the node's largest shard.
     DiskFull,
     /// Try again, or set a longer deadline. The deadline passed before the call was complete.
     Timeout,

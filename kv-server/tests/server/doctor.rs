@@ -12,13 +12,18 @@ use kv_client::{
     Client, NodeId,
     admin::doctor::{Finding, Severity},
 };
+use kv_core::settings::Settings;
+use kv_proto::v1::{StatusRequest, cluster_client::ClusterClient};
 use kv_server::{
     testing::{TestCluster, until},
     tls::NODE_NAME,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::{support::start_cluster, tls::support::made};
+use crate::{
+    support::{metric, random_value, start_cluster},
+    tls::support::made,
+};
 
 /// The finding with this id and these words, or else all others.
 async fn look(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
@@ -117,6 +122,77 @@ async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found()
         look(&client, "hot-shard", "of all operations").await
     })
     .await;
+}
+
+/// A node with 2 MB in the files of one shard. It has just started with 1 MB free beside the default reserve.
+async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
+    let mut cluster = start_cluster(1, 1, |config| {
+        config.settings.checkpoint_ticks = 4;
+        config.sets_disk_reserve = sets_disk_reserve;
+    })
+    .await;
+    let client = cluster.client().await.unwrap();
+    for key in ["a", "b"] {
+        client.put(key, random_value(key, 1_000_000)).await.unwrap();
+    }
+    until(async || metric(&cluster, 1, "kv_disk_merge_bytes").await >= 2e6).await;
+
+    cluster.kill(1).unwrap();
+    leave_1_mb(&cluster);
+    cluster.restart(1).unwrap();
+    cluster.ready().await.unwrap();
+    let client = cluster.client().await.unwrap();
+    (cluster, client)
+}
+
+fn leave_1_mb(cluster: &TestCluster) {
+    cluster.faults(1).unwrap().limit_disk(Settings::default().disk_reserve_bytes + 1_000_000);
+}
+
+/// Lifts the limit of the disk until the node has noticed it, and then sets it again.
+async fn have_room_for_a_while(cluster: &TestCluster, client: &Client) {
+    cluster.faults(1).unwrap().limit_disk(0);
+    until(async || look(client, "merge-room", "").await.is_err()).await;
+    leave_1_mb(cluster);
+}
+
+#[tokio::test]
+async fn a_node_without_room_for_a_merge_is_a_warning_until_it_has_had_that_room_and_then_keeps_it() {
+    let (cluster, client) = short_of_merge_room(false).await;
+    finds(&client, "merge-room", "node 1").await;
+    client.put("small", "value").await.unwrap();
+
+    have_room_for_a_while(&cluster, &client).await;
+    finds(&client, "disk-full", "node 1").await;
+    look(&client, "merge-room", "").await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_node_with_a_chosen_reserve_keeps_no_room_for_a_merge_and_is_a_warning() {
+    let (cluster, client) = short_of_merge_room(true).await;
+    finds(&client, "merge-room", "node 1").await;
+
+    have_room_for_a_while(&cluster, &client).await;
+    finds(&client, "merge-room", "node 1").await;
+    client.put("small", "value").await.unwrap();
+}
+
+#[tokio::test]
+async fn the_vitals_have_the_memory_of_the_key_index_and_its_limit() {
+    let cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    cluster.client().await.unwrap().put("key", "value").await.unwrap();
+
+    let address = cluster.addresses(1).unwrap().client;
+    let node = ClusterClient::connect(format!("http://{address}")).await.unwrap();
+    let vitals = until(async || {
+        let status = node.clone().status(StatusRequest::default()).await.unwrap().into_inner();
+        status.vitals.filter(|vitals| vitals.index_bytes > 0)
+    })
+    .await;
+
+    let limit = metric(&cluster, 1, "kv_memory_index_filter_max_bytes").await;
+    assert_eq!(vitals.index_bytes_max as f64, limit);
+    assert!(vitals.index_bytes < vitals.index_bytes_max, "{vitals:?}");
 }
 
 #[tokio::test]

@@ -85,6 +85,13 @@ pub(crate) async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
     }
 }
 
+/// A value that does not compress, and that no other key has. It is the same each time.
+pub(crate) fn random_value(key: impl AsRef<[u8]>, bytes: usize) -> Vec<u8> {
+    let mut value = vec![0; bytes];
+    fastrand::Rng::with_seed(kv_core::ring::position(key.as_ref()).0).fill(&mut value);
+    value
+}
+
 /// All files below a directory.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());

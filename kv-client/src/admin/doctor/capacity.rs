@@ -39,6 +39,7 @@ pub struct Disk {
     /// Bytes of keys and values in its checkpoints.
     pub data_bytes: u64,
     /// Bytes of further data for which it has room. That is about half of the free space, since merges need the rest.
+    /// Data that compress take less, and the room is 0 while the node refuses puts.
     pub room_bytes: u64,
     /// Days until that room is used; `None` without growth.
     pub days_left: Option<f64>,

@@ -157,6 +157,14 @@ fn a_node_that_takes_puts_without_room_for_a_merge_is_named() {
 }
 
 #[test]
+fn a_full_disk_says_why_space_may_still_be_free() {
+    let vitals = [true, false, false].map(|disk_full| v1::Vitals { disk_full, ..Default::default() });
+    let finding = found("disk-full", vitals, false).unwrap();
+    assert_eq!(finding.severity, Severity::Critical);
+    assert!(finding.advice.contains("kept for the merges"), "{finding:?}");
+}
+
+#[test]
 fn indexes_above_70_percent_of_their_limit_are_named_with_the_fullest() {
     assert_eq!(index_memory([0, 69, 70], 100), None);
 

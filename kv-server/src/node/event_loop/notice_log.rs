@@ -86,10 +86,14 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         }
         Notice::Recovered => tracing::info!("this node keeps up with its partners again, and takes leaderships"),
         Notice::DiskLow { free_bytes } => {
-            tracing::error!(free_bytes, "little space is left on the disk; client writes are refused");
+            tracing::error!(
+                free_bytes,
+                "puts are refused: the space that is left on the disk is kept for deletes, and for the merges that \
+                 free deleted keys; delete keys or enlarge the disk"
+            );
         }
         Notice::DiskEnough { free_bytes } => {
-            tracing::info!(free_bytes, "there is space again on the disk; client writes are taken");
+            tracing::info!(free_bytes, "there is space again on the disk; puts are taken");
         }
     }
 }

@@ -46,10 +46,18 @@ pub(crate) fn start(
 ) -> std::io::Result<JoinHandle<()>> {
     let written = metrics.own_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
     let unproven = metrics.own_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
-    let measure = move |worker: &mut RealWorker| {
+    let merge_room =
+        metrics.own_gauge("kv_disk_merge_bytes", "Free bytes that a merge of the largest replica may need.");
+    let measure = move |worker: &mut RealWorker, events: &[CheckpointEvent]| {
         written.inc_by(worker.files().take_written_bytes());
         unproven.set(worker.unproven_replicas() as f64);
+        for event in events {
+            if let CheckpointEvent::MergeRoom { bytes } = event {
+                merge_room.set(*bytes as f64);
+            }
+        }
     };
+
     let span = identity.span();
     thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
         let _span = span.entered();
@@ -59,7 +67,13 @@ pub(crate) fn start(
     })
 }
 
-fn run(worker: &mut RealWorker, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop, measure: impl Fn(&mut RealWorker)) {
+fn run(
+    worker: &mut RealWorker,
+    jobs: &JobReceiver,
+    inbox: &Inbox,
+    stop: &Stop,
+    measure: impl Fn(&mut RealWorker, &[CheckpointEvent]),
+) {
     let mut pauses = Pauses::new(Instant::now());
     while !stop.is_abrupt() {
         if worker.is_idle() {
@@ -82,7 +96,7 @@ fn run(worker: &mut RealWorker, jobs: &JobReceiver, inbox: &Inbox, stop: &Stop, 
         if can_wait {
             pauses.count_step(began, Instant::now(), clock::cpu_of_other_threads);
         }
-        measure(worker);
+        measure(worker, &events);
         for event in events {
             if let CheckpointEvent::DiskFailed { reason } = event {
                 stop.fail(Trouble::Disk, reason);

@@ -22,7 +22,7 @@ const OF_NODE: [Row<Report>; 21] = [
     ("kv_peer_queue_messages", "Messages to peers that wait for their connections.", |report| {
         report.peer_queue_messages as f64
     }),
-    ("kv_disk_full", "1 if the node refuses writes because little space is left on the disk.", |report| {
+    ("kv_disk_full", "1 if the node refuses puts, to keep its free space for deletes and merges.", |report| {
         report.node.as_ref().map_or(0.0, |node| yes(node.disk_full))
     }),
     ("kv_log_stalled", "1 if the log's disk does not answer.", |report| {

@@ -133,7 +133,8 @@ fn advice(error: &Error) -> &'static str {
             "A node or this user is at its limit. Try again later, or send fewer operations at once."
         }
         ErrorKind::DiskFull => {
-            "Free space on the node's disk: until then it takes no puts. It takes deletes until half of its reserve is gone."
+            "Delete keys, or enlarge the node's disk. It keeps any space that is still free for the merges that free \
+             deleted keys, and takes deletes until half of its reserve is gone."
         }
         ErrorKind::Timeout => {
             "Try again, or allow more time with --timeout. `kv status` shows whether a shard has no leader."
