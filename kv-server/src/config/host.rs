@@ -121,4 +121,19 @@ mod tests {
         assert!(divided(host.clone(), 25).is_err() && shifted("a:65535", 1).is_err());
         assert!([0, 65].into_iter().all(|count| bind_members(host.clone(), count).is_err()));
     }
+
+    #[test]
+    fn a_further_member_treats_the_disk_as_its_host_does() {
+        let host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
+        let host = Config { memory_bytes: Some(2 << 30), ..host };
+        let second = |host: Config| of_further(&divided(host, 2).unwrap(), 2).unwrap();
+
+        let usual = second(host.clone());
+        assert!(usual.compression);
+        assert!(usual.keeps_room_for_merges());
+
+        let chosen = second(Config { compression: false, sets_disk_reserve: true, ..host });
+        assert!(!chosen.compression);
+        assert!(!chosen.keeps_room_for_merges());
+    }
 }

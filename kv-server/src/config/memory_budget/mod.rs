@@ -5,6 +5,7 @@
 //! limits follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor.
 //! When a limit is reached, the node refuses writes as overloaded. The indexes grow with the data, so they get at least a
 //! fifth of any budget, and most of what is more than ample. The rest of that raises the limits of tables and log.
+//! Up to half of what the indexes leave unused caches decompressed sections.
 //!
 //! Invariant: all memory limits follow from this budget, except those of sessions and locks, which must be equal on all replicas.
 //! A new limit needs a row in [`PARTS`].
@@ -64,7 +65,7 @@ const PARTS: [(usize, usize); 8] = [
 pub(crate) struct MemoryBudget {
     /// The budget that the others follow from.
     pub(crate) budget_bytes: usize,
-    /// Indexes of checkpoint files, with their filters.
+    /// Indexes of checkpoint files, with their filters. The cache of sections borrows from their unused part.
     pub(crate) index_bytes: usize,
     /// Unread responses of clients.
     pub(crate) unread_bytes_max: usize,

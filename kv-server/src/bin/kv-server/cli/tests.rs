@@ -135,6 +135,21 @@ fn the_engine_and_the_loops_are_still_accepted() {
     assert_eq!((chosen(""), chosen("engine = 'files'\nloops = 3")), (Some((false, 1)), Some((true, 3))));
 }
 
+#[test]
+fn compression_is_on_unless_it_is_turned_off() {
+    let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
+    assert!(config("").compression);
+    assert!(config("no_compression = false").compression);
+    assert!(!config("no_compression = true").compression);
+}
+
+#[test]
+fn a_disk_reserve_counts_as_chosen_even_with_its_default_value() {
+    let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
+    assert!(!config("").sets_disk_reserve);
+    assert!(config("disk_reserve_bytes = '256MiB'").sets_disk_reserve);
+}
+
 /// Fuzz target for configuration files. The parser's tables and error texts can't be bounded tightly: a key of one
 /// byte becomes a map entry, and an error contains the line that it is in.
 #[test]
