@@ -66,6 +66,7 @@ def check_as_ordinary_user() -> None:
         assert on("host1", f"{load}; {tab}; echo $COMPREPLY", "ada") == command
     licences = on("host1", "zcat $(dirname $(command -v kv))/../share/doc/kv/CRATES.gz", "ada")
     assert "==== tokio " in licences and "Permission is hereby granted" in licences
+    assert "For Zstandard software" in licences
     on("host1", "test -e /etc/kv/backup.env -a ! -r /etc/kv/backup.env", "ada")
 
 

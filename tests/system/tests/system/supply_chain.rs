@@ -201,6 +201,12 @@ fn the_client_links_no_consensus_code() {
 }
 
 #[test]
+fn only_a_client_that_reads_backups_links_zstd() {
+    assert!(client_links(&[]).contains("zstd-sys"));
+    assert!(!client_links(&["--no-default-features"]).contains("zstd-sys"));
+}
+
+#[test]
 fn the_server_compiles_nothing_of_the_command_line_or_of_backups() {
     let packages = compiled(&["-p", "kv-server", "-e", "normal"]);
     for name in ["age", "object_store", "reqwest", "comfy-table", "hdrhistogram"] {
