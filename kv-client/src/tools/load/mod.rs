@@ -25,6 +25,7 @@ mod client;
 mod keys;
 mod record;
 mod schedule;
+mod values;
 
 use std::{
     sync::{
@@ -43,6 +44,7 @@ pub use record::{Kind, LATENCY_MICROS_MAX, Record, Side};
 
 use keys::Chooser;
 use schedule::Schedule;
+use values::Values;
 
 use crate::model::poison::lock;
 
@@ -102,7 +104,7 @@ impl Default for Plan {
 }
 
 impl Plan {
-    /// The value of all puts: random bytes, so that no layer can compress them.
+    /// Random bytes of the size of a value. A load gives each key other such bytes, so that no layer can compress them.
     #[must_use]
     pub fn value(&self) -> Bytes {
         let mut random = fastrand::Rng::with_seed(self.seed);
@@ -145,7 +147,7 @@ pub struct Load {
 #[derive(Debug)]
 struct Shared {
     plan: Plan,
-    value: Bytes,
+    values: Values,
     chooser: Chooser,
     schedule: Option<Schedule>,
     stopped: AtomicBool,
@@ -178,7 +180,7 @@ impl Load {
             Pace::Open { per_second } => return Err(format!("{per_second} operations a second is not a valid rate")),
         };
         let shared = Arc::new(Shared {
-            value: plan.value(),
+            values: Values::new(plan.seed, plan.value_bytes),
             chooser: Chooser::new(&plan.keys),
             schedule,
             stopped: AtomicBool::new(false),
@@ -254,9 +256,11 @@ impl Shared {
         let mut random = fastrand::Rng::with_seed(self.plan.seed ^ caller.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         while let Some(began) = self.next().await {
             let kind = if random.u8(..100) < self.plan.put_percent { Kind::Put } else { Kind::Get };
-            let key = self.plan.keys.key(self.chooser.choose(&mut random, kind == Kind::Put));
+            let number = self.chooser.choose(&mut random, kind == Kind::Put);
+            let key = self.plan.keys.key(number);
+
             let result = match kind {
-                Kind::Put => target.put(&key, &self.value).await.map(|()| true),
+                Kind::Put => target.put(&key, &self.values.of_key(number)).await.map(|()| true),
                 Kind::Get => target.get(&key).await,
             };
             self.seen().record.add(kind, began.elapsed(), result);
@@ -297,19 +301,25 @@ impl Shared {
 pub async fn fill<T: Target>(targets: &[T], plan: &Plan) -> Result<(), String> {
     plan.keys.check()?;
     let next = Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let values = Values::new(plan.seed, plan.value_bytes);
+
     let mut callers: JoinSet<Result<(), String>> = JoinSet::new();
     for target in targets.iter().cycle().take(plan.out as usize) {
-        let (target, keys, next, value) = (target.clone(), plan.keys.clone(), next.clone(), plan.value());
+        let target = target.clone();
+        let keys = plan.keys.clone();
+        let next = next.clone();
+        let values = values.clone();
         callers.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
                 if number >= keys.count {
                     return Ok(());
                 }
-                target.put(&keys.key(number), &value).await?;
+                target.put(&keys.key(number), &values.of_key(number)).await?;
             }
         });
     }
+
     while let Some(ended) = callers.join_next().await {
         ended.map_err(|error| error.to_string())??;
     }

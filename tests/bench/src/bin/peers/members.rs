@@ -158,7 +158,10 @@ fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Byt
         let position = ring::position(&key).0;
         let row = map.shards.iter().find(|row| row.arc.is_some_and(|arc| (arc.first..=arc.last).contains(&position)));
         let operation = if is_put {
-            Operation::Put(v1::PutRequest { key, value: vec![7; VALUE_BYTES].into(), ..Default::default() })
+            // Random bytes, so that no layer can compress them.
+            let mut value = vec![0; VALUE_BYTES];
+            fastrand::Rng::with_seed(id).fill(&mut value);
+            Operation::Put(v1::PutRequest { key, value: value.into(), ..Default::default() })
         } else {
             Operation::Get(v1::GetRequest { key, ..Default::default() })
         };

@@ -30,13 +30,20 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 /// The answer to `XREADGROUP`: streams, with the ids and fields of their entries.
 type Streams = Vec<(String, Vec<(String, Vec<Vec<u8>>)>)>;
 
-const VALUE: Bytes = Bytes::from_static(&[b'v'; 128]);
+const VALUE_BYTES: usize = 128;
 const PUBLISHERS: usize = 64;
 const CONSUMERS: usize = 48;
 /// The messages of one measurement.
 const ROUND: u64 = 19_200;
 const BATCH: u64 = 16;
 const LATENCY_SAMPLES: usize = 500;
+
+/// A new message or value: random bytes, so that no layer can compress them.
+fn value() -> Bytes {
+    let mut bytes = vec![0; VALUE_BYTES];
+    fastrand::fill(&mut bytes);
+    bytes.into()
+}
 
 /// A queue of either system.
 enum Queue {
@@ -52,11 +59,12 @@ impl Queue {
         let callers = (0..PUBLISHERS).map(|caller| async move {
             while let count @ 1.. = take(left, batch) {
                 match self {
-                    Self::Kv(topic) => _ = topic.publish_batch((0..count).map(|_| VALUE)).await?,
+                    Self::Kv(topic) => _ = topic.publish_batch((0..count).map(|_| value())).await?,
                     Self::Redis(connections) => {
                         let mut adds = redis::pipe();
-                        (0..count)
-                            .for_each(|_| _ = adds.cmd("XADD").arg(&["bench", "*", "v"]).arg(&VALUE[..]).ignore());
+                        for _ in 0..count {
+                            adds.cmd("XADD").arg(&["bench", "*", "v"]).arg(&value()[..]).ignore();
+                        }
                         replicated(&mut adds, &connections[caller]).await?;
                     }
                 }
@@ -132,7 +140,7 @@ async fn put(client: &Client, prefix: &str) -> Result<()> {
     let left = &Cell::new(ROUND);
     let callers = (0..PUBLISHERS).map(|_| async move {
         while take(left, 1) > 0 {
-            client.put(format!("{prefix}{:016x}", fastrand::u64(..)), VALUE).await?;
+            client.put(format!("{prefix}{:016x}", fastrand::u64(..)), value()).await?;
         }
         Ok(())
     });
@@ -144,7 +152,7 @@ async fn latency(topic: &Topic) -> Result<f64> {
     let (mut consumer, mut samples) = (topic.consume("g").await?, Vec::new());
     for _ in 0..LATENCY_SAMPLES {
         tokio::time::sleep(Duration::from_millis(2)).await;
-        let publish = async { (topic.publish(VALUE).await, Instant::now()) };
+        let publish = async { (topic.publish(value()).await, Instant::now()) };
         let ((published, acknowledged), (delivery, got)) =
             tokio::join!(publish, async { (consumer.next().await, Instant::now()) });
         published.and(delivery.ok_or("the consumer has ended")?)?.ack().await?;

@@ -11,7 +11,7 @@ use kv_client::{
     topics::{BATCH_MAX, Delivery, Topic, TopicOptions, Verdict},
 };
 
-use super::{BATCH, Queue, ROUND, Result, VALUE, cost, median, take};
+use super::{BATCH, Queue, ROUND, Result, cost, median, take, value};
 use crate::systems::System;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -68,7 +68,7 @@ async fn publish_delayed(topic: &Topic, count: u64, due: Instant) -> Result<()> 
     let callers = (0..FILLERS).map(|_| async move {
         while take(left, BATCH_MAX as u64) > 0 {
             let delay = due.checked_duration_since(Instant::now()).ok_or("the timers are due before all are set")?;
-            topic.publish_batch([VALUE; BATCH_MAX]).delay(delay).await?;
+            topic.publish_batch((0..BATCH_MAX).map(|_| value())).delay(delay).await?;
         }
         Ok(())
     });
@@ -82,7 +82,7 @@ async fn postpone(topic: &Topic, count: u64) -> Result<()> {
         let group = topic.group("g");
         let mut consumer = topic.consume("g").batch(BATCH_MAX).await?;
         while take(left, BATCH_MAX as u64) > 0 {
-            topic.publish_batch([VALUE; BATCH_MAX]).await?;
+            topic.publish_batch((0..BATCH_MAX).map(|_| value())).await?;
             let deliveries = consumer.next_batch().await.ok_or("the consumer has ended")??;
             let ids = |first| deliveries.iter().skip(first).step_by(2).map(Delivery::id).collect::<Vec<_>>();
             group.settle(ids(0), Verdict::RetryAfter(DAY)).await?;
@@ -100,7 +100,7 @@ async fn lateness(topic: &Topic) -> Result<Vec<f64>> {
     for _ in 0..SINGLE_SAMPLES {
         let delay = Duration::from_millis(fastrand::u64(100..200));
         let due = Instant::now() + delay;
-        topic.publish(VALUE).delay(delay).await?;
+        topic.publish(value()).delay(delay).await?;
         let delivery = consumer.next().await.ok_or("the consumer has ended")??;
         samples.push(due.elapsed().as_secs_f64() * 1e3);
         delivery.ack().await?;
