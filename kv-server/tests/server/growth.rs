@@ -10,12 +10,13 @@ use kv_core::level::Level;
 use kv_proto::v1::{self, cluster_client::ClusterClient, kv_client::KvClient};
 use kv_server::{Config, testing::TestCluster};
 
-use crate::support::{start_cluster, until_layout};
+use crate::support::{random_value, start_cluster, until_layout};
 
 const KEYS: u8 = 100;
 
+/// The rate of moves counts the bytes of files, so the values must not compress.
 fn value(key: u8) -> Vec<u8> {
-    vec![key; 10_000]
+    random_value([key], 10_000)
 }
 
 /// Three nodes with a megabyte in two shards.

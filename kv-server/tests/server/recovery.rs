@@ -15,7 +15,7 @@ use kv_server::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::support::{copy, data_files, start_cluster};
+use crate::support::{copy, data_files, random_value, start_cluster};
 
 const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Much longer than any step takes, even on a busy machine.
@@ -110,7 +110,7 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
 #[tokio::test]
 async fn a_damaged_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() {
     let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
-    let value = vec![7; 20_000];
+    let value = random_value("key", 20_000);
     cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
     until(async || !data_files(&cluster, 1).is_empty()).await;
     cluster.kill(1).unwrap();
@@ -138,7 +138,7 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
     let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let left = cluster.data(1);
     let put_back = set_aside(&mut cluster, left.join("log")).await;
-    cluster.client().await.unwrap().put("key", vec![7; 20_000]).await.unwrap();
+    cluster.client().await.unwrap().put("key", random_value("key", 20_000)).await.unwrap();
     until(async || !data_files(&cluster, 1).is_empty()).await;
     put_back(&mut cluster);
     says(&recover(&[&left], &[]), 0, &["the log of node 1 ends before its checkpoint", "lost everything"]);

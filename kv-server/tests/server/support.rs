@@ -98,7 +98,8 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// The complete checkpoint files of a node that have more than the cluster's own records.
+/// The complete checkpoint files of a node that have more than the cluster's own records, such as a long
+/// [`random_value`].
 pub(crate) fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
     let mut all = files(&cluster.data(node).join("checkpoints"));
     all.retain(|path| path.extension().is_none() && path.metadata().is_ok_and(|data| data.len() > 10_000));

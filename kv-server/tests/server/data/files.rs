@@ -7,17 +7,26 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use kv_client::Client;
 use kv_server::testing::until;
 
 use crate::{
-    data::support::{cluster, fill},
-    support::{data_files, metric},
+    data::support::cluster,
+    support::{data_files, metric, random_value},
 };
+
+/// Puts the keys `PREFIX0000` and so on with values that keep their size in a file, and returns the keys.
+async fn fill(client: &Client, prefix: &str, count: usize, value_bytes: usize) -> Vec<Bytes> {
+    let keys: Vec<Bytes> = (0..count).map(|number| format!("{prefix}{number:04}").into()).collect();
+    let puts = keys.iter().map(|key| client.put(key.clone(), random_value(key, value_bytes)).into_future());
+    try_join_all(puts).await.unwrap();
+    keys
+}
 
 async fn read_all(client: &Client, keys: &[Bytes], value_bytes: usize) {
     for key in keys {
-        assert_eq!(client.get(key.clone()).await.unwrap().unwrap().value, vec![7; value_bytes]);
+        assert_eq!(client.get(key.clone()).await.unwrap().unwrap().value, random_value(key, value_bytes));
     }
 }
 

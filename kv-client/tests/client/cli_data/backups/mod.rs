@@ -22,10 +22,19 @@ use kv_server::testing::TestCluster;
 
 use super::{Cluster, json, until};
 
+/// Characters that need no escape. Random letters and digits alone would compress by just the quarter at which a node
+/// keeps a block compressed.
+const CHARACTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&()*+,.:;<=>?[]^_{|}";
+
 impl Cluster {
-    /// Writes the keys from `key-0` on, with values of so many random letters.
+    /// Writes the keys from `key-0` on, with values of so many random characters. Long ones keep their size in a file.
     fn fill(&self, keys: usize, bytes: usize) {
-        let value = || std::iter::repeat_with(fastrand::alphanumeric).take(bytes).collect::<String>();
+        let character = || char::from(CHARACTERS[fastrand::usize(..CHARACTERS.len())]);
+        self.fill_with(keys, || (0..bytes).map(|_| character()).collect());
+    }
+
+    /// Writes the keys from `key-0` on, with these values.
+    fn fill_with(&self, keys: usize, value: impl Fn() -> String) {
         let lines = (0..keys).map(|key| serde_json::json!({ "key": format!("key-{key}"), "value": value() }));
         let lines: Vec<_> = lines.map(|line| line.to_string()).collect();
         self.run(&[b"import", b"-"], lines.join("\n").as_bytes()).ok();

@@ -33,12 +33,16 @@ impl Cluster {
         messages
     }
 
+    /// Puts a blob that begins with this byte. The rest is random, so that its pieces make the largest files.
     fn put_blob(&self, name: &str, byte: u8) {
-        fs::write(self.path("upload"), vec![byte; 2 * PIECE_BYTES + 1]).unwrap();
+        let mut content = vec![byte; 2 * PIECE_BYTES + 1];
+        fastrand::fill(&mut content[1..]);
+
+        fs::write(self.path("upload"), content).unwrap();
         self.ok(&format!("blob put films/{name} {}", self.path("upload")));
     }
 
-    /// The byte of which a blob consists, if it is there. It must be whole.
+    /// The first byte of a blob, if it is there. It must be whole.
     fn blob(&self, name: &str) -> Option<u8> {
         let ran = self.kv(&format!("blob get films/{name} -"));
         if ran.code == 3 {
