@@ -74,7 +74,7 @@ impl Caller {
         format!("{}.{}", self.number, self.values)
     }
 
-    /// A unique value. Every third is so long that a node's key index keeps it in a separate file.
+    /// A unique value. Every third is long and repetitive, so that checkpoint files get compressed blocks.
     pub fn unique_value(&mut self) -> String {
         let value = self.unique();
         let bytes = if self.values.is_multiple_of(3) { LONG_BYTES } else { 0 };

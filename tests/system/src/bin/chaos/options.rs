@@ -152,7 +152,8 @@ impl Options {
     pub(crate) fn flags_of_servers(&self, nemeses: &[Nemesis]) -> Vec<String> {
         let mut flags: Vec<_> = self.server_flags.split_whitespace().map(str::to_owned).collect();
         let is_set = flags.iter().any(|flag| flag.starts_with("--checkpoint-ticks"));
-        if Self::need(nemeses, Need::Checkpoints) && !is_set {
+        // Checkpoints would save the writes that lying syncs are meant to lose.
+        if Self::need(nemeses, Need::Checkpoints) && !is_set && !self.lying_syncs {
             flags.push("--checkpoint-ticks=20".to_owned());
         }
         flags

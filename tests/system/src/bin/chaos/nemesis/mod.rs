@@ -75,7 +75,7 @@ pub(crate) enum Need {
     Clocks,
     /// strace.
     Strace,
-    /// A checkpoint every second, so that the key index holds something.
+    /// A checkpoint every second, so that faults meet checkpoint files and their indexes.
     Checkpoints,
     /// The program of an older server.
     Older,
@@ -207,7 +207,8 @@ impl Nemesis {
             Self::Partition | Self::OneWay | Self::Bridge | Self::Flap => &[Need::Links],
             Self::Loss => &[Need::Root, Need::Namespaces],
             Self::Slow | Self::Cut => &[Need::Proxies],
-            Self::DiskFull | Self::Power | Self::PowerAll => &[Need::Root, Need::Disks],
+            Self::DiskFull => &[Need::Root, Need::Disks],
+            Self::Power | Self::PowerAll => &[Need::Root, Need::Disks, Need::Checkpoints],
             Self::SyncFails | Self::SyncSlow | Self::SlowNode => &[Need::Strace],
             Self::Clock => &[Need::Clocks],
         }
