@@ -98,11 +98,20 @@ fn files(directory: &Path) -> Vec<PathBuf> {
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
+/// The complete checkpoint files of a node, those of the meta shard too.
+pub(crate) fn checkpoint_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
+    let is_checkpoint = |path: &PathBuf| {
+        let name = path.file_name().unwrap().to_str().unwrap();
+        path.extension().is_none() && (name.starts_with("base-") || name.starts_with("delta-"))
+    };
+    files(&cluster.data(node).join("checkpoints")).into_iter().filter(is_checkpoint).collect()
+}
+
 /// The complete checkpoint files of a node that have more than the cluster's own records, such as a long
 /// [`random_value`].
 pub(crate) fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
-    let mut all = files(&cluster.data(node).join("checkpoints"));
-    all.retain(|path| path.extension().is_none() && path.metadata().is_ok_and(|data| data.len() > 10_000));
+    let mut all = checkpoint_files(cluster, node);
+    all.retain(|path| path.metadata().is_ok_and(|data| data.len() > 10_000));
     all
 }
 

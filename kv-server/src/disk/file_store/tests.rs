@@ -9,6 +9,7 @@ use kv_core::{
         job::{CheckpointEvent, CheckpointJob},
     },
     disk::{Lookup, OwnedSpan},
+    level::Level,
     state::{memtable::Memtable, record::StateHeader},
     types::{LogIndex, ShardId, Term},
 };
@@ -27,6 +28,8 @@ struct Bench {
     directory: TempDir,
     store: KeyIndex,
     worker: Worker<RealFiles, KeyIndex>,
+    /// The level of the next checkpoints. It begins below that of compression.
+    level: Level,
 }
 
 fn header(index: u64) -> StateHeader {
@@ -47,7 +50,7 @@ impl Bench {
         let store = KeyIndex::new(directory.path(), FileLimits { memory_bytes_max, open_max }, meters);
         let files = RealFiles::open(directory.path().join("checkpoints")).unwrap();
         let worker = Worker::new(files, store.clone()).with_merges_of(4);
-        Self { directory, store, worker }
+        Self { directory, store, worker, level: Level::FIRST }
     }
 
     fn run(&mut self, job: CheckpointJob) -> Vec<CheckpointEvent> {
@@ -69,7 +72,9 @@ impl Bench {
     fn write(&mut self, replica: ReplicaId, index: u8, keys: impl Iterator<Item = u32>) {
         let mut table = Memtable::default();
         keys.for_each(|number| table.set(&key(number), Some(&[index; 130])));
-        let (table, header) = (Arc::new(table), header(index.into()));
+        let table = Arc::new(table);
+        let header = StateHeader { level: self.level, ..header(index.into()) };
+
         let events = self.run(CheckpointJob::Write { shard: SHARD, replica, table, header });
         let [CheckpointEvent::Durable { footer, .. }, CheckpointEvent::Inserted { index, .. }] = &events[..] else {
             panic!("{events:?}")
@@ -203,4 +208,44 @@ fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_an
     assert_eq!(bench.store.get_first(replica, &keys).unwrap(), single);
     assert_eq!(bench.store.try_get(replica, keys[0]).unwrap(), single[0], "the loop reads until reads are slow");
     assert!(!bench.store.share.readers.close().is_empty());
+}
+
+#[test]
+fn the_loop_reads_a_compressed_section_once() {
+    let mut bench = Bench { level: Level::COMPRESSION, ..Bench::new(1 << 20, 100) };
+    let replica = ReplicaId(1);
+    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.load(replica);
+    bench.write(replica, 2, 0..2_000);
+    let used = bench.used();
+    assert!(4 * used.file_bytes < used.logical_bytes, "{used:?}");
+
+    let reads = &bench.store.share.meters.reads;
+    let before = reads.get();
+    for number in [7, 8, 7] {
+        assert_eq!(bench.store.try_get(replica, &key(number)).unwrap().unwrap(), [2; 130][..]);
+    }
+    assert_eq!(reads.get() - before, 1);
+
+    bench.run(CheckpointJob::Forget { replica });
+    assert_eq!(bench.used(), Used::default());
+}
+
+#[test]
+fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
+    let mut bench = Bench { level: Level::COMPRESSION, ..Bench::new(1 << 20, 100) };
+    let replica = ReplicaId(1);
+    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.load(replica);
+    bench.write(replica, 2, 0..2_000);
+
+    let keys: Vec<_> = (0..2_000).step_by(100).map(key).collect();
+    let keys: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let expected = Some(Bytes::from(vec![2; 130]));
+    assert_eq!(bench.store.get_first(replica, &keys).unwrap(), vec![expected; 20]);
+
+    // Within the first block.
+    let file = File::options().write(true).open(bench.directory.path().join("checkpoints/r1/set-1/base-2")).unwrap();
+    file.write_all_at(b"rot", 30).unwrap();
+    assert!(bench.store.get(replica, &key(0)).unwrap_err().0.contains("base-2 has changed"));
 }

@@ -99,12 +99,32 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
     s3.heal();
     ends(backup, 0, "");
     let (of_manifest, of_files) = formats(&s3);
+    assert_eq!(of_files, 2);
     assert_eq!(of_manifest, of_files);
 
     // Without a write in between, this one reuses all files that it can.
     cluster.ok(&format!("backup {URL}"));
     assert_eq!(formats(&s3), (of_files, of_files));
     assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 3);
+}
+
+#[test]
+fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    until(|| has_level(&cluster, Level::NEWEST));
+    cluster.fill_with(200, || format!("{:010}", fastrand::u32(..)).repeat(100));
+
+    let taken = json(&cluster.ok(&format!("backup {URL} -o json")));
+    assert_eq!(formats(&s3), (2, 2));
+    assert!(4 * taken["stored_bytes"].as_u64().unwrap() < taken["data_bytes"].as_u64().unwrap(), "{taken}");
+
+    assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 200 keys\n"));
+    assert_eq!(cluster.ok(&format!("backup get {URL} key-7")), cluster.ok("get key-7"));
+
+    let new = s3.serve(Cluster::start());
+    new.ok(&format!("restore {URL}"));
+    assert_eq!(new.content(), cluster.content());
 }
 
 #[test]
