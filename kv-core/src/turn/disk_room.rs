@@ -58,6 +58,19 @@ impl DiskRoom {
         self.free_bytes.unwrap_or(u64::MAX)
     }
 
+    /// The free bytes that puts may take.
+    pub(crate) fn bytes_for_puts(&self, settings: &Settings) -> u64 {
+        let left_bytes = settings.disk_reserve_bytes.saturating_add(self.kept_bytes());
+        if self.is_full() { 0 } else { self.free_bytes().saturating_sub(left_bytes) }
+    }
+
+    /// The bytes that puts leave for a merge.
+    fn kept_bytes(&self) -> u64 {
+        let merge_bytes = self.merge_bytes.unwrap_or(0);
+        // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing.
+        if self.merge_reserve == MergeReserve::Kept { merge_bytes } else { merge_bytes.min(self.lent_bytes) }
+    }
+
     /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
     pub(crate) fn lacks_room_for_a_merge(&self, settings: &Settings) -> bool {
         let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.merge_bytes.unwrap_or(0));
@@ -95,14 +108,9 @@ impl DiskRoom {
             self.merge_reserve = MergeReserve::Kept;
         }
 
-        // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing.
-        let merge_bytes = self.merge_bytes.unwrap_or(0);
-        let is_kept = self.merge_reserve == MergeReserve::Kept;
-        let kept_bytes = if is_kept { merge_bytes } else { merge_bytes.min(self.lent_bytes) };
-
         self.room = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
             Room::Spent
-        } else if has_room_for(kept_bytes) {
+        } else if has_room_for(self.kept_bytes()) {
             Room::Enough
         } else {
             Room::ForDeletes
@@ -137,6 +145,9 @@ mod tests {
 
         let rooms = [600, 599, 50, 49, 600].map(|free_bytes| room_at(&mut disk, free_bytes));
         assert_eq!(rooms, [Room::Enough, Room::ForDeletes, Room::ForDeletes, Room::Spent, Room::Enough]);
+
+        room_at(&mut disk, 700);
+        assert_eq!(disk.bytes_for_puts(&settings()), 100);
     }
 
     #[test]

@@ -76,9 +76,9 @@ impl<S> Surroundings<S> {
 
     /// Bytes of data for which the disk has room above its reserve.
     pub(super) fn room_bytes(&self) -> u64 {
-        if self.pressure.is_disk_full() {
-            return 0;
-        }
-        self.pressure.disk.free_bytes().saturating_sub(self.settings.disk_reserve_bytes) / DISK_BYTES_PER_BYTE
+        // The divisor allows for merges already, so the room that puts leave for one is not taken off twice.
+        let disk = &self.pressure.disk;
+        let above_reserve = disk.free_bytes().saturating_sub(self.settings.disk_reserve_bytes);
+        (above_reserve / DISK_BYTES_PER_BYTE).min(disk.bytes_for_puts(&self.settings))
     }
 }
