@@ -12,7 +12,7 @@ use kv_core::{
 
 use super::{
     Clients, Costs, Divergences, Faults, Founding, Kept, Links, Losses, Members, Names, Operated, Options, Plan,
-    Unaware, Workload,
+    Storage, Unaware, Workload,
     bursts::Bursts,
     mix,
     parts::{clients::draw_session_bounds, members::draw_patience, operated::draw_nodes},
@@ -59,6 +59,7 @@ impl Plan {
             chunk_bytes_max: draw_chunk(seed),
             slice_records_max: draw_slice(seed),
             merge_deltas: draw_merges(seed),
+            storage: Storage::draw(seed),
             costs: Costs { install_micros_max: draw_install(seed), ..draw_costs(&mut rng) },
             links: draw_links(&mut rng, &settings),
             workload: draw_workload(&mut rng),
@@ -119,6 +120,7 @@ impl Plan {
             chunk_bytes_max: CHUNK_BYTES_MAX,
             slice_records_max: SLICE_RECORDS_MAX,
             merge_deltas: MERGE_FILES,
+            storage: Storage::default(),
             costs: Costs {
                 turn_micros: 20,
                 input_micros: 2,

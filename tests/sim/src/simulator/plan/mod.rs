@@ -28,7 +28,7 @@ use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 pub use self::parts::{
     backups::Backups, clients::Clients, cold_reads::ColdReads, data::Data, deposed_leaders::Unaware,
     directories::Names, diverged_state::Divergences, founding::Founding, lost_leaders::Losses, members::Members,
-    operated::Operated,
+    operated::Operated, storage::Storage,
 };
 
 /// The options of a run besides its seed.
@@ -70,6 +70,8 @@ pub struct Plan {
     pub slice_records_max: usize,
     /// The number of deltas that starts a merge whatever their sizes.
     pub merge_deltas: usize,
+    /// Compression, and the room that nodes keep for merges.
+    pub storage: Storage,
     /// The simulated time that work takes on a node.
     pub costs: Costs,
     /// The behaviour of the network.

@@ -17,6 +17,7 @@ impl fmt::Display for Plan {
         )?;
         self.show_work_and_network(f)?;
         self.show_nodes(f)?;
+        self.show_storage(f)?;
         self.show_clients(f)?;
         self.show_founding(f)?;
         self.show_bounds(f)?;
@@ -73,6 +74,18 @@ impl Plan {
             self.settings.active_bytes_max,
             self.settings.kept_bytes_max,
             self.segment_bytes
+        )
+    }
+
+    fn show_storage(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let storage = self.storage;
+        writeln!(
+            f,
+            "  storage: {} % of starts compress ({} % of them in small blocks), {} % keep room for merges; {} % random values",
+            storage.compression_percent,
+            storage.small_blocks_percent,
+            storage.merge_room_percent,
+            storage.random_values_percent
         )
     }
 

@@ -22,7 +22,7 @@ use kv_judge::consistency::Violation;
 
 use self::stage::{NEVER_MICROS, Reached, SECOND, Stage};
 use crate::simulator::{
-    plan::{Options, Plan},
+    plan::{Options, Plan, Storage},
     report::trace::Trace,
     world::World,
 };
@@ -101,6 +101,7 @@ pub fn run(seed: u64, trace: Trace) -> Played {
     let mut plan = Plan { nodes: 6, shards: 1, faults_micros: NEVER_MICROS, segment_bytes: 256 * 1024, ..light };
     plan.settings.block_bytes_max = 64 * 1024;
     plan.members.splits = 1;
+    plan.storage = Storage::MIXED;
     (plan.workload.operations_per_second, plan.workload.keys, plan.workload.reads_percent) = (30, 24, 20);
     adjust(&mut plan);
     let mut world = World::new(plan, trace);

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     invariants::shards::base_sent_once,
     simulator::{
-        plan::Plan,
+        plan::{Plan, Storage},
         world::{World, cluster::weather::About},
     },
 };
@@ -19,6 +19,9 @@ pub(super) fn little_memory(plan: &mut Plan) {
     (plan.workload.keys, plan.workload.value_bytes_max, plan.workload.deletes_percent) = (1_000, 1_000, 0);
     (plan.settings.kept_bytes_max, plan.settings.kept_node_bytes_max) = (12 * 1024, 32 * 1024);
     (plan.settings.move_bytes_per_second, plan.chunk_bytes_max) = (48 * 1024, 1024);
+
+    // The rate counts stored bytes. Compressed files might arrive before the log has outrun them.
+    plan.storage = Storage::default();
 }
 
 /// The same with streams that end before the files are sent.

@@ -20,7 +20,7 @@ use super::growth;
 use crate::{
     disk::image::Image,
     simulator::{
-        plan::{Options, Plan},
+        plan::{Options, Plan, Storage},
         report::trace::Trace,
         world::{
             World,
@@ -109,6 +109,7 @@ pub struct Looks {
 pub(super) fn plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options { sim_secs: Some(12), light: true });
     plan.shards = 2;
+    plan.storage = Storage::MIXED;
     plan.segment_bytes = 16 * 1024;
     plan.log_bytes_max = 4 * plan.segment_bytes;
     plan.settings.block_bytes_max = 4 * 1024;

@@ -14,7 +14,7 @@ use super::changes::{
     stage::{NEVER_MICROS, Reached, Stage},
 };
 use crate::simulator::{
-    plan::{Options, Plan},
+    plan::{Options, Plan, Storage},
     report::trace::Trace,
     world::World,
 };
@@ -44,7 +44,7 @@ pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
 pub fn run(seed: u64, trace: Trace) -> Played {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
-    let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..light };
+    let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, storage: Storage::MIXED, ..light };
     adjust(&mut plan);
     let mut world = World::new(plan, trace);
     let mut stage = Stage::new(&mut world);

@@ -2,7 +2,8 @@
 //!
 //! There are few keys, so that clients compete for them, and every shard has at least one, so that each is tested.
 //! Every value is unique in the run, so that a read identifies the write that it saw. Most conditions name the revision
-//! that the client saw last, so that they hold often enough to matter.
+//! that the client saw last, so that they hold often enough to matter. Some values are filled with random bytes and
+//! the others with dots, so that files have both raw and compressed blocks.
 //!
 //! *Never produced here*: keys and values near the size limits, keys with a hash tag, a condition on a revision that
 //! the client never saw, an invalid operation.
@@ -30,6 +31,9 @@ pub struct Workload {
     async_by_default: bool,
     client: usize,
     drawn: u64,
+    random_values_percent: u32,
+    /// Fills the values, so that their contents change no other choice.
+    values_rng: Rng,
     /// The newest revision of each key that the client has seen.
     seen: BTreeMap<Key, Revision>,
 }
@@ -150,6 +154,8 @@ impl Workload {
             async_by_default: plan.operated.async_by_default,
             client,
             drawn: 0,
+            random_values_percent: plan.storage.random_values_percent,
+            values_rng: plan.stream(&format!("values of client {client}")),
             seen: BTreeMap::new(),
         }
     }
@@ -206,8 +212,13 @@ impl Workload {
     fn put(&mut self, rng: &mut Rng) -> Action {
         self.drawn += 1;
         let mut value = format!("c{}-{}.", self.client, self.drawn).into_bytes();
-        let bytes = rng.usize(..=self.shares.value_bytes_max).max(value.len());
+        let name_bytes = value.len();
+        let bytes = rng.usize(..=self.shares.value_bytes_max).max(name_bytes);
+
         value.resize(bytes, b'.');
+        if self.values_rng.u32(..100) < self.random_values_percent {
+            self.values_rng.fill(&mut value[name_bytes..]);
+        }
         Action::Put(Value::new(Bytes::from(value)).expect("the plan's values are short"))
     }
 }

@@ -11,7 +11,10 @@ use super::{
 };
 use crate::{
     disk::names_a_fault,
-    simulator::world::{Event, World},
+    simulator::{
+        plan::mix,
+        world::{Event, World},
+    },
 };
 
 impl World {
@@ -133,7 +136,13 @@ impl World {
         self.trace.tell(self.now, || format!("n{} is up", node + 1));
         self.trace.mark(self.now, Some(node), || "is up".to_owned());
         self.trace.note([self.now, node as u64, start]);
+
         self.give(node, Input::Describe(self.machines[node].description(&self.plan)));
+        let start_seed = mix(self.plan.seed, &format!("start {start} of node {node}"));
+        if self.plan.storage.keeps_room_for_merges(start_seed) {
+            self.give(node, Input::KeepRoomForMerges);
+        }
+
         self.queue.push(self.now, Event::Tick { node, start });
         self.queue.push(self.now, Event::DiskFree { node, start });
         self.begin_connections(node);

@@ -319,13 +319,15 @@ impl Machine {
         };
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
         let store = ColdStore::new(self.store.clone(), plan.cold, opening.run);
+        let block_bytes = plan.storage.compressed_block_bytes(opening.seed);
         let mut node =
             Node::open(opening, store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();
         let worker = Worker::new(self.disk.files(), self.store.clone())
             .with_chunks_of(plan.chunk_bytes_max)
             .with_slices_of(plan.slice_records_max)
-            .with_merges_of(plan.merge_deltas);
+            .with_merges_of(plan.merge_deltas)
+            .with_compression(block_bytes);
         self.process = Some(Process {
             node,
             store,
