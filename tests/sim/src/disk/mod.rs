@@ -22,6 +22,7 @@
 //! A handle is cheap to clone, and all clones of a [`SimDisk`] are the same disk. Randomness is passed in. Nothing here
 //! takes time: the counters tell how much work there is to charge for.
 
+mod checkpoint_files;
 pub mod expected_log;
 mod file;
 mod file_trees;
@@ -38,6 +39,7 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 use self::{file::SimFile, tree::Tree};
 
 pub use self::{
+    checkpoint_files::{COMPRESSED_FORMAT, CheckpointFile, checkpoint_format},
     file::SECTOR_BYTES,
     files::SimFileDisk,
     log::SimLogDisk,

@@ -1,6 +1,7 @@
 //! Who owns an arc, and that moves and splits come to an end.
 
 pub mod base_sent_once;
+pub mod format_follows_level;
 pub mod hosts_apart;
 pub mod leaders_placed;
 pub mod map_is_state;

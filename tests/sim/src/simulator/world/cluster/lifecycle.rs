@@ -130,6 +130,7 @@ impl World {
     pub(crate) fn up(&mut self, node: usize, start: u64, recovered: &Recovered, outputs: &mut Vec<Output>) {
         self.counts.starts += 1;
         self.observe_start(node, recovered);
+        self.judge_formats(node);
         self.note(node, || Note::Told(recovered.clone()));
         self.observe_turn(node, outputs);
         self.perform(node, outputs);

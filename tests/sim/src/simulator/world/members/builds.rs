@@ -10,7 +10,7 @@
 use kv_core::level::Level;
 
 use super::{MemberEvent, World};
-use crate::simulator::world::chance;
+use crate::{invariants::shards::format_follows_level, simulator::world::chance};
 
 /// The longest time for which a node is down for its new build, in microseconds.
 const DOWN_MICROS_MAX: u64 = 2_000_000;
@@ -56,6 +56,23 @@ impl World {
             if self.machines[node].build != self.plan.members.newest() {
                 self.begin_build(node, self.plan.members.newest(), 0);
             }
+        }
+    }
+
+    /// Judges that a node has no file which an older build might have to read, and could not.
+    pub(crate) fn judge_formats(&mut self, node: usize) {
+        let machine = &self.machines[node];
+        let known_level = self.membership.map.members.level;
+        // A build that does not run may yet be refused by its directory.
+        let build = if machine.process.is_some() { machine.build } else { Level::NEWEST };
+        if known_level.min(build) >= Level::COMPRESSION || self.is_put_back(node) {
+            return;
+        }
+
+        // A raise counts from its commit on, even if no node has put its map out yet.
+        let level = known_level.max(self.observer.cluster_level());
+        if let Err(what) = format_follows_level::check(&machine.disk.checkpoint_files(), level, build) {
+            self.fail(format_follows_level::NAME, format!("on node {}, {what}", node + 1));
         }
     }
 

@@ -25,6 +25,7 @@ use kv_core::{
 };
 
 use super::{MemberEvent, World};
+use crate::disk::{COMPRESSED_FORMAT, checkpoint_format};
 
 /// How often a node looks at its connections, in microseconds.
 const LOOK_MICROS: u64 = 250_000;
@@ -212,6 +213,9 @@ fn level_needed(message: &PeerMessage) -> Level {
     match message {
         PeerMessage::Raft { message, .. } => level_of_raft(message),
         PeerMessage::SnapshotOffer { message: Some(message), .. } => level_of_raft(message),
+        PeerMessage::SnapshotChunk { offset: 0, bytes, .. } if checkpoint_format(bytes) == Some(COMPRESSED_FORMAT) => {
+            Level::COMPRESSION
+        }
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::Step { step, .. } => step.level(),

@@ -88,6 +88,23 @@ fn a_message_that_an_older_build_cannot_read_is_found() {
     assert!(world.failure.is_some());
 }
 
+#[test]
+fn a_piece_of_a_file_that_an_older_build_cannot_read_is_found() {
+    let mut world = World::new(plan(Members { older: 1, third: 1, ..Members::default() }), Trace::new(None));
+    let piece = |head: &'static str| PeerMessage::SnapshotChunk {
+        shard: ShardId(1),
+        stream: 1,
+        file: 0,
+        offset: 0,
+        bytes: head.into(),
+    };
+
+    world.check_readable(1, 0, &piece("kvckpt\x01b"));
+    assert_eq!(world.failure, None);
+    world.check_readable(1, 0, &piece("kvckpt\x02b"));
+    assert!(world.failure.is_some());
+}
+
 /// The number of shards after a run in which the cluster may split by itself. It begins with four on three nodes.
 fn shards_after(joins: u64, split_bytes: u64) -> usize {
     let mut plan = plan(Members { joins, own_splits: 20, ..Members::default() });

@@ -19,7 +19,7 @@ use kv_core::{
     level::Level,
     shard_map::ShardMap,
     state::record::StateHeader,
-    types::{Digest, Key, LogIndex, ReplicaId, ShardId, Term},
+    types::{Digest, Key, LogIndex, META_SHARD, ReplicaId, ShardId, Term},
 };
 use kv_judge::{
     consistency::Violation,
@@ -65,6 +65,8 @@ pub struct Observer {
     committed: Vec<LogIndex>,
     /// The replica whose whole state was compared last.
     looked_at: usize,
+    /// The level that a recovery has given the cluster, if there was one.
+    recovered_level: Level,
     /// All committed entries, if they are kept.
     kept: Option<BTreeMap<ShardId, Vec<CommittedEntry>>>,
 }
@@ -108,6 +110,7 @@ impl Observer {
             logged: vec![(ReplicaId(0), ReplicaId(0)); machines * shards],
             shards,
             looked_at: 0,
+            recovered_level: Level::FIRST,
             kept: None,
         }
     }
@@ -216,6 +219,11 @@ impl Observer {
         self.checkers.model().level(shard)
     }
 
+    /// The level of the cluster, by the meta shard's committed entries or by a recovery.
+    pub(crate) fn cluster_level(&self) -> Level {
+        self.level(META_SHARD).unwrap_or_default().max(self.recovered_level)
+    }
+
     /// Judges the properties that concern the whole run.
     ///
     /// # Errors
@@ -260,6 +268,7 @@ impl Observer {
         // The map has the result of all changes in the kept logs, so these must not count again.
         let last = |shard| LogIndex(model.next(shard).0 - 1);
         self.groups = Groups::beginning_at(map, last);
+        self.recovered_level = map.members.level;
         self.changes.clear();
         self.replicas.fill(Known::default());
         self.logged.fill((ReplicaId(0), ReplicaId(0)));

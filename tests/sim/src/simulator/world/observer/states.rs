@@ -114,8 +114,10 @@ impl World {
         self.queue.push(self.now + LOOK_MICROS, Event::Look);
     }
 
-    /// Reports the digest of one replica's whole state, each time of another replica.
+    /// Reports the digest of one replica's whole state, each time of another replica. Also judges one node's files.
     pub(crate) fn look(&mut self) {
+        self.judge_formats((self.now / LOOK_MICROS) as usize % self.machines.len());
+
         let shards = self.shards();
         self.observer.looked_at = (self.observer.looked_at + 1) % (self.machines.len() * shards.len());
         let (node, shard) = (self.observer.looked_at / shards.len(), shards[self.observer.looked_at % shards.len()]);
