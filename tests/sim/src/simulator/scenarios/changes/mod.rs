@@ -2,7 +2,7 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`hosts`], [`moves`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
+//! ([`hosts`], [`moves`], [`raises`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
 //! it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
@@ -12,6 +12,7 @@
 
 mod hosts;
 mod moves;
+mod raises;
 mod replacements;
 mod rounds;
 pub(super) mod settings;
@@ -77,6 +78,12 @@ const SCENARIOS: &[Scenario] = &[
     ),
     ("a host with three members is lost", hosts::three_members, hosts::host_is_lost),
     ("an empty node comes while repairs are paused", replacements::spares, replacements::paused),
+    ("the level rises to 4 between two rounds of a move", raises::third_level_and_little_memory, raises::during_a_move),
+    (
+        "the level rises to 4 between two copies of a split",
+        raises::third_level_and_frequent_marks,
+        raises::during_a_split,
+    ),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -107,7 +107,7 @@ pub(super) fn leader_goes_while_the_receiver_lags(stage: &mut Stage) -> Reached 
     Ok(())
 }
 
-fn end_with_one_base(stage: &mut Stage, receiver: usize) {
+pub(super) fn end_with_one_base(stage: &mut Stage, receiver: usize) {
     stage.finish_moves(|stage| stage.pass(SECOND / 10));
     stage.pass(2 * SECOND);
     if let Err(what) = streams(stage.world, receiver) {
@@ -124,12 +124,12 @@ fn fill(stage: &mut Stage) -> [usize; 6] {
 }
 
 /// Fills the shard and requests a move. Returns its leader and the node of the new replica.
-fn begin(stage: &mut Stage) -> Result<(usize, usize), &'static str> {
+pub(super) fn begin(stage: &mut Stage) -> Result<(usize, usize), &'static str> {
     let [a, b, _, d, ..] = fill(stage);
     stage.request_move(SHARD, &[a, b, d])?;
     Ok((a, d))
 }
 
-fn streams(world: &World, to: usize) -> Result<usize, String> {
+pub(super) fn streams(world: &World, to: usize) -> Result<usize, String> {
     world.observer.bases.streams(SHARD, NodeId(to as u64 + 1))
 }
