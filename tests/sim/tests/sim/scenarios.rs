@@ -25,13 +25,19 @@ fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
 #[test]
 fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SEEDS_FOR_ALL, limits::run);
-    // The leader crashes before its followers have applied its note of the time.
-    assert_eq!(limits::run(1_798_492_309, Trace::new(None)).failure, None);
-    // A writer meets readers in two shards in turn, and pauses after each collision.
-    assert_eq!(limits::run(1_798_492_320, Trace::new(None)).failure, None);
-    // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
-    assert_eq!(limits::run(28, Trace::new(None)).failure, None);
-    assert_eq!(limits::run(38, Trace::new(None)).failure, None);
+
+    let kept = [
+        // The leader crashes before its followers have applied its note of the time.
+        ("one node after the other crashes while a key has a deadline", 1_798_492_309),
+        // A writer meets readers in two shards in turn, and pauses after each collision.
+        ("transactions that only read meet a writer", 1_798_492_320),
+        // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
+        ("transactions lock two keys in opposite orders", 28),
+        ("transactions lock two keys in opposite orders", 38),
+    ];
+    for (name, seed) in kept {
+        assert_eq!(limits::run_named(name, seed, Trace::new(None)).failure, None, "seed {seed}: {name}");
+    }
 }
 
 #[test]

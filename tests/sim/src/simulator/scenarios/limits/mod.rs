@@ -42,7 +42,20 @@ pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
 pub fn run(seed: u64, trace: Trace) -> Played {
-    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize], seed, trace)
+}
+
+/// The same for the scenario of this name. A seed that is kept so still means the same when scenarios are added.
+///
+/// # Panics
+/// If no scenario has the name.
+#[must_use]
+pub fn run_named(name: &str, seed: u64, trace: Trace) -> Played {
+    let scenario = SCENARIOS.iter().find(|(other, ..)| *other == name).expect("a scenario has this name");
+    run_scenario(*scenario, seed, trace)
+}
+
+fn run_scenario((name, adjust, play): Scenario, seed: u64, trace: Trace) -> Played {
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, storage: Storage::MIXED, ..light };
     adjust(&mut plan);
