@@ -1,4 +1,4 @@
-//! How late keys go. Nothing else is written meanwhile, so no other entry brings the shard's time.
+//! How late keys go. Where a single key is due, nothing else is written meanwhile, so no other entry brings the shard's time.
 
 use std::{cell::Cell, collections::BTreeMap};
 
@@ -15,12 +15,15 @@ use kv_core::{
 
 use super::steps::{leader, until_answered, write};
 use crate::simulator::{
+    plan::Plan,
     scenarios::changes::stage::{Reached, SECOND, SHARD, Stage, writes_entry},
     world::data::key,
 };
 
-/// Most keys that expire by one entry, as the manual says.
+/// Most keys that expire by one entry, unless writes have just set deadlines.
 const KEYS_AT_ONCE_MAX: usize = 256;
+/// The keys that one transaction writes.
+const KEYS_OF_A_TAG: usize = 128;
 
 fn ttl(seconds: u64) -> Ttl {
     Ttl::from_millis(seconds * 1_000).expect("the times are short")
@@ -176,15 +179,24 @@ pub(crate) fn during_a_restore(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-/// 1,536 keys are due at once. They go in small entries, at the stated rate.
+/// Begins a transaction that writes all keys of a hash tag with a time to live.
+fn begin_timed_writes(stage: &mut Stage, tag: usize, ttl: Ttl) {
+    let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl))) };
+    let transaction = Transaction { mutations: (0..KEYS_OF_A_TAG).map(put).collect(), ..Transaction::default() };
+    stage.world.call(0, Operation::Transact(Box::new(transaction)));
+}
+
+/// 6,144 keys are due at once. They go in small entries, and within half a second. One entry a tick would take 1.2 s.
 pub(crate) fn many_at_once(stage: &mut Stage) -> Reached {
-    for tag in 0..12 {
-        let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl(2)))) };
-        let transaction = Transaction { mutations: (0..128).map(put).collect(), ..Transaction::default() };
-        stage.world.call(0, Operation::Transact(Box::new(transaction)));
+    const TAGS: usize = 48;
+    for tag in 0..TAGS {
+        begin_timed_writes(stage, tag, ttl(2));
+        if (tag + 1).is_multiple_of(12) {
+            until_answered(stage)?;
+        }
     }
-    until_answered(stage)?;
     judge_gone_at(stage, stage.world.now + 2 * SECOND + SECOND / 2);
+
     let (all, mut counts) = (KeyRange::default(), BTreeMap::new());
     for version in stage.world.data.versions.within(&all).flat_map(|(_, versions)| versions) {
         *counts.entry(version.at).or_default() += usize::from(version.change.kind == EventKind::Expired);
@@ -192,5 +204,29 @@ pub(crate) fn many_at_once(stage: &mut Stage) -> Reached {
     if let Some(count) = counts.values().find(|count: &&usize| **count > KEYS_AT_ONCE_MAX) {
         stage.world.fail("the work of a turn is bounded", format!("{count} keys have expired at once"));
     }
-    (counts.values().sum::<usize>() == 12 * 128).then_some(()).ok_or("all keys have expired")
+    (counts.values().sum::<usize>() == TAGS * KEYS_OF_A_TAG).then_some(()).ok_or("all keys have expired")
+}
+
+pub(crate) fn slow_syncs(plan: &mut Plan) {
+    plan.costs.sync_micros_min = 40_000;
+    plan.costs.sync_micros_max = 40_000;
+}
+
+/// For two seconds, writers set 512 deadlines in the time of one sync. Expiries of 256 keys would fall ever further behind.
+pub(crate) fn writers_outrun_commits(stage: &mut Stage) -> Reached {
+    const TAGS: usize = 200;
+    stage.world.closing = true;
+    let short = Ttl::from_millis(100).expect("the time is short");
+    for tag in 0..TAGS {
+        begin_timed_writes(stage, tag, short);
+        stage.pass(SECOND / 100);
+    }
+
+    // This key was written 0.8 s ago. That is enough for its time to live, its own commit, and two expiries.
+    stage.world.take_effects();
+    let old = key(TAGS - 80, KEYS_OF_A_TAG - 1);
+    if stage.world.data.versions.of(&old).last().ok_or("the key is written")?.exists() {
+        stage.world.fail("expiry keeps up with the writes", format!("{old:?} is still there"));
+    }
+    until_answered(stage)
 }

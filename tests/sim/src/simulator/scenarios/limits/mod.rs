@@ -34,6 +34,7 @@ const SCENARIOS: &[Scenario] = &[
     ("one node after the other crashes while a key has a deadline", usual, expiry::restarts_in_turn),
     ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_give_way),
     ("a key is due during a restore", usual, expiry::during_a_restore),
+    ("each commit sets more deadlines than a small expiry ends", expiry::slow_syncs, expiry::writers_outrun_commits),
 ];
 
 /// So many seeds in a row play each scenario once.
