@@ -1,5 +1,6 @@
 //! The means of a scenario: operations, waits for a certain step, and faults that last until they are ended.
 
+use fastrand::Rng;
 use kv_core::{
     command::ClusterCommand,
     configuration::Configuration,
@@ -7,7 +8,7 @@ use kv_core::{
     level::Level,
     log::record::{LogEntry, Record},
     shard_map::{ReplicaPlace, ShardMap, ShardRow},
-    types::{META_SHARD, NodeId, ShardId},
+    types::{META_SHARD, NodeId, ShardId, Value},
 };
 
 use crate::{
@@ -26,6 +27,8 @@ pub(crate) const CHILD: ShardId = ShardId(2);
 pub(crate) const SECOND: u64 = 1_000_000;
 /// A phase with faults so long that the joins and splits of a plan come only when a scenario requests them.
 pub(crate) const NEVER_MICROS: u64 = 1 << 60;
+/// The size of a [`large_value`].
+pub(crate) const LARGE_VALUE_BYTES: usize = 64 * 1024;
 /// The longest wait for a step, or for the end of a move that nothing hinders. Such a move takes about two seconds.
 const WAIT_MICROS_MAX: u64 = 30 * SECOND;
 
@@ -227,6 +230,13 @@ impl<'a> Stage<'a> {
             self.world.away.insert(node);
         }
     }
+}
+
+/// A value that begins with so many random bytes. Compression leaves next to nothing of the others.
+pub(crate) fn large_value(rng: &mut Rng, random_bytes: usize) -> Value {
+    let mut bytes = vec![b'.'; LARGE_VALUE_BYTES];
+    rng.fill(&mut bytes[..random_bytes]);
+    Value::new(bytes).expect("it is below the limit")
 }
 
 /// Whether a node runs with a replica of a shard.

@@ -1,8 +1,9 @@
-//! Limits on time and work of scans, watches, expiry and transactions.
+//! Limits on time and work of scans, watches, expiry and transactions, and on the room that deleted keys take.
 //!
-//! Under all faults together nothing bounds how late things are. So each scenario here has three nodes and at most one kind
-//! of fault. The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge it too.
+//! Under all faults together nothing bounds how late things are. So each scenario here has at most three nodes and one
+//! kind of fault. The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge it too.
 
+mod deletes;
 mod expiry;
 mod scans;
 mod steps;
@@ -35,6 +36,8 @@ const SCENARIOS: &[Scenario] = &[
     ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_give_way),
     ("a key is due during a restore", usual, expiry::during_a_restore),
     ("each commit sets more deadlines than a small expiry ends", expiry::slow_syncs, expiry::writers_outrun_commits),
+    ("values that were compressed are deleted", deletes::always_compressed, deletes::compressed_values),
+    ("keys are deleted from a full disk", deletes::one_small_disk, deletes::full_disk),
 ];
 
 /// So many seeds in a row play each scenario once.

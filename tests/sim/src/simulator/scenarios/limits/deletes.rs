@@ -1,0 +1,104 @@
+//! Deletes give their room on the disk back.
+
+use kv_core::{
+    command::{Action, Condition, Write},
+    io::Operation,
+    types::Durability,
+};
+
+use super::steps::write;
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value},
+    world::{World, data::key},
+};
+
+const MIB: u64 = 1024 * 1024;
+/// The size of the disk that is filled. Two fifths of the values that it takes are enough for a base merge.
+const DISK_BYTES: u64 = 36 * MIB;
+/// Writes in a second. A node hears of its room and of the size of its files about once in that time.
+const WRITES_PER_SECOND: u64 = 20;
+
+pub(crate) fn always_compressed(plan: &mut Plan) {
+    plan.storage.compression_percent = 100;
+    plan.storage.small_blocks_percent = 0;
+    plan.settings.checkpoint_ticks = 20;
+}
+
+/// Values of 2 MiB are deleted. In the files they take an eighth of that, which alone would not be worth a merge.
+pub(crate) fn compressed_values(stage: &mut Stage) -> Reached {
+    const VALUES: usize = 32;
+    stage.world.closing = true;
+    let mut rng = stage.world.plan.stream("large values");
+    for number in 0..VALUES {
+        write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
+    }
+    stage.pass(3 * SECOND);
+
+    let before = stored_bytes(stage.world);
+    let written = stage.world.plan.replication * (VALUES * LARGE_VALUE_BYTES) as u64;
+    (written / 8..written / 2).contains(&before).then_some(()).ok_or("the values are in compressed files")?;
+
+    for number in 0..VALUES {
+        write(stage, key(0, number), Action::Delete)?;
+    }
+    stage.pass(5 * SECOND);
+
+    let after = stored_bytes(stage.world);
+    if after > before / 4 {
+        stage.world.fail("deleted values leave the disk", format!("the files still have {after} of {before} bytes"));
+    }
+    Ok(())
+}
+
+/// The size of the checkpoint files of all nodes.
+fn stored_bytes(world: &World) -> u64 {
+    world.machines.iter().flat_map(|machine| machine.disk.checkpoint_files()).map(|file| file.bytes).sum()
+}
+
+/// A single node has nobody to hand its leadership to when its disk is full.
+pub(crate) fn one_small_disk(plan: &mut Plan) {
+    plan.nodes = 1;
+    plan.replication = 1;
+    plan.storage.merge_room_percent = 100;
+    plan.log_bytes_max = 8 * MIB;
+    plan.settings.disk_reserve_bytes = 2 * MIB;
+    plan.settings.checkpoint_ticks = 20;
+}
+
+/// Puts fill the disk, and two fifths of their keys are deleted. Then puts must go on, without any help.
+pub(crate) fn full_disk(stage: &mut Stage) -> Reached {
+    stage.world.closing = true;
+    stage.world.machines[0].disk.set_bytes_max(Some(DISK_BYTES));
+    let mut rng = stage.world.plan.stream("large values");
+    let mut put = |stage: &mut Stage, number: usize| {
+        is_written(stage, number, Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES)))
+    };
+
+    // A refusal for a moment proves nothing, since the log shrinks and makes room for further puts.
+    let mut values = 0;
+    let mut refusals = 0;
+    while refusals < 5 * WRITES_PER_SECOND {
+        let is_taken = put(stage, values);
+        values += usize::from(is_taken);
+        refusals = if is_taken { 0 } else { refusals + 1 };
+    }
+    ((values * LARGE_VALUE_BYTES) as u64 > DISK_BYTES / 3).then_some(()).ok_or("values take a third of the disk")?;
+
+    let deletes = values * 2 / 5;
+    let deleted = (0..deletes).filter(|number| is_written(stage, *number, Action::Delete)).count();
+    if !(0..10 * WRITES_PER_SECOND).any(|_| put(stage, values)) {
+        let what = format!("puts are refused, and {deleted} of {deletes} deletes were taken among {values} keys");
+        stage.world.fail("deletes make room on a full disk", what);
+    }
+    Ok(())
+}
+
+/// Sends a write once, without a client that would retry it. Returns whether it is done when the next write is due.
+fn is_written(stage: &mut Stage, number: usize, action: Action) -> bool {
+    let write =
+        Write { key: key(0, number), action, condition: Condition::Always, return_previous: false, session: None };
+    let request = stage.world.ask_for_answer(0, SHARD, Operation::Write { write, durability: Some(Durability::Sync) });
+    stage.pass(SECOND / WRITES_PER_SECOND);
+    matches!(stage.world.take_answer(request), Some(Ok(_)))
+}
