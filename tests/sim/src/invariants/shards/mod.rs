@@ -8,5 +8,6 @@ pub mod map_is_state;
 pub mod moves_end;
 pub mod nothing_left_over;
 pub mod one_owner;
+pub mod repair_rate;
 pub mod settings_hold;
 pub mod splits_bounded;

@@ -2,8 +2,8 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`hosts`], [`moves`], [`raises`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge
-//! it, with the quiet phase at its end.
+//! ([`hosts`], [`moves`], [`raises`], [`repairs`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed
+//! chooses the scenario, and draws load and delays. All checks of an ordinary run judge it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
 //! find of a planted bug.
@@ -13,6 +13,7 @@
 mod hosts;
 mod moves;
 mod raises;
+mod repairs;
 mod replacements;
 mod rounds;
 pub(super) mod settings;
@@ -84,6 +85,8 @@ const SCENARIOS: &[Scenario] = &[
         raises::third_level_and_frequent_marks,
         raises::during_a_split,
     ),
+    ("a dead node's replica is replaced at the default rate", repairs::default_rate, repairs::hurried),
+    ("a dead node's replica is replaced at a chosen rate", repairs::chosen_rate, repairs::limited),
 ];
 
 /// So many seeds in a row play each scenario once.

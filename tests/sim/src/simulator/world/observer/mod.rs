@@ -33,7 +33,7 @@ use crate::{
         Checkers,
         facts::{Bounds, Fact, Place, ReplicaView, groups::Groups},
         model::{Effect, Model},
-        shards::base_sent_once::BaseSentOnce,
+        shards::{base_sent_once::BaseSentOnce, repair_rate::RepairRate},
     },
     simulator::plan::Plan,
 };
@@ -50,6 +50,8 @@ pub struct Observer {
     pub(crate) groups: Groups,
     /// The bases that were sent to replicas.
     pub(crate) bases: BaseSentOnce,
+    /// The pace at which files were sent.
+    pub(crate) repair_rate: RepairRate,
     /// Changes of configurations that stand in some log and are not known to be committed.
     changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
     /// The last reported state of the replica of each node and shard. Another replica of the shard may come to the node
@@ -99,6 +101,7 @@ impl Observer {
         Self {
             groups: Groups::new(&layout),
             bases: BaseSentOnce::default(),
+            repair_rate: RepairRate::default(),
             changes: BTreeMap::new(),
             untold: vec![Vec::new(); machines],
             committed: (0..shards as u64).map(|shard| LogIndex(checkers.model().next(ShardId(shard)).0 - 1)).collect(),

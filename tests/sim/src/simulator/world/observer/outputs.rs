@@ -44,7 +44,10 @@ impl World {
                     let (place, index, digest) = (self.observer.place(node, *shard), manifest.index, manifest.digest);
                     facts.push(Fact::Offered { place, index, digest });
                 }
-                Output::Send { to, message } => self.observer.bases.see(*to, message),
+                Output::Send { to, message } => {
+                    self.observer.bases.see(*to, message);
+                    self.observer.repair_rate.see(self.now, message);
+                }
                 Output::Notice(Notice::Diverged { shard, index, .. }) => {
                     self.counts.discarded += 1;
                     facts.push(Fact::Discarded { place: self.observer.place(node, *shard), index: *index });

@@ -1,0 +1,81 @@
+//! A repair keeps to its rate (ours): at the default rate of moves, the files for a lost replica go much faster than
+//! that rate. A rate that an operator has chosen holds for them too.
+//!
+//! This shows only for large files, and without other faults. So only some scenarios demand it.
+
+use std::collections::BTreeMap;
+
+use kv_core::{message::PeerMessage, settings::Settings, types::ShardId};
+
+/// The name of the property.
+pub const NAME: &str = "a repair keeps to its rate";
+
+/// The pieces of each stream, by its shard and its number.
+#[derive(Debug, Default)]
+pub struct RepairRate(BTreeMap<(ShardId, u64), Sent>);
+
+#[derive(Debug)]
+struct Sent {
+    first_micros: u64,
+    last_micros: u64,
+    bytes: u64,
+}
+
+impl RepairRate {
+    /// Sees a message that a node sends at this time.
+    pub fn see(&mut self, micros: u64, message: &PeerMessage) {
+        if let PeerMessage::SnapshotChunk { shard, stream, bytes, .. } = message {
+            let begun = Sent { first_micros: micros, last_micros: micros, bytes: 0 };
+            let sent = self.0.entry((*shard, *stream)).or_insert(begun);
+            sent.last_micros = micros;
+            sent.bytes += bytes.len() as u64;
+        }
+    }
+
+    /// Judges the largest stream of a shard as a repair, in a cluster with this rate of moves.
+    ///
+    /// # Errors
+    /// If it was too slow for the default rate, or too fast for another.
+    pub fn check(&self, shard: ShardId, move_bytes_per_second: u64) -> Result<(), String> {
+        let streams = self.0.range((shard, 0)..=(shard, u64::MAX)).map(|(_, sent)| sent);
+        let sent = streams.max_by_key(|sent| sent.bytes).ok_or("no file was sent")?;
+        let rate = sent.bytes * 1_000_000 / (sent.last_micros - sent.first_micros).max(1);
+
+        // The pieces of the first tick go at once, so every stream seems a little faster than it is.
+        let was_hurried = rate > move_bytes_per_second * 3 / 2;
+        let is_default = move_bytes_per_second == Settings::default().move_bytes_per_second;
+        if was_hurried == is_default {
+            return Ok(());
+        }
+        Err(format!("{} bytes went at {rate} a second, and the rate of moves is {move_bytes_per_second}", sent.bytes))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a repair is good that sends 11 pieces in the time in which the rate of moves allows so many.
+    fn holds(move_bytes_per_second: u64, pieces_allowed: u64) -> bool {
+        const PIECE_BYTES: u64 = 1_000;
+        let shard = ShardId(1);
+        let bytes = vec![0_u8; PIECE_BYTES as usize].into();
+        let piece = PeerMessage::SnapshotChunk { shard, stream: 1, file: 0, offset: 0, bytes };
+        let micros = pieces_allowed * PIECE_BYTES * 1_000_000 / move_bytes_per_second;
+
+        let mut judge = RepairRate::default();
+        for number in 0..=10 {
+            judge.see(number * micros / 10, &piece);
+        }
+        judge.check(shard, move_bytes_per_second).is_ok()
+    }
+
+    #[test]
+    fn only_the_default_rate_may_and_must_be_exceeded() {
+        let default = Settings::default().move_bytes_per_second;
+        assert!(holds(default, 3));
+        assert!(!holds(default, 10));
+        assert!(holds(1 << 20, 10));
+        assert!(!holds(1 << 20, 3));
+    }
+}
