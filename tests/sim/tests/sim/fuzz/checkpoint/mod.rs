@@ -1,0 +1,177 @@
+//! Made-up checkpoint files: some are found at a start and loaded, others are gathered from a peer and verified.
+//!
+//! An input is a byte with flags, then files, each behind its length (two bytes). Bit 1 of the first byte asks for
+//! right checksums and hashes, and bit 2 for right digests too, so that the input reaches the code behind these checks.
+//! Without bit 4 the files are a replica's own, with it a peer's.
+//!
+//! [`stored_index`] has the target for the indexes of such files.
+
+mod disk;
+mod seal;
+mod seeds;
+mod stored_index;
+
+use kv_core::{
+    checkpoint::{
+        job::{CheckpointEvent, CheckpointJob, FileDescription, Manifest},
+        newest_footers,
+    },
+    log::record::StagingId,
+    state::{ShardState, record::Footer},
+    types::{LogIndex, ReplicaId, ShardId},
+};
+use kv_judge::fuzz::Target;
+use xxhash_rust::xxh3::xxh3_128;
+
+use self::{
+    disk::{Files, run, worker},
+    seal::{footer, logical_bytes, seal, seal_digests},
+};
+use crate::fuzz::{bounded, mode};
+
+const SHARD: ShardId = ShardId(1);
+const REPLICA: ReplicaId = ReplicaId(7);
+const SET: &str = "r7/set-1";
+/// The memory limit as a multiple of the input. It is more than 2 because blocks are read ahead into a buffer, a block
+/// that crosses the buffer's end is joined in a new one beside its parts, and the records of a slice are held while
+/// they are put into the tree. For files of many MiB the worker never holds more than a block (at most 8 MiB), a slice
+/// of the records (256) and the footer.
+///
+/// A compressed block counts with the size of its records, as far as [`logical_bytes`] admits that.
+const TIMES: u64 = 4;
+
+/// The files of an input, with matching names.
+fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
+    let (what, mut rest) = mode(input);
+    let mut files = Vec::new();
+    while let [low, high, bytes @ ..] = rest {
+        let length = usize::from(u16::from_le_bytes([*low, *high])).min(bytes.len());
+        files.push(bytes[..length].to_vec());
+        rest = &bytes[length..];
+    }
+    if what & 2 != 0 {
+        let _ = seal_digests(&mut files);
+    }
+    if what & 1 != 0 {
+        for file in &mut files {
+            let _ = seal(file);
+        }
+    }
+    let name = |file: &Vec<u8>| {
+        let kind = if file.get(7) == Some(&b'b') { "base" } else { "delta" };
+        format!("{kind}-{}", footer(file).map_or(3, |(_, footer)| footer.header.index.0))
+    };
+    files.into_iter().map(|file| (name(&file), file)).collect()
+}
+
+fn load_from(disk: &Files) -> Vec<CheckpointEvent> {
+    let mut worker = worker(disk);
+    let (shard, replica, at_least) = (SHARD, REPLICA, LogIndex(1));
+    worker.submit(CheckpointJob::Load { shard, replica, at_least, install: None, initial: None });
+    run(&mut worker)
+}
+
+/// Changes one byte of the newest file, and checks that the result is not loaded as before.
+fn damage(disk: &Files, loaded: &Footer) {
+    let newest = format!("-{}", loaded.header.index.0);
+    let damaged = disk.0.borrow_mut().iter_mut().find(|(name, _)| name.ends_with(&newest)).map(|(_, file)| {
+        let at = xxh3_128(file) as usize % file.len();
+        file[at] ^= 1 << (at % 8);
+        at
+    });
+    let Some(at) = damaged else { return };
+    let again = load_from(disk);
+    let same = matches!(&again[..], [CheckpointEvent::Loaded { footer, .. }] if footer == loaded);
+    assert!(!same, "a file is taken for whole whose byte {at} was changed");
+}
+
+/// Loads the files as a replica's own, as at its start.
+fn load(files: Vec<(String, Vec<u8>)>) -> String {
+    let bytes: usize = files.iter().map(|(_, file)| logical_bytes(file)).sum();
+    let disk = Files::default();
+    for (name, file) in files {
+        disk.0.borrow_mut().insert(format!("{SET}/{name}"), file);
+    }
+    let footers = bounded(TIMES, bytes, || newest_footers(&mut disk.clone())).unwrap();
+    let found = footers.len();
+    let loaded = bounded(TIMES, bytes, || load_from(&disk));
+    match &loaded[..] {
+        [CheckpointEvent::Loaded { footer, sessions, resident, .. }] => {
+            damage(&disk, footer);
+            let state = ShardState::from_header(footer.header.clone(), sessions.clone(), resident.clone());
+            format!("loaded, {:?}", state.map(drop))
+        }
+        [CheckpointEvent::LoadFailed { reason, .. }] => format!("{found} {reason}"),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Gathers the files as a peer's, piece by piece.
+fn gather(files: Vec<(String, Vec<u8>)>) -> String {
+    let bytes: usize = files.iter().map(|(_, file)| logical_bytes(file)).sum();
+    let described = |(name, file): &(String, Vec<u8>)| FileDescription {
+        name: name.clone(),
+        bytes: file.len() as u64,
+        hash: file.last_chunk().map_or(0, |hash| u128::from_le_bytes(*hash)),
+    };
+    let newest = files.last().and_then(|(_, file)| footer(file)).map(|(_, footer)| footer).unwrap_or_default();
+    let manifest = Manifest {
+        files: files.iter().map(described).collect(),
+        index: newest.header.index,
+        term: newest.header.term,
+        digest: newest.digest,
+    };
+    let (replica, staging): (_, StagingId) = (REPLICA, manifest.staging());
+    let disk = Files::default();
+    let mut worker = worker(&disk);
+    let mut events = bounded(TIMES, bytes, || {
+        worker.submit(CheckpointJob::Stage { replica, manifest });
+        run(&mut worker)
+    });
+    let mut is_damaged = false;
+    for (file, (_, bytes)) in (0..).zip(files) {
+        // In one input of four, one bit is changed on the way.
+        let bytes = match xxh3_128(&bytes) as usize {
+            hash if hash % 4 == 0 && !bytes.is_empty() => {
+                let mut bytes = bytes;
+                let at = (hash / 4) % bytes.len();
+                bytes[at] ^= 1 << (at % 8);
+                is_damaged = true;
+                bytes
+            }
+            _ => bytes,
+        };
+        worker.submit(CheckpointJob::WritePiece { replica, staging, file, offset: 0, bytes: bytes.into() });
+        events.append(&mut run(&mut worker));
+    }
+    events.append(&mut bounded(TIMES, bytes, || {
+        worker.submit(CheckpointJob::Verify { replica, staging, bytes_max: u64::MAX });
+        run(&mut worker)
+    }));
+    match events.pop() {
+        Some(CheckpointEvent::Verified { .. }) if is_damaged => panic!("a file is taken for whole that is not"),
+        Some(CheckpointEvent::Verified { header, .. }) => format!("verified, {}", header.configurations.len().min(2)),
+        Some(CheckpointEvent::StageFailed { reason, .. }) => reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn checkpoint_files() {
+    let target = Target { name: "checkpoint", runs: 50_000, bytes_max: 4_096, seeds: seeds::all() };
+    target.run(|input| {
+        let files = files(input);
+        let said = if mode(input).0 & 4 == 0 { load(files) } else { gather(files) };
+        // Every file and every candidate has a reason of its own; the last one is the result.
+        let last = said.rsplit("; ").nth(usize::from(said.contains("can be read"))).unwrap_or_default();
+        last.rsplit(": ").next().unwrap_or_default().to_owned()
+    });
+}
+
+#[test]
+fn each_forged_seed_reaches_the_check_that_it_is_made_for() {
+    for (number, (file, words)) in seeds::forged_bases().into_iter().enumerate() {
+        let said = load(files(&seeds::input(seeds::OWN_FILES, &[file])));
+        assert!(said.contains(words), "seed {number}: {said}");
+    }
+}

@@ -1,0 +1,156 @@
+//! Reads made-up files leniently, and corrects their checksums and digests as a forger would.
+
+use std::{collections::BTreeMap, ops::Range};
+
+use bytes::Bytes;
+use kv_core::{
+    codec::Reader,
+    state::record::{
+        Footer,
+        codec::{decode_footer, encode_footer},
+        digest::RecordSum,
+    },
+};
+use xxhash_rust::xxh3::xxh3_128;
+
+/// The bit of a block's length that marks it as compressed.
+pub(super) const COMPRESSED_FLAG: u32 = 1 << 31;
+/// A block may have so many bytes of records.
+pub(super) const BLOCK_BYTES_MAX: u32 = 8 * 1024 * 1024;
+/// The digest of a file is not corrected if a block has more bytes of records. No seed comes near that.
+const SEALED_RECORD_BYTES_MAX: usize = 64 * 1024;
+
+/// A block, whatever its checksum.
+struct Block {
+    offset: usize,
+    is_compressed: bool,
+    /// It ends at the footer, if its length reaches further.
+    payload: Range<usize>,
+}
+
+impl Block {
+    /// The place of its checksum in the file.
+    fn checksum_place(&self) -> Range<usize> {
+        self.offset + 4..self.offset + 8
+    }
+
+    /// The checksum that it should have.
+    fn checksum(&self, file: &[u8]) -> [u8; 4] {
+        let flag = u64::from(self.is_compressed) << 63;
+        checksum(self.offset as u64 + flag, &file[self.payload.clone()])
+    }
+}
+
+fn checksum(seed: u64, bytes: &[u8]) -> [u8; 4] {
+    crc32fast::hash(&[&seed.to_le_bytes()[..], bytes].concat()).to_le_bytes()
+}
+
+fn first_u32(bytes: &[u8]) -> Option<u32> {
+    bytes.first_chunk().copied().map(u32::from_le_bytes)
+}
+
+/// The blocks of a file whose footer begins at `end`.
+fn blocks(file: &[u8], end: usize) -> Vec<Block> {
+    let mut blocks = Vec::new();
+    let mut offset = 8;
+    while offset + 8 < end {
+        let length = first_u32(&file[offset..]).unwrap();
+        let next = (offset + 8 + (length & !COMPRESSED_FLAG) as usize).min(end);
+        blocks.push(Block { offset, is_compressed: length & COMPRESSED_FLAG != 0, payload: offset + 8..next });
+        offset = next;
+    }
+    blocks
+}
+
+/// The bytes of a file, and those that its compressed blocks may claim. A reader believes such a claim only behind a
+/// right checksum, and only up to the size of a block.
+pub(super) fn logical_bytes(file: &[u8]) -> usize {
+    let blocks = blocks(file, footer_start(file).unwrap_or(0));
+    let believed =
+        blocks.iter().filter(|block| block.is_compressed && file[block.checksum_place()] == block.checksum(file));
+    let claims = believed.filter_map(|block| first_u32(&file[block.payload.clone()]));
+    let claimed: usize = claims.filter(|bytes| *bytes <= BLOCK_BYTES_MAX).map(|bytes| bytes as usize).sum();
+    file.len() + claimed
+}
+
+/// The offset of the footer, according to the tail.
+pub(super) fn footer_start(file: &[u8]) -> Option<usize> {
+    let tail = file.len().checked_sub(32)?;
+    let length = u32::from_le_bytes(file[tail + 8..tail + 12].try_into().ok()?) as usize;
+    tail.checked_sub(length).filter(|start| *start >= 8)
+}
+
+pub(super) fn footer(file: &[u8]) -> Option<(usize, Footer)> {
+    let start = footer_start(file)?;
+    let footer = decode_footer(&mut Reader::new(Bytes::copy_from_slice(&file[start..]))).ok()?;
+    Some((start, footer))
+}
+
+/// The records of a file, whatever its checksums.
+fn records(file: &[u8], end: usize) -> Option<Vec<(Bytes, Option<Bytes>)>> {
+    let mut records = Vec::new();
+    for block in blocks(file, end) {
+        let payload = &file[block.payload];
+        let bytes = if block.is_compressed {
+            zstd::bulk::decompress(payload.get(4..)?, SEALED_RECORD_BYTES_MAX).ok()?
+        } else {
+            payload.to_vec()
+        };
+
+        let mut reader = Reader::new(bytes.into());
+        while reader.remaining() > 0 {
+            let key = reader.bytes().ok()?;
+            let value = if reader.bool().ok()? { Some(reader.bytes().ok()?) } else { None };
+            records.push((key, value));
+        }
+    }
+    Some(records)
+}
+
+/// Corrects the digests, each together with those of the files before it.
+pub(super) fn seal_digests(files: &mut [Vec<u8>]) -> Option<()> {
+    let mut state = BTreeMap::new();
+    let mut before: Option<Footer> = None;
+    for file in files {
+        let (start, mut footer) = footer(file)?;
+        for (key, value) in records(file, start)? {
+            match value {
+                Some(value) => state.insert(key, value),
+                None => state.remove(&key),
+            };
+        }
+        let mut sum = RecordSum::default();
+        state.iter().for_each(|(key, value)| sum.add(key, value));
+        footer.digest = sum.digest(&footer.header);
+        let mut end = Vec::new();
+        encode_footer(&footer, &mut end);
+        file[start..start + end.len()].copy_from_slice(&end);
+        if let Some(before) = &before {
+            let mut reader = Reader::new(Bytes::copy_from_slice(&file[start + end.len()..]));
+            if reader.bool().ok()? && reader.varint().ok()? == before.header.index.0 {
+                let at = file.len() - reader.remaining();
+                file.get_mut(at..at + 16)?.copy_from_slice(&before.digest.0.to_le_bytes());
+            }
+        }
+        before = Some(footer);
+    }
+    Some(())
+}
+
+/// Corrects the checksums and the hash of a file.
+pub(super) fn seal(file: &mut [u8]) -> Option<()> {
+    let start = footer_start(file)?;
+    for block in blocks(file, start) {
+        let right = block.checksum(file);
+        file[block.checksum_place()].copy_from_slice(&right);
+    }
+
+    let tail = file.len() - 32;
+    let right = checksum(start as u64, &file[start..tail]);
+    file[tail..tail + 8].copy_from_slice(&(start as u64).to_le_bytes());
+    file[tail + 12..tail + 16].copy_from_slice(&right);
+
+    let hash = xxh3_128(&file[..tail + 16]);
+    file[tail + 16..].copy_from_slice(&hash.to_le_bytes());
+    Some(())
+}

@@ -1,0 +1,183 @@
+//! Made-up stored indexes, which a start finds beside whole files.
+//!
+//! An input is a byte with flags, then an index without its checksum. That is always made right, so the start believes
+//! the index. With bit 1 of the first byte the files are compressed. With bit 2 the index is the delta's, otherwise the
+//! base's.
+//!
+//! Such an index may hide records. But it must not make the load fail, or a read give a record that no file has.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use kv_core::{
+    checkpoint::{
+        Worker,
+        job::{CheckpointEvent, CheckpointJob},
+    },
+    disk::{Span, StateStore, StoreError},
+    file_tree::{FileTrees, IndexPlan},
+    level::Level,
+    state::{memtable::Memtable, record::codec::session_key},
+    types::{LogIndex, SessionId},
+};
+use kv_judge::fuzz::Target;
+use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{
+    REPLICA, SHARD, TIMES,
+    disk::run,
+    seeds::{BLOCK_BYTES, header, record_key},
+};
+use crate::fuzz::{bounded, mode, with_mode};
+
+/// Raw sections have two records, or one that is longer.
+const PLAN: IndexPlan = IndexPlan { section_bytes: 160, ..AMPLE_PLAN };
+const KEYS: u64 = 16;
+/// Bytes of the hash at the end of a file, and of the checksum at the end of an index.
+const HASH_BYTES: usize = 16;
+
+/// A base and a delta, with their stored indexes.
+struct Chain {
+    disk: SimDisk,
+    store: MemoryStore,
+    /// The hashes of the two files.
+    hashes: Vec<u128>,
+    /// The records of both.
+    records: BTreeSet<(Bytes, Bytes)>,
+}
+
+impl Chain {
+    fn write(level: Level) -> Self {
+        let disk = SimDisk::new();
+        let store = MemoryStore::default();
+        store.begin(&disk, PLAN);
+        let mut worker = Worker::new(disk.files(), store.clone()).with_compression(BLOCK_BYTES);
+        let (shard, replica) = (SHARD, REPLICA);
+        let initial = Some(header(1, level));
+        worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial });
+        run(&mut worker);
+
+        let mut records = BTreeSet::new();
+        for (index, table) in [(10, base_table()), (20, delta_table())] {
+            for (key, value) in table.sorted() {
+                records.extend(value.map(|value| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))));
+            }
+            worker.submit(CheckpointJob::Write {
+                shard,
+                replica,
+                table: Arc::new(table),
+                header: header(index, level),
+            });
+            run(&mut worker);
+        }
+
+        let hash_of = |path: &str| u128::from_le_bytes(*disk.content(path).unwrap().last_chunk().unwrap());
+        let hashes = disk.checkpoint_files().iter().map(|file| hash_of(&file.path)).collect();
+        Self { disk, store, hashes, records }
+    }
+
+    /// The true index of a file, without its checksum.
+    fn index(&self, file: usize) -> Bytes {
+        let stored = self.store.stored_index(REPLICA, self.hashes[file]).unwrap();
+        stored.slice(..stored.len() - HASH_BYTES)
+    }
+
+    /// Starts with this index for a file, reads the records, and says what came of it.
+    fn start_with(&self, file: usize, index: &[u8]) -> String {
+        let disk = self.disk.fork();
+        let store = self.store.fork();
+        store.begin(&disk, PLAN);
+        let checksum = xxh3_128(index) ^ self.hashes[file];
+        store.store_index(REPLICA, self.hashes[file], &[index, &checksum.to_le_bytes()[..]].concat());
+
+        let record_bytes: usize = self.records.iter().map(|(key, value)| key.len() + value.len()).sum();
+        let read = bounded(TIMES, index.len() + record_bytes, || {
+            let mut worker = Worker::new(disk.files(), store.clone());
+            let (shard, replica) = (SHARD, REPLICA);
+            worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial: None });
+            let events = run(&mut worker);
+            assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+            [look_up(&store), scan(&store, false), scan(&store, true)]
+        });
+
+        let mut said = Vec::new();
+        for result in read {
+            said.push(match result {
+                Ok(found) => {
+                    assert!(found.iter().all(|record| self.records.contains(record)), "no file has all of {found:?}");
+                    format!("{} records", found.len())
+                }
+                Err(error) => error.to_string(),
+            });
+        }
+        said.join("; ")
+    }
+}
+
+/// Runs of values that compress and of values that do not, and a session, which a start reads.
+fn base_table() -> Memtable {
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut table = Memtable::default();
+    for number in 0..KEYS {
+        let mut value = vec![b'.'; if number == 0 { 300 } else { 60 }];
+        if (4..10).contains(&number) {
+            random.fill(&mut value);
+        }
+        table.set(&record_key(number), Some(&value));
+    }
+    table.set(&session_key(SessionId(1)), Some(&[0; 24]));
+    table
+}
+
+/// Overwrites a third of the keys, and deletes another.
+fn delta_table() -> Memtable {
+    let mut table = Memtable::default();
+    for number in (0..KEYS - 1).step_by(3) {
+        table.set(&record_key(number), Some(&[b'-'; 80]));
+        table.set(&record_key(number + 1), None);
+    }
+    table
+}
+
+/// Looks each key up, alone and together with the others.
+fn look_up(store: &MemoryStore) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    let keys: Vec<Bytes> = (0..KEYS).map(|number| Bytes::copy_from_slice(&record_key(number))).collect();
+    let names: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let together = store.get_many(REPLICA, &names)?;
+
+    let mut found = Vec::new();
+    for (key, value) in keys.into_iter().zip(together) {
+        assert_eq!(store.get(REPLICA, &key)?, value);
+        found.extend(value.map(|value| (key, value)));
+    }
+    Ok(found)
+}
+
+fn scan(store: &MemoryStore, reverse: bool) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+    // An index may name one section many times, so the count needs a bound.
+    let span = Span { from: b"", to: &[u8::MAX], reverse, count_max: 40, bytes_max: usize::MAX, shares_buffers: false };
+    let scanned = store.scan_in_turn(REPLICA, &span)?;
+    Ok(scanned.records.into_iter().filter_map(|(key, value)| Some((key, value?))).collect())
+}
+
+#[test]
+fn stored_indexes() {
+    let chains = [Level::GENERATIONS, Level::COMPRESSION].map(Chain::write);
+    let chosen = |flags: u8| (&chains[usize::from(flags & 1)], usize::from(flags & 2 != 0));
+
+    let mut seeds = Vec::new();
+    for flags in 0..4 {
+        let (chain, file) = chosen(flags);
+        let index = chain.index(file);
+        assert_eq!(index[0], 1 + (flags & 1), "only the index of a compressed file has format 2");
+        assert_eq!(chain.start_with(file, &index), "11 records; 12 records; 12 records");
+        seeds.push(with_mode(flags, &index));
+    }
+
+    Target { name: "stored_index", runs: 10_000, bytes_max: 1_024, seeds }.run(|input| {
+        let (flags, index) = mode(input);
+        let (chain, file) = chosen(flags);
+        chain.start_with(file, index)
+    });
+}
