@@ -6,12 +6,15 @@
 
 mod backup_reads;
 mod bench;
+mod compression;
 mod crashes;
 mod damage;
 mod dropped;
 mod full_disks;
 mod history;
 mod install;
+mod levels;
+mod merge_room;
 mod merges;
 mod offers;
 mod rounds;

@@ -1,0 +1,220 @@
+//! Compressed files: when they are written, and that they hold the same records as raw ones.
+
+use bytes::Bytes;
+use kv_core::{
+    checkpoint::{COMPRESSED_BLOCK_BYTES, MERGE_WIDTH, SLICE_RECORDS_MAX},
+    disk::{Span, StateStore},
+    file_tree::IndexPlan,
+    level::Level,
+    points::{self, Point},
+};
+use kv_sim::disk::AMPLE_PLAN;
+
+use crate::checkpoint::{
+    bench::{Bench, REPLICA},
+    history::{History, Records},
+    install::{STREAM, install_of, offer},
+    levels::{COMPRESSED, Changes, RAW, deletes, history, noise, record_bytes, record_key, texts},
+};
+
+/// A few records fill such a block.
+const SMALL_BLOCK_BYTES: usize = 1_024;
+
+/// Writes one base in blocks of this size. Returns its bench, and the bytes of its keys and values.
+fn write_base(level: Level, changes: Changes, block_bytes: usize) -> (Bench, u64) {
+    let history = history(vec![(level, changes)]);
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_compression(block_bytes));
+    bench.write(&history, [1]);
+    assert_eq!(bench.tree(), history.points[1].records);
+    (bench, record_bytes(&history, 1))
+}
+
+#[test]
+fn a_file_of_level_4_shrinks() {
+    let (bench, record_bytes) = write_base(COMPRESSED, texts(0..1_000, 1), COMPRESSED_BLOCK_BYTES);
+    assert_eq!(bench.formats(), [2]);
+    assert!(bench.stored_bytes() < record_bytes / 3, "{} of {record_bytes}", bench.stored_bytes());
+    assert!(points::take().of(Point::BlockCompressed) > 10);
+}
+
+#[test]
+fn a_file_of_level_3_keeps_format_1_and_its_size() {
+    let (bench, record_bytes) = write_base(RAW, texts(0..1_000, 1), COMPRESSED_BLOCK_BYTES);
+    assert_eq!(bench.formats(), [1]);
+    assert!(bench.stored_bytes() > record_bytes);
+}
+
+#[test]
+fn without_compression_format_2_only_adds_a_byte_to_the_footer() {
+    let (older, _) = write_base(RAW, texts(0..1_000, 1), COMPRESSED_BLOCK_BYTES);
+    let (newer, _) = write_base(COMPRESSED, texts(0..1_000, 1), 0);
+    assert_eq!(newer.formats(), [2]);
+    assert_eq!(newer.stored_bytes(), older.stored_bytes() + 1);
+}
+
+#[test]
+fn random_values_give_no_compressed_block() {
+    let _before = points::take();
+    for block_bytes in [SMALL_BLOCK_BYTES, COMPRESSED_BLOCK_BYTES] {
+        let (bench, record_bytes) = write_base(COMPRESSED, noise(0..1_000, 200), block_bytes);
+        assert!(bench.stored_bytes() > record_bytes);
+    }
+    assert_eq!(points::take().of(Point::BlockCompressed), 0);
+}
+
+/// A base of so many keys, and enough deltas for a merge. The level rises with the third delta.
+fn history_across_the_raise(base_keys: usize) -> History {
+    let mut checkpoints = vec![(RAW, texts(0..base_keys, 0))];
+    for delta in 1..=MERGE_WIDTH {
+        let level = if delta < 3 { RAW } else { COMPRESSED };
+        let changes = [texts(10 * delta..10 * delta + 30, delta), deletes(delta..delta + 2)].concat();
+        checkpoints.push((level, changes));
+    }
+    history(checkpoints)
+}
+
+/// Checks that a replica's files give a checkpoint: as they are, after a start, without their indexes, and on a peer.
+fn assert_whole(bench: &Bench, history: &History, number: usize) {
+    let index = history.index(number);
+    assert_eq!(bench.tree(), history.points[number].records);
+
+    let mut restarted = Bench::on(bench.disk.fork(), bench.store.fork());
+    let loaded = restarted.load(index, None, None);
+    assert_eq!(restarted.check(history, loaded), index);
+
+    let mut sender = bench.fork();
+    let loaded = sender.load(index, None, None);
+    assert_eq!(sender.check(history, loaded), index);
+
+    let manifest = offer(&mut sender, STREAM).unwrap();
+    let mut receiver = Bench::new();
+    receiver.take(&mut sender, &manifest);
+    let loaded = receiver.load(index, Some(install_of(&manifest)), None);
+    assert_eq!(receiver.check(history, loaded), index);
+}
+
+#[test]
+fn a_chain_of_two_formats_is_read_loaded_and_moved_whole() {
+    let history = history_across_the_raise(1_000);
+    let mut bench = Bench::found(&history);
+    let _before = points::take();
+    bench.write(&history, 1..=5);
+
+    assert_eq!(bench.formats(), [1, 1, 1, 2, 2]);
+    assert_eq!(points::take().of(Point::ChainOfTwoFormats), 1);
+    assert_whole(&bench, &history, 5);
+}
+
+#[test]
+fn a_merge_of_two_formats_gives_format_2() {
+    // The deltas outweigh the small base, so they are merged with it. The large one stays as it is.
+    for (base_keys, formats) in [(20, &[2_u8][..]), (1_000, &[1, 2][..])] {
+        let history = history_across_the_raise(base_keys);
+        let mut bench = Bench::found(&history);
+        bench.write(&history, 1..=MERGE_WIDTH + 1);
+
+        assert_eq!(bench.formats(), formats);
+        assert_whole(&bench, &history, MERGE_WIDTH + 1);
+    }
+}
+
+/// The keys of [`mixed_history`] are below this number.
+const MIXED_KEYS: usize = 600;
+
+/// A base and two deltas, in which runs of texts lie between runs of random values.
+fn mixed_history() -> History {
+    let base = [texts(0..500, 0), noise(100..130, 100), noise(400..410, 100)].concat();
+    let first = [texts(50..250, 1), noise(200..220, 100), deletes((0..500).step_by(7))].concat();
+    let second = [texts(450..MIXED_KEYS - 10, 2), deletes(120..180)].concat();
+    history(vec![(COMPRESSED, base), (COMPRESSED, first), (COMPRESSED, second)])
+}
+
+fn assert_reads_equal(bench: &Bench, records: &Records) {
+    let keys: Vec<Bytes> = (0..MIXED_KEYS).map(record_key).collect();
+    let names: Vec<&[u8]> = keys.iter().map(|key| &key[..]).collect();
+    let together = bench.store.get_many(REPLICA, &names).unwrap();
+    for (key, value) in keys.iter().zip(together) {
+        assert_eq!(value.as_ref(), records.get(key), "{key:?} among others");
+        assert_eq!(bench.store.get(REPLICA, key).unwrap().as_ref(), records.get(key), "{key:?}");
+    }
+
+    let mut random = fastrand::Rng::with_seed(1);
+    for _ in 0..100 {
+        let first = random.usize(..MIXED_KEYS);
+        let span = Span {
+            from: names[first],
+            to: names[random.usize(first..MIXED_KEYS)],
+            reverse: random.bool(),
+            count_max: [1, 20, usize::MAX][random.usize(..3)],
+            bytes_max: usize::MAX,
+            shares_buffers: random.bool(),
+        };
+        assert_eq!(bench.store.scan(REPLICA, &span).unwrap(), span.read(records), "{span:?}");
+    }
+}
+
+#[test]
+fn lookups_and_scans_equal_a_model_however_little_memory_the_indexes_have() {
+    let history = mixed_history();
+    for bytes_per_mib in [0, 20_000, AMPLE_PLAN.bytes_per_mib] {
+        let plan = IndexPlan { bytes_per_mib, ..AMPLE_PLAN };
+        let start =
+            |bench: Bench| bench.start_with(&history, plan, |worker| worker.with_compression(SMALL_BLOCK_BYTES));
+        let _before = points::take();
+        let mut bench = start(Bench::new());
+        bench.write(&history, 1..=3);
+
+        let has_shared = points::take().of(Point::CompressedBlocksShareASection) > 0;
+        assert_eq!(has_shared, plan != AMPLE_PLAN, "{plan:?}");
+        assert_reads_equal(&bench, &history.points[3].records);
+
+        // The next start takes the indexes from their store, if they fit.
+        assert_reads_equal(&start(bench), &history.points[3].records);
+    }
+}
+
+#[test]
+fn the_same_records_give_the_same_files_in_steps_of_any_size() {
+    for (history, last) in [(mixed_history(), 3), (history_across_the_raise(20), MERGE_WIDTH + 1)] {
+        let contents = |records_max: usize| {
+            let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| {
+                worker.with_compression(SMALL_BLOCK_BYTES).with_slices_of(records_max)
+            });
+            bench.write(&history, 1..=last);
+            Vec::from_iter(bench.checkpoint_files().iter().map(|path| bench.disk.content(path)))
+        };
+
+        let usual = contents(SLICE_RECORDS_MAX);
+        for records_max in [1, 7] {
+            assert!(contents(records_max) == usual, "{records_max} records a step, up to checkpoint {last}");
+        }
+    }
+}
+
+#[test]
+fn a_rotten_compressed_section_is_an_error_and_never_a_wrong_value() {
+    let history = history(vec![(COMPRESSED, texts(0..50, 1))]);
+    for bytes_per_mib in [0, AMPLE_PLAN.bytes_per_mib] {
+        let plan = IndexPlan { bytes_per_mib, ..AMPLE_PLAN };
+        let mut bench = Bench::new().start_with(&history, plan, |worker| worker.with_compression(SMALL_BLOCK_BYTES));
+        bench.write(&history, [1]);
+        let path = bench.checkpoint_files().remove(0);
+
+        // The first half of the file lies within its blocks, apart from the eight bytes of its head.
+        let bits = 8 * bench.stored_bytes();
+        for bit in (0..bits).step_by(37) {
+            bench.disk.flip_bit(&path, bit);
+            let mut errors = 0;
+            for (key, value) in &history.points[1].records {
+                match bench.store.get(REPLICA, key) {
+                    Ok(found) => assert_eq!(found.as_ref(), Some(value), "bit {bit}"),
+                    Err(_) => errors += 1,
+                }
+            }
+            if (64..bits / 2).contains(&bit) {
+                assert!(errors > 0, "no lookup notices bit {bit}");
+            }
+            bench.disk.flip_bit(&path, bit);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Merges for the sake of a full disk, and the room that the worker asks the node to keep for them.
+
+use std::ops::Range;
+
+use kv_core::{
+    checkpoint::job::{CheckpointEvent, CheckpointJob},
+    points::{self, Point},
+};
+use kv_sim::disk::AMPLE_PLAN;
+
+use crate::checkpoint::{
+    bench::{Bench, REPLICA, SHARD},
+    history::History,
+    levels::{COMPRESSED, RAW, deletes, history, noise, record_bytes, texts},
+};
+
+const VALUE_BYTES: usize = 64 * 1024;
+
+/// Asks for a slice of the scrub, and lets the worker go on until it reports the room for merges or is idle.
+fn scrub(bench: &mut Bench, is_disk_full: bool) -> Option<u64> {
+    bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full });
+    while !bench.worker.is_idle() {
+        match bench.worker.step().events[..] {
+            [] => {}
+            [CheckpointEvent::MergeRoom { bytes }] => return Some(bytes),
+            ref events => panic!("{events:?}"),
+        }
+    }
+    None
+}
+
+/// So many large values, and then a checkpoint for each further list of keys to delete.
+fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
+    let mut changes = vec![Vec::from_iter((0..values).map(|key| (key, Some(VALUE_BYTES))))];
+    changes.extend(deleted.iter().map(|keys| Vec::from_iter(keys.clone().map(|key| (key, None)))));
+    History::of(&changes)
+}
+
+#[test]
+fn on_a_full_disk_a_base_merge_is_due_before_it_frees_a_quarter() {
+    // No merge is due for less than 4 MiB. The deletes of both checkpoints free a little more, a fifth of the rest.
+    let history = values_and_deletes(400, &[0..60, 60..68]);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, 1..=2);
+    scrub(&mut bench, true);
+    assert_eq!(bench.checkpoint_files().len(), 2, "it would free too little");
+
+    scrub(&mut bench, false);
+    bench.write(&history, [3]);
+    scrub(&mut bench, false);
+    assert_eq!(bench.checkpoint_files().len(), 3, "the disk has room");
+
+    let _before = points::take();
+    scrub(&mut bench, true);
+    bench.run();
+    assert_eq!(bench.checkpoint_files().len(), 1);
+    assert!(points::take().of(Point::MergeForAFullDisk) > 0);
+    assert_eq!(bench.tree(), history.points[3].records);
+}
+
+#[test]
+fn a_merge_without_room_is_tried_again_as_soon_as_deletes_have_shrunk_the_state() {
+    let history = values_and_deletes(100, &[0..80, 80..81, 81..97]);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, [1]);
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 5 * VALUE_BYTES as u64));
+
+    let _before = points::take();
+    bench.write(&history, [2]);
+    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+
+    bench.write(&history, [3]);
+    assert_eq!(points::take().of(Point::MergeHadNoRoom), 0, "one value less is no reason to fill the disk again");
+
+    // A merge takes only confirmed files. An attempt before the deletes are confirmed must not use the retry up.
+    bench.write(&history, [4]);
+    assert_eq!(bench.checkpoint_files().len(), 1, "three values fit");
+    assert_eq!(bench.tree(), history.points[4].records);
+}
+
+#[test]
+fn the_room_for_merges_is_the_size_of_the_files_and_is_told_when_it_changes() {
+    let history = history(vec![(COMPRESSED, texts(0..1_000, 1)), (COMPRESSED, texts(0..100, 2))]);
+    let mut bench = Bench::found(&history);
+    for number in 1..=2 {
+        bench.write(&history, [number]);
+        let told = scrub(&mut bench, false);
+        assert_eq!(told, Some(bench.stored_bytes()));
+        assert_eq!(scrub(&mut bench, false), None);
+    }
+}
+
+#[test]
+fn without_compression_the_room_for_merges_is_the_size_of_the_records() {
+    let history = history(vec![(COMPRESSED, texts(0..1_000, 1))]);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, [1]);
+
+    let mut bench = bench.start_with(&history, AMPLE_PLAN, |worker| worker.with_compression(0));
+    let told = scrub(&mut bench, false).unwrap();
+    let record_bytes = record_bytes(&history, 1);
+    assert!((record_bytes..record_bytes * 11 / 10).contains(&told), "{told} for {record_bytes}");
+}
+
+#[test]
+fn a_running_merge_needs_no_room_for_what_it_has_written() {
+    let history = history(vec![(RAW, noise(0..400, 8 * 1024)), (RAW, deletes(100..400))]);
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    bench.write(&history, [1]);
+    bench.submit_write(&history, 2);
+    bench.run();
+    let source_bytes = bench.stored_bytes();
+
+    // The merge takes a step for each record, and the scrub waits for fewer.
+    bench.confirm(&history.points[2].footer);
+    bench.step();
+    let told = scrub(&mut bench, false);
+
+    let written_bytes = bench.stored_bytes() - source_bytes;
+    assert!(written_bytes > 0);
+    assert_eq!(told, Some(source_bytes - written_bytes));
+}
