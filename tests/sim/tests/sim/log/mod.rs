@@ -6,6 +6,7 @@
 
 mod crashes;
 mod damage;
+mod full_disk;
 mod model;
 mod recycling;
 mod sample;
