@@ -5,6 +5,7 @@
 
 mod data;
 mod dropped;
+mod gaps;
 mod golden;
 mod model;
 mod replicas;
