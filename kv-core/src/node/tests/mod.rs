@@ -35,6 +35,7 @@ mod cluster;
 mod conflicts;
 mod consistency;
 mod cut;
+mod expiry;
 mod fetches;
 mod full_disk;
 mod hand_over;

@@ -44,6 +44,8 @@ pub const RARE: &[Point] = &[
 pub const ELSEWHERE: &[(Point, Elsewhere)] = &[
     (Point::CameTooLate, Elsewhere::Test("kv-core/src/node/tests/clock.rs")),
     (Point::CommandsCut, Elsewhere::Test("kv-core/src/node/tests/cut.rs")),
+    // A drawn run has too few keys with deadlines to fill an expiry.
+    (Point::ExpiryWentOn, Elsewhere::Test("kv-core/src/node/tests/expiry.rs")),
     // No base merge is due for less than 4 MiB, and a drawn run has less data than that.
     (Point::MergeForAFullDisk, Elsewhere::Test("tests/sim/tests/sim/checkpoint/merge_room.rs")),
     // A replica puts the pieces in order before the checkpoint thread gets them.
