@@ -42,6 +42,7 @@ mod hand_over;
 mod leases;
 mod locks;
 mod lost_hard_state;
+mod memtable_shares;
 mod offers;
 mod pings;
 mod previous;

@@ -1,0 +1,45 @@
+//! The checkpoints of a node whose memtables together take more than half of their bound.
+
+use super::*;
+
+const NODE: NodeId = NodeId(1);
+const KIB: usize = 1024;
+
+/// Writes a value of this size to a shard.
+fn fill(cluster: &mut Cluster, shard: ShardId, value_bytes: usize) {
+    let mut names = (0..1_000).map(|number| format!("k{number}"));
+    let name = names.find(|name| cluster.place(&key(name)).0 == shard).unwrap();
+    cluster.answer(NODE, shard, put(write(&name, &"v".repeat(value_bytes)), Durability::Sync)).unwrap();
+}
+
+fn checkpoint(cluster: &Cluster, shard: ShardId) -> Option<LogIndex> {
+    cluster.nodes[&NODE].shard_status(shard).unwrap().checkpoint
+}
+
+#[test]
+fn only_memtables_above_their_share_are_written() {
+    // With the meta shard there are 16 replicas, so each has a share of 32 KiB.
+    let mut cluster = Cluster::start(1, 15, &Settings { tables_bytes_max: 1_024 * KIB, ..Settings::default() });
+    let shards: Vec<ShardId> = (1..=15).map(ShardId).collect();
+    let before: Vec<_> = shards.iter().map(|shard| checkpoint(&cluster, *shard)).collect();
+    let checkpoints_before = cluster.hooks.checkpoints;
+
+    // On a slow disk the memtables stay above half for long enough that every replica notices.
+    cluster.hooks.unwritten = Some(Default::default());
+    for shard in &shards[2..] {
+        fill(&mut cluster, *shard, 16 * KIB);
+    }
+    fill(&mut cluster, shards[0], 64 * KIB);
+    cluster.run_ticks(20);
+    assert_eq!(cluster.hooks.checkpoints, checkpoints_before, "the memtables are below half");
+
+    fill(&mut cluster, shards[1], 300 * KIB);
+    cluster.run_ticks(20);
+    assert_eq!(cluster.hooks.checkpoints, checkpoints_before + 2);
+
+    cluster.end_a_checkpoint();
+    cluster.end_a_checkpoint();
+    cluster.run_ticks(20);
+    let written = shards.iter().zip(before).filter(|(shard, before)| checkpoint(&cluster, **shard) != *before);
+    assert_eq!(Vec::from_iter(written.map(|(shard, _)| *shard)), shards[..2]);
+}
