@@ -52,6 +52,7 @@ mod rounds;
 mod sessions;
 mod step_sender;
 mod stopping;
+mod timeouts;
 mod topics;
 mod users;
 
