@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// An expiry ends with the timer at which its delayed messages reach so many bytes, since one entry appends them all.
+/// An expiry ends with the timer at which its delayed messages reach so many bytes, since one entry may append them all.
 const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// An expiry also ends with the key at which its keys reach so many bytes.
@@ -79,14 +79,19 @@ pub(super) fn queue_due<S: StateStore>(
     search.is_urgent = last_row.is_some() && last_row != search.last_row;
     search.last_row = last_row;
 
+    // An entry is applied at once and reads the value of each key, so a large expiry becomes several.
+    for keys in due.chunks(EXPIRY_KEYS_MAX) {
+        requests.queue_expiry(Command::Expire(keys.to_vec()));
+    }
+
     // An expiry without keys only notes the time.
-    if !due.is_empty() || (keeps_time && state.is_note_due(machine.time(cx))) {
+    if due.is_empty() && keeps_time && state.is_note_due(machine.time(cx)) {
         requests.queue_expiry(Command::Expire(due));
     }
     Ok(())
 }
 
-/// The number of these keys that one entry can take.
+/// The number of these keys that one expiry can take.
 fn fitting_length(due: &[(LogTime, Key)]) -> usize {
     let mut key_bytes = 0;
     let mut appended_bytes = 0_u64;

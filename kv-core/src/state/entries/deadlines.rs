@@ -33,7 +33,7 @@ pub const NOTE_MICROS: u64 = 60_000_000;
 const NOTE_MICROS_LEAST: u64 = 1_000_000;
 /// Between the two, such a crash costs the first key one part in so many of the time that it has left.
 const NOTE_PARTS: u64 = 30;
-/// Most keys of one expiry, if no writes have set deadlines since the last one.
+/// Most keys that expire in one entry. An expiry has as many if no writes have set deadlines since the last one.
 pub(crate) const EXPIRY_KEYS_MAX: usize = 256;
 /// An expiry takes one more key for each deadline that writes have set since the last one, up to so many more. So it
 /// outruns the writes even where a commit takes long.

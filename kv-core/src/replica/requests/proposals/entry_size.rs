@@ -10,7 +10,7 @@ use crate::model::{
 
 /// Most bytes of commands in one entry, unless a single command is larger.
 const ENTRY_BYTES_MAX: usize = 1024 * 1024;
-/// Added for each key that a write or a transaction may look up.
+/// Added for each key that a write, an expiry or a transaction may look up.
 const LOOKUP_BYTES: usize = ENTRY_BYTES_MAX / 256;
 
 /// How many of these commands go into one entry: at least one. Together they may hold so many bytes of stored values.
@@ -37,6 +37,7 @@ pub(super) fn entry_commands<'a>(
 fn added_bytes(command: &Command) -> usize {
     match command {
         Command::Write(_) => LOOKUP_BYTES,
+        Command::Expire(due) => LOOKUP_BYTES * due.len(),
         Command::Transact(transaction) | Command::Restore(_, transaction) => added_for_keys(transaction),
         Command::Step(step) => match &**step {
             Step::Finish(locks) => LOOKUP_BYTES * locks.len(),
