@@ -116,14 +116,16 @@ impl Share {
             filter_bytes: operation(used.filter_bytes, part.filter_bytes),
         };
 
-        // The other half stays free for the indexes of the files that are being written.
-        let unused_bytes = self.limits.memory_bytes_max.saturating_sub(used.memory_bytes);
-        self.sections.set_extra_bytes((unused_bytes / 2).min(used.decompressed_bytes));
-
         self.meters.stored.set(used.file_bytes as f64);
         self.meters.logical.set(used.logical_bytes as f64);
         self.meters.memory.set(used.memory_bytes as f64);
         self.meters.filter_memory.set(used.filter_bytes as f64);
+
+        // The other half stays free for the indexes of the files that are being written.
+        let unused_bytes = self.limits.memory_bytes_max.saturating_sub(used.memory_bytes);
+        let extra_bytes = (unused_bytes / 2).min(used.decompressed_bytes);
+        drop(used);
+        self.sections.set_extra_bytes(extra_bytes);
     }
 }
 

@@ -16,6 +16,8 @@ use crate::support::locks::lock;
 const BASE_BYTES: usize = 8 * 1024 * 1024;
 /// The cache has room for the sections of so many turns, since a fetched section must outlast two.
 const TURNS_KEPT: usize = 3;
+/// Most bytes that are evicted under one hold of the lock, when the bound has fallen.
+const EVICTION_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes for which a section counts beside its own.
 const ENTRY_BYTES: usize = 128;
 /// A fetch begins after this time in any case, since the loop may have ended.
@@ -43,12 +45,18 @@ impl State {
         self.turn_bytes >= self.bytes_max / TURNS_KEPT
     }
 
-    fn evict(&mut self) {
-        while self.bytes > self.bytes_max
+    /// Takes out sections while the cache is past its bound, until they have so many bytes. The caller frees them
+    /// without the lock.
+    fn evict(&mut self, bytes_max: usize) -> Vec<Bytes> {
+        let least_bytes = self.bytes.saturating_sub(bytes_max).max(self.bytes_max);
+        let mut evicted = Vec::new();
+        while self.bytes > least_bytes
             && let Some((_, old)) = self.sections.pop_lru()
         {
             self.bytes -= ENTRY_BYTES + old.len();
+            evicted.push(old);
         }
+        evicted
     }
 }
 
@@ -75,14 +83,22 @@ impl SectionCache {
             state.bytes += bytes;
             state.turn_bytes += bytes;
         }
-        state.evict();
+
+        let _freed_without_the_lock = state.evict(bytes);
+        drop(state);
     }
 
     /// Lets the cache take so many bytes beyond its base.
     pub(super) fn set_extra_bytes(&self, bytes: u64) {
-        let mut state = lock(&self.state);
-        state.bytes_max = BASE_BYTES.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
-        state.evict();
+        lock(&self.state).bytes_max = BASE_BYTES.saturating_add(usize::try_from(bytes).unwrap_or(usize::MAX));
+
+        // The bound can fall by gigabytes when a replica leaves. The event loop must get the lock in between.
+        loop {
+            let evicted = lock(&self.state).evict(EVICTION_BYTES_MAX);
+            if evicted.is_empty() {
+                return;
+            }
+        }
     }
 
     /// Waits until a further section would push out none that the loop has yet to use.
