@@ -100,8 +100,8 @@ pub struct Config {
     pub weight: u32,
     /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
     pub sets_weight: bool,
-    /// Whether `settings.disk_reserve_bytes` was chosen although it has its default value. A chosen reserve is all
-    /// that puts leave free; otherwise they also leave room for a merge of the largest replica.
+    /// Whether `settings.disk_reserve_bytes` was chosen although it has its default value. Unless the reserve is
+    /// chosen, puts also leave room for a merge of the largest replica.
     pub sets_disk_reserve: bool,
     /// Whether new checkpoint files are compressed. The node reads compressed files in any case.
     pub compression: bool,
