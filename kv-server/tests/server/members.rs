@@ -167,8 +167,14 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     })
     .await;
     sleep(Duration::from_secs(1)).await;
+
+    // On a slow machine its removal is complete by now, which is the only reason for it to end.
     let server = cluster.server(3).unwrap();
-    assert!(server.ending().is_none() && server.unready().is_some(), "{:?}", server.ending());
+    match server.ending() {
+        None => assert!(server.unready().is_some()),
+        Some(Ending::Failed(failure)) => assert!(failure.message.contains("was removed"), "{failure}"),
+        Some(ending) => panic!("{ending:?}"),
+    }
     read_all(&client, 0..10).await;
 }
 
