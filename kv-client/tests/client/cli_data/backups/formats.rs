@@ -43,19 +43,26 @@ fn has_level(cluster: &Cluster, level: Level) -> bool {
     listed.code == 0 && json(&listed.out)["level"] == level.0
 }
 
+fn newest_manifest(s3: &S3) -> serde_json::Value {
+    let name = s3.names("backups/").pop().unwrap();
+    json(&String::from_utf8(s3.read(&name)).unwrap())
+}
+
+/// The highest format among the files of each shard, in the newest backup.
+fn formats_of_shards(s3: &S3) -> Vec<u64> {
+    let format_of = |file: &serde_json::Value| {
+        let bytes = s3.read(&format!("files/{}", file["name"].as_str().unwrap()));
+        u64::from(bytes[FILE_FORMAT_AT])
+    };
+    let manifest = newest_manifest(s3);
+    let shards = manifest["shards"].as_array().unwrap().iter();
+    shards.map(|shard| shard["files"].as_array().unwrap().iter().map(format_of).max().unwrap()).collect()
+}
+
 /// The format of the newest manifest, and the highest format among its files.
 fn formats(s3: &S3) -> (u64, u64) {
-    let name = s3.names("backups/").pop().unwrap();
-    let manifest = json(&String::from_utf8(s3.read(&name)).unwrap());
-
-    let mut highest = 0;
-    for shard in manifest["shards"].as_array().unwrap() {
-        for file in shard["files"].as_array().unwrap() {
-            let bytes = s3.read(&format!("files/{}", file["name"].as_str().unwrap()));
-            highest = bytes[FILE_FORMAT_AT].max(highest);
-        }
-    }
-    (manifest["format"].as_u64().unwrap(), u64::from(highest))
+    let highest = formats_of_shards(s3).into_iter().max().unwrap();
+    (newest_manifest(s3)["format"].as_u64().unwrap(), highest)
 }
 
 /// Writes the only manifest of a store anew, with another format.
@@ -112,10 +119,15 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
 fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
-    until(|| has_level(&cluster, Level::NEWEST));
+
+    // A shard's level follows the cluster's a little later, and only its files show that.
+    until(|| {
+        cluster.ok(&format!("backup {URL} --keep 1"));
+        formats_of_shards(&s3).iter().all(|format| *format == 2)
+    });
     cluster.fill_with(200, || format!("{:010}", fastrand::u32(..)).repeat(100));
 
-    let taken = json(&cluster.ok(&format!("backup {URL} -o json")));
+    let taken = json(&cluster.ok(&format!("backup {URL} --keep 1 -o json")));
     assert_eq!(formats(&s3), (2, 2));
     assert!(4 * taken["stored_bytes"].as_u64().unwrap() < taken["data_bytes"].as_u64().unwrap(), "{taken}");
 
