@@ -39,7 +39,7 @@ def new_table(options: Namespace) -> Table:
 def new_cluster(options: Namespace, variant: Variant) -> AbstractContextManager[RealCluster]:
     # Few shards and small memtables give little data the merges of much data. In particular, no base merge is due for
     # less than 4 MiB of overwritten records in a shard.
-    flags = f"--memory-bytes {options.cpu_memory_mib}MiB {early_checkpoints(options)}"
+    flags = f"--memory-bytes {options.cpu_memory_mib << 20} {early_checkpoints(options)}"
     keys = scaled(options, options.cpu_keys)
     return founded(options, variant, nodes=3, shards=options.cpu_shards, keys=keys, flags=flags)
 

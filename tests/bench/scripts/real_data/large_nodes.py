@@ -88,7 +88,7 @@ def memory(options: Namespace) -> Table:
     table = Table(f"The data are {keys * options.value_bytes / MIB:,.0f} MiB in values of {options.value_bytes:,} B.")
 
     for variant in builds_and_uncompressed(options):
-        flags = f"--memory-bytes 512MiB {early_checkpoints(options)}"
+        flags = f"--memory-bytes {512 << 20} {early_checkpoints(options)}"
         with founded(options, variant, nodes=1, shards=12, keys=keys, flags=flags) as cluster:
             table.add(variant.name, memory_figures(cluster, values))
     return table

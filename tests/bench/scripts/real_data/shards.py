@@ -30,7 +30,7 @@ def puts(options: Namespace) -> Table:
 
     for shards in (12, options.many_shards):
         for variant in in_turn(builds(options), options.rounds):
-            flags = "--memory-bytes 512MiB"
+            flags = f"--memory-bytes {512 << 20}"
             with founded(options, variant, nodes=options.nodes, shards=shards, keys=keys, flags=flags) as cluster:
                 table.add(variant.name, put_figures(cluster, values), f"{shards:,} shards")
     return table
