@@ -98,6 +98,7 @@ impl ConfigurationChange {
             put_varint(out, replicas.len() as u64);
             replicas.iter().for_each(|replica| put_varint(out, replica.0));
         };
+
         put_varint(&mut out, self.plan.0);
         match &self.step {
             ConfigurationStep::Add(place) => {
@@ -134,6 +135,7 @@ impl ConfigurationChange {
             }
             (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<Vec<_>, _>>()
         };
+
         let step = match reader.u8()? {
             STEP_ADD => {
                 let replica = ReplicaId(reader.varint()?);
@@ -145,6 +147,7 @@ impl ConfigurationChange {
             STEP_REMOVE => ConfigurationStep::Remove(ReplicaId(reader.varint()?)),
             _ => return Err(CodecError("a known change of a configuration")),
         };
+
         reader.finish()?;
         Ok(Self { plan, step })
     }
@@ -189,6 +192,7 @@ impl Configuration {
         if change.plan < self.plan {
             return Err(NotAdmitted);
         }
+
         let mut next = Self { plan: change.plan, ..self.clone() };
         match &change.step {
             ConfigurationStep::Leave if self.is_joint() => {
@@ -197,8 +201,11 @@ impl Configuration {
                 next.voters_outgoing.clear();
             }
             ConfigurationStep::Leave => return Err(NotAdmitted),
+
+            // A joint configuration admits no other step until the group has left it.
             _ if self.is_joint() => return Err(NotAdmitted),
             ConfigurationStep::Note => {}
+
             ConfigurationStep::Add(place) => {
                 let is_known = self.nodes.contains_key(&place.replica);
                 if is_known || place.replica == ReplicaId(0) || self.learners.len() >= REPLICAS_MAX {
@@ -208,23 +215,27 @@ impl Configuration {
                 next.learners.sort_unstable();
                 next.nodes.insert(place.replica, place.node);
             }
+
             ConfigurationStep::Vote { promote, demote } => {
                 let rise = |group: &[ReplicaId]| group.is_sorted_by(|one, next| one < next);
                 let is_of = |group: &[ReplicaId], all: &[ReplicaId]| group.iter().all(|replica| all.contains(replica));
                 if !(rise(promote) && rise(demote) && is_of(promote, &self.learners) && is_of(demote, &self.voters)) {
                     return Err(NotAdmitted);
                 }
+
                 next.voters_outgoing.clone_from(&self.voters);
                 next.voters.retain(|replica| !demote.contains(replica));
                 next.voters.extend(promote);
                 next.voters.sort_unstable();
                 next.learners.retain(|replica| !promote.contains(replica));
                 next.learners_next.clone_from(demote);
+
                 let is_change = !promote.is_empty() || !demote.is_empty();
                 if !is_change || next.voters.is_empty() || next.voters.len() > REPLICAS_MAX {
                     return Err(NotAdmitted);
                 }
             }
+
             ConfigurationStep::Remove(replica) => {
                 if !self.learners.contains(replica) {
                     return Err(NotAdmitted);
@@ -233,6 +244,7 @@ impl Configuration {
                 next.nodes.remove(replica);
             }
         }
+
         debug_assert!(
             self.check().is_err() || self.voters.is_empty() || self.auto_leave || next.check().is_ok(),
             "a change keeps a configuration valid"
@@ -279,12 +291,17 @@ impl Configuration {
             }
             (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<Vec<_>, _>>()
         };
-        let (voters, learners, voters_outgoing, learners_next) = (group()?, group()?, group()?, group()?);
+        let voters = group()?;
+        let learners = group()?;
+        let voters_outgoing = group()?;
+        let learners_next = group()?;
+
         let flags = reader.u8()?;
         if flags > FLAG_AUTO_LEAVE | FLAG_PLAN {
             return Err(CodecError("the flags of a configuration"));
         }
         let auto_leave = flags & FLAG_AUTO_LEAVE != 0;
+
         let count = reader.count(2)?;
         if count > 4 * REPLICAS_MAX {
             return Err(CodecError("nodes of the configuration's replicas only"));
@@ -297,10 +314,12 @@ impl Configuration {
             }
             nodes.insert(replica, NodeId(reader.varint()?));
         }
+
         let plan = if flags & FLAG_PLAN != 0 { MapVersion(reader.varint()?) } else { MapVersion(0) };
         if flags & FLAG_PLAN != 0 && plan == MapVersion(0) {
             return Err(CodecError("a plan from 1 on"));
         }
+
         let configuration = Self { voters, learners, voters_outgoing, learners_next, auto_leave, nodes, plan };
         configuration.check()?;
         Ok(configuration)
@@ -320,6 +339,7 @@ impl Configuration {
         if !groups.into_iter().flatten().all(|replica| nodes.contains_key(replica)) {
             return Err(CodecError("a node for each replica"));
         }
+
         let apart = |one: &[ReplicaId], other: &[ReplicaId]| !one.iter().any(|replica| other.contains(replica));
         if !apart(voters, learners) || !apart(voters, learners_next) || !apart(learners, learners_next) {
             return Err(CodecError("replicas that vote or follow, not both"));
@@ -358,9 +378,11 @@ mod tests {
             auto_leave: true,
             ..plain.clone()
         };
+
         for good in [&Configuration::default(), &plain, &joint] {
             assert_eq!(decoded(good).as_ref(), Ok(good));
         }
+
         let many: Vec<u64> = (1..=REPLICAS_MAX as u64 + 1).collect();
         for bad in [
             Configuration { voters: ids(&[2, 1]), ..plain.clone() },

@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn settings_keep_their_bytes_and_only_valid_values_decode() {
-        let (change, mut bytes) = (PolicyChange::Set(Setting::RepairMinutes, Some(30)), Vec::new());
+        let change = PolicyChange::Set(Setting::RepairMinutes, Some(30));
+        let mut bytes = Vec::new();
         change.encode(&mut bytes);
         assert_eq!(bytes, [4, 4, 1, 30]);
         let decode = |bytes: Vec<u8>| PolicyChange::decode(&mut Reader::new(bytes.into()));
@@ -156,6 +157,7 @@ mod tests {
         assert_eq!(Policy::decode(&mut Reader::new(policy.encode().into())).unwrap(), policy);
         let invite =
             |count| (0..count).try_fold(policy.clone(), |policy, host| policy.after(&Invite(format!("{host}"))));
-        assert!(invite(INVITED_MAX - 1).is_some() && invite(INVITED_MAX).is_none());
+        assert!(invite(INVITED_MAX - 1).is_some());
+        assert!(invite(INVITED_MAX).is_none());
     }
 }

@@ -105,7 +105,8 @@ impl KeyRange {
         let mut ends: Vec<_> =
             map.shards.iter().filter_map(|row| row.arc).filter(|arc| whole.contains(arc.last)).collect();
         ends.sort_unstable_by_key(|arc| arc.last);
-        let (mut pieces, mut rest) = (Vec::new(), Some(whole));
+        let mut pieces = Vec::new();
+        let mut rest = Some(whole);
         for end in ends {
             if let Some(left) = rest.filter(|left| left.contains(end.last)) {
                 pieces.push(Arc { last: end.last, ..left });
@@ -152,7 +153,8 @@ mod tests {
             ends.sort();
             let [from, key, to] = ends;
             let range = KeyRange { from, to: Some(successor(&to)) };
-            prop_assert!(range.contains(&key) && range.arc().contains(ring::position(&key)));
+            prop_assert!(range.contains(&key));
+            prop_assert!(range.arc().contains(ring::position(&key)));
             prop_assert!(!range.is_within(&prefix) || key.starts_with(&prefix));
         }
     }

@@ -158,7 +158,8 @@ mod tests {
         let cover = |arcs: &[(u64, u64)]| {
             cover_the_ring(arcs.iter().map(|&(first, last)| Arc { first: Position(first), last: Position(last) }))
         };
-        assert!(cover(&[(0, END)]) && cover(&[(5, END), (0, 4)]));
+        assert!(cover(&[(0, END)]));
+        assert!(cover(&[(5, END), (0, 4)]));
         for wrong in [&[][..], &[(1, END)], &[(0, 4)], &[(0, 3), (5, END)], &[(0, END), (5, END)]] {
             assert!(!cover(wrong), "{wrong:?}");
         }

@@ -326,6 +326,7 @@ impl ClusterCommand {
                 put_varint(out, node.0);
                 put_u8(out, *standing as u8);
             }
+
             Self::UserStore(command) => {
                 put_u8(out, TAG_LEDGER);
                 out.extend(command.encode());
@@ -348,6 +349,7 @@ impl ClusterCommand {
                 put_u8(out, TAG_FILLED);
                 put_varint(out, node.0);
             }
+
             Self::Plan { shard, epoch, nodes } | Self::Lead { shard, epoch, nodes } => {
                 put_u8(out, if matches!(self, Self::Plan { .. }) { TAG_PLAN } else { TAG_LEAD });
                 put_varint(out, shard.0);
@@ -363,6 +365,7 @@ impl ClusterCommand {
                 encode_places(voters, out);
                 encode_places(others, out);
             }
+
             Self::Split { shard, epoch } => {
                 put_u8(out, TAG_SPLIT);
                 put_varint(out, shard.0);
@@ -378,6 +381,7 @@ impl ClusterCommand {
                 put_varint(out, shard.0);
                 put_varint(out, child.0);
             }
+
             Self::Gone { node, replicas } => {
                 put_u8(out, TAG_GONE);
                 put_varint(out, node.0);
@@ -406,8 +410,10 @@ impl ClusterCommand {
             TAG_ACCEPT => Self::Accept,
             TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
             TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },
+
             tag @ (TAG_PLAN | TAG_LEAD) => {
-                let (shard, epoch) = (ShardId(reader.varint()?), Epoch(reader.varint()?));
+                let shard = ShardId(reader.varint()?);
+                let epoch = Epoch(reader.varint()?);
                 let count = reader.count(1)?;
                 let nodes = (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()?;
                 if tag == TAG_PLAN { Self::Plan { shard, epoch, nodes } } else { Self::Lead { shard, epoch, nodes } }
@@ -419,10 +425,12 @@ impl ClusterCommand {
                 voters: decode_places(reader)?,
                 others: decode_places(reader)?,
             },
+
             TAG_SPLIT => Self::Split { shard: ShardId(reader.varint()?), epoch: Epoch(reader.varint()?) },
             TAG_READY => Self::Ready { shard: ShardId(reader.varint()?), node: NodeId(reader.varint()?) },
             TAG_DIVIDE => Self::Divide { shard: ShardId(reader.varint()?), child: ShardId(reader.varint()?) },
             TAG_SETTLE => Self::Settle { shard: ShardId(reader.varint()?), child: ShardId(reader.varint()?) },
+
             TAG_GONE => {
                 let node = NodeId(reader.varint()?);
                 let count = reader.count(1)?;
@@ -453,7 +461,9 @@ impl Newcomer {
             }
             String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
         };
-        let (peer_address, client_address, zone) = (text()?, text()?, text()?);
+        let peer_address = text()?;
+        let client_address = text()?;
+        let zone = text()?;
         let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
         let host = has_host.then(|| reader.varint().map(NodeId)).transpose()?;
         Ok(Self { incarnation, peer_address, client_address, zone, weight, host })

@@ -99,15 +99,18 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
     if data.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut reader = Reader::new(data.clone());
     let level = Level(reader.u8()?.into());
     if !(Level::FIRST..=Level::NEWEST).contains(&level) {
         return Err(CodecError("a command batch of a known format"));
     }
+
     let count = reader.count(1)?;
     if count > BATCH_COMMANDS_MAX {
         return Err(CodecError("a batch of at most 16,384 commands"));
     }
+
     // The smallest write of a client takes more than 16 bytes. If commands are smaller than that, the vector grows as
     // they are decoded.
     let mut commands = Vec::with_capacity(count.min(1 + reader.remaining() / 16));
@@ -115,6 +118,7 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
         commands.push(decode(&mut reader)?);
     }
     reader.finish()?;
+
     if level_for(commands.iter()) != level {
         return Err(CodecError("the format that the commands of a batch need"));
     }
@@ -167,6 +171,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_STEP);
             step.encode(out);
         }
+
         Command::Time(time) => {
             put_u8(out, TAG_TIME);
             put_varint(out, time.0);
@@ -179,6 +184,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
                 put_bytes(out, key.as_bytes());
             }
         }
+
         Command::OpenSession(UserId::NOBODY) => put_u8(out, TAG_OPEN_SESSION),
         Command::OpenSession(user) => {
             put_u8(out, TAG_OPEN_OWNED);
@@ -203,6 +209,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_varint(out, last.0);
             leap.iter().flat_map(|leap| [leap.floor, leap.step]).for_each(|number| put_varint(out, number));
         }
+
         Command::Split(split) => {
             put_u8(out, TAG_SPLIT);
             split.encode(out);
@@ -215,6 +222,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_DROP);
             child.encode(out);
         }
+
         Command::Note(note) => {
             put_u8(out, TAG_NOTE);
             note.notes.encode(out);
@@ -225,6 +233,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_varint(out, *number);
             puts.encode(out);
         }
+
         Command::Discard(keys) => {
             put_u8(out, TAG_DISCARD);
             put_varint(out, keys.len() as u64);
@@ -234,6 +243,7 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_SWEPT);
             put_varint(out, since.0);
         }
+
         Command::Cluster(command) => {
             put_u8(out, TAG_CLUSTER);
             command.encode(out);
@@ -266,6 +276,7 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
         flags |= FLAG_USER;
     }
     put_u8(out, flags);
+
     put_bytes(out, write.key.as_bytes());
     match &write.action {
         Action::Put(value) => put_bytes(out, value.as_bytes()),
@@ -285,6 +296,7 @@ fn encode_write(write: &Write, out: &mut Vec<u8>) {
             put_u64(out, by.cast_unsigned());
         }
     }
+
     if write.action.is_extended() {
         put_varint(out, write.action.ttl().map_or(0, Ttl::millis));
     }
@@ -301,6 +313,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_WRITE => Ok(Command::Write(decode_write(reader)?)),
         TAG_TRANSACT => Ok(Command::Transact(Box::new(Transaction::decode(reader)?))),
         TAG_STEP => Ok(Command::Step(Box::new(Step::decode(reader)?))),
+
         TAG_TIME => Ok(Command::Time(LogTime(reader.varint()?))),
         TAG_EXPIRE => {
             let count = reader.count(3)?;
@@ -310,6 +323,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
             }
             Ok(Command::Expire(due))
         }
+
         TAG_OPEN_SESSION => Ok(Command::OpenSession(UserId::NOBODY)),
         TAG_OPEN_OWNED => Ok(Command::OpenSession(UserId::decode(reader)?)),
         TAG_MARK => Ok(Command::Mark),
@@ -320,18 +334,22 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         }
         TAG_TRIM_SESSIONS => Ok(Command::TrimSessions(reader.varint()?)),
         TAG_RECOVER => {
-            let (level, last) = (Level::decode(reader)?, Position(reader.varint()?));
+            let level = Level::decode(reader)?;
+            let last = Position(reader.varint()?);
             let has_leap = level >= Level::GENERATIONS;
             let leap = if has_leap { Some(Leap { floor: reader.varint()?, step: reader.varint()? }) } else { None };
             Ok(Command::Recover { level, last, leap })
         }
+
         TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),
         TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
         TAG_DROP => Ok(Command::Drop(Box::new(DroppedChild::decode(reader)?))),
+
         TAG_NOTE => {
             Ok(Command::Note(Box::new(Note { notes: BackupNotes::decode(reader)?, floor: Revision(reader.varint()?) })))
         }
         TAG_RESTORE => Ok(Command::Restore(reader.varint()?, Box::new(Transaction::decode(reader)?))),
+
         TAG_DISCARD => {
             let count = reader.count(1)?;
             // A key takes far more memory than the byte that it needs here at least.
@@ -342,6 +360,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
             Ok(Command::Discard(keys))
         }
         TAG_SWEPT => Ok(Command::Swept(LogIndex(reader.varint()?))),
+
         TAG_CLUSTER => Ok(Command::Cluster(Box::new(ClusterCommand::decode(reader)?))),
         _ => Err(CodecError("a known command")),
     }
@@ -356,12 +375,14 @@ fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
     {
         return Err(CodecError("the flags of a write"));
     }
+
     let key = decode_key(reader)?;
     let action = match flags & (FLAG_DELETE | FLAG_EXTENDED) {
         0 => Action::Put(decode_value(reader)?),
         FLAG_DELETE => Action::Delete,
         _ => decode_extended(reader)?,
     };
+
     let condition = if flags & FLAG_ABSENT != 0 {
         Condition::Absent
     } else if flags & FLAG_REVISION != 0 {

@@ -94,7 +94,8 @@ impl MapHistory {
         }
         let nodes = self.nodes.iter().filter(|(_, at)| **at > since).filter_map(|(node, _)| map.node(*node));
         let rows = self.rows.iter().filter(|(_, at)| **at > since).filter_map(|(shard, _)| map.row(*shard));
-        let (nodes, shards) = (nodes.cloned().collect(), rows.cloned().collect());
+        let nodes = nodes.cloned().collect();
+        let shards = rows.cloned().collect();
         let mut changed = ShardMap { version: map.version, nodes, shards, members: map.members.clone() };
         // A member never changes its host, so that goes with its description.
         changed.members.hosts.0.retain(|member, _| self.nodes.get(member).is_some_and(|at| *at > since));

@@ -53,6 +53,7 @@ impl CheckedMap {
         if map.shards.first().is_none_or(|row| row.shard != META_SHARD) {
             return Err(MapError("the meta shard is missing"));
         }
+
         let mut replicas = Vec::new();
         for row in &map.shards {
             check_row(row)?;
@@ -65,6 +66,7 @@ impl CheckedMap {
         if replicas.windows(2).any(|pair| pair[0] == pair[1]) {
             return Err(MapError("a replica id is used twice"));
         }
+
         check_arcs(&map.shards)?;
         Ok(Self { index: MapIndex::new(&map), history: MapHistory::new(map.version), replaced: BTreeMap::new(), map })
     }
@@ -146,7 +148,8 @@ impl CheckedMap {
         // A row from a refusal may be newer than the map of a node that lags.
         for row in self.replaced.keys().filter_map(|shard| self.row(*shard)) {
             if fresh.row(row.shard).is_some_and(|other| other.arc == row.arc) {
-                let _unknown_node_keeps_the_maps_row = fresh.take_row(row);
+                // A row that names an unknown node is refused, and the map's own row stays.
+                let _ = fresh.take_row(row);
             }
         }
         Ok(fresh)
@@ -163,7 +166,8 @@ impl CheckedMap {
     #[must_use]
     pub fn with_changes(&self, changes: &MapChanges) -> Option<ShardMap> {
         let own = |row: &ShardRow| self.replaced.get(&row.shard).cloned().unwrap_or_else(|| Some(row.clone()));
-        let (nodes, shards) = (self.map.nodes.clone(), self.map.shards.iter().filter_map(own).collect());
+        let nodes = self.map.nodes.clone();
+        let shards = self.map.shards.iter().filter_map(own).collect();
         changes.applied_to(ShardMap { version: self.map.version, nodes, shards, members: self.map.members.clone() })
     }
 
@@ -295,6 +299,7 @@ mod tests {
             change(&mut map);
             cases.push((what, map));
         };
+
         case("no nodes", &|map| map.nodes.clear());
         case("node order", &|map| map.nodes.reverse());
         case("node 0", &|map| map.nodes[0].node = NodeId(0));
@@ -312,6 +317,7 @@ mod tests {
         case("node twice", &|map| map.shards[1].replicas[0].node = map.shards[1].replicas[1].node);
         case("replica twice", &|map| map.shards[1].replicas[0] = map.shards[2].replicas[0]);
         case("replica 0", &|map| map.shards[1].replicas[0].replica = ReplicaId(0));
+
         for (what, map) in cases {
             assert!(CheckedMap::new(map).is_err(), "{what}");
         }
@@ -352,9 +358,11 @@ mod tests {
         for place in &mut child.replicas {
             place.replica.0 += 100;
         }
+
         assert_eq!(checked.take_row(&child), Ok(true));
         assert_eq!(checked.row_at(arc.last), Some(&child));
         assert_eq!(checked.row_at(arc.first), Some(&parent), "the lower half has not moved");
+
         let mut shortened = parent;
         shortened.epoch = Epoch(2);
         shortened.arc = Some(Arc { first: arc.first, last: Position(middle) });

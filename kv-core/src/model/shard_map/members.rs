@@ -108,21 +108,25 @@ impl Members {
             put_varint(out, node.0);
             put_u8(out, *standing as u8);
         }
+
         put_varint(out, self.plans.len() as u64);
         for (shard, plan) in &self.plans {
             put_varint(out, shard.0);
             plan.encode(out);
         }
+
         put_varint(out, self.removed.len() as u64);
         for (replica, node) in &self.removed {
             put_varint(out, replica.0);
             put_varint(out, node.0);
         }
+
         put_varint(out, self.splits.len() as u64);
         for (shard, split) in &self.splits {
             put_varint(out, shard.0);
             split.encode(out);
         }
+
         let has_hosts = !self.hosts.0.is_empty();
         put_u8(out, (u8::from(self.awaits_acceptance) * FLAG_AWAITS_ACCEPTANCE) | (u8::from(has_hosts) * FLAG_HOSTS));
         if has_hosts {
@@ -144,13 +148,16 @@ impl Members {
         let plans = decode_map(reader, 4, |reader| Ok((ShardId(reader.varint()?), Plan::decode(reader)?)))?;
         let removed = decode_map(reader, 2, |reader| Ok((ReplicaId(reader.varint()?), NodeId(reader.varint()?))))?;
         let splits = decode_map(reader, 14, |reader| Ok((ShardId(reader.varint()?), Split::decode(reader)?)))?;
-        let (flags, mut hosts) = (reader.u8()?, Hosts::default());
+
+        let flags = reader.u8()?;
+        let mut hosts = Hosts::default();
         if flags & FLAG_HOSTS != 0 {
             hosts.0 = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), NodeId(reader.varint()?))))?;
         }
         if flags & !FLAG_AWAITS_ACCEPTANCE != u8::from(!hosts.0.is_empty()) * FLAG_HOSTS {
             return Err(CodecError("known flags of the members"));
         }
+
         Ok(Self {
             level,
             standings,

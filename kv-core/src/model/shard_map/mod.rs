@@ -89,16 +89,19 @@ impl ShardMap {
             return Err(CodecError("a map of format 1 or 2"));
         }
         let version = MapVersion(reader.varint()?);
+
         let count = reader.count(NODE_BYTES_MIN)?;
         let mut nodes = Vec::with_capacity(count);
         for _ in 0..count {
             nodes.push(NodeDescription::decode(&mut reader)?);
         }
+
         let count = reader.count(ROW_BYTES_MIN)?;
         let mut shards = Vec::with_capacity(count);
         for _ in 0..count {
             shards.push(ShardRow::decode(&mut reader)?);
         }
+
         let members = if format == FORMAT { Members::default() } else { Members::decode(&mut reader)? };
         if format != FORMAT && members == Members::default() {
             return Err(CodecError("changes of members, or format 1"));
@@ -140,6 +143,7 @@ mod tests {
             durability: Default::default(),
         }
         .layout();
+
         let bytes = map.encode();
         assert_eq!(ShardMap::decode(bytes.clone()), Ok(map));
         for length in 0..bytes.len() {

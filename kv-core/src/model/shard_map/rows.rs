@@ -104,7 +104,9 @@ impl NodeDescription {
             }
             String::from_utf8(bytes.to_vec()).map_err(|_| CodecError("text in UTF-8"))
         };
-        let (peer_address, client_address, zone) = (text()?, text()?, text()?);
+        let peer_address = text()?;
+        let client_address = text()?;
+        let zone = text()?;
         let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
         Ok(Self { node, incarnation, peer_address, client_address, zone, weight })
     }

@@ -46,7 +46,9 @@ impl Split {
     /// # Errors
     /// If the bytes are damaged.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        let (child, cut, epoch) = (ShardId(reader.varint()?), Position(reader.u64()?), Epoch(reader.varint()?));
+        let child = ShardId(reader.varint()?);
+        let cut = Position(reader.u64()?);
+        let epoch = Epoch(reader.varint()?);
         let replicas = decode_places(reader)?;
         let ready = (0..reader.count(1)?).map(|_| reader.varint().map(NodeId)).collect::<Result<Vec<_>, _>>()?;
         if child == ShardId(0) || epoch == Epoch(0) || replicas.is_empty() {

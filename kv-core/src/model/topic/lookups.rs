@@ -163,7 +163,9 @@ impl Lookups<'_> {
         if is_needed {
             for offset in &self.offsets {
                 lookup(&partition.message(*offset));
-                self.has_pins.then(|| lookup(&partition.pin(*offset)));
+                if self.has_pins {
+                    lookup(&partition.pin(*offset));
+                }
             }
         }
         if is_needed || (expired > 0 && moment.has_timers()) {

@@ -96,7 +96,8 @@ impl Offsets {
 
     /// Reads a set of offsets below `next`.
     pub(super) fn decode(reader: &mut Reader, next: u64) -> Result<Self, CodecError> {
-        let (count, mut lowest) = (reader.count(2)?, 0);
+        let count = reader.count(2)?;
+        let mut lowest = 0;
         let mut ranges = SmallVec::with_capacity(count);
         for _ in 0..count {
             let start = lowest + number(reader)?;

@@ -110,9 +110,14 @@ impl Head {
     /// If it is none.
     pub fn decode(entry: Entry) -> Decoded<Self> {
         let mut reader = open(entry, HEAD_FORMAT)?;
-        let (topic_id, limits, next) = (reader.u64()?, Limits::decode(&mut reader)?, number(&mut reader)?);
-        let (bytes, dropped, needs_sweep) = (number(&mut reader)?, number(&mut reader)?, reader.bool()?);
-        let (stored, groups) = (Offsets::decode(&mut reader, next)?, reader.list(GROUPS_MAX, name)?);
+        let topic_id = reader.u64()?;
+        let limits = Limits::decode(&mut reader)?;
+        let next = number(&mut reader)?;
+        let bytes = number(&mut reader)?;
+        let dropped = number(&mut reader)?;
+        let needs_sweep = reader.bool()?;
+        let stored = Offsets::decode(&mut reader, next)?;
+        let groups = reader.list(GROUPS_MAX, name)?;
         reader.finish().map(|()| Self { topic_id, limits, next, bytes, dropped, needs_sweep, stored, groups })
     }
 }
@@ -213,9 +218,12 @@ impl Group {
     /// # Errors
     /// If it is no record.
     pub fn decode(entry: Entry) -> Decoded<Self> {
-        let (revision, mut reader) = (entry.revision, open(entry, GROUP_FORMAT)?);
-        let (is_copy, next) = (reader.varint()? != revision.0, number(&mut reader)?);
-        let (dead, rest) = (Offsets::decode(&mut reader, next)?, reader.rest());
+        let revision = entry.revision;
+        let mut reader = open(entry, GROUP_FORMAT)?;
+        let is_copy = reader.varint()? != revision.0;
+        let next = number(&mut reader)?;
+        let dead = Offsets::decode(&mut reader, next)?;
+        let rest = reader.rest();
         let delivery = |numbers: &[[u8; 8]; 4]| {
             let [offset, token, due, attempts] = numbers.map(u64::from_le_bytes);
             let (token, due) = if is_copy { (0, 0) } else { (token, due) };

@@ -87,12 +87,15 @@ impl Draft<'_> {
                 self.head.limits = *limits;
                 self.head.needs_sweep = true;
             }
+
+            // The tuning is stored in the extra record, so the head stays as it is.
             TopicAction::Tune(tuning) => {
                 self.extra.tuning = *tuning;
                 return Ok(());
             }
             _ => return Ok(()),
         }
+
         self.is_head_changed = true;
         Ok(())
     }

@@ -113,7 +113,8 @@ impl Transaction {
 
     /// The keys that it writes. A counter comes before the mutations, since it needs no lock in the primary shard.
     pub fn written_keys(&self) -> impl Iterator<Item = &Key> + Clone {
-        let (heads, counters) = (usize::from(self.topic.is_some()), self.increments.len());
+        let heads = usize::from(self.topic.is_some());
+        let counters = self.increments.len();
         // One loop over an index: each further `chain` would slow down all transactions.
         (0..heads + counters + self.mutations.len()).map(move |at| {
             match (at.checked_sub(heads + counters), &self.topic) {
@@ -183,6 +184,7 @@ impl Transaction {
         if self.keys().next().is_none() {
             return Err(Error::invalid("the transaction is empty; require, read or write a key"));
         }
+
         let longest = self.requirements.len().max(self.reads.len()).max(self.written_keys().count());
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
         if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
@@ -193,7 +195,9 @@ impl Transaction {
         if self.bytes() > TRANSACTION_BYTES_MAX {
             return Err(Self::too_large());
         }
+
         self.topic.iter().try_for_each(|command| self.check_beside(command))?;
+
         let shown = |key: &Key| format!("\"{}\"", key.as_bytes()[..key.as_bytes().len().min(64)].escape_ascii());
         let is_again = |(at, key): &(usize, &Key)| self.written_keys().take(*at).any(|other| other == *key);
         match self.written_keys().enumerate().find(is_again) {
@@ -265,13 +269,16 @@ impl Transaction {
             });
             put_list(out, self.topic.as_slice(), |out, command| command.encode(out));
         }
+
         put_varint(out, self.requirements.len() as u64);
         for (key, revision) in &self.requirements {
             put_bytes(out, key.as_bytes());
             put_varint(out, revision.0);
         }
+
         put_varint(out, self.reads.len() as u64);
         self.reads.iter().for_each(|key| put_bytes(out, key.as_bytes()));
+
         put_varint(out, self.mutations.len() as u64);
         for Mutation { key, put } in &self.mutations {
             put_bytes(out, key.as_bytes());
@@ -300,7 +307,9 @@ impl Transaction {
     }
 
     pub(crate) fn decode_steps(reader: &mut Reader) -> Result<Self, CodecError> {
-        let (mut count, mut increments, mut topic) = (reader.varint()?, Vec::new(), None);
+        let mut count = reader.varint()?;
+        let mut increments = Vec::new();
+        let mut topic = None;
         if count == COMPUTES {
             increments = decode_list(reader, |reader| Ok((decode_key(reader)?, reader.u64()?.cast_signed())))?;
             topic = reader.bool()?.then(|| TopicCommand::decode(reader).map(Box::new)).transpose()?;
@@ -309,9 +318,11 @@ impl Transaction {
             }
             count = reader.varint()?;
         }
+
         let requirements = reader
             .items(count, TRANSACTION_KEYS_MAX, |reader| Ok((decode_key(reader)?, Revision(reader.varint()?))))?;
         let reads = decode_list(reader, decode_key)?;
+
         let mutations = decode_list(reader, |reader| {
             let key = decode_key(reader)?;
             let put = match reader.u8()? {
@@ -322,6 +333,7 @@ impl Transaction {
             };
             Ok(Mutation { key, put })
         })?;
+
         Ok(Self { requirements, reads, mutations, increments, topic, session: None })
     }
 }

@@ -91,12 +91,14 @@ impl UserChange {
                 (name, &[][..])
             }
         };
+
         if !kept.iter().chain([name]).all(|name| is_name(name)) {
             return Err(Refused::Name);
         }
         if kept.len() > USERS_MAX {
             return Err(Refused::Full);
         }
+
         let fits = |rights: &Rights| {
             rights.allow(Need::Any)
                 && rights.read.len() + rights.write.len() <= PREFIXES_MAX
@@ -147,6 +149,7 @@ impl Users {
     /// If the change is refused.
     pub fn after(&self, change: &UserChange, seconds: u64) -> Result<Self, Refused> {
         change.check()?;
+
         let mut users = self.by_name.clone();
         let known = |name: &String| self.by_name.get(name).map(|user| User::clone(user)).ok_or(Refused::NoUser);
         let changed = match change {
@@ -169,11 +172,13 @@ impl Users {
             }
         };
         users.extend(changed.map(|user| (user.name.clone(), Arc::new(user))));
+
         let is_on = self.is_on || matches!(change, UserChange::Enable(..) | UserChange::NewAdministrator(_));
         let next = Self::new(self.version.saturating_add(1), is_on, users);
         if is_on && !next.iter().any(|user| user.rights.admin) {
             return Err(Refused::LastAdministrator);
         }
+
         // A rotation adds a few bytes, and must work in a full table too.
         let adds_prefixes = matches!(change, UserChange::Add(_) | UserChange::Rights(..));
         if next.by_name.len() > USERS_MAX || (adds_prefixes && next.encode().len() > TABLE_BYTES_MAX) {

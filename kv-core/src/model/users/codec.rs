@@ -37,7 +37,9 @@ impl Users {
         if reader.u8()? != FORMAT {
             return Err(CodecError("a table of users of format 1"));
         }
-        let (is_on, version, users) = (reader.bool()?, reader.varint()?, list(&mut reader, USERS_MAX, user)?);
+        let is_on = reader.bool()?;
+        let version = reader.varint()?;
+        let users = list(&mut reader, USERS_MAX, user)?;
         reader.finish()?;
         if !users.is_sorted_by(|one, next| one.name < next.name) {
             return Err(CodecError("users in the order of their names"));
@@ -244,7 +246,8 @@ fn put_rights(out: &mut Vec<u8>, rights: &Rights) {
 fn rights(reader: &mut Reader) -> Decoded<Rights> {
     // A copy, so that a prefix does not keep a whole message alive.
     let mut prefixes = || list(reader, PREFIXES_MAX, |reader| Ok(Bytes::copy_from_slice(&reader.bytes()?)));
-    let (read, write) = (prefixes()?, prefixes()?);
+    let read = prefixes()?;
+    let write = prefixes()?;
     let roles = Some(reader.u8()?).filter(|roles| *roles < 4).ok_or(CodecError("known rights"))?;
     Ok(Rights { read, write, monitor: roles & 1 != 0, backup: roles & 2 != 0, admin: reader.bool()? })
 }

@@ -115,7 +115,8 @@ impl Users {
     }
 
     fn new(version: u64, is_on: bool, by_name: BTreeMap<String, Arc<User>>) -> Self {
-        let (mut by_id, mut by_token) = (BTreeMap::new(), BTreeMap::new());
+        let mut by_id = BTreeMap::new();
+        let mut by_token = BTreeMap::new();
         for user in by_name.values() {
             by_id.insert(user.id, Arc::clone(user));
             by_token.insert(user.token, Arc::clone(user));

@@ -44,8 +44,11 @@ fn a_right_ends_at_its_prefix() {
     for (key, expected) in [("w/", [true; 2]), ("r/1", [true, false]), ("w", [false; 2]), ("{w/}", [false; 2])] {
         assert_eq!([Need::Read(key.as_bytes()), Need::Write(key.as_bytes())].map(|need| rights.allow(need)), expected);
     }
-    assert!(Rights::all().include(&rights) && rights.include(&writes("w/1")));
-    assert!(!rights.include(&writes("r/")) && !rights.include(&writes("w")) && !writes("").include(&rights));
+    assert!(Rights::all().include(&rights));
+    assert!(rights.include(&writes("w/1")));
+    assert!(!rights.include(&writes("r/")));
+    assert!(!rights.include(&writes("w")));
+    assert!(!writes("").include(&rights));
     assert_eq!(writes("\x1b[2J\n").to_string(), r#"write "\u{1b}[2J\n""#);
 }
 
@@ -53,9 +56,11 @@ fn a_right_ends_at_its_prefix() {
 fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_them() {
     let mut user_store = user_store();
     assert_eq!(known(&user_store, 0), [1, 2]);
+
     for nobody in [Proof::None, Proof::Certificate(String::new()), Proof::Forwarded(UserId::NOBODY), token(2)] {
         assert_eq!(user_store.apply(&UserStoreCommand::Read(nobody, 0)), Err(Refused::NoAdministrator));
     }
+
     for (by, wanted, refused) in [
         (3, UserChange::Revoke("app".into()), Refused::NoAdministrator),
         (1, UserChange::Revoke("admin".into()), Refused::LastAdministrator),
@@ -68,6 +73,7 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
     ] {
         assert_eq!(change(&mut user_store, by, wanted), Err(refused));
     }
+
     change(&mut user_store, 0, UserChange::NewAdministrator(user(6, "admin", Rights::all()))).unwrap();
     assert_eq!(known(&user_store, 0), [2, 6]);
 }

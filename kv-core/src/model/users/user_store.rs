@@ -96,6 +96,7 @@ impl UserStore {
                 if let Some(change) = change {
                     self.users = Arc::new(self.users.after(change, audit_event.seconds)?);
                 }
+
                 if change.is_none() && self.events.last_key_value().is_some_and(|(_, last)| audit_event.repeats(last)) {
                     return Ok(Vec::new());
                 }

@@ -30,6 +30,7 @@ impl Step {
                 part.encode_steps(out);
                 put_varint(out, *read_bytes_max as u64);
             }
+
             Self::Decide(Decide { stamp, transaction, bytes, granted }) => {
                 put_u8(out, 2);
                 put_u8(out, u8::from(stamp.user != UserId::NOBODY));
@@ -38,6 +39,7 @@ impl Step {
                 put_varint(out, *bytes as u64);
                 put_list(out, granted, put_granted);
             }
+
             Self::Resolve(Resolve { owner, floor, reason, locks }) => {
                 put_u8(out, 3);
                 owner.encode(out);
@@ -45,6 +47,7 @@ impl Step {
                 put_not_done(out, *reason);
                 put_list(out, locks, put_lock);
             }
+
             Self::Finish(locks) => {
                 put_u8(out, 4);
                 put_list(out, locks, |out, (lock, resolution)| {
@@ -52,6 +55,7 @@ impl Step {
                     put_u8(out, u8::from(*resolution == Resolution::Commit));
                 });
             }
+
             Self::Forget(locks) => {
                 put_u8(out, 5);
                 put_list(out, locks, |out, (primary, lock)| {
@@ -106,7 +110,9 @@ impl Owner {
     /// # Errors
     /// If the bytes are cut short.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
-        let (primary, user, digest) = (Position(reader.u64()?), UserId(reader.u64()?), reader.u64()?);
+        let primary = Position(reader.u64()?);
+        let user = UserId(reader.u64()?);
+        let digest = reader.u64()?;
         Ok(Self { primary, user, digest, session: SessionId(reader.varint()?), sequence: Sequence(reader.varint()?) })
     }
 }
@@ -116,6 +122,7 @@ impl Owner {
 pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
     let mut bytes = Vec::with_capacity(32 + result.as_ref().map_or(0, StepAnswer::bytes_about));
     let out = &mut bytes;
+
     match result {
         Err(StepFailure { kind, leader }) => {
             put_u8(out, 0);
@@ -142,6 +149,7 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_varint(out, *micros);
         }
     }
+
     bytes.into()
 }
 
@@ -204,7 +212,8 @@ fn put_granted(out: &mut Vec<u8>, granted: &Granted) {
 }
 
 fn granted(reader: &mut Reader) -> Decoded<Granted> {
-    let (key, revision) = (decode_key(reader)?, Revision(reader.varint()?));
+    let key = decode_key(reader)?;
+    let revision = Revision(reader.varint()?);
     Ok(Granted { key, revision, is_written: reader.bool()?, entry: entry(reader)? })
 }
 

@@ -75,15 +75,18 @@ impl Shard {
 
     /// Also checks the encodings, and that all lookups were foreseen.
     fn run(&mut self, action: TopicAction) -> Result<TopicResult, Refusal> {
-        let (command, mut bytes) = (TopicCommand { partition: partition(), topic_id: 7, action }, Vec::new());
+        let command = TopicCommand { partition: partition(), topic_id: 7, action };
+        let mut bytes = Vec::new();
         command.encode(&mut bytes);
         assert!(bytes.len() <= command.bytes_about() + partition().head().as_bytes().len());
         assert_eq!(TopicCommand::decode(&mut Reader::new(bytes.into())).unwrap(), command);
+
         let mut foreseen = BTreeSet::new();
         foresee(&partition(), &[&command.action], &[], self.moment(), &mut |key| {
             foreseen.insert(key.clone());
             self.entries.get(key).cloned()
         });
+
         let moment = self.moment();
         self.lookups = 0;
         let Plan { writes, result } = command.plan(moment, &mut |key| {
@@ -92,6 +95,7 @@ impl Shard {
             self.entries.get(key).cloned()
         });
         assert!(writes.is_empty() || matches!(result, Ok(_) | Err(Refusal::Again)));
+
         writes.into_iter().for_each(|write| self.write(write));
         result.inspect(|result| {
             let mut bytes = Vec::new();
@@ -248,9 +252,11 @@ fn old_messages_go_in_steps_and_a_queue_without_groups_keeps_all() {
 fn the_deliveries_of_a_restored_group_are_void_and_due() {
     let mut shard = Shard::new(QUEUE);
     shard.append(1, 1).unwrap();
-    let (before, cursor) = (shard.claim("g", 1), Cursor::behind(0, &shard.entries[&partition().message(0)]));
+    let before = shard.claim("g", 1);
+    let cursor = Cursor::behind(0, &shard.entries[&partition().message(0)]);
     let fits = |shard: &Shard| cursor.fits(&shard.head(), shard.entries.get(&partition().message(0)));
-    assert!(fits(&shard) && !fits(&Shard::new(QUEUE)));
+    assert!(fits(&shard));
+    assert!(!fits(&Shard::new(QUEUE)));
     shard.entries.clone().into_iter().for_each(|(key, entry)| shard.put(key, entry.value));
     assert_eq!((shard.ack("g", &before, Verdict::Done), fits(&shard)), (Err(Refusal::Late), false));
     assert_eq!(shard.claim("g", 1).deliveries, [(0, 2)]);
@@ -271,7 +277,9 @@ fn a_message_whose_key_is_gone_does_not_fill_the_topic() {
 proptest! {
     #[test]
     fn offsets_are_a_set(toggled in prop::collection::vec(0..24_u64, 0..80), from in 0..24_u64) {
-        let (mut offsets, mut set, mut bytes) = (Offsets::default(), BTreeSet::new(), Vec::new());
+        let mut offsets = Offsets::default();
+        let mut set = BTreeSet::new();
+        let mut bytes = Vec::new();
         for offset in toggled {
             prop_assert_eq!(offsets.remove(offset), set.contains(&offset));
             if !set.remove(&offset) {
