@@ -38,7 +38,9 @@ impl Span<'_> {
     #[must_use]
     pub fn read(&self, records: &BTreeMap<Bytes, Bytes>) -> Vec<(Bytes, Bytes)> {
         let bounds = (Bound::Included(self.from), Bound::Excluded(self.to.max(self.from)));
-        let (mut within, mut found, mut bytes) = (records.range::<[u8], _>(bounds), Vec::new(), 0);
+        let mut within = records.range::<[u8], _>(bounds);
+        let mut found = Vec::new();
+        let mut bytes = 0;
         while !self.is_full(found.len(), bytes)
             && let Some((key, value)) = if self.reverse { within.next_back() } else { within.next() }
         {

@@ -32,8 +32,12 @@ impl<F: OpenFile> FileTree<F> {
         // The position of each key that is not found yet, and the number of files that may still have it.
         let mut open: Vec<_> = (0..keys.len()).map(|at| (at, self.files.len())).collect();
         while !open.is_empty() {
+            // Each round picks, for every open key, the newest file that may have it, and reads all those sections at
+            // once.
             let mut bytes: usize = values.iter().flatten().map(Bytes::len).sum();
-            let (mut wanted, mut slots, mut sections) = (Vec::new(), BTreeMap::new(), Vec::new());
+            let mut wanted = Vec::new();
+            let mut slots = BTreeMap::new();
+            let mut sections = Vec::new();
             for (at, files) in std::mem::take(&mut open) {
                 if bytes >= BATCH_BYTES_MAX && at > 0 {
                     values.truncate(at);
@@ -51,10 +55,13 @@ impl<F: OpenFile> FileTree<F> {
                 });
                 wanted.push((at, file, slot));
             }
+
             let extents: Vec<_> = sections.iter().map(|(file, number)| (&file.file, file.extent(*number))).collect();
             let read = sections.into_iter().zip(F::read_all(&extents)?);
             let read: Vec<_> =
                 read.map(|((file, number), bytes)| file.check(number, bytes)).collect::<Result<_, _>>()?;
+
+            // A filter may admit a key that its file lacks. The next round looks for that key in the older files.
             for (at, file, slot) in wanted {
                 match read[slot].find(keys[at])? {
                     Some(value) => values[at] = value,

@@ -105,7 +105,9 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
         if self.stored_bytes >= self.announces_at && !self.ahead.is_empty() {
             let count = self.stored_bytes.min(AHEAD_BYTES_MAX);
             self.announces_at = self.stored_bytes + count;
-            let (begin, end, count) = (extent.offset, extent.offset + extent.bytes as u64, count as u64);
+            let begin = extent.offset;
+            let end = extent.offset + extent.bytes as u64;
+            let count = count as u64;
             extent.ahead = if self.span.reverse { begin.saturating_sub(count)..end } else { begin..end + count };
         }
 

@@ -246,7 +246,9 @@ impl<F: OpenFile> FileTree<F> {
     ) -> Result<Scanned, E> {
         let mut cursors: Vec<_> =
             self.files.iter().map(|file| Cursor::new(file, span, read)).collect::<Result<_, E>>()?;
-        let (mut found, mut bytes) = (Scanned::default(), 0);
+        let mut found = Scanned::default();
+        let mut bytes = 0;
+
         loop {
             found.read_bytes = cursors.iter().map(|cursor| cursor.read_bytes).sum();
             let has_read_enough = is_in_turn && found.read_bytes >= TURN_READ_BYTES_MAX && !found.records.is_empty();
@@ -254,21 +256,26 @@ impl<F: OpenFile> FileTree<F> {
             if found.has_more {
                 break;
             }
+
             let heads = cursors.iter().enumerate().filter_map(|(position, cursor)| Some((position, cursor.key()?)));
             // Of equal keys the later one wins, which is that of the newer file.
             let stays = |key: &[u8], later: &[u8]| if span.reverse { key > later } else { key < later };
             let first = heads.reduce(|first, later| if stays(first.1, later.1) { first } else { later });
             let Some((newest, _)) = first else { break };
+
+            // The cursors of older files pass the key too, because the newest record hides theirs.
             let (key, value) = cursors[newest].record()?;
             for cursor in &mut cursors[..=newest] {
                 if cursor.key() == Some(&key) {
                     cursor.advance()?;
                 }
             }
+
             // Outside a turn there is time to check that a lookup would find the key.
             if !is_in_turn && !self.files[newest].index.may_have(&key) {
                 return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())).into());
             }
+
             if value.is_some() || is_in_turn {
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
                 found.records.push((key, value));

@@ -36,7 +36,8 @@ impl OpenFile for Memory {
 
 /// A file with blocks of so many records, which leads from one state to another. State 0 is none.
 fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: IndexPlan) -> (Memory, FileIndex) {
-    let (mut bytes, mut blocks) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut blocks = Vec::new();
     for records in Vec::from_iter(changes).chunks(block_records) {
         bytes.extend([0xee; 8]);
         let begin = bytes.len();
@@ -56,7 +57,8 @@ fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: I
 }
 
 fn tree_of(files: &[Changes], block_records: usize, plan: IndexPlan) -> (FileTree<Memory>, Vec<Memory>) {
-    let (mut tree, mut memories) = (FileTree::default(), Vec::new());
+    let mut tree = FileTree::default();
+    let mut memories = Vec::new();
     for (state, changes) in (0..).zip(files) {
         let (memory, index) = file(changes, (state, state + 1), block_records, plan);
         tree = tree.with(memory.clone(), index).unwrap();
@@ -139,7 +141,8 @@ fn a_file_replaces_its_sources_and_must_fit_the_chain() {
 fn a_changed_byte_is_an_error_or_is_not_read() {
     let changes = numbered(12, Some(20));
     let (tree, memories) = tree_of(std::slice::from_ref(&changes), 5, IndexPlan { section_bytes: 100, ..AMPLE });
-    let (length, mut unnoticed) = (memories[0].bytes.borrow().len(), 0);
+    let length = memories[0].bytes.borrow().len();
+    let mut unnoticed = 0;
     for at in 0..length {
         memories[0].bytes.borrow_mut()[at] ^= 4;
         assert!(changes.iter().all(|(key, value)| tree.get(key).ok().is_none_or(|found| found == *value)), "{at}");
@@ -190,7 +193,8 @@ fn a_turn_counts_hidden_records_and_ends_at_its_bound() {
         Span { from: b"k", to: b"l", reverse: false, count_max: 1_000, bytes_max: usize::MAX, shares_buffers: false };
     let (tree, _) = tree_of(&vec![numbered(300, Some(1_000)); 20], 60, AMPLE);
     let scanned = tree.scan_in_turn(&span).unwrap();
-    assert!(scanned.has_more && (90..110).contains(&scanned.records.len()), "{}", scanned.records.len());
+    assert!(scanned.has_more, "{}", scanned.records.len());
+    assert!((90..110).contains(&scanned.records.len()), "{}", scanned.records.len());
     assert!((TURN_READ_BYTES_MAX..TURN_READ_BYTES_MAX + 20 * SECTION_BYTES).contains(&scanned.read_bytes));
 }
 

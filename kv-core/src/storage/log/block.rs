@@ -154,6 +154,7 @@ impl BlockBuffer {
         restamp(&mut self.bytes, stamp);
         let payload_crc = payload_crc(&self.bytes, stamp);
         let length = u32::try_from(self.payload_bytes).expect("a payload is bounded far below 4 GiB before it is put");
+
         let header = &mut self.bytes[STAMP_BYTES..PAYLOAD_START];
         header[..4].copy_from_slice(&MAGIC);
         let version = u16::try_from(level.0).expect("levels are few");
@@ -164,6 +165,7 @@ impl BlockBuffer {
         header[12..20].copy_from_slice(&oldest.0.to_le_bytes());
         header[20..24].copy_from_slice(&previous.to_le_bytes());
         header[24..28].copy_from_slice(&payload_crc.to_le_bytes());
+
         let mut hasher = stamp.seed();
         hasher.update(&header[..28]);
         let crc = hasher.finalize();
@@ -203,6 +205,7 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
         Ok(None) => return BlockRead::Torn,
         Err(version) => return BlockRead::Version(version),
     };
+
     let bytes = block_bytes(header.payload_bytes);
     let Some(block) = segment.get(offset..offset + bytes) else {
         return BlockRead::Damaged("a block is longer than its segment");
@@ -210,6 +213,7 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
     if payload_crc(block, stamp) == header.payload_crc {
         return BlockRead::Good { header, bytes };
     }
+
     // A disk writes each sector whole. If all sectors have the stamp, the block was complete and may have been
     // acknowledged, so it must not be cut off as torn.
     if block.chunks_exact(SECTOR_BYTES).any(|sector| Stamp::read(sector) != Some(stamp)) {
@@ -262,11 +266,13 @@ fn read_header(sector: &[u8], stamp: Stamp, level_max: Level) -> Result<Option<H
     if hasher.finalize() != crc || header[..4] != MAGIC {
         return Ok(None);
     }
+
     let version = u16::from_le_bytes([header[4], header[5]]);
     let level = Level(u32::from(version));
     if version < FORMAT_VERSION_FIRST || level > level_max {
         return Err(version);
     }
+
     let kind = match header[6] {
         1 => BlockKind::Table,
         2 => BlockKind::Batch,

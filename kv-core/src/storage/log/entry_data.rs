@@ -58,6 +58,7 @@ mod tests {
         let mut held = 0;
         let mut entries = Vec::new();
         let mut chunks = 0;
+
         for number in 0..20_000_u32 {
             let data: Vec<u8> = number.to_le_bytes().repeat(1 + number as usize % 100);
             let entry = kept.keep(data.into(), held);
@@ -66,11 +67,13 @@ mod tests {
             chunks += u32::from(!follows);
             entries.push(entry);
         }
+
         assert!(chunks < 200, "{chunks} chunks of {held} bytes");
         for (number, entry) in (0..).zip(&entries) {
             let number: u32 = number;
             assert_eq!(**entry, number.to_le_bytes().repeat(1 + number as usize % 100));
         }
+
         // After the last entry of the last chunk is dropped, no other reference to the chunk is left.
         drop(kept);
         let last = entries.pop().unwrap();
@@ -85,7 +88,8 @@ mod tests {
         let long = Bytes::from(vec![1; COPIED_BYTES_MAX + 1]);
         assert_eq!(kept.keep(long.clone(), 0).as_ptr(), long.as_ptr());
         let copy = kept.copy(&long, 0);
-        assert!(copy == long && copy.as_ptr() != long.as_ptr());
+        assert!(copy == long);
+        assert_ne!(copy.as_ptr(), long.as_ptr());
         assert_eq!(kept.chunk.capacity(), 0);
         kept.keep(Bytes::from_static(b"first"), 0);
         assert!(kept.chunk.capacity() < CHUNK_BYTES_MIN);

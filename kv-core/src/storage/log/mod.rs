@@ -134,9 +134,11 @@ impl<D: LogDisk> Log<D> {
                 return Err(LogError::Exists);
             }
         }
+
         for (number, _) in files {
             disk.remove(number)?;
         }
+
         let first = SegmentNumber(1);
         disk.create(first, settings.segment_bytes as u64)?;
         let tail = Tail { segment: first, offset: 0, number: 1, chain: 0, level: Level::FIRST };
@@ -156,6 +158,7 @@ impl<D: LogDisk> Log<D> {
         point!(DamagedLogRefused if matches!(read, Err(LogError::Corrupt { .. })));
         let (recovery, recovered) = read?;
         recover::repair(&mut disk, &recovery, settings.segment_bytes)?;
+
         let tail = Tail {
             segment: recovery.current,
             offset: recovery.offset,
@@ -164,6 +167,7 @@ impl<D: LogDisk> Log<D> {
             level: recovery.level,
         };
         let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, tail, recovery.spares);
+
         if log.tail.offset == 0 {
             point!(SegmentOpenedAtStart);
             log.encode_table();
@@ -190,22 +194,26 @@ impl<D: LogDisk> Log<D> {
             return Err(LogError::Refused("the log has failed before and takes nothing any more".to_owned()));
         }
 
+        // The flag is cleared only at the end, so any error below leaves the log refusing further batches.
         self.failed = true;
         self.encode(batch)?;
         if self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
             self.rotate()?;
         }
+
         // The first shard mostly shows that nothing has changed, which saves a walk over all of them for each block.
         let oldest = if self.table.held_by(self.oldest).next().is_some() { self.oldest } else { self.oldest_needed() };
         let applied = self.table.apply(&batch.records, self.tail.segment);
         applied.map_err(|what| LogError::Refused(what.to_owned()))?;
         debug_assert!(oldest >= self.oldest, "no entry is needed from a segment that was recycled");
+
         self.tail.level = self.tail.level.max(batch.level);
         self.tail.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
         self.recycle(oldest)?;
         if batch.is_disk_full {
             self.remove_spares()?;
         }
+
         debug_assert!(
             self.tail.offset + CLOSE_BYTES <= self.settings.segment_bytes,
             "a segment keeps room for the block that closes it"
@@ -245,7 +253,9 @@ impl<D: LogDisk> Log<D> {
         tail: Tail,
         spares: VecDeque<SegmentNumber>,
     ) -> Self {
-        let (block, block_between, scratch) = (BlockBuffer::default(), BlockBuffer::default(), Vec::new());
+        let block = BlockBuffer::default();
+        let block_between = BlockBuffer::default();
+        let scratch = Vec::new();
         let mut log =
             Self { disk, settings, table, oldest, tail, spares, block, block_between, scratch, failed: false };
         log.encode_table();

@@ -38,6 +38,7 @@ pub(crate) fn put_record(record: &Record, block: &mut BlockBuffer, scratch: &mut
         put_u8(out, kind);
         put_varint(out, shard.0);
     };
+
     match record {
         Record::Entry { shard, entry } => {
             head(scratch, ENTRY, *shard);
@@ -73,6 +74,7 @@ pub(crate) fn put_record(record: &Record, block: &mut BlockBuffer, scratch: &mut
             put_boundary(scratch, boundary);
         }
     }
+
     block.put(scratch);
 }
 
@@ -213,7 +215,9 @@ mod tests {
             let shard = ShardId(shard);
             let hard_state = HardState { term: Term(a), vote: ReplicaId(b), commit: LogIndex(c) };
             let boundary = Boundary { index: LogIndex(a), term: Term(b), configuration: configuration.clone() };
-            let (index, term) = (LogIndex(a), Term(b));
+            let index = LogIndex(a);
+            let term = Term(b);
+
             match kind {
                 0 => {
                     let kind = [EntryKind::Commands, EntryKind::Configuration, EntryKind::ConfigurationV2][entry_kind];
@@ -225,7 +229,8 @@ mod tests {
                 1 => Record::HardState { shard, hard_state },
                 2 => Record::Boundary { shard, boundary },
                 3 => {
-                    let (staging, digest) = (StagingId(wide), Digest(wide ^ 1));
+                    let staging = StagingId(wide);
+                    let digest = Digest(wide ^ 1);
                     Record::Install { shard, install: Install { index, term, configuration, staging, digest } }
                 }
                 4 => Record::Tombstone { shard, replica: ReplicaId(a) },
@@ -239,7 +244,8 @@ mod tests {
         fn records_are_read_as_written_and_no_longer_than_announced(
             records in prop::collection::vec(records(), 0..6)
         ) {
-            let (mut block, mut scratch) = (BlockBuffer::default(), Vec::new());
+            let mut block = BlockBuffer::default();
+            let mut scratch = Vec::new();
             block.clear();
             for record in &records {
                 put_record(record, &mut block, &mut scratch);

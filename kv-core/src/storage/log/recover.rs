@@ -97,6 +97,7 @@ pub(crate) fn read<D: LogDisk>(
     if let Some((number, _)) = files.iter().find(|(number, _)| number.0 > SEGMENT_NUMBER_MAX) {
         return Err(LogError::corrupt(*number, 0, "no log has so many segments"));
     }
+
     let mut recovery = Recovery::new(oldest, level_max);
     let mut segment = vec![0; segment_bytes];
     loop {
@@ -113,10 +114,13 @@ pub(crate) fn read<D: LogDisk>(
             break;
         }
     }
+
+    // A crash tears only the last block. If a later segment has been written, the end that was found is damage.
     let end = recovery.current;
     for (number, bytes) in files.into_iter().filter(|(number, _)| *number > end) {
         recovery.read_spare(disk, number, bytes, &mut segment)?;
     }
+
     let recovered = recovery.finish()?;
     Ok((recovery, recovered))
 }
@@ -126,6 +130,7 @@ pub(crate) fn read<D: LogDisk>(
 /// # Errors
 /// If the disk fails; then the process must stop.
 pub(crate) fn repair<D: LogDisk>(disk: &mut D, recovery: &Recovery, segment_bytes: usize) -> Result<(), LogError> {
+    // A torn block must be gone before its position and its block number are used again.
     let zeros = vec![0; (segment_bytes - recovery.offset).min(ZEROS_BYTES)];
     let mut offset = recovery.offset;
     while offset < segment_bytes {
@@ -133,6 +138,8 @@ pub(crate) fn repair<D: LogDisk>(disk: &mut D, recovery: &Recovery, segment_byte
         disk.write(recovery.current, offset as u64, &zeros[..bytes])?;
         offset += bytes;
     }
+
+    // After a failed sync or a kill, the page cache may hold data that was read but is not on the disk.
     let (segment, offset) = recovery.last_block;
     disk.write(segment, offset as u64, &recovery.last_block_bytes)?;
     for number in recovery.oldest.0..=recovery.current.0 {
@@ -142,6 +149,7 @@ pub(crate) fn repair<D: LogDisk>(disk: &mut D, recovery: &Recovery, segment_byte
         disk.sync(*spare)?;
     }
     disk.sync_directory()?;
+
     for unfinished in &recovery.unfinished {
         disk.remove(*unfinished)?;
     }
@@ -184,12 +192,15 @@ impl Recovery {
                     let block = &segment[self.offset..self.offset + bytes];
                     point!(RottenStampStands if !block::is_stamped(block, stamp));
                     let closed = self.read_good_block(block, &header)?;
+
                     if closed {
                         self.keep_last_block(self.offset, block, stamp);
                         self.current.0 += 1;
-                        (self.offset, self.number) = (0, 1);
+                        self.offset = 0;
+                        self.number = 1;
                         return Ok(true);
                     }
+
                     last = Some((self.offset, block, stamp));
                     self.offset += bytes;
                     self.number += 1;
@@ -215,6 +226,7 @@ impl Recovery {
 
     /// Takes in a valid block. Returns whether it closes the segment.
     fn read_good_block(&mut self, block: &[u8], header: &Header) -> Result<bool, LogError> {
+        // The log's first block has no predecessor on the disk, so the check of the chain begins with the second.
         let first_of_log = self.current == self.oldest && self.number == 1;
         if !first_of_log && header.previous != self.chain {
             return Err(self.corrupt("a block does not follow the one before it"));
@@ -225,13 +237,17 @@ impl Recovery {
         if header.level < self.level {
             return Err(self.corrupt("the version of a block is below that of the one before it"));
         }
+
         self.level = header.level;
         self.chain = header.crc;
         self.oldest_stated = header.oldest;
+
         let payload = block::payload(block, header);
         match (header.kind, self.number) {
             (BlockKind::Table, 1) => {
                 let table = ShardTable::decode(payload).map_err(|error| self.corrupt(error.0))?;
+                // Only the first table seeds the state. Each later one must agree with the records that were read
+                // since.
                 if first_of_log {
                     let first = |row: &super::table::Row| row.last.0.saturating_add(1);
                     let entries = table.rows.iter();
@@ -334,6 +350,7 @@ impl Recovery {
             }
             offset += part as u64;
         }
+
         let next = self.spares.back().map_or(self.current.0, |spare| spare.0) + 1;
         // A wrong length is not damage here: the creation of the segment was interrupted.
         if bytes == buffer.len() as u64 && next == number.0 {
@@ -352,6 +369,7 @@ impl Recovery {
         if self.oldest_stated < self.oldest {
             return Err(LogError::corrupt(self.oldest_stated, 0, "the segment is missing"));
         }
+
         let mut shards = BTreeMap::new();
         for (shard, row) in &self.table.rows {
             let entries = self.entries.remove(shard).unwrap_or_else(|| Entries::new(0));
@@ -360,6 +378,7 @@ impl Recovery {
             if !complete {
                 return Err(self.corrupt(format!("entries of shard {shard} are missing")));
             }
+
             let mut term = row.boundary.term;
             for entry in &entries.entries {
                 if entry.term < term {
@@ -367,6 +386,7 @@ impl Recovery {
                 }
                 term = entry.term;
             }
+
             shards.insert(
                 *shard,
                 RecoveredShard {
@@ -378,6 +398,7 @@ impl Recovery {
                 },
             );
         }
+
         Ok(Recovered { shards, tombstones: self.table.tombstones.clone(), level: self.level })
     }
 
@@ -410,7 +431,8 @@ impl Entries {
     fn cut(&mut self, boundary: LogIndex) {
         let gone = usize::try_from(boundary.0.saturating_add(1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.entries.drain(..gone.min(self.entries.len()));
-        (self.data, self.data_bytes) = (EntryData::default(), 0);
+        self.data = EntryData::default();
+        self.data_bytes = 0;
         self.first = self.first.max(boundary.0.saturating_add(1));
     }
 }

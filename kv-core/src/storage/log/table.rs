@@ -111,11 +111,14 @@ impl ShardTable {
             if self.rows.contains_key(&shard) || self.tombstones.contains_key(replica) {
                 return Err("a replica is created that is there already or is gone for good");
             }
-            let (hard_state, boundary, last) = (*hard_state, boundary.clone(), boundary.index);
+            let last = boundary.index;
+            let hard_state = *hard_state;
+            let boundary = boundary.clone();
             let row = Row { replica: *replica, hard_state, boundary, install: None, last, held: VecDeque::new() };
             self.rows.insert(shard, row);
             return Ok(());
         }
+
         let row = self.rows.get_mut(&shard).ok_or("a record of a shard that has no replica here")?;
         match record {
             Record::Entry { entry, .. } => row.apply_entry(entry.index, segment)?,
@@ -177,6 +180,7 @@ impl ShardTable {
             }
             table.rows.insert(shard, row);
         }
+
         for _ in 0..reader.count(2)? {
             table.tombstones.insert(ReplicaId(reader.varint()?), ShardId(reader.varint()?));
         }
@@ -193,6 +197,7 @@ impl Row {
         if index.0 - 1 > self.last.0 {
             return Err("an entry that leaves a gap behind the shard's last");
         }
+
         // Overwritten entries are no longer live, in whatever segment they are.
         while let Some((held, last)) = self.held.pop_back() {
             point!(OverwroteAcrossSegments if last >= index && held < segment);
@@ -206,6 +211,7 @@ impl Row {
                 break;
             }
         }
+
         match self.held.back_mut() {
             Some((held, last)) if *held == segment => *last = index,
             _ => self.held.push_back((segment, index)),
@@ -284,21 +290,26 @@ mod tests {
 
     fn records() -> impl Strategy<Value = Record> {
         (0..6, 0..2_u64, numbers(), numbers(), numbers()).prop_map(|(kind, shard, a, b, c)| {
-            let (shard, index, term) = (ShardId(shard), LogIndex(a), Term(b));
+            let shard = ShardId(shard);
+            let index = LogIndex(a);
+            let term = Term(b);
             let hard_state = HardState { term, vote: ReplicaId(c), commit: LogIndex(c) };
             let boundary = Boundary { index, term, ..Boundary::default() };
+
             match kind {
                 0 => Record::Create { shard, replica: ReplicaId(c), hard_state, boundary },
                 1 => Record::HardState { shard, hard_state },
                 2 => Record::Boundary { shard, boundary },
                 3 => {
-                    let (staging, digest) = (StagingId(1), Digest(2));
+                    let staging = StagingId(1);
+                    let digest = Digest(2);
                     let Boundary { configuration, .. } = boundary;
                     Record::Install { shard, install: Install { index, term, configuration, staging, digest } }
                 }
                 4 => Record::Tombstone { shard, replica: ReplicaId(c) },
                 _ => {
-                    let (context, data) = (Bytes::new(), Bytes::new());
+                    let context = Bytes::new();
+                    let data = Bytes::new();
                     Record::Entry { shard, entry: LogEntry { index, term, kind: Default::default(), context, data } }
                 }
             }
@@ -341,6 +352,7 @@ mod tests {
                 data: Bytes::new(),
             },
         };
+
         let mut table = ShardTable::default();
         let create =
             Record::Create { shard, replica: ReplicaId(1), hard_state: HardState::default(), boundary: index(1) };

@@ -74,6 +74,7 @@ impl IndexBuilder {
             let record = record?;
             let key = block.key(&record);
             self.add_to_filter(key);
+
             if let Some((first, last, begin)) = open
                 && record.whole.end - begin > self.section_bytes
                 && self.has_room(offset + record.whole.start as u64, self.bound(first, last).len())
@@ -83,6 +84,7 @@ impl IndexBuilder {
             }
             open.get_or_insert((key, key, record.whole.start)).1 = key;
         }
+
         if let Some((first, last, begin)) = open {
             self.raw_section(offset + begin as u64, &payload[begin..], first, last)?;
         }

@@ -53,11 +53,13 @@ impl FileIndex {
 
     pub(crate) fn decode(reader: &mut Reader, has_compressed_sections: bool) -> Result<Self, CodecError> {
         let based_on = reader.varint()?.checked_sub(1).map(LogIndex);
-        let (state, file_bytes) = (LogIndex(reader.varint()?), reader.varint()?);
+        let state = LogIndex(reader.varint()?);
+        let file_bytes = reader.varint()?;
         if reader.u64()? != filter_fingerprint() {
             return Err(CodecError("a filter of this build"));
         }
-        let (seed, hashes) = (reader.u64()?, reader.u8()?);
+        let seed = reader.u64()?;
+        let hashes = reader.u8()?;
         let words = list(reader, Reader::u64)?;
         let filter =
             (hashes > 0 && !words.is_empty()).then(|| BloomFilter::from_vec(words).seed(&0).hashes(hashes.into()));

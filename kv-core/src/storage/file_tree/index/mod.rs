@@ -145,7 +145,8 @@ impl FileIndex {
 
     pub(super) fn place(&self, number: usize) -> Place {
         let PackedPlace { extent, crc, .. } = self.places[number];
-        let (offset, rest) = (extent & ((1 << OFFSET_BITS) - 1), (extent >> OFFSET_BITS) as u32);
+        let offset = extent & ((1 << OFFSET_BITS) - 1);
+        let rest = (extent >> OFFSET_BITS) as u32;
         Place { offset, bytes: (rest >> 1) + 1, crc, number, is_single: rest & 1 == 1 }
     }
 
@@ -216,9 +217,12 @@ mod tests {
             builder.block(16, &Bytes::from_static(b"\x02ka\x00")).unwrap();
             builder.finish()
         };
-        let (mut without_bits, mut other_key) = (made(), made());
+        let mut without_bits = made();
+        let mut other_key = made();
         without_bits.filter.as_mut().unwrap().clear();
         other_key.keys[1] ^= 1;
-        assert!(made().is_intact() && !without_bits.is_intact() && !other_key.is_intact());
+        assert!(made().is_intact());
+        assert!(!without_bits.is_intact());
+        assert!(!other_key.is_intact());
     }
 }
