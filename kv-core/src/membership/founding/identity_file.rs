@@ -129,20 +129,24 @@ impl IdentityFile {
 pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, IdentityError> {
     let Some(size) = disk.size(IDENTITY_PATH)? else { return Ok(None) };
     let bytes = disk.read(IDENTITY_PATH, 0, usize::try_from(size).unwrap_or(usize::MAX).min(FILE_BYTES_MAX))?;
+
     let mut reader = Reader::new(bytes.clone());
     if reader.u64() != Ok(MAGIC) {
         return Err(IdentityError::Damaged);
     }
+
     // The format is checked first, because another format may have another checksum.
     let format = reader.u32().map_err(|_| IdentityError::Damaged)?;
     if !(FORMAT_OF_FOUNDERS..=DATA_FORMAT).contains(&format) {
         return Err(IdentityError::UnknownFormat { format });
     }
+
     let content = reader.bytes().map_err(|_| IdentityError::Damaged)?;
     let stored = reader.u64().map_err(|_| IdentityError::Damaged)?;
     if stored != xxh3_64(&bytes[..bytes.len() - HASH_BYTES]) || reader.finish().is_err() {
         return Err(IdentityError::Damaged);
     }
+
     match content.first().copied().map(u32::from) {
         _ if format != FORMAT_BY_ZONES => Ok(Some((format, content))),
         Some(format @ (FORMAT_OF_FOUNDERS | FORMAT_OF_JOINERS)) => Ok(Some((format, content.slice(1..)))),

@@ -84,10 +84,12 @@ impl JoinerFile {
         if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
             return Err(CodecError("a joiner's identity whose hash is right"));
         }
+
         let mut reader = Reader::new(bytes.slice(..length));
         if reader.u8()? != FORMAT {
             return Err(CodecError("a joiner's identity of format 1"));
         }
+
         let incarnation = Incarnation(reader.u128()?);
         let admittance = if reader.bool()? {
             let node = NodeId(reader.varint()?);
@@ -97,6 +99,7 @@ impl JoinerFile {
             None
         };
         reader.finish()?;
+
         if !admittance.as_ref().is_none_or(|admittance| admittance.is_for(incarnation)) {
             return Err(CodecError("a map that has this node"));
         }
@@ -172,6 +175,7 @@ mod tests {
         });
         let admittance = Admittance { node: joined, record, map };
         let admitted = JoinerFile { admittance: Some(admittance.clone()), ..asking.clone() };
+
         for file in [asking.clone(), admitted] {
             let bytes = file.encode();
             assert_eq!(JoinerFile::decode(&bytes), Ok(file));
@@ -182,6 +186,7 @@ mod tests {
                 assert!(JoinerFile::decode(&bytes.slice(..index)).is_err());
             }
         }
+
         let other = JoinerFile { admittance: Some(admittance), ..JoinerFile::first(8) };
         assert!(JoinerFile::decode(&other.encode()).is_err(), "the map names another data directory");
         assert_ne!(other.incarnation, asking.incarnation);

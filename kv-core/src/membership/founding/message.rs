@@ -70,6 +70,7 @@ impl FoundingMessage {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         put_u8(&mut out, FORMAT);
+
         match self {
             Self::Unfounded(unfounded) => {
                 put_u8(&mut out, TAG_UNFOUNDED);
@@ -98,6 +99,7 @@ impl FoundingMessage {
                 put_u128(&mut out, value);
             }
         }
+
         out.into()
     }
 
@@ -110,6 +112,7 @@ impl FoundingMessage {
         if reader.u8()? != FORMAT {
             return Err(CodecError("a founding message of format 1"));
         }
+
         let message = match reader.u8()? {
             TAG_UNFOUNDED => Self::Unfounded(decode_unfounded(&mut reader)?),
             TAG_OFFER => Self::Offer(FoundingRecord::decode(&reader.bytes()?)?),
@@ -125,6 +128,7 @@ impl FoundingMessage {
             }
             _ => return Err(CodecError("a known founding message")),
         };
+
         reader.finish()?;
         Ok(message)
     }
@@ -166,6 +170,7 @@ mod tests {
             weight: 4,
         };
         let refusal = |reason| FoundingMessage::Refusal { incarnation: Incarnation(9), reason };
+
         for message in [
             FoundingMessage::Unfounded(Unfounded { lowest: None, ..unfounded.clone() }),
             FoundingMessage::Unfounded(unfounded),

@@ -71,6 +71,7 @@ impl FoundingSettings {
         if let Some((node, _)) = self.members.iter().find(|(_, address)| address.len() > ADDRESS_BYTES_MAX) {
             return Err(Error::invalid(format!("the address of node {node} is longer than {ADDRESS_BYTES_MAX} bytes")));
         }
+
         if self.shards == 0 || self.shards > SHARDS_MAX {
             return Err(Error::invalid(format!("{} shards are asked for; it can be 1 to {SHARDS_MAX}", self.shards)));
         }
@@ -249,6 +250,7 @@ impl FoundingRecord {
         if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
             return Err(CodecError("a founding record whose hash is right"));
         }
+
         let mut reader = Reader::new(bytes.slice(..length));
         let placement = match reader.u8()? {
             FORMAT => Placement::ByLoad,
@@ -258,9 +260,11 @@ impl FoundingRecord {
         if reader.varint()? != u64::from(RING_VERSION) {
             return Err(CodecError("a founding record of ring version 1"));
         }
+
         let shards = u32::try_from(reader.varint()?).map_err(|_| CodecError("a number of shards"))?;
         let replication = u32::try_from(reader.varint()?).map_err(|_| CodecError("a number of replicas"))?;
         let durability = if reader.bool()? { Durability::Async } else { Durability::Sync };
+
         let count = reader.count(20)?;
         if count > MEMBERS_MAX {
             return Err(CodecError("a founding record within its bounds"));
@@ -304,7 +308,8 @@ fn durability_byte(durability: Durability) -> u8 {
 fn decode_member(reader: &mut Reader) -> Result<Member, CodecError> {
     let node = NodeId(reader.varint()?);
     let incarnation = Incarnation(reader.u128()?);
-    let (peer_address, zone) = (decode_text(reader)?, decode_text(reader)?);
+    let peer_address = decode_text(reader)?;
+    let zone = decode_text(reader)?;
     let weight = u32::try_from(reader.varint()?).map_err(|_| CodecError("a weight"))?;
     Ok(Member { node, incarnation, peer_address, zone, weight })
 }

@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn it_is_read_back_and_damage_or_another_cluster_count_as_none() {
         let record = record(3, 12, 3);
-        let (cluster, map) = (record.cluster_id(), ShardMap { version: MapVersion(300), ..record.layout() });
+        let cluster = record.cluster_id();
+        let map = ShardMap { version: MapVersion(300), ..record.layout() };
         let bytes = Bytes::from(encode(cluster, &map));
         assert_eq!(decode(&bytes, cluster), Ok(map));
         assert!(decode(&bytes, ClusterId(1)).is_err());

@@ -120,12 +120,14 @@ pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admi
         Greeted::Founded { own, record } => (own.node, Some((own, record, None))),
         Greeted::Informed { own, record, map } => (own.node, Some((own, record, Some(map)))),
     };
+
     if meant != node {
         return Err(Refusal::OtherNode { node, meant });
     }
     if hello.protocol != PEER_PROTOCOL {
         return Err(Refusal::Protocol { theirs: hello.protocol });
     }
+
     let Some((own, record, map)) = founded else {
         return if hello.node == node { Err(Refusal::SameNode { node }) } else { Ok(Admission::FoundingOnly) };
     };
@@ -156,6 +158,7 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
     if hello.protocol != PEER_PROTOCOL {
         return Err(Refusal::Protocol { theirs: hello.protocol });
     }
+
     let Some(theirs) = hello.cluster else { return Err(Refusal::Unfounded) };
     if theirs != own.cluster {
         return Err(Refusal::OtherCluster { ours: own.cluster, theirs });
@@ -166,12 +169,14 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
     if hello.cluster_incarnation != own.cluster_incarnation {
         return Err(Refusal::OtherLife { ours: own.cluster_incarnation, theirs: hello.cluster_incarnation });
     }
+
     if hello.node == own.node {
         return Err(Refusal::SameNode { node: own.node });
     }
     if was_removed(map, hello.node) {
         return Err(Refusal::Removed { node: hello.node });
     }
+
     let known = match map {
         Some(map) => map.nodes.iter().find(|node| node.node == hello.node).map(|node| node.incarnation),
         None => record.member(hello.node).map(|member| member.incarnation),
@@ -233,14 +238,18 @@ mod tests {
             cluster_incarnation: ClusterIncarnation::default(),
         };
         let judge = |hello| judge(&record, None, &own, &hello);
+
         assert_eq!(judge(hello), Ok(()));
         assert_eq!(judge(Hello { protocol: 2, ..hello }), Err(Refusal::Protocol { theirs: 2 }));
         assert_eq!(judge(Hello { cluster: None, ..hello }), Err(Refusal::Unfounded));
+
         let theirs = ClusterId(1);
         let refusal = judge(Hello { cluster: Some(theirs), ..hello });
         assert_eq!(refusal, Err(Refusal::OtherCluster { ours: cluster, theirs }));
+
         assert_eq!(judge(Hello { node: NodeId(1), ..hello }), Err(Refusal::SameNode { node: NodeId(1) }));
         assert_eq!(judge(Hello { node: NodeId(4), ..hello }), Err(Refusal::NotAMember { node: NodeId(4), cluster }));
+
         let wiped = judge(Hello { incarnation: Incarnation(0), ..hello });
         assert_eq!(wiped, Err(Refusal::Wiped { node: NodeId(2) }));
         assert!(wiped.unwrap_err().to_string().contains("the disk was wiped or replaced"));
@@ -249,14 +258,17 @@ mod tests {
     #[test]
     fn the_newest_map_says_who_is_a_member() {
         let record = record(3, 12, 3);
-        let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
+        let cluster = record.cluster_id();
+        let incarnation = record.members[0].incarnation;
         let own =
             Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ClusterIncarnation::default() };
+
         let mut map = record.layout();
         let joined = NodeDescription { node: NodeId(4), incarnation: Incarnation(44), ..map.nodes[2].clone() };
         map.nodes.push(joined.clone());
         map.nodes.retain(|node| node.node != NodeId(2));
         map.members.standings.insert(NodeId(2), shard_map::Standing::Removed);
+
         let hello = |node: &NodeDescription| Hello {
             protocol: PEER_PROTOCOL,
             cluster: Some(own.cluster),
@@ -268,12 +280,15 @@ mod tests {
             let founded = Greeted::Founded { own, record: &record };
             greet(map.map_or(founded, |map| Greeted::Informed { own, record: &record, map }), NodeId(1), hello)
         };
+
         let newcomer = hello(&joined);
         assert_eq!(greeted(&newcomer, Some(&map)), Ok(Admission::Member));
         let unknown = Refusal::NotAMember { node: NodeId(4), cluster: own.cluster };
         assert_eq!(greeted(&newcomer, None), Err(unknown), "the map of the founding does not have it");
+
         let wiped = Hello { incarnation: Incarnation(45), ..newcomer };
         assert_eq!(greeted(&wiped, Some(&map)), Err(Refusal::Wiped { node: NodeId(4) }));
+
         let member = &record.members[1];
         let founder = Hello { node: member.node, incarnation: member.incarnation, ..newcomer };
         assert_eq!(greeted(&founder, None), Ok(Admission::Member));
@@ -287,7 +302,8 @@ mod tests {
     #[test]
     fn only_nodes_of_one_life_talk() {
         let record = record(3, 12, 3);
-        let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
+        let cluster = record.cluster_id();
+        let incarnation = record.members[0].incarnation;
         let cluster_incarnation = |number, run| ClusterIncarnation { number, run };
         let told = |ours: ClusterIncarnation, theirs: ClusterIncarnation| {
             let own = Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ours };
@@ -301,6 +317,7 @@ mod tests {
             };
             judge(&record, None, &own, &hello).map_err(|refusal| refusal.kind())
         };
+
         assert_eq!(told(cluster_incarnation(1, 7), cluster_incarnation(1, 7)), Ok(()));
         assert_eq!(
             told(cluster_incarnation(1, 7), ClusterIncarnation::default()),
@@ -333,13 +350,15 @@ mod tests {
     fn an_older_build_is_refused_for_as_long_as_it_is_older() {
         assert_eq!(check_level(NodeId(2), Level::MEMBERS, Level::MEMBERS), Ok(()));
         let refusal = check_level(NodeId(2), Level::FIRST, Level::MEMBERS).unwrap_err();
-        assert!(refusal.kind() == RefusalKind::Passing && refusal.to_string().contains("upgrade node 2"), "{refusal}");
+        assert_eq!(refusal.kind(), RefusalKind::Passing, "{refusal}");
+        assert!(refusal.to_string().contains("upgrade node 2"), "{refusal}");
     }
 
     #[test]
     fn a_greeting_is_judged_by_the_state_of_both_nodes() {
         let record = record(3, 12, 3);
-        let (cluster, incarnation) = (record.cluster_id(), record.members[0].incarnation);
+        let cluster = record.cluster_id();
+        let incarnation = record.members[0].incarnation;
         let own =
             Identity { cluster, node: NodeId(1), incarnation, cluster_incarnation: ClusterIncarnation::default() };
         let member = Hello {
@@ -350,20 +369,25 @@ mod tests {
             cluster_incarnation: ClusterIncarnation::default(),
         };
         let unfounded = Hello { cluster: None, incarnation: Incarnation(7), ..member };
-        let (founded, waiting) = (Greeted::Founded { own, record: &record }, Greeted::Unfounded(NodeId(1)));
+        let founded = Greeted::Founded { own, record: &record };
+        let waiting = Greeted::Unfounded(NodeId(1));
+
         assert_eq!(greet(founded, NodeId(1), &member), Ok(Admission::Member));
         assert_eq!(greet(founded, NodeId(1), &unfounded), Ok(Admission::FoundingOnly));
         let wiped = Hello { incarnation: Incarnation(7), ..member };
         assert_eq!(greet(founded, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
+
         for hello in [member, unfounded, wiped, Hello { node: NodeId(77), ..member }] {
             // The unfounded node's own settings may be wrong, so it refuses no node for not being among them.
             assert_eq!(greet(waiting, NodeId(1), &hello), Ok(Admission::FoundingOnly));
         }
+
         let stranger = greet(founded, NodeId(1), &Hello { node: NodeId(4), ..unfounded }).unwrap_err();
         assert!(
             stranger.to_string().contains("was founded with 3 members (1, 2, 3), and node 4 can't join"),
             "{stranger}"
         );
+
         for standing in [founded, waiting] {
             let refusal = Refusal::OtherNode { node: NodeId(1), meant: NodeId(3) };
             assert_eq!(greet(standing, NodeId(3), &member), Err(refusal));
@@ -382,7 +406,8 @@ mod tests {
         let mut refusals = Refusals::default();
         let mut refused = |by, kind| refusals.refused(Time(0), NodeId(by), kind, "words", 3);
         let banned = refused(2, RefusalKind::Banned).unwrap();
-        assert!(banned.sentence.contains("node 2 refuses this node: words") && !banned.is_copy);
+        assert!(banned.sentence.contains("node 2 refuses this node: words"));
+        assert!(!banned.is_copy);
         assert!(refused(2, RefusalKind::OlderCopy).unwrap().is_copy);
         assert_eq!(refused(2, RefusalKind::Passing), None);
         assert_eq!(refused(2, RefusalKind::OtherCluster), None);

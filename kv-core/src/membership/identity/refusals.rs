@@ -44,6 +44,7 @@ impl Refusals {
         members: usize,
     ) -> Option<Expelled> {
         let by_one = |is_copy| Expelled { sentence: format!("node {by} refuses this node: {words}"), is_copy };
+
         match kind {
             RefusalKind::Banned => Some(by_one(false)),
             RefusalKind::OlderCopy => Some(by_one(true)),
@@ -57,6 +58,8 @@ impl Refusals {
                     is_copy: false,
                 })
             }
+
+            // The other process may be about to end, so only an unbroken series of refusals stops this node.
             RefusalKind::StillRuns => {
                 let (since, last) = self.still_runs.entry(by).or_insert((now, now));
                 if now.0.saturating_sub(last.0) > APART_MICROS_MAX {

@@ -159,6 +159,7 @@ impl Starts {
         if start == Start::default() {
             return Ok(false);
         }
+
         if let Some(known) = self.known(peer) {
             if start.run == known.run {
                 // A greeting may arrive after one later increase, but not after two. Further back means that the
@@ -178,21 +179,26 @@ impl Starts {
                     point!(OlderCopyRefused);
                     return Err(Refusal::OlderCopy { node: peer });
                 }
+
                 if known_answers {
                     point!(SecondStartRefused);
                     return Err(Refusal::StillRuns { node: peer });
                 }
             }
         }
+
         if start.number == 0 {
             // There is nothing to compare a later start with.
             return Ok(false);
         }
+
         self.peers.insert(peer, start);
         if self.peers.len() > PEERS_MAX {
             // Ids grow, so the lowest one is most likely that of a node that is gone.
             let first = self.peers.keys().copied().find(|known| *known != peer);
-            first.and_then(|first| self.peers.remove(&first));
+            if let Some(first) = first {
+                self.peers.remove(&first);
+            }
         }
         Ok(true)
     }
@@ -239,7 +245,8 @@ mod tests {
 
     #[test]
     fn a_restart_is_met_and_an_older_copy_is_refused_however_often_it_starts() {
-        let (mut judge, mut node) = (started(1), started(4));
+        let mut judge = started(1);
+        let mut node = started(4);
         let mut copy = node.clone();
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(false), "the next connection says nothing new");
@@ -260,7 +267,8 @@ mod tests {
 
     #[test]
     fn a_copy_of_a_running_node_is_refused_while_that_answers_and_behind_after_two_counts() {
-        let (mut judge, mut node) = (started(1), started(4));
+        let mut judge = started(1);
+        let mut node = started(4);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
         let mut copy = node.clone();
         copy.begin(9);
@@ -277,7 +285,8 @@ mod tests {
 
     #[test]
     fn one_run_may_be_overtaken_by_its_own_count_and_not_fall_back() {
-        let (mut judge, mut node) = (started(1), started(4));
+        let mut judge = started(1);
+        let mut node = started(4);
         let before = node.clone();
         for expected in [Ok(false), Err(Refusal::OlderCopy { node: PEER })] {
             node.count_up();
@@ -288,7 +297,8 @@ mod tests {
 
     #[test]
     fn a_node_with_too_many_starts_to_list_is_judged_by_its_number() {
-        let (mut judge, mut node) = (started(1), started(2));
+        let mut judge = started(1);
+        let mut node = started(2);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
         (0..=EARLIER_MAX as u64).for_each(|run| node.begin(1_000 + run));
         assert!(node.own().earlier.iter().all(|before| before.run != 102));
@@ -297,7 +307,8 @@ mod tests {
 
     #[test]
     fn nodes_that_come_and_go_are_forgotten() {
-        let (mut judge, node) = (started(1), started(1));
+        let mut judge = started(1);
+        let node = started(1);
         let last = NodeId(3 * PEERS_MAX as u64);
         (1..=last.0).for_each(|peer| assert_eq!(judge.meet(NodeId(peer), node.own(), false), Ok(true)));
         assert_eq!((judge.peers.len(), judge.known(last)), (PEERS_MAX, Some(node.own().start)));
@@ -309,17 +320,20 @@ mod tests {
 
     #[test]
     fn a_build_that_does_not_count_is_taken_as_it_is_and_forgets_nothing() {
-        let (mut judge, node) = (started(1), started(4));
+        let mut judge = started(1);
+        let node = started(4);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
         assert_eq!(judge.meet(PEER, &Introduction::default(), true), Ok(false));
         assert_eq!(judge.known(PEER), Some(node.own().start));
-        assert!(!judge.is_over(PEER, Start::default()) && !judge.is_over(PEER, node.own().start));
+        assert!(!judge.is_over(PEER, Start::default()));
+        assert!(!judge.is_over(PEER, node.own().start));
         assert!(judge.is_over(PEER, Start { run: 5, ..node.own().start }));
     }
 
     #[test]
     fn a_directory_without_room_is_counted_when_it_has_some() {
-        let (mut judge, mut node) = (started(1), Starts::uncounted(7));
+        let mut judge = started(1);
+        let mut node = Starts::uncounted(7);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(false));
         node.count_up();
         assert_eq!(judge.meet(PEER, node.own(), true), Ok(true));
@@ -330,7 +344,8 @@ mod tests {
 
     #[test]
     fn a_copy_that_lost_its_starts_is_refused_also_while_its_disk_is_full() {
-        let (mut judge, node) = (started(1), started(4));
+        let mut judge = started(1);
+        let node = started(4);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
         for copy in [Starts::uncounted(9), started(1)] {
             assert_eq!(judge.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }));

@@ -104,20 +104,24 @@ impl Starts {
         let mut out = Vec::with_capacity(half_bytes);
         put_u64(&mut out, MAGIC);
         put_u8(&mut out, FORMAT);
+
         put_start(&mut out, self.own.start);
         put_varint(&mut out, self.own.earlier.len() as u64);
         self.own.earlier.iter().for_each(|start| put_start(&mut out, *start));
+
         put_varint(&mut out, self.peers.len() as u64);
         for (peer, start) in &self.peers {
             put_varint(&mut out, peer.0);
             put_start(&mut out, *start);
         }
+
         // Nodes count from 1.
         put_varint(&mut out, self.refused_by.map_or(0, |by| by.0));
         // Builds that know of no incarnations leave zeros here, which stand for the first.
         put_varint(&mut out, self.cluster_incarnation.number);
         put_u64(&mut out, self.cluster_incarnation.run);
         put_u8(&mut out, u8::from(self.is_recovering));
+
         debug_assert!(out.len() <= half_bytes - HASH_BYTES, "the starts fit into a half of the file");
         out.resize(half_bytes - HASH_BYTES, 0);
         let hash = xxh3_64(&out);
@@ -133,17 +137,21 @@ impl Starts {
         if Reader::new(half.slice(half.len() - HASH_BYTES..)).u64()? != xxh3_64(&content) {
             return Err(CodecError("a file of starts whose hash is right"));
         }
+
         let mut reader = Reader::new(content);
         if reader.u64()? != MAGIC || reader.u8()? != FORMAT {
             return Err(CodecError("a file of starts of format 1"));
         }
+
         let start = read_start(&mut reader)?;
         let earlier =
             (0..count(&mut reader, EARLIER_MAX)?).map(|_| read_start(&mut reader)).collect::<Result<_, _>>()?;
+
         let peers = count(&mut reader, PEERS_MAX)?;
         let peers: Result<BTreeMap<_, _>, CodecError> =
             (0..peers).map(|_| Ok((NodeId(reader.varint()?), read_start(&mut reader)?))).collect();
         let peers = peers?;
+
         let refused_by = Some(reader.varint()?).filter(|by| *by > 0).map(NodeId);
         let cluster_incarnation = ClusterIncarnation { number: reader.varint()?, run: reader.u64()? };
         let is_recovering = reader.bool()?;

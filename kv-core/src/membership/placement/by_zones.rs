@@ -21,7 +21,8 @@ pub fn place_by_zones(
     shards: &BTreeMap<ShardId, Position>,
     replication: u32,
 ) -> BTreeMap<ShardId, Vec<NodeId>> {
-    let (ring, zones) = (NodeRing::new(nodes), Zones::of(nodes));
+    let ring = NodeRing::new(nodes);
+    let zones = Zones::of(nodes);
     let mut nodes = Vec::from_iter(ring.nodes.iter().copied().cloned());
     let all = ids(&nodes);
     nodes.sort_by(|one, other| one.zone.cmp(&other.zone));
@@ -87,7 +88,8 @@ fn place_in(
 
 /// The first of these nodes with which the crowding stays the least possible.
 fn choose(zones: &Zones, nodes: &[NodeId], replicas: usize) -> Vec<NodeId> {
-    let (crowding, mut chosen) = (zones.crowding_min(nodes, replicas), Vec::new());
+    let crowding = zones.crowding_min(nodes, replicas);
+    let mut chosen = Vec::new();
     for node in nodes {
         if chosen.len() < replicas && zones.beside(*node, &chosen) < crowding {
             chosen.push(*node);

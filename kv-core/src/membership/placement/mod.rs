@@ -278,6 +278,8 @@ fn find_preferred_leader(
         placed[shard][..=place].rotate_right(1);
         return true;
     }
+
+    // No node of this shard has room to lead it. One of them may be able to pass on a shard that it leads already.
     for place in 0..placed[shard].len() {
         let node = placed[shard][place];
         if std::mem::replace(&mut asked[node], true) {
@@ -307,12 +309,15 @@ fn bounds(weights: &[u64], total: usize, each_max: usize) -> Vec<usize> {
         let over: Vec<usize> = (0..weights.len())
             .filter(|node| !full[*node] && share(weights[*node]) > each_max as u128 * weight)
             .collect();
+
         if over.is_empty() {
             let bound = |(w, full): (&u64, &bool)| {
                 if *full { each_max } else { share(*w).div_ceil(weight.max(1)) as usize + 1 }
             };
             return weights.iter().zip(&full).map(bound).collect();
         }
+
+        // A node can't take a share above `each_max`, so the next round divides its excess among the others.
         for node in over {
             full[node] = true;
         }

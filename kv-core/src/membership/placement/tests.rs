@@ -133,11 +133,16 @@ fn the_figures_in_the_documentation() {
         for shard_count in [12, 4 * count as u32, 64 * count as u32] {
             let f = figures(count, shard_count);
             let ideal = 1.0 / count as f64;
-            let (mean, preferred_mean) = (f64::from(shard_count) * 3.0 * ideal, f64::from(shard_count) * ideal);
+            let mean = f64::from(shard_count) * 3.0 * ideal;
+            let preferred_mean = f64::from(shard_count) * ideal;
+
             assert!(f.replicas_worst <= (mean.ceil() + 1.0) / mean + 1e-9, "the bound");
             assert!(f.preferred_worst <= (preferred_mean.ceil() + 1.0) / preferred_mean + 1e-9, "the bound");
-            assert!(f.join_between_old <= 0.04 && f.leave_between_old <= 0.05, "more moves than is documented");
-            assert!(f.join <= ideal + 0.06 && f.leave <= ideal + 0.05, "more moves than is documented");
+            assert!(f.join_between_old <= 0.04, "more moves than is documented");
+            assert!(f.leave_between_old <= 0.05, "more moves than is documented");
+            assert!(f.join <= ideal + 0.06, "more moves than is documented");
+            assert!(f.leave <= ideal + 0.05, "more moves than is documented");
+
             println!(
                 "{count:5} {shard_count:6} | {:8.2} {:5.2} | {:4.3} {:5.3} {:11.3} | {:5.3} {:5.3} {:11.3}",
                 f.replicas_worst,
@@ -200,7 +205,8 @@ proptest! {
         }
         let weights: Vec<u64> = nodes.iter().map(|node| u64::from(node.weight)).collect();
         let most = bounds(&weights, count as usize * replication, count as usize);
-        let (loads, preferred) = (loads(&placed), preferred(&placed));
+        let loads = loads(&placed);
+        let preferred = preferred(&placed);
         let over: usize = nodes
             .iter()
             .zip(&most)
@@ -241,7 +247,9 @@ proptest! {
         let wanted: usize = target.values().map(Vec::len).sum();
         let least: BTreeMap<_, _> =
             rows.iter().map(|row| (row.shard, row.replicas.len().min(target[&row.shard].len()))).collect();
-        let (mut steps, mut replica) = (0, 1_000);
+
+        let mut steps = 0;
+        let mut replica = 1_000;
         while let Some(step) = next_step(&after, &rows, replication) {
             apply(&mut rows, step, &mut replica);
             steps += 1;
@@ -249,6 +257,7 @@ proptest! {
             prop_assert!(steps <= begun + wanted + rows.len(), "it does not end");
             prop_assert!(rows.iter().all(|row| row.replicas.len() >= least[&row.shard]));
         }
+
         for row in &rows {
             let held: BTreeSet<_> = row.replicas.iter().map(|place| place.node).collect();
             prop_assert_eq!(held, target[&row.shard].iter().copied().collect::<BTreeSet<_>>());

@@ -69,7 +69,8 @@ impl Zones {
     /// choose from are one for each host.
     #[must_use]
     pub fn crowding_min(&self, nodes: &[NodeId], replicas: usize) -> usize {
-        let (sizes, replicas) = (self.sizes(nodes), replicas.min(nodes.len()));
+        let sizes = self.sizes(nodes);
+        let replicas = replicas.min(nodes.len());
         let fits = |crowding: &usize| sizes.iter().map(|size| size.min(crowding)).sum::<usize>() >= replicas;
         (0..replicas).find(fits).unwrap_or(replicas)
     }
@@ -137,11 +138,15 @@ impl Tolerance {
     #[must_use]
     pub fn new(map: &ShardMap, replication: usize, is_live: impl Fn(ShardId, NodeId) -> bool) -> Self {
         let zones = Zones::of_map(map);
-        let (mut node_failures, mut zone_failures, mut shards_missing_replicas) = (None, None, 0);
+        let mut node_failures = None;
+        let mut zone_failures = None;
+        let mut shards_missing_replicas = 0;
         let lower = |least: Option<usize>, failures: usize| Some(least.map_or(failures, |least| least.min(failures)));
+
         for row in &map.shards {
             let live: Vec<_> = row.nodes().into_iter().filter(|node| is_live(row.shard, *node)).collect();
             let spare = live.len().saturating_sub(row.replicas.len() / 2 + 1);
+
             let mut lost = 0;
             let borne = zones.sizes(&live).into_iter().take_while(|size| {
                 lost += size;
@@ -149,10 +154,12 @@ impl Tolerance {
             });
             zone_failures = lower(zone_failures, borne.count());
             node_failures = lower(node_failures, spare);
+
             // Three replicas of the meta shard can be right in a cluster whose other shards have five.
             let wanted = if row.shard == META_SHARD { replication.min(3) } else { replication };
             shards_missing_replicas += usize::from(live.len() < wanted.max(row.replicas.len()));
         }
+
         Self {
             node_failures: node_failures.unwrap_or(0),
             zone_failures: zone_failures.unwrap_or(0),

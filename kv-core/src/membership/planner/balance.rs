@@ -71,8 +71,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         fits: impl Fn(&ShardRow) -> bool,
     ) -> Option<(&'a ShardRow, Vec<NodeId>)> {
         let map = self.situation.map;
-        let (own, hosts) = (self.loads[&receiver.node], &map.members.hosts);
-        let givers = Some(self.givers(receiver)).filter(|givers| !givers.is_empty())?;
+        let own = self.loads[&receiver.node];
+        let hosts = &map.members.hosts;
+        let givers = self.givers(receiver);
+        if givers.is_empty() {
+            return None;
+        }
+
         let wants_to_lead =
             self.draws_leaders(receiver) && own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
         // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
@@ -81,6 +86,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             let weight = map.node(giver).map_or(1, |known| known.weight as usize);
             wants_to_lead && self.loads[&giver].preferred * receiver.weight as usize > own.preferred * weight
         };
+
         let moved = |row: &ShardRow, at: usize| {
             let mut nodes = row.nodes();
             nodes[at] = receiver.node;
@@ -89,6 +95,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let keeps_apart = |row: &ShardRow, nodes: &[NodeId]| {
             hosts.are_apart(nodes) && self.zones.crowding(nodes) <= self.zones.crowding(&row.nodes())
         };
+
         let can_move = |row: &ShardRow, giver: NodeId| {
             // A silent replica goes first, or it would have to be replaced by a further move.
             let is_in_turn = !(self.situation.is_reached)(giver) || self.reached(row) == row.replicas.len();
@@ -98,6 +105,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 && 2 * self.reached(row) > row.replicas.len()
                 && fits(row)
         };
+
         let mut best: Option<(Rank, _, _)> = None;
         for row in &map.shards {
             for (at, giver) in row.replicas.iter().map(|place| place.node).enumerate() {
@@ -107,6 +115,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 if best.as_ref().is_some_and(|((most, ..), ..)| *most > need) {
                     continue;
                 }
+
                 let nodes = moved(row, at);
                 let rank = (
                     need,
@@ -122,7 +131,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 }
             }
         }
-        // A shard of its slice that another host is moving will soon be free.
+
+        // Another host may be moving a shard of the receiver's slice, which will soon be free.
         let is_awaited = |row: &ShardRow| {
             let gives = |node: &NodeId| givers.contains_key(node) && hosts.shares(*node, &[receiver.node]);
             self.partners.is_in_slice(row, receiver.node)
@@ -130,6 +140,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 && 2 * self.reached(row) > row.replicas.len()
                 && row.nodes().iter().any(gives)
         };
+
         let (((is_in_slice, _), ..), row, nodes) = best?;
         // Slices are uneven only until all their shards have split.
         (is_in_slice || !(self.splits_are_due() || map.shards.iter().any(is_awaited))).then_some((row, nodes))
@@ -138,12 +149,14 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold
     /// more than its share, which these then divide among themselves.
     fn givers(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
-        let (map, own) = (self.situation.map, self.loads[&receiver.node].replicas);
+        let map = self.situation.map;
+        let own = self.loads[&receiver.node].replicas;
         let lacks = |among: &[NodeId]| {
             own < self.share(receiver, among, among.iter().map(|node| self.loads[node].replicas).sum())
         };
         let on_host = self.partners.on_host_of(receiver.node);
-        let (lacks_on_host, lacks_in_cluster) = (lacks(on_host), lacks(&self.active));
+        let lacks_on_host = lacks(on_host);
+        let lacks_in_cluster = lacks(&self.active);
         let gives = |giver: &&NodeDescription| {
             let is_worth_it =
                 self.loads[&giver.node].replicas * receiver.weight as usize > (own + 1) * giver.weight.max(1) as usize;

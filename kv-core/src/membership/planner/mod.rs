@@ -97,15 +97,21 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active: Vec<_> = map.nodes.iter().map(|node| node.node).filter(takes).collect();
     let commands = removals(map, &situation.is_reached);
-    let (loads, zones) = (loads(map, situation.planner_input), Zones::of_map(map));
-    let (active_hosts, partners) = (map.members.hosts.of_all(active.iter().copied()), Partners::new(map, &active));
+    let loads = loads(map, situation.planner_input);
+    let zones = Zones::of_map(map);
+    let active_hosts = map.members.hosts.of_all(active.iter().copied());
+    let partners = Partners::new(map, &active);
     let mut planner = Planner { situation, loads, active, active_hosts, zones, partners, commands, plans_left: 0 };
+
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
     let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
     planner.plans_left = PLANS_MAX.max(planner.active.len()).saturating_sub(going_on).min(PLANS_MAX);
+
     planner.repair();
     planner.spread();
+
+    // These stages wait until no earlier one has a command, since the commands must not depend on each other.
     for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {
         if planner.commands.is_empty() {
             stage(&mut planner);
@@ -158,9 +164,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 && row.replicas.len() == self.wanted(row.shard, row.replicas.len())
                 && row.replicas.iter().all(|place| map.members.standing(place.node).takes_replicas())
         };
+
         let mut rows: Vec<_> =
             map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
         rows.sort_by_key(|row| (row.shard != META_SHARD, self.reached(row), row.shard));
+
         for row in rows {
             // The search for successors takes long in a large cluster.
             if self.plans_left == 0 && row.shard != META_SHARD && !map.members.plans.contains_key(&row.shard) {
@@ -208,17 +216,21 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let present = row.nodes();
         let planned: Vec<NodeId> =
             plan.map_or_else(|| present.clone(), |plan| plan.replicas.iter().map(|place| place.node).collect());
+
         // Without a majority the group can't change its replicas.
         if 2 * self.reached(row) <= present.len() {
             return None;
         }
+
         let is_good = |node: &NodeId| members.standing(*node).takes_replicas();
         // A dead node that answers again keeps the replicas that it still has.
         let is_back = |node: &NodeId| members.standing(*node) == Standing::Dead && (self.situation.is_reached)(*node);
+
         // A plan goes on unless it names a node that is to give up its replicas.
         if plan.is_some() && planned.iter().all(|node| is_good(node) || is_back(node)) {
             return None;
         }
+
         // The group may have come further with its plan than the row shows.
         let further = present.iter().filter(|node| !planned.contains(node));
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
@@ -227,6 +239,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         // A move within a host has both of its members here.
         let mut hosts = BTreeSet::new();
         nodes.retain(|node| hosts.insert(members.hosts.of(*node)));
+
         let mut before = present.len().max(planned.len());
         if row.shard != META_SHARD
             && self.situation.planner_input.lowers_replicas
@@ -236,6 +249,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             // The preferred leader stays, and the fullest nodes give their replicas up.
             nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
         }
+
         let (wanted, to_bear) = self.aim(row.shard, before, &going);
         self.shrink(&mut nodes, wanted);
         while nodes.len() < wanted
@@ -243,16 +257,18 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         {
             nodes.push(node);
         }
-        // Without a place for its replica, a node that drains keeps it, if the shard would bear fewer failures without
-        // it. One that is dead or leaves does not.
+
+        // If no other node can take its replica, a draining node keeps it where the shard would otherwise bear fewer
+        // failures. A node that is dead or leaves gives it up in any case.
         let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
         while (nodes.len() < before.min(2) || borne(nodes.len()) < to_bear)
             && let Some(node) = kept.find(|node| !members.hosts.shares(**node, &nodes))
         {
             nodes.push(*node);
         }
-        // A node that is silent for now, is being sent enough or lacks room may have a place soon.
-        // One that is to give up a replica of the shard can get a new one only after that.
+
+        // An active node that is silent, receives enough already or lacks room may take a replica soon, so the shard
+        // waits for it. A node that has yet to give up a replica of this shard does not count.
         let leftovers = self.leftovers(row.shard);
         let is_place_to_come = |nodes: &[NodeId]| {
             self.active.iter().any(|node| !members.hosts.shares(*node, nodes) && !leftovers.contains(node))
@@ -260,14 +276,18 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         if nodes.len() < wanted && is_place_to_come(&nodes) {
             return None;
         }
+
         let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
         if borne(nodes.len()) < to_bear && !is_removal {
             return None;
         }
+
+        // An even number of replicas bears no more failures than the odd number below it.
         if nodes.len() > 2 && nodes.len().is_multiple_of(2) && nodes.len() != present.len() && nodes.len() != wanted {
             let odd = nodes.len() - 1;
             self.shrink(&mut nodes, odd);
         }
+
         // The meta shard does not grow into one zone while the nodes of another are silent.
         let loses_a_zone = self.zones.survive_a_zone(&present) && !self.zones.survive_a_zone(&nodes);
         if row.shard == META_SHARD && going.is_empty() && loses_a_zone {
@@ -331,7 +351,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;
         let rank = |node: &&NodeDescription| {
-            let (id, partners) = (node.node, &self.partners);
+            let id = node.node;
+            let partners = &self.partners;
             let place = (self.zones.crowding_with(id, nodes), !partners.is_in_slice(row, id));
             (place, is_busy(node), self.load(id), partners.added(id, nodes), id)
         };
@@ -359,14 +380,17 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     fn plan(&mut self, row: &ShardRow, nodes: Vec<NodeId>) {
         debug_assert!(!nodes.is_empty(), "a shard keeps a replica");
         debug_assert!(self.situation.map.members.hosts.are_apart(&nodes), "a host has one replica of a shard");
+
         self.partners.note(row, &nodes);
         self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
+
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
             load.incoming += 1;
             load.incoming_bytes = load.incoming_bytes.saturating_add(self.situation.planner_input.bytes_of(row.shard));
             load.replicas += usize::from(row.shard != META_SHARD);
         }
+
         if let (Some(first), Some(before)) = (nodes.first(), row.preferred_leader())
             && *first != before
         {
@@ -374,10 +398,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             let load = self.loads.entry(before).or_default();
             load.preferred = load.preferred.saturating_sub(1);
         }
+
         for place in row.replicas.iter().filter(|place| !nodes.contains(&place.node)) {
             let load = self.loads.entry(place.node).or_default();
             load.replicas = load.replicas.saturating_sub(usize::from(row.shard != META_SHARD));
         }
+
         self.commands.push(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     }
 }

@@ -41,7 +41,8 @@ impl<'a> Partners<'a> {
 
     /// Whether the middle of a shard's arc is in the slice of a node. The meta shard is in the first.
     pub(super) fn is_in_slice(&self, row: &ShardRow, node: NodeId) -> bool {
-        let (members, middle) = (self.on_host_of(node), row.arc.map_or(0, |arc| arc.first.0.midpoint(arc.last.0)));
+        let members = self.on_host_of(node);
+        let middle = row.arc.map_or(0, |arc| arc.first.0.midpoint(arc.last.0));
         members.get(((u128::from(middle) * members.len() as u128) >> 64) as usize) == Some(&node)
     }
 

@@ -18,21 +18,26 @@ fn width(row: &ShardRow) -> u64 {
 impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// Plans the splits that can begin now.
     pub(super) fn split(&mut self) {
-        let (map, planner_input) = (self.situation.map, self.situation.planner_input);
-        let (members, splits) = (&map.members, map.members.splits.values());
+        let map = self.situation.map;
+        let planner_input = self.situation.planner_input;
+        let members = &map.members;
+        let splits = map.members.splits.values();
         let mut shards = map.shards.len() - 1 + splits.clone().filter(|split| map.row(split.child).is_none()).count();
         if members.awaits_acceptance || (planner_input.oversized.is_empty() && shards >= planner_input.shards_min) {
             return;
         }
+
         let widest = map.shards.iter().map(width).max().unwrap_or(0);
         // Widths differ by factors of two, and by rounding.
         let is_wider = |row: &ShardRow, part: u64| width(row) / 3 > widest / part / 2;
         let mut busy: BTreeSet<NodeId> = splits.flat_map(|split| &split.replicas).map(|place| place.node).collect();
+
         let mut rows: Vec<&ShardRow> =
             map.shards.iter().filter(|row| is_wider(row, NARROWER_MAX) && self.can_split(row)).collect();
         rows.sort_by_cached_key(|row| {
             (Reverse(planner_input.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
         });
+
         for row in rows {
             if shards >= planner_input.shards_max || self.commands.len() + members.splits.len() >= PLANS_MAX {
                 return;
@@ -56,7 +61,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     fn can_split(&self, row: &ShardRow) -> bool {
-        let (members, half) = (&self.situation.map.members, self.situation.planner_input.bytes_of(row.shard) / 2);
+        let members = &self.situation.map.members;
+        let half = self.situation.planner_input.bytes_of(row.shard) / 2;
         let is_fit = |node: NodeId| {
             members.standing(node).takes_replicas() && (self.situation.is_reached)(node) && self.has_room(node, half)
         };

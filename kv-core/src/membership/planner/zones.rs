@@ -42,7 +42,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             return None;
         }
         // In a crowded zone the nodes with the most load give their replicas up.
-        let (mut by_load, mut nodes) = (present.clone(), Vec::new());
+        let mut by_load = present.clone();
+        let mut nodes = Vec::new();
         by_load.sort_by_key(|node| self.load(*node));
         for node in by_load {
             if nodes.len() < replicas && self.zones.beside(node, &nodes) < crowding {

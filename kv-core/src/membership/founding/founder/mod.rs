@@ -132,6 +132,7 @@ impl Founder {
 
     fn begin(start: FounderStart, listed: Option<Listed>) -> Result<(Self, Vec<FounderOutput>), Error> {
         check(&start)?;
+
         let mut founder = Self {
             file: IdentityFile { node: start.node, incarnation: Incarnation(0), lowest: None, record: None },
             start,
@@ -143,6 +144,7 @@ impl Founder {
             waiting: String::new(),
             listed,
         };
+
         let mut outputs = Vec::new();
         match founder.start.on_disk.take() {
             Some(file) => {
@@ -161,6 +163,7 @@ impl Founder {
                 founder.persist(IdentityFile { incarnation, lowest, ..founder.file.clone() }, &mut outputs);
             }
         }
+
         Ok((founder, outputs))
     }
 
@@ -268,17 +271,20 @@ impl Founder {
         if from == self.start.node || !self.may_found() {
             return;
         }
+
         // The digest covers the members' ids, but a peer's digest can't be trusted.
         let is_member = self.start.settings.members.contains_key(&from);
         if !is_member || other.digest != self.digest() {
             return self.heard_other_configuration(from, outputs);
         }
         self.misconfigured.remove(&from);
+
         if self.is_lowest() {
             let was_complete = self.all_are_unfounded();
             let bound = other.lowest == self.file.lowest;
             self.heard.insert(from, other);
             debug_assert!(self.heard.len() < self.start.settings.members.len(), "only other members are heard");
+
             if !was_complete && self.all_are_unfounded() {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
@@ -286,6 +292,7 @@ impl Founder {
             } else if was_complete && !bound {
                 self.send(from, self.announcement(), outputs);
             }
+
             self.record_if_all_are_bound(outputs);
         } else if Some(from) == self.lowest() {
             let wanted = Some(other.incarnation);
@@ -300,6 +307,7 @@ impl Founder {
                 self.send(from, self.announcement(), outputs);
             }
         }
+
         self.report_waiting(outputs);
     }
 
@@ -367,6 +375,7 @@ impl Founder {
         if self.phase != Phase::Unfounded || !self.is_lowest() || !self.all_are_unfounded() || !all_are_bound {
             return;
         }
+
         let settings = &self.start.settings;
         let member = |(node, address): (&NodeId, &String)| {
             let (incarnation, zone, weight) = match self.heard.get(node) {
@@ -377,9 +386,12 @@ impl Founder {
             Member { node: *node, incarnation, peer_address: address.clone(), zone: zone.clone(), weight }
         };
         let members: Vec<Member> = settings.members.iter().map(member).collect();
+
+        // A member other than the lowest sets `bind` to say that it can place by zones.
         let all_can = self.can_place_by_zones() && self.heard.values().all(|other| other.bind);
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;
+
         let record = FoundingRecord {
             members,
             placement: if all_can && (has_zones || has_groups) { Placement::ByZones } else { Placement::ByLoad },
@@ -387,6 +399,7 @@ impl Founder {
             replication: settings.replication,
             durability: settings.durability,
         };
+
         self.persist(IdentityFile { record: Some(record), ..self.file.clone() }, outputs);
     }
 
@@ -422,6 +435,7 @@ impl Founder {
         if self.phase != Phase::Unfounded {
             return;
         }
+
         let awaited = self.others().into_iter().filter(|node| {
             if self.is_lowest() { !self.heard.contains_key(node) } else { Some(*node) == self.lowest() }
         });
@@ -435,12 +449,14 @@ impl Founder {
                 format!("node {node} at {}{how}", self.start.settings.members[&node])
             })
             .collect();
+
         let sentence = match (self.is_lowest(), names.is_empty()) {
             (true, true) => "waiting for all members to confirm".to_owned(),
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
         };
         let sentence = self.listed.as_ref().and_then(Listed::waits_for).unwrap_or(sentence);
+
         if self.waiting != sentence {
             self.waiting.clone_from(&sentence);
             outputs.push(FounderOutput::Waiting(sentence));

@@ -7,7 +7,8 @@ use crate::{
 };
 
 pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
-    let (node, settings) = (start.node, &start.settings);
+    let node = start.node;
+    let settings = &start.settings;
     settings.check()?;
     if !settings.members.contains_key(&node) {
         return Err(Error::invalid(format!("node {node} is not among the members; add it, or correct its id")));
@@ -18,6 +19,7 @@ pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
     if start.zone.len() > ADDRESS_BYTES_MAX {
         return Err(Error::invalid(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes")));
     }
+
     let Some(file) = &start.on_disk else { return Ok(()) };
     if file.node != node {
         return Err(Error::invalid(format!(
@@ -25,6 +27,7 @@ pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
             file.node
         )));
     }
+
     let Some(record) = &file.record else {
         // The node is bound to another member, whose record may name it. It must not take part in a second founding
         // with the same incarnation.
@@ -37,6 +40,7 @@ pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
         }
         return Ok(());
     };
+
     if record.configuration_digest() != settings.digest() {
         let ids: Vec<_> = record.members.iter().map(|member| member.node.to_string()).collect();
         return Err(Error::invalid(format!(

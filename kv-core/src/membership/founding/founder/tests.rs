@@ -97,7 +97,8 @@ impl World {
     fn wipe(&mut self, node: NodeId) {
         self.crash(node);
         let machine = self.machines.get_mut(&node).unwrap();
-        (machine.disk, machine.stopped) = (None, None);
+        machine.disk = None;
+        machine.stopped = None;
     }
 
     fn persisted(&mut self, node: NodeId) {
@@ -166,6 +167,7 @@ impl World {
             _ if !running && self.machines[&node].stopped.is_none() => self.start(node),
             _ => self.tick(node),
         }
+
         // Old messages stay, but only a limited number.
         while self.network.len() > 60 {
             let index = self.random.below(self.network.len() as u64) as usize;
@@ -177,9 +179,11 @@ impl World {
     fn calm(&mut self) {
         for machine in self.machines.values_mut() {
             if machine.stopped.take().is_some() {
-                (machine.founder, machine.writing) = (None, None);
+                machine.founder = None;
+                machine.writing = None;
             }
         }
+
         for _ in 0..8 {
             for id in 1..=self.count {
                 let node = NodeId(id);
@@ -189,6 +193,7 @@ impl World {
                 self.persisted(node);
                 self.tick(node);
             }
+
             while !self.network.is_empty() {
                 self.deliver(0, false);
                 for id in 1..=self.count {
@@ -252,6 +257,7 @@ fn a_waiting_node_names_the_members_that_it_waits_for() {
     let (mut founder, outputs) = Founder::new(start(NodeId(1), 3, None, 1)).unwrap();
     assert!(matches!(&outputs[..], [FounderOutput::Persist(_)]), "nothing is said before the incarnation is synced");
     assert_eq!(founder.tick(), []);
+
     let waiting = |outputs: Vec<FounderOutput>| {
         outputs.into_iter().find_map(|output| match output {
             FounderOutput::Waiting(sentence) => Some(sentence),
@@ -263,8 +269,10 @@ fn a_waiting_node_names_the_members_that_it_waits_for() {
         "waiting for node 2 at host-2:7201, node 3 at host-3:7201: a cluster's first start needs all members"
     );
     assert_eq!(waiting(founder.tick()), None, "said once");
+
     let (mut other, _) = Founder::new(start(NodeId(2), 3, None, 2)).unwrap();
     assert_eq!(waiting(other.persisted()).unwrap(), "waiting for node 1 at host-1:7201 to found the cluster");
+
     let FounderOutput::Send { message, .. } = &other.tick()[0] else { panic!() };
     let outputs = founder.message(NodeId(2), message.clone());
     assert!(waiting(outputs).unwrap().starts_with("waiting for node 3 at"));
@@ -276,7 +284,8 @@ fn another_configuration_stops_the_higher_id() {
     let mut different = start(NodeId(2), 2, None, 2);
     different.settings.shards = 24;
     let (mut two, _) = Founder::new(different).unwrap();
-    let (_, _) = (one.persisted(), two.persisted());
+    let _ = one.persisted();
+    let _ = two.persisted();
     let FounderOutput::Send { message, .. } = &two.tick()[0] else { panic!() };
     let outputs = one.message(NodeId(2), message.clone());
     assert!(
@@ -293,6 +302,7 @@ fn another_configuration_stops_the_higher_id() {
 fn answer_of_founded(from: NodeId, change: impl Fn(&mut Unfounded)) -> (FoundingMessage, Unfounded) {
     let mut world = World::new(3, 0);
     world.calm();
+
     let third = world.machines[&NodeId(3)].disk.clone().unwrap();
     let digest = settings(3).digest();
     let mut unfounded = Unfounded {
@@ -304,6 +314,7 @@ fn answer_of_founded(from: NodeId, change: impl Fn(&mut Unfounded)) -> (Founding
         weight: 1,
     };
     change(&mut unfounded);
+
     let founder = world.machines.get_mut(&NodeId(1)).unwrap().founder.as_mut().unwrap();
     let mut outputs = founder.message(from, FoundingMessage::Unfounded(unfounded.clone()));
     assert_eq!(outputs.len(), 1);
@@ -388,7 +399,8 @@ fn crashes_and_a_bad_network_only_delay_the_founding() {
 
 #[test]
 fn with_wiped_disks_too_there_is_at_most_one_record() {
-    let (mut founded, mut stopped) = (0, 0);
+    let mut founded = 0;
+    let mut stopped = 0;
     for seed in 0..3_000 {
         let mut world = World::new(3, seed);
         (0..250).for_each(|_| world.step(20, 25));
@@ -404,7 +416,8 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
             assert!(!waits || world.machines[&NodeId(1)].stopped.is_some(), "seed {seed}");
         }
     }
-    assert!(founded > 1_000 && stopped > 1_000, "{founded} founded, {stopped} stopped: the worlds are too tame");
+    assert!(founded > 1_000, "{founded} founded, {stopped} stopped: the worlds are too tame");
+    assert!(stopped > 1_000, "{founded} founded, {stopped} stopped: the worlds are too tame");
 }
 
 /// The lowest member is wiped while its record is under way. Without binding to an incarnation, there would be two
@@ -442,7 +455,8 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
 #[test]
 fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
     let placement = |older: u64, zone: &str| {
-        let (mut founders, mut outputs) = (BTreeMap::new(), VecDeque::new());
+        let mut founders = BTreeMap::new();
+        let mut outputs = VecDeque::new();
         for node in (1..=3).map(NodeId) {
             let level = if node.0 == older { Level::MEMBERS } else { Level::GENERATIONS };
             let start = FounderStart { zone: zone.to_owned(), level, ..start(node, 3, None, node.0.into()) };
@@ -450,6 +464,7 @@ fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
             founders.insert(node, founder);
             outputs.extend(first.into_iter().map(|output| (node, output)));
         }
+
         loop {
             let (node, next) = match outputs.pop_front().expect("the cluster is founded") {
                 (node, FounderOutput::Persist(_)) => (node, founders.get_mut(&node).unwrap().persisted()),
@@ -462,6 +477,7 @@ fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
             outputs.extend(next.into_iter().map(|output| (node, output)));
         }
     };
+
     assert_eq!(placement(0, "a"), Placement::ByZones);
     assert_eq!([placement(0, ""), placement(1, "a"), placement(3, "a")], [Placement::ByLoad; 3]);
 }

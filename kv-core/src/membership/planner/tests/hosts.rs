@@ -72,7 +72,8 @@ fn triples_outlast_the_splits_that_new_members_cause() {
         cluster.plan(&ClusterCommand::Split { shard: row.shard, epoch: row.epoch });
         cluster.settle();
     }
-    (cluster.planner_input.shards_min, cluster.planner_input.shards_max) = (48, 48);
+    cluster.planner_input.shards_min = 48;
+    cluster.planner_input.shards_max = 48;
     (1..=3).for_each(|host| cluster.add_members(NodeId(host), 3));
     cluster.settle();
     assert_eq!((cluster.partners(), cluster.held()), (2, [12].into()));
@@ -84,13 +85,16 @@ fn members_get_equal_shares_of_splits_that_had_to_wait() {
         let mut map = record(3, 12, 3).layout();
         map.members.awaits_acceptance = awaits_acceptance;
         let mut cluster = Cluster { meta: TestCluster::new(&map), ..Cluster::new(3, 12, 3) };
-        (cluster.planner_input.shards_min, cluster.planner_input.shards_max) = (96, 96);
+        cluster.planner_input.shards_min = 96;
+        cluster.planner_input.shards_max = 96;
         if !awaits_acceptance {
             cluster.stand(3, Standing::Draining);
         }
+
         (1..=3).for_each(|host| cluster.add_members(NodeId(host), 7));
         cluster.settle();
         assert_eq!(cluster.map().shards.len(), 1 + 12);
+
         if awaits_acceptance {
             cluster.plan(&ClusterCommand::Accept)
         } else {
@@ -185,11 +189,13 @@ proptest! {
             // Otherwise the next change meets plans that are under way.
             if settles { cluster.settle() } else { cluster.commands().iter().for_each(|order| cluster.plan(order)) }
         }
+
         cluster.settle();
         let map = cluster.map();
         for nodes in map.shards.iter().map(ShardRow::nodes) {
             let zones = BTreeSet::from_iter(nodes.iter().map(|node| &map.node(map.members.hosts.of(*node)).unwrap().zone));
-            prop_assert!(zones.len() == 3 && nodes.iter().all(|node| map.members.standing(*node) == Standing::Active), "{:?}", map);
+            prop_assert_eq!(zones.len(), 3, "{:?}", map);
+            prop_assert!(nodes.iter().all(|node| map.members.standing(*node) == Standing::Active), "{:?}", map);
         }
     }
 }

@@ -14,6 +14,7 @@ fn a_grown_cluster_splits_its_widest_shards_and_every_node_gets_a_share() {
         let mut cluster = Cluster::new(3, 12, 3);
         let new: Vec<_> = (3..nodes).map(|_| cluster.join(1)).collect();
         cluster.planner_input = PlannerInput { shards_min: 4 * nodes, shards_max: 4_096, ..PlannerInput::default() };
+
         cluster.settle();
         assert_eq!(cluster.shards(), 4 * nodes);
         let widths: BTreeSet<_> = cluster
@@ -24,9 +25,11 @@ fn a_grown_cluster_splits_its_widest_shards_and_every_node_gets_a_share() {
             .map(|arc| (arc.last.0 - arc.first.0).ilog2())
             .collect();
         assert!(widths.len() <= 2, "{widths:?}");
+
         for node in new {
             let share = (cluster.replicas(node), cluster.preferred(node));
-            assert!((11..=14).contains(&share.0) && share.1 >= 3, "{share:?} with {nodes} nodes");
+            assert!((11..=14).contains(&share.0), "{share:?} with {nodes} nodes");
+            assert!(share.1 >= 3, "{share:?} with {nodes} nodes");
             assert_eq!(cluster.map().members.standing(node), Standing::Active);
         }
     }
@@ -47,7 +50,8 @@ fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
         let mut map = record(3, 1, 3).layout();
         map.members.awaits_acceptance = true;
         let mut cluster = Cluster { meta: TestCluster::new(&map), ..Cluster::new(3, 1, 3) };
-        let (oversized, bytes) = ([ShardId(1)].into(), [(ShardId(1), 100)].into());
+        let oversized = [ShardId(1)].into();
+        let bytes = [(ShardId(1), 100)].into();
         cluster.planner_input = PlannerInput { oversized, bytes, shards_max: 2, ..PlannerInput::default() };
         cluster.settle();
         assert_eq!(cluster.shards(), 1);

@@ -30,7 +30,8 @@ impl Cluster {
     }
 
     fn founded(record: &FoundingRecord) -> Self {
-        let (meta, replication) = (TestCluster::new(&record.layout()), record.replication as usize);
+        let meta = TestCluster::new(&record.layout());
+        let replication = record.replication as usize;
         Self { meta, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
     }
 
@@ -71,7 +72,8 @@ impl Cluster {
     }
 
     fn commands(&self) -> Vec<ClusterCommand> {
-        let (map, is_reached) = (&self.map(), |node: NodeId| !self.silent.contains(&node));
+        let map = &self.map();
+        let is_reached = |node: NodeId| !self.silent.contains(&node);
         next_commands(&Situation { map, replication: self.replication, planner_input: &self.planner_input, is_reached })
     }
 
@@ -79,7 +81,8 @@ impl Cluster {
     fn settle(&mut self) {
         self.moved += self.meta.carry_out_plans();
         for _ in 0..1_000 {
-            let (map, commands) = (self.map(), self.commands());
+            let map = self.map();
+            let commands = self.commands();
             if commands.is_empty() {
                 self.check();
                 return;
@@ -122,15 +125,19 @@ fn a_founded_cluster_stays_as_it_is() {
 fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
     let mut cluster = Cluster::new(6, 24, 3);
     for (replication, is_set, replicas) in [(5, true, 5), (3, false, 5), (3, true, 3), (1, true, 1), (3, false, 3)] {
-        (cluster.replication, cluster.planner_input.lowers_replicas) = (replication, is_set);
+        cluster.replication = replication;
+        cluster.planner_input.lowers_replicas = is_set;
         cluster.settle();
         let map = cluster.map();
-        assert!(map.shards[1..].iter().all(|row| row.replicas.len() == replicas) && map.shards[0].replicas.len() == 5);
+        assert!(map.shards[1..].iter().all(|row| row.replicas.len() == replicas));
+        assert_eq!(map.shards[0].replicas.len(), 5);
         let held: Vec<_> = (1..=6).map(|node| cluster.replicas(NodeId(node))).collect();
         assert!(held.iter().all(|held| held.abs_diff(4 * replicas) <= 2), "{held:?}");
     }
     // The replica that stays is neither silent nor about to go.
-    (cluster.replication, cluster.planner_input.lowers_replicas, cluster.silent) = (1, true, [NodeId(1)].into());
+    cluster.replication = 1;
+    cluster.planner_input.lowers_replicas = true;
+    cluster.silent = [NodeId(1)].into();
     cluster.stand(2, Standing::Draining);
     cluster.settle();
     assert_eq!((cluster.replicas(NodeId(1)), cluster.replicas(NodeId(2))), (0, 0));
@@ -337,6 +344,7 @@ fn a_drain_of_one_of_two() {
 fn plans_that_hang_stop_no_others() {
     let mut cluster = Cluster::new(12, 60, 3);
     let map = cluster.map();
+
     // Eight shards are being moved when two nodes of each die.
     let mut silent = BTreeSet::new();
     let pair = [map.shards[1].replicas[0].node, map.shards[1].replicas[1].node];
@@ -352,6 +360,7 @@ fn plans_that_hang_stop_no_others() {
         let nodes = vec![row.replicas[0].node, row.replicas[1].node, free];
         cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     }
+
     let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
     cluster.stand(other.0, Standing::Leaving);
     let map = cluster.map();
@@ -361,6 +370,7 @@ fn plans_that_hang_stop_no_others() {
         planner_input: &cluster.planner_input,
         is_reached: |node| !silent.contains(&node),
     });
+
     assert!(
         commands.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })),
         "{commands:?}"
@@ -419,9 +429,11 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     let nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
     let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
     cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: vec![nodes[0], nodes[1], free] });
+
     // Both the old and the new replicas are there when one of the nodes that are to stay is lost.
     cluster.silent.insert(nodes[1]);
     cluster.stand(nodes[1].0, Standing::Leaving);
+
     let map = cluster.map();
     let commands = next_commands(&Situation {
         map: &map,
@@ -429,6 +441,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
         planner_input: &cluster.planner_input,
         is_reached: |node| node != nodes[1],
     });
+
     let names = |order: &ClusterCommand| match order {
         ClusterCommand::Plan { shard, nodes: wanted, .. } => *shard == row.shard && !wanted.contains(&nodes[1]),
         _ => false,
@@ -442,7 +455,8 @@ fn a_larger_cluster_moves_more_shards_at_a_time() {
         let mut cluster = Cluster::new(nodes, 512, 3);
         cluster.stand(nodes, Standing::Draining);
         for _ in 0..6 {
-            let (map, planner_input) = (&cluster.map(), &PlannerInput::default());
+            let map = &cluster.map();
+            let planner_input = &PlannerInput::default();
             let commands = next_commands(&Situation { map, replication: 3, planner_input, is_reached: |_| true });
             assert!(commands.len() <= PLANS_MAX);
             commands.iter().for_each(|order| cluster.plan(order));

@@ -63,7 +63,8 @@ fn a_zone_that_was_drained_gets_a_replica_of_each_shard_again() {
         }
     }
     for node in (1..=6).map(NodeId) {
-        assert!((5..=7).contains(&cluster.replicas(node)) && cluster.preferred(node) > 0, "{:?}", cluster.map());
+        assert!((5..=7).contains(&cluster.replicas(node)), "{:?}", cluster.map());
+        assert!(cluster.preferred(node) > 0, "{:?}", cluster.map());
     }
 }
 
@@ -132,11 +133,14 @@ proptest! {
     ) {
         let placement = if is_old { Placement::ByLoad } else { Placement::ByZones };
         let mut cluster = Cluster::founded(&FoundingRecord { placement, ..zoned(&zones, 12, if has_five { 5 } else { 3 }) });
+
         for (kind, number, zone) in steps {
-            let (map, active) = (cluster.map(), active(&cluster.map()));
+            let map = cluster.map();
+            let active = active(&cluster.map());
             let node = active[number % active.len()];
             let of_zone = active.iter().filter(|other| map.node(**other).unwrap().zone == map.node(node).unwrap().zone);
             let going: Vec<NodeId> = if kind == 0 { of_zone.copied().collect() } else { vec![node] };
+
             match kind {
                 0..=2 if active.len() >= going.len() + cluster.replication => {
                     let standing = if kind == 2 { Standing::Leaving } else { Standing::Draining };
@@ -146,6 +150,7 @@ proptest! {
                 4 if map.nodes.len() < 10 => drop(cluster.join_in(&zone, 1 + number as u32 % 3)),
                 _ => map.nodes.iter().for_each(|node| cluster.stand(node.node.0, Standing::Active)),
             }
+
             let map = cluster.map();
             let is_dead = |node: &NodeId| map.members.standing(*node) == Standing::Dead;
             cluster.silent = map.nodes.iter().map(|node| node.node).filter(is_dead).collect();
