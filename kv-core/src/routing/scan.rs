@@ -180,7 +180,8 @@ impl Merge {
         let count_min = SHARE_MIN.0.min((left.saturating_mul(2) / open).saturating_add(4));
         let count = (self.page_entries.min(left) / open).max(count_min).min(left);
         let bytes = (PAGE_BYTES_MAX / open).max(SHARE_MIN.1);
-        let (count_max, bytes_max) = ((count + count / 4).min(PAGE_ENTRIES_MAX).min(left), bytes + bytes / 4);
+        let count_max = (count + count / 4).min(PAGE_ENTRIES_MAX).min(left);
+        let bytes_max = bytes + bytes / 4;
 
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
         let rests = short.filter_map(|part| Some((part, part.rest.as_ref()?)));
@@ -200,7 +201,8 @@ impl Merge {
     fn due<'a>(&self, mut long: Vec<(&'a Part, &'a KeyRange)>, share_bytes: usize) -> Vec<(&'a Part, &'a KeyRange)> {
         long.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
         let Some((_, first)) = long.first() else { return long };
-        let (complete, held) = (self.complete(), || self.parts.iter().flat_map(|part| &part.found));
+        let complete = self.complete();
+        let held = || self.parts.iter().flat_map(|part| &part.found);
         let is_next = if self.reverse {
             first.to.as_ref() == Some(&complete.from)
         } else {
@@ -224,23 +226,29 @@ impl Merge {
         let unexpected_answer = || Error::not_applied(ErrorKind::Internal, "a shard's page does not fit the scan");
         let at =
             self.parts.binary_search_by_key(&page.arc.first, |part| part.arc.first).map_err(|_| unexpected_answer())?;
-        let (part, reverse) = (&mut self.parts[at], self.reverse);
+        let part = &mut self.parts[at];
+        let reverse = self.reverse;
         let asked = part.rest.clone().filter(|_| part.arc.begins_with(page.arc)).ok_or_else(unexpected_answer)?;
+
         let rest = page.next.map(|next| match reverse {
             false => asked.clone().and(KeyRange { from: next, to: None }),
             true => asked.clone().and(KeyRange { from: Bytes::new(), to: Some(next) }),
         });
+
         // A page brings the scan forward, or finds its next entry longer than was known.
         let left_out = page.left_out.unwrap_or(0);
         if rest.as_ref() == Some(&asked) && left_out <= part.left_out {
             return Err(unexpected_answer());
         }
+
         part.left_out = left_out;
         self.page_entries = PAGE_ENTRIES_MAX;
         // A page without entries may still have a rest: deleted keys use up its budget.
         part.rest = rest.filter(|rest| !rest.is_empty());
         part.bytes += page.entries.iter().map(Found::bytes).sum::<usize>();
         part.found.extend(page.entries);
+
+        // The shard has split, and answered for the first part of the arc only. The rest must be asked again.
         if let Some(other) = std::mem::replace(&mut part.arc, page.arc).behind(page.arc) {
             point!(ScanMetASplit);
             self.parts.insert(at + 1, Part::new(other, asked));
@@ -266,14 +274,17 @@ impl Merge {
     /// The next entries. There may be none although the scan is not done.
     #[must_use]
     pub fn next_page(&mut self) -> Vec<Found> {
-        let (reverse, complete) = (self.reverse, self.complete());
+        let reverse = self.reverse;
+        let complete = self.complete();
         let head_of = |at: usize, part: &mut Part| {
             part.found.front().filter(|found| complete.contains(found.key.as_bytes()))?;
             Some(Head { found: part.found.pop_front()?, at, reverse })
         };
         let mut heads: BinaryHeap<Head> =
             self.parts.iter_mut().enumerate().filter_map(|(at, part)| head_of(at, part)).collect();
-        let (mut page, mut bytes) = (Vec::new(), 0);
+
+        let mut page = Vec::new();
+        let mut bytes = 0;
         while page.len() < PAGE_ENTRIES_MAX
             && self.left > 0
             && heads.peek().is_some_and(|head| page.is_empty() || bytes + head.found.bytes() <= PAGE_BYTES_MAX)
@@ -285,9 +296,12 @@ impl Merge {
             page.push(found);
             heads.extend(head_of(at, &mut self.parts[at]));
         }
+
+        // Heads that the page did not take go back to their parts, which still count their bytes.
         for head in heads {
             self.parts[head.at].found.push_front(head.found);
         }
+
         debug_assert!(
             self.parts.iter().all(|part| !part.found.is_empty() || part.bytes == 0),
             "a part counts the bytes that it holds"
@@ -342,7 +356,8 @@ mod tests {
         let is_asked = |key: &[u8]| request.scan.range.contains(key) && request.arc.contains(position(key));
         let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };
         for found in all.iter().filter(|found| is_asked(found.key.as_bytes())) {
-            let (key, is_long) = (found.key.as_bytes(), Some(found.bytes()) > request.entry_bytes_max);
+            let key = found.key.as_bytes();
+            let is_long = Some(found.bytes()) > request.entry_bytes_max;
             page.left_out = is_long.then(|| found.bytes());
             page.entries.extend((!is_long).then(|| found.clone()));
             let bytes: usize = page.entries.iter().map(Found::bytes).sum();
@@ -408,8 +423,10 @@ mod tests {
             if reverse {
                 all.reverse();
             }
+
             let scan = Scan { reverse, ..Scan::default() };
-            let (mut merge, mut keys) = (Merge::new(scan, None, &record(3, 40, 3).layout()).fetching_ahead(ahead), Vec::new());
+            let mut merge = Merge::new(scan, None, &record(3, 40, 3).layout()).fetching_ahead(ahead);
+            let mut keys = Vec::new();
             while !merge.is_done() {
                 let requests = merge.requests();
                 requests.iter().for_each(|request| merge.take(page(&all, request)).unwrap());
@@ -419,6 +436,7 @@ mod tests {
                 prop_assert!(!entries.is_empty() || !requests.is_empty());
                 keys.extend(entries.into_iter().map(|found| found.key));
             }
+
             prop_assert!(keys.iter().eq(all.iter().map(|found| &found.key)));
         }
     }

@@ -140,7 +140,8 @@ impl Count {
             group.merge(&totals);
         }
         if self.groups_bytes > GROUPS_BYTES_MAX {
-            let (found, mib) = (self.groups.len(), GROUPS_BYTES_MAX >> 20);
+            let found = self.groups.len();
+            let mib = GROUPS_BYTES_MAX >> 20;
             return Err(Error::invalid(format!(
                 "the count has found {found} prefixes, which take over {mib} MiB; count below a longer prefix"
             )));

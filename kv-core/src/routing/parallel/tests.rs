@@ -29,9 +29,11 @@ impl Shards {
     fn page(&mut self, request: &PageRequest) -> Page {
         let (split, is_older) = self.events.pop().unwrap_or_default();
         self.ends.extend(split);
+
         let end = self.ends.range(request.arc.first.0..).next().map_or(u64::MAX, |end| *end);
         let arc = Arc { last: request.arc.last.min(Position(end)), ..request.arc };
         let is_asked = |key: &[u8]| request.scan.range.contains(key) && arc.contains(position(key));
+
         let found = |(key, number): (&String, &i64)| Found {
             key: Key::new(key.clone()).unwrap(),
             entry: Entry { revision: Revision(1), value: Value::new(number.to_string()).unwrap() },
@@ -39,7 +41,9 @@ impl Shards {
         };
         let asked = self.counters.iter().filter(|(key, _)| is_asked(key.as_bytes()));
         let mut entries: Vec<_> = asked.take(request.count_max.min(3)).map(found).collect();
-        let (next, mut groups) = (entries.last().map(|last| successor(last.key.as_bytes())), Vec::new());
+
+        let next = entries.last().map(|last| successor(last.key.as_bytes()));
+        let mut groups = Vec::new();
         if let Some(grouping) = request.totals.as_ref().filter(|_| !is_older) {
             let mut tally = Tally::new(grouping);
             entries.drain(..).for_each(|found| tally.count(found.key.as_bytes(), found.entry.value.as_bytes()));
@@ -108,6 +112,7 @@ proptest! {
             let page = shards.page(&request);
             count.take(request, page).unwrap();
         }
+
         let mut groups = BTreeMap::<_, Vec<_>>::new();
         for (key, number) in &shards.counters {
             let Some(rest) = key.strip_prefix(&prefix) else { continue };
@@ -123,6 +128,7 @@ proptest! {
             min: all.iter().map(|(_, number)| *number).min(),
             max: all.iter().map(|(_, number)| *number).max(),
         };
+
         prop_assert_eq!(count.finish(), groups.into_iter().map(|(prefix, all)| (prefix.into(), totals(all))).collect());
     }
 
@@ -142,7 +148,8 @@ fn a_partition_keeps_its_bytes_and_notices_damage() {
     for at in 0..bytes.len() {
         let mut changed = bytes.clone();
         changed[at] ^= 1;
-        assert!(Partition::decode(&changed).is_err() && Partition::decode(&bytes[..at]).is_err());
+        assert!(Partition::decode(&changed).is_err());
+        assert!(Partition::decode(&bytes[..at]).is_err());
     }
 }
 
@@ -150,7 +157,8 @@ fn a_partition_keeps_its_bytes_and_notices_damage() {
 fn a_count_refuses_a_page_without_progress_and_too_many_groups() {
     let refusal = |next, groups| {
         let mut count = Count::new(&KeyRange::prefix(b"a"), Grouping::default(), &ShardMap::default());
-        let (request, entries) = (count.next_request().unwrap(), Vec::new());
+        let request = count.next_request().unwrap();
+        let entries = Vec::new();
         count.take(request, Page { arc: Arc::RING, entries, next, left_out: None, groups }).unwrap_err().kind()
     };
     assert_eq!(refusal(Some("a".into()), Vec::new()), ErrorKind::Internal);

@@ -120,7 +120,8 @@ mod tests {
     fn a_majority_that_keeps_telling_another_map_is_believed() {
         for restored in [map(5, 3, 2), map(9, 3, 2)] {
             let mut router = router(&map(9, 3, 4));
-            assert!(!tell(&mut router, &[1, 2], &restored, 0) && router.doubts_map(Time(0)));
+            assert!(!tell(&mut router, &[1, 2], &restored, 0));
+            assert!(router.doubts_map(Time(0)));
             assert!(!tell(&mut router, &[1], &restored, 1));
             assert!(tell(&mut router, &[2], &restored, 1));
             assert_eq!((router.map(), router.restores(), router.doubts_map(Time(0))), (Some(&restored), 1, false));
@@ -129,21 +130,25 @@ mod tests {
 
     #[test]
     fn nodes_that_lag_are_not() {
-        let (own, older) = (map(9, 3, 4), map(8, 3, 4));
+        let own = map(9, 3, 4);
+        let older = map(8, 3, 4);
         let mut router = router(&own);
         assert!(!tell(&mut router, &[1, 2], &older, 0), "a majority, for a moment");
         assert!(!tell(&mut router, &[2, 3], &own, 1));
         assert!((1..9).all(|second| !tell(&mut router, &[1], &older, second)), "one node, for long");
         assert!((9..12).all(|second| !tell(&mut router, &[1], &map(1, 1, 4), second)), "a lone founder");
-        assert!(!tell(&mut router, &[1], &own, 12) && !router.doubts_map(Time(12_000_000)));
+        assert!(!tell(&mut router, &[1], &own, 12));
+        assert!(!router.doubts_map(Time(12_000_000)));
         assert_eq!(router.restores(), 0);
     }
 
     #[test]
     fn a_copy_of_fewer_nodes_is_believed_and_a_node_that_is_left_over_is_not() {
-        let (lost, restored) = (map(9, 5, 4), map(2, 1, 4));
+        let lost = map(9, 5, 4);
+        let restored = map(2, 1, 4);
         let mut router = router(&lost);
-        assert!(!tell(&mut router, &[1], &restored, 0) && tell(&mut router, &[1], &restored, 1));
+        assert!(!tell(&mut router, &[1], &restored, 0));
+        assert!(tell(&mut router, &[1], &restored, 1));
         assert!(!tell(&mut router, &[5], &lost, 2));
         assert!(tell(&mut router, &[1], &map(3, 1, 4), 2));
     }

@@ -59,9 +59,11 @@ mod tests {
     /// The number of operations, of 10,000 a second, that are sent to a node which accepts this many.
     fn sent(taken_per_second: u32) -> u32 {
         let mut throttle = Throttle::default();
-        let (mut random, mut sent) = (1_u64, 0);
+        let mut random = 1_u64;
+        let mut sent = 0;
         for second in 0..5 {
-            let (mut left, now) = (taken_per_second, Time(10_000_000 + second * HALVED_MICROS));
+            let mut left = taken_per_second;
+            let now = Time(10_000_000 + second * HALVED_MICROS);
             sent = 0;
             for operation in 0..10_000_u64 {
                 random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(operation | 1);

@@ -98,7 +98,8 @@ mod tests {
     fn a_full_window_has_room_when_its_floor_moves() {
         let mut window = Window::default();
         (0..WINDOW_MAX).for_each(|_| assert!(window.take().is_some()));
-        assert!(window.is_full() && window.take().is_none());
+        assert!(window.is_full());
+        assert!(window.take().is_none());
         window.close(Sequence(2));
         assert!(window.take().is_none(), "the floor has not moved");
         window.close(Sequence(1));

@@ -115,6 +115,7 @@ impl WatchToken {
         put_u8(&mut out, u8::from(self.is_listing));
         put_varint(&mut out, self.places[0].arc.first.0);
         put_varint(&mut out, self.places.len() as u64);
+
         for Place { arc, shard, after, generation, unlisted } in &self.places {
             put_u64(&mut out, arc.last.0);
             put_varint(&mut out, shard.0);
@@ -126,6 +127,7 @@ impl WatchToken {
             generation.iter().for_each(|generation| put_varint(&mut out, generation.0));
             unlisted.iter().for_each(|unlisted| put_bytes(&mut out, unlisted));
         }
+
         let checksum = hash(&out);
         put_u32(&mut out, checksum);
         out.into()
@@ -144,15 +146,20 @@ impl WatchToken {
     fn read(mut reader: Reader) -> Result<Self, CodecError> {
         const NO_TOKEN: CodecError = CodecError("the token of a watch");
         let format = reader.u8()?;
-        let (cluster, range, is_listing) = (reader.u32()?, reader.u32()?, reader.bool()?);
-        let (mut first, count) = (Some(reader.varint()?), reader.count(10)?);
+        let cluster = reader.u32()?;
+        let range = reader.u32()?;
+        let is_listing = reader.bool()?;
+        let mut first = Some(reader.varint()?);
+        let count = reader.count(10)?;
         if !(1..=PLACES_MAX).contains(&count) {
             return Err(NO_TOKEN);
         }
+
         let mut places = Vec::with_capacity(count);
         for _ in 0..count {
             let arc = Arc { first: Position(first.ok_or(NO_TOKEN)?), last: Position(reader.u64()?) };
-            let (shard, flags) = (ShardId(reader.varint()?), reader.u8()?);
+            let shard = ShardId(reader.varint()?);
+            let flags = reader.u8()?;
             let after = if flags & 1 == 0 { None } else { Some(Revision(reader.varint()?)) };
             let generation =
                 if flags & 4 == 0 { None } else { Some(Generation::of(reader.varint()?).ok_or(NO_TOKEN)?) };
@@ -163,6 +170,7 @@ impl WatchToken {
             first = arc.last.0.checked_add(1);
             places.push(Place { arc, shard, after, generation, unlisted });
         }
+
         reader.finish()?;
         Some(Self { cluster, range, is_listing, places }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
     }
@@ -189,7 +197,8 @@ mod tests {
 
     #[test]
     fn a_token_is_taken_only_whole_and_for_its_own_watch() {
-        let (cluster, range) = (ClusterId(7), KeyRange::prefix(b"a/"));
+        let cluster = ClusterId(7);
+        let range = KeyRange::prefix(b"a/");
         let released = WatchToken::at(cluster, &range, Revision(300), Some("a/5".into()));
         let mut token = released.clone();
         token.places[0].generation = Some(Generation(9));
@@ -200,9 +209,11 @@ mod tests {
         for at in 0..bytes.len() {
             let mut changed = bytes.to_vec();
             changed[at] ^= 1;
-            assert!(WatchToken::decode(&changed.into()).is_err() && WatchToken::decode(&bytes.slice(..at)).is_err());
+            assert!(WatchToken::decode(&changed.into()).is_err());
+            assert!(WatchToken::decode(&bytes.slice(..at)).is_err());
         }
         assert_eq!(token.check(cluster, &range), Ok(()));
-        assert!(token.check(ClusterId(8), &range).is_err() && token.check(cluster, &KeyRange::prefix(b"a")).is_err());
+        assert!(token.check(ClusterId(8), &range).is_err());
+        assert!(token.check(cluster, &KeyRange::prefix(b"a")).is_err());
     }
 }

@@ -190,6 +190,7 @@ impl Attempt {
             // A caller that reports nothing after an attempt does not know its result.
             (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
         };
+
         match reaction {
             Reaction::GiveUp(error) => Decision::GiveUp(error),
             _ if now >= self.deadline => Decision::GiveUp(self.deadline_error()),
@@ -248,19 +249,26 @@ impl Attempt {
     fn refused(&mut self, router: &mut Router, sent: Sent, error: &Error, now: Time) -> Reaction {
         router.node_answered(sent.node, now);
         router.node_took(sent.node, error.kind() == ErrorKind::Overloaded, now);
+
+        // A conflict is the answer to the first run, so no doubt about earlier attempts is added to it.
         if error.kind() == ErrorKind::Conflict {
             return Reaction::GiveUp(error.clone());
         }
+
         self.note(error.outcome());
         self.problem = Some(error.clone());
         let may_retry = self.may_send_again();
+
+        // The router takes the hints even if this operation ends here, because later operations need them too.
         let moved = error.row().is_some_and(|row| router.take_row(row));
         if let Some(leader) = error.leader().filter(|leader| *leader != sent.node) {
             router.take_leader(sent.shard, leader);
         }
+
         if !may_retry {
             return Reaction::GiveUp(self.with_operations_outcome(error.clone()));
         }
+
         match Remedy::of(error.kind()) {
             // The deadline was the caller's choice. The node may well answer others in time.
             Remedy::AnotherNode
@@ -304,6 +312,7 @@ impl Attempt {
             }
             _ => (Outcome::Unknown, format!("node {node} did not answer in time")),
         };
+
         self.note(outcome);
         let problem = Error::unknown(ErrorKind::Timeout, message);
         let is_down = if matches!(failure, Last::NodeDown | Last::ConnectionLost) {
@@ -320,6 +329,7 @@ impl Attempt {
             }
             router.node_was_silent(node, sent.at, now, random)
         };
+
         if is_down {
             self.skip_node(router, sent);
         } else {
@@ -328,6 +338,7 @@ impl Attempt {
             // nodes for nothing.
             self.tried.push(node);
         }
+
         point!(UncertainWriteSentAgain if self.unknown && self.may_send_again());
         if !self.may_send_again() {
             point!(UncertainWriteGivenUp);
@@ -356,11 +367,15 @@ impl Attempt {
         {
             return self.send_to(target, router, now, random);
         }
+
         let Some(row) = router.row(self.destination) else {
             router.map_wanted = true;
             return self.back_off(0, now, random);
         };
-        let (shard, epoch, count) = (row.shard, row.epoch, row.replicas.len());
+        let shard = row.shard;
+        let epoch = row.epoch;
+        let count = row.replicas.len();
+
         let (leader, start) = match self.kind {
             OperationKind::ReadAnywhere => (None, random as usize % count),
             _ => (router.leader(shard), 0),
@@ -370,6 +385,7 @@ impl Attempt {
         let untried = leader.into_iter().chain(replicas).filter(is_untried);
         let pauses = untried.map(|node| (router.pause_micros(node, now), node));
         let chosen = pauses.clone().find(|(pause, _)| *pause == 0).map(|(_, node)| node);
+
         let Some(node) = chosen.filter(|_| self.sends_in_round < SENDS_PER_ROUND_MAX) else {
             // If only failed nodes are left, wait until the first of them is due.
             let due = pauses.map(|(pause, _)| pause).min().unwrap_or(0);
@@ -377,6 +393,7 @@ impl Attempt {
             let searched_micros = now.micros_since(*self.first_failure.get_or_insert(now));
             return self.wait(leaderless_wait_micros(searched_micros), micros_min, now, random);
         };
+
         self.send_to(Target { shard, epoch, node }, router, now, random)
     }
 

@@ -81,7 +81,8 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
     for kind in [ErrorKind::NotLeader, ErrorKind::NoQuorum, ErrorKind::Corrupt, ErrorKind::StaleEpoch] {
         let unknown = Error::unknown(kind, "lost");
         for operation in KINDS {
-            let (mut asked, mut asked_again) = (relay(2, operation), relay(2, operation));
+            let mut asked = relay(2, operation);
+            let mut asked_again = relay(2, operation);
             let expected = if operation == OperationKind::Write { Retry::No } else { PAUSE };
             assert_eq!(asked.failed(NodeId(2), &unknown, Time(1)), expected, "{kind:?} {operation:?}");
             assert_eq!(asked_again.failed(NodeId(2), &refused(kind), Time(1)), PAUSE, "{kind:?} {operation:?}");
@@ -115,10 +116,12 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
         let mut relay = relay(3, kind).toward(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), ANSWER_MICROS_MIN));
         assert!(relay.ends_at_silence());
+
         let mut now = SILENCE_MICROS;
         assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), PAUSE);
         assert!(!relay.ends_at_silence());
         assert_eq!(relay.next(&row(), Time(now)), (NodeId(3), 2 * ANSWER_MICROS_MIN), "it was patient enough once");
+
         let mut asked = Vec::new();
         while now < 2 * SILENCE_MICROS {
             let node = asks(&mut relay, now);
@@ -127,7 +130,10 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
             let Retry::AfterPause(pause) = retry else { panic!("there is no new leader yet: {retry:?}") };
             now += pause;
         }
-        assert!(asked.contains(&2) && asked.contains(&3) && !asked.contains(&4), "{asked:?}");
+        assert!(asked.contains(&2), "{asked:?}");
+        assert!(asked.contains(&3), "{asked:?}");
+        assert!(!asked.contains(&4), "{asked:?}");
+
         // The node was only slow, and still leads.
         assert_ne!(relay.failed(NodeId(2), &led_by(4), Time(now)), Retry::No);
         assert_eq!(asks(&mut relay, now), 4);

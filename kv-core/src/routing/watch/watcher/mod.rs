@@ -126,6 +126,7 @@ impl Watcher {
         if range.is_empty() {
             return Err(Error::invalid("the range is empty: its end is not above its beginning"));
         }
+
         let token = match start {
             Start::After(token) => token.check(cluster, &range).map(|()| token)?,
             Start::Now | Start::Initial => {
@@ -134,6 +135,7 @@ impl Watcher {
                 WatchToken { cluster: cluster_hash(cluster), range: range_hash(&range), is_listing, places }
             }
         };
+
         let tries = vec![Tries::default(); token.places.len()];
         Ok(Self {
             range,
@@ -151,7 +153,8 @@ impl Watcher {
     #[must_use]
     pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
         debug_assert_eq!(self.tries.len(), self.token.places.len(), "each place has its tries");
-        let (mut asks, mut listing) = (Vec::new(), self.arcs_being_listed());
+        let mut asks = Vec::new();
+        let mut listing = self.arcs_being_listed();
         for (place, tries) in self.token.places.iter().zip(&mut self.tries) {
             if tries.asked.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
@@ -162,17 +165,20 @@ impl Watcher {
                 }
                 listing += 1;
             }
+
             let row = row_of(place, map, tries);
             let shard = row.map_or(place.shard, |row| row.shard);
             let (node, pause_micros) = tries.next_node(row, near);
             self.last_id += 1;
             tries.asked = Some((self.last_id, node, shard));
+
             let Place { arc, after, generation, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
             // finds a replica that works before its time is up.
             let is_patient =
                 after.is_some() && unlisted.is_none() && tries.failing_since.is_none() && tries.lacking.is_empty();
             let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
+
             let request = ChangesRequest {
                 range: self.range.clone(),
                 arc,
@@ -232,7 +238,9 @@ impl Watcher {
         let mut places = self.tries.iter_mut().enumerate();
         let asked = places.find_map(|(at, tries)| Some((at, tries.asked.take_if(|asked| asked.0 == id)?)));
         let Some((at, (_, node, shard))) = asked else { return Ok(Vec::new()) };
-        let (first, tries) = (self.token.places[at].arc.first, &mut self.tries[at]);
+
+        let first = self.token.places[at].arc.first;
+        let tries = &mut self.tries[at];
         match result {
             Ok(Some(changes)) => {
                 let after = self.token.places[at].after;
@@ -251,16 +259,19 @@ impl Watcher {
             Err(error) => tries.failed(node, error, now)?,
         }
         tries.tried.insert(node);
+
         let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
         let waiting_since = tries.lacking_since.filter(|_| !tries.lacking.is_empty());
         let has_waited =
             waiting_since.is_some_and(|(since, round)| now.micros_since(since) >= LOST_MICROS && tries.rounds > round);
         if !(map.row(shard).is_some_and(lacks) || has_waited) {
             if waiting_since.is_some() && self.is_progress_due(now) {
-                (self.owes_progress, self.told_at) = (true, now);
+                self.owes_progress = true;
+                self.told_at = now;
             }
             return Ok(Vec::new());
         }
+
         // The shard may have forgotten that it gave the arc away. Its present owner may have the place.
         if let Some(owner) = map.row_at(first).filter(|row| row.shard != shard) {
             self.token.places[at].shard = owner.shard;
@@ -276,8 +287,10 @@ impl Watcher {
         if !place.arc.begins_with(arc) || Some(revision) < place.after {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's changes do not fit the watch"));
         }
+
         let mut news = Vec::new();
         let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
+
         // `WatchToken::pass` builds on the token before. So the caller hears of every change of a place but its
         // revision.
         if let Some(rest) = place.arc.behind(arc) {
@@ -292,20 +305,26 @@ impl Watcher {
             );
             tell(Vec::new(), &self.token);
         }
+
         if std::mem::replace(&mut self.token.places[at].generation, generation) != generation {
             tell(Vec::new(), &self.token);
         }
-        (self.token.places[at].shard, self.token.places[at].after) = (shard, Some(revision));
+
+        self.token.places[at].shard = shard;
+        self.token.places[at].after = Some(revision);
         let has_moved = shard != place.shard;
         if !changes.is_empty() || !listed.is_empty() || self.is_progress_due(now) || has_moved {
             tell(changes, &self.token);
-            (self.told_at, self.owes_progress) = (now, false);
+            self.told_at = now;
+            self.owes_progress = false;
         }
+
         let has_listed = !listed.is_empty() || unlisted != place.unlisted;
         self.token.places[at].unlisted = unlisted;
         if has_listed {
             tell(listed, &self.token);
         }
+
         if !self.is_started {
             news.clear();
         }

@@ -8,7 +8,9 @@ fn started() -> (Watcher, CheckedMap) {
     let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
     let ask = watcher.asks(&map, NodeId(1)).remove(0);
-    let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(7));
+    let arc = ask.request.arc;
+    let shard = ask.shard;
+    let revision = Revision(7);
     let changes =
         Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None };
     assert_eq!(watcher.answered(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
@@ -41,13 +43,16 @@ fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
 }
 
 fn nothing_up_to(revision: u64, ask: &Ask, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
-    let (arc, shard, revision) = (ask.request.arc, ask.shard, Revision(revision));
+    let arc = ask.request.arc;
+    let shard = ask.shard;
+    let revision = Revision(revision);
     Ok(Some(Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted }))
 }
 
 #[test]
 fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
-    let ((mut watcher, map), mut told_at) = (started(), 0);
+    let (mut watcher, map) = started();
+    let mut told_at = 0;
     for second in 1..100 {
         let ask = watcher.asks(&map, NodeId(1)).remove(0);
         let result = if ask.node == NodeId(3) { silent(ask.node) } else { Ok(None) };

@@ -30,6 +30,7 @@ fn map() -> ShardMap {
             weight: 1,
         })
         .collect();
+
     let mut map = FoundingRecord {
         placement: Default::default(),
         members,
@@ -254,16 +255,19 @@ fn an_uncertain_write_is_sent_as_sync() {
     let mut attempt = attempt(OperationKind::SessionWrite);
     let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
     let refused = Error::overloaded("later", 1);
-    let (mut now, mut decision) = (Time(1), attempt.next(&mut router, Last::Refused(&refused), Time(1), 0));
+    let mut now = Time(1);
+    let mut decision = attempt.next(&mut router, Last::Refused(&refused), Time(1), 0);
     // Most operations for an overloaded node are held back. Those with the highest random numbers are not.
     while let Decision::Wait { micros } = decision {
         now = Time(now.0 + micros);
         decision = attempt.next(&mut router, Last::Nothing, now, u64::MAX);
     }
     assert!(sent_to(&decision).is_some());
-    assert!(!attempt.is_uncertain() && !attempt.must_be_sync(), "nothing came of the first");
+    assert!(!attempt.is_uncertain(), "nothing came of the first");
+    assert!(!attempt.must_be_sync(), "nothing came of the first");
     let _ = attempt.next(&mut router, Last::ConnectionLost, Time(now.0 + 1), 0);
-    assert!(attempt.is_uncertain() && attempt.must_be_sync());
+    assert!(attempt.is_uncertain());
+    assert!(attempt.must_be_sync());
 }
 
 #[test]
@@ -336,6 +340,7 @@ fn all_nodes_down_and_then_up_again() {
     let mut now = Time(0);
     let mut last = Last::Nothing;
     let mut sends = 0;
+
     // Down for 3 seconds.
     let node = loop {
         match attempt.next(&mut router, last, now, now.0) {
@@ -352,6 +357,7 @@ fn all_nodes_down_and_then_up_again() {
             Decision::GiveUp(error) => panic!("{error}"),
         }
     };
+
     assert!(nodes().contains(&node));
     assert!(sends <= 60, "{sends} tries of nodes that are down");
     assert!(now < Time(4 * SECOND + SECOND / 4), "{now:?}");
@@ -412,7 +418,9 @@ proptest! {
         let mut attempt = attempt(kind);
         let is_write = matches!(kind, OperationKind::Write | OperationKind::SessionWrite);
 
-        let (mut now, mut sends, mut unknown) = (Time(0), 0, false);
+        let mut now = Time(0);
+        let mut sends = 0;
+        let mut unknown = false;
         let mut turns = worlds.iter().cycle();
         let mut decision = attempt.next(&mut router, Last::Nothing, now, 0);
 
@@ -421,7 +429,8 @@ proptest! {
             match decision {
                 Decision::GiveUp(error) => break error,
                 Decision::Renew => {
-                    prop_assert!(kind == OperationKind::SessionWrite && !unknown, "it may have run under the old session");
+                    prop_assert!(kind == OperationKind::SessionWrite, "it may have run under the old session");
+                    prop_assert!(!unknown, "it may have run under the old session");
                     decision = attempt.next(&mut router, Last::Nothing, now, *random);
                 }
                 Decision::Wait { micros } => {
@@ -432,7 +441,8 @@ proptest! {
                 }
                 Decision::Send { epoch, answer_micros_max, .. } => {
                     sends += 1;
-                    prop_assert!(now < DEADLINE && now.plus_micros(answer_micros_max) <= DEADLINE);
+                    prop_assert!(now < DEADLINE);
+                    prop_assert!(now.plus_micros(answer_micros_max) <= DEADLINE);
                     prop_assert!(!(unknown && kind == OperationKind::Write), "sent again though it may have run");
 
                     now = now.plus_micros((*latency).min(answer_micros_max));
