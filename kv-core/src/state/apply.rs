@@ -66,13 +66,16 @@ impl ShardState {
     ) -> Result<(), StoreError> {
         self.advance(index, term);
         self.computed.clear();
-        let before = (self.header.level, self.header.time);
+        let level_before = self.header.level;
+        let time_before = self.header.time;
+
         for (position, command) in commands.iter().enumerate() {
             let at = (index, u32::try_from(position).expect("an entry has at most 1 MiB or one command"));
             let outcome = match command {
                 Command::Write(write) => self.write(tree, at, write)?,
                 Command::Transact(transaction) => self.transact(tree, at, transaction, self.header.is_closed())?,
                 Command::Step(step) => self.participant(tree).step(at, step)?,
+
                 Command::Time(time) => self.set_time(*time),
                 Command::Expire(due) => self.expire(tree, due)?,
                 Command::OpenSession(user) => self.open_session(at, *user),
@@ -80,18 +83,21 @@ impl ShardState {
                     self.meta.describe_node(&mut self.header, &mut self.memtables.active, node)
                 }
                 Command::Mark => CommandOutcome::Marked,
+
                 Command::Raise(level) => self.raise(*level),
                 Command::BeginGeneration(generation) => self.begin_generation(*generation),
                 Command::TrimSessions(bytes) => {
                     self.sessions.trim(usize::try_from(*bytes).unwrap_or(usize::MAX));
                     CommandOutcome::Trimmed
                 }
+
                 Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
                 Command::Note(note) => self.note(note),
                 Command::Restore(number, puts) if self.header.notes.restore.is_writing(*number) => {
                     self.transact(tree, at, puts, false)?
                 }
                 Command::Restore(..) => CommandOutcome::RestoreOver,
+
                 Command::Split(split) => self.split(split),
                 Command::Settle(shard) => {
                     self.header.settle(*shard);
@@ -103,17 +109,20 @@ impl ShardState {
                     self.header.swept(*since);
                     CommandOutcome::Divided
                 }
+
                 Command::Cluster(command) => {
                     self.meta.change_cluster(&mut self.header, &mut self.memtables.active, command)
                 }
             };
+
             outcomes.push(outcome);
             if self.read_bytes > kept_bytes_max {
                 outcomes.last_mut().into_iter().for_each(CommandOutcome::drop_values);
             }
         }
-        debug_assert!(self.header.level >= before.0, "the level of a state never falls");
-        debug_assert!(self.header.time >= before.1, "the time of a shard never goes back");
+
+        debug_assert!(self.header.level >= level_before, "the level of a state never falls");
+        debug_assert!(self.header.time >= time_before, "the time of a shard never goes back");
         Ok(())
     }
 
@@ -191,9 +200,13 @@ impl ShardState {
         if self.header.arc.is_none() {
             return Ok(CommandOutcome::Misplaced);
         }
+
+        // The session answers first: a retry must get its first outcome, even if the key has since moved or been
+        // locked.
         if let Some(answer) = stamp.and_then(|stamp| self.sessions.answer(stamp, at)) {
             return Ok(answer);
         }
+
         // These refusals are not remembered: the write did not run, and its client may send it again with the same
         // number.
         if !access.is_own {
@@ -205,6 +218,7 @@ impl ShardState {
         if access.is_locked {
             return Ok(CommandOutcome::Locked);
         }
+
         let done = run(self)?;
         if let Some(stamp) = stamp {
             self.sessions.remember(stamp, done.clone());

@@ -29,6 +29,7 @@ impl ShardState {
         }
         changed.extend(self.memtables.active.sorted().map(copied));
         changed.extend(self.sessions.clone().take_changes());
+
         let mut sum = RecordSum::default();
         let mut from = Bytes::new();
         loop {
@@ -43,6 +44,7 @@ impl ShardState {
                 _ => break,
             }
         }
+
         for (key, value) in changed {
             if let Some(value) = value.filter(|_| !self.header.is_dropped(&key)) {
                 sum.add(&key, &value);

@@ -81,20 +81,26 @@ impl ShardState {
         session_records: Vec<(SessionId, Bytes)>,
         resident: Vec<(Bytes, Bytes)>,
     ) -> Result<Self, CodecError> {
-        let (mut sessions, mut locks, mut meta) = (Sessions::default(), Locks::default(), MetaShard::default());
+        let mut sessions = Sessions::default();
+        let mut locks = Locks::default();
+        let mut meta = MetaShard::default();
+
         for (id, encoded) in session_records {
             if id > header.last_session && header.level < Level::GENERATIONS {
                 return Err(CodecError("sessions up to the last number given"));
             }
             sessions.restore(id, encoded)?;
         }
+
         for (key, encoded) in resident.into_iter().filter(|(key, _)| !header.is_dropped(key)) {
             match key.first() {
                 Some(&(SPACE_LOCKS | SPACE_LISTED)) => locks.restore(&key, encoded)?,
                 _ => meta.restore(&key, encoded)?,
             }
         }
-        let (memtables, deadlines) = (Memtables::default(), Deadlines::unknown(&header));
+
+        let memtables = Memtables::default();
+        let deadlines = Deadlines::unknown(&header);
         Ok(Self {
             header,
             memtables,
@@ -122,7 +128,8 @@ impl ShardState {
     /// If the state has changed since it was made, because its records could not be found any more.
     #[must_use]
     pub fn with_table_seed(mut self, seed: u64) -> Self {
-        assert!(!self.changed && self.memtables.active.bytes() == 0, "the seed is set before the first change");
+        assert!(!self.changed, "the seed is set before the first change");
+        assert!(self.memtables.active.bytes() == 0, "the seed is set before the first change");
         self.memtables = Memtables::with_seed(seed);
         self
     }
@@ -190,7 +197,8 @@ impl ShardState {
             self.header.revision = self.header.revision.next();
             return;
         };
-        let (key, mut damaged) = (key.to_vec(), value.to_vec());
+        let key = key.to_vec();
+        let mut damaged = value.to_vec();
         *damaged.last_mut().expect("only non-empty values are picked") ^= 1 << (random >> 32 & 7);
         table.set(&key, Some(&damaged));
     }

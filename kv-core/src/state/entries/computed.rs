@@ -25,7 +25,9 @@ impl<S: StateStore> Writer<'_, S> {
     /// Does a transaction's command on a topic and its increments of own keys, or refuses all of them.
     #[inline(never)]
     pub(super) fn compute(&mut self, transaction: &Transaction, granted: &[Granted]) -> Result<Computed, StoreError> {
-        let (mut sums, mut revisions) = (Vec::new(), vec![Revision(0); transaction.increments.len()]);
+        // The sums are computed first and written last, so that a refusal of any step leaves all counters unchanged.
+        let mut sums = Vec::new();
+        let mut revisions = vec![Revision(0); transaction.increments.len()];
         for ((key, by), revision) in transaction.increments.iter().zip(&mut revisions) {
             if let Some(lock) = find(granted, key) {
                 *revision = lock.revision;
@@ -37,6 +39,7 @@ impl<S: StateStore> Writer<'_, S> {
                 Err(reason) => return Ok(Err(reason.into())),
             }
         }
+
         let mut result = None;
         if let Some(command) = &transaction.topic {
             let moment = self.header.moment();
@@ -47,6 +50,7 @@ impl<S: StateStore> Writer<'_, S> {
                 Err(refusal) => return Ok(Err(refusal)),
             }
         }
+
         for (key, value, deadline, revision) in sums {
             *revision = self.put(key, deadline, &value, deadline);
             self.computed.push(Change { key: key.clone(), value: Some(value), revision: *revision, place: *revision });

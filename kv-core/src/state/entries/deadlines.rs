@@ -83,7 +83,9 @@ impl Deadlines {
         // The first row may be gone long before its deadline. Then no time has to be noted for it.
         let is_doubted = self.is_note_due(header, now);
         let count_max = EXPIRY_KEYS_MAX + self.added_rows.min(EXTRA_KEYS_MAX);
-        let (mut next, mut due) = (self.first_row.clone(), Vec::new());
+        let mut next = self.first_row.clone();
+        let mut due = Vec::new();
+
         // A walk may find few rows, because deleted ones count for its bound.
         while let Some(from) = &next
             && (is_doubted || deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now))
@@ -101,12 +103,14 @@ impl Deadlines {
             };
             let walked = memtables.walk(tree, &span)?;
             budget = budget.saturating_sub(walked.cost);
+
             let is_own = |name: &[u8]| header.arc.is_some_and(|arc| arc.contains(ring::position(name)));
             let rows = walked.records.iter().filter_map(|(row, _)| {
                 let (deadline, name) = deadline_of_key(row).filter(|(_, name)| is_own(name))?;
                 Some((deadline, Key::new(row.slice_ref(name)).ok()?))
             });
             let rows: Vec<_> = rows.collect();
+
             next = walked.last.map(|last| successor(&last)[..].into());
             if due.is_empty() {
                 self.first_row = rows.first().map(|(deadline, key)| deadline_key(*deadline, key)).or(next.clone());

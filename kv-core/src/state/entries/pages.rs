@@ -40,18 +40,24 @@ pub(crate) fn page<S: StateStore>(
     arc: Arc,
     now: LogTime,
 ) -> Result<(Page, usize), StoreError> {
-    let (range, reverse) = (&request.scan.range, request.scan.reverse);
+    let range = &request.scan.range;
+    let reverse = request.scan.reverse;
     let record_key = |key: &[u8]| Bytes::from([&[SPACE_ENTRIES], key].concat());
     let mut from = record_key(&range.from);
     let mut to = range.to.as_deref().map_or(Bytes::from_static(&[SPACE_ENTRIES + 1]), record_key);
-    let (count_max, bytes_max) =
-        (request.count_max.clamp(1, PAGE_ENTRIES_MAX), request.bytes_max.clamp(1, PAGE_BYTES_MAX));
+    let count_max = request.count_max.clamp(1, PAGE_ENTRIES_MAX);
+    let bytes_max = request.bytes_max.clamp(1, PAGE_BYTES_MAX);
+
     if let Some(grouping) = request.totals.as_ref().filter(|_| from < to) {
         let count_max = COUNTED_RECORDS_MAX;
         let span = Span { from: &from, to: &to, reverse: false, count_max, bytes_max, shares_buffers: true };
         return totals(memtables, tree, &span, grouping, arc);
     }
-    let (mut entries, mut bytes, mut cost, mut count) = (Vec::new(), 0, 0, count_max);
+
+    let mut entries = Vec::new();
+    let mut bytes = 0;
+    let mut cost = 0;
+    let mut count = count_max;
     while from < to {
         let span = Span { from: &from, to: &to, reverse, count_max: count, bytes_max, shares_buffers: false };
         let mut records = Vec::new();
@@ -103,7 +109,8 @@ fn totals<S: StateStore>(
     grouping: &Grouping,
     arc: Arc,
 ) -> Result<(Page, usize), StoreError> {
-    let (mut tally, mut is_damaged) = (Tally::new(grouping), false);
+    let mut tally = Tally::new(grouping);
+    let mut is_damaged = false;
     let (last, cost) = visit_entries(memtables, tree, span, |visited| {
         if let ([_space, key @ ..], Some(record)) = visited.get()
             && arc.contains(ring::position(key))

@@ -71,6 +71,7 @@ impl<S: StateStore> Writer<'_, S> {
                 previous: Previous::NotAsked,
             });
         }
+
         let old = self.read(key)?;
         let current = revision_of(old.as_ref());
         let holds = match write.condition {
@@ -81,6 +82,7 @@ impl<S: StateStore> Writer<'_, S> {
         if !holds {
             return Ok(Remembered::Conflict { current });
         }
+
         let held = old.as_ref().and_then(|old| old.deadline);
         let deadline = write.action.ttl().map(|ttl| self.deadline_after(ttl));
         let revision = match (&write.action, &old) {
@@ -107,6 +109,7 @@ impl<S: StateStore> Writer<'_, S> {
                 });
             }
         };
+
         let previous = match old {
             _ if !write.return_previous => Previous::NotAsked,
             Some(old) => Previous::Entry(old.entry),
@@ -142,6 +145,8 @@ impl<S: StateStore> Writer<'_, S> {
         if let Some((requirement, current)) = self.first_unmet(transaction, granted)? {
             return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
         }
+
+        // The reads come before all writes, so they return the old values, and `TooLarge` leaves nothing written.
         let mut reads = Vec::with_capacity(transaction.reads.len());
         for key in &transaction.reads {
             let entry = match find(granted, key) {
@@ -154,12 +159,14 @@ impl<S: StateStore> Writer<'_, S> {
             }
             reads.push(entry);
         }
+
         let computed =
             if transaction.computes() { self.compute(transaction, granted)? } else { Ok(Default::default()) };
         let (topic, counted) = match computed {
             Ok(computed) => computed,
             Err(refusal) => return Ok(Remembered::Transacted(Box::new(Transacted::Refused(refusal)))),
         };
+
         // Nothing below refuses: the transaction writes all its keys or none.
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
@@ -177,6 +184,7 @@ impl<S: StateStore> Writer<'_, S> {
                 None => self.delete(&mutation.key, old.as_ref()),
             });
         }
+
         revisions.extend(counted);
         Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads), topic })))
     }

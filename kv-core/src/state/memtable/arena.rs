@@ -86,10 +86,12 @@ impl Arena {
             self.bytes -= old.len();
             self.free_longs.push(number);
         }
+
         let short = value.map_or(0, bytes_of);
         if short <= SHORT_BYTES_MAX && short > room {
             return self.add_with_room(key, short.max(2 * room).min(SHORT_BYTES_MAX), value);
         }
+
         let kind = self.store(value);
         let record = self.record_mut(place);
         record[..HEAD_BYTES].copy_from_slice(&Head { kind, ..head }.to_bytes());
@@ -158,6 +160,7 @@ impl Arena {
             kind,
         };
         self.bytes += bytes;
+
         let number = self.chunk_with_room(bytes);
         let chunk = &mut self.chunks[number];
         let at = chunk.len();
@@ -166,6 +169,7 @@ impl Arena {
         if let (ValueKind::Short(_), Some(parts)) = (kind, value) {
             parts.iter().for_each(|part| chunk.extend_from_slice(part));
         }
+
         debug_assert!(chunk.len() <= at + bytes, "a value fits the room of its record");
         debug_assert!(at < CHUNK_BYTES, "the offset of a record fits into its place");
         chunk.resize(at + bytes, 0);

@@ -122,7 +122,9 @@ mod tests {
             (from, to, reverse) in (0..30_u8, 20..70_u8, any::<bool>()),
             run_records_max in 1..20_usize,
         ) {
-            let (mut table, mut order, mut all) = (Memtable::default(), Order::default(), BTreeSet::new());
+            let mut table = Memtable::default();
+            let mut order = Order::default();
+            let mut all = BTreeSet::new();
             for (key, bytes, is_ordered) in writes {
                 table.set(&[key], (bytes > 20).then_some(&vec![0; bytes][..]));
                 all.insert(key);

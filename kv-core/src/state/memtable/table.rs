@@ -169,7 +169,8 @@ mod tests {
 
     #[test]
     fn keys_that_collide_under_one_seed_do_not_under_another() {
-        let (one, other) = (Memtable::with_seed(1), Memtable::with_seed(2));
+        let one = Memtable::with_seed(1);
+        let other = Memtable::with_seed(2);
         // Of 2,000 keys a few hundred pairs have the same 16 bits of the hash.
         let mut met: BTreeMap<u16, String> = BTreeMap::new();
         let mut pairs = Vec::new();
@@ -180,15 +181,18 @@ mod tests {
         }
         let still =
             |(a, b): &&(String, String)| other.hash_of(a.as_bytes()) as u16 == other.hash_of(b.as_bytes()) as u16;
-        assert!(pairs.len() > 10 && pairs.iter().filter(still).count() <= 1, "{} pairs", pairs.len());
+        assert!(pairs.len() > 10, "{} pairs", pairs.len());
+        assert!(pairs.iter().filter(still).count() <= 1, "{} pairs", pairs.len());
     }
 
     #[test]
     fn it_behaves_like_an_ordered_map() {
         let mut random = numbers(7);
         for keys in [1, 3, 40, 2_000] {
-            let (mut table, mut model) = (Memtable::with_seed(keys), BTreeMap::new());
+            let mut table = Memtable::with_seed(keys);
+            let mut model = BTreeMap::new();
             assert_eq!(table.get(b"k"), None);
+
             for change in 0..4 * keys.max(50) {
                 let key = match random() % keys {
                     0 => vec![b'k'; 4_097],
@@ -204,6 +208,7 @@ mod tests {
                     table = table.clone();
                 }
             }
+
             let wanted = || model.iter().map(|(key, value)| (&key[..], value.as_deref()));
             assert!(table.sorted().eq(wanted()));
             assert!(table.bytes() >= wanted().map(|(key, value)| key.len() + value.map_or(0, <[u8]>::len)).sum());

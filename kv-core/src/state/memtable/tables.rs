@@ -175,7 +175,10 @@ impl Memtables {
 
         let mut changed = MergedKeys::new(frozen.into_iter().chain([(&self.active, &self.active_order)]), span);
         let comes_first = |key: &[u8], other: &[u8]| if span.reverse { key > other } else { key < other };
-        let (mut stored, mut live, mut bytes, mut tombstones) = (stored.into_iter().peekable(), 0, 0, 0);
+        let mut stored = stored.into_iter().peekable();
+        let mut live = 0;
+        let mut bytes = 0;
+        let mut tombstones = 0;
         loop {
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
             let record = match (next, changed.peek()) {
@@ -190,11 +193,16 @@ impl Memtables {
                 }
                 (_, None) => return Ok((None, cost)),
             };
+
             let (key, value) = record.get();
             match value {
-                Some(value) => (live, bytes) = (live + 1, bytes + key.len() + value.len()),
+                Some(value) => {
+                    live += 1;
+                    bytes += key.len() + value.len();
+                }
                 None => tombstones += 1,
             }
+
             let is_at_unread = has_more && stored.peek().is_none();
             let is_last = is_at_unread || span.is_full(live, bytes) || tombstones >= TOMBSTONES_MAX;
             let last = is_last.then(|| Bytes::copy_from_slice(key));

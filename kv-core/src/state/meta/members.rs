@@ -21,12 +21,14 @@ impl ClusterState {
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Result<NodeDescription, NotChanged> {
+        // A newcomer that asks again gets the id that it was given before.
         if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
             return match self.standing(known.node) {
                 Standing::Removed => Err(NotChanged::WasRemoved(known.node)),
                 _ => Ok(known.clone()),
             };
         }
+
         let is_in_use = |node: &&NodeDescription| {
             let goes = matches!(self.standing(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
             !goes && node.peer_address == newcomer.peer_address
@@ -38,6 +40,7 @@ impl ClusterState {
             return Err(NotChanged::TooMany);
         }
         let standing = newcomer.host.map_or(Ok(Standing::Filling), |host| self.standing_on(host, level, nodes))?;
+
         self.last_node = self.last_node.next();
         changes.push(self.counters());
         self.note_standing(self.last_node, standing, changes);
@@ -46,6 +49,7 @@ impl ClusterState {
             // Those that give replicas to the new member may give it all their leaderships, and need their share again.
             self.refill(host, changes);
         }
+
         Ok(NodeDescription {
             node: self.last_node,
             incarnation: newcomer.incarnation,
@@ -91,13 +95,15 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
         let host = self.hosts.of(node);
-        let (host_leaves, had) = (self.standing(host) == Standing::Leaving, self.standing(node));
+        let host_leaves = self.standing(host) == Standing::Leaving;
+        let had = self.standing(node);
         let members = match standing {
             Standing::Dead | Standing::Removed => vec![node],
             // One member can't stay on a host that goes, so this takes the host's removal or drain back.
             _ if is_taken_back(self.standing(host), standing) => self.hosts.members(host),
             _ => self.hosts.members(node),
         };
+
         for member in members {
             let before = self.standing(member);
             // The removal of a single member outlasts a drain of its host.
@@ -109,6 +115,7 @@ impl ClusterState {
                 self.withdraw_plans(member, version, nodes, changes);
             }
         }
+
         let has = self.standing(node);
         if host != node && has != had && matches!(has, Standing::Draining | Standing::Removed) {
             self.refill(host, changes);
@@ -130,6 +137,7 @@ impl ClusterState {
         if !nodes.contains_key(&node) || present == Standing::Removed {
             return Err(NotChanged::NoNode(node));
         }
+
         // An operator's command stands above what the cluster has noticed by itself.
         if standing == Standing::Dead && !present.takes_replicas() {
             return Ok(());
@@ -138,6 +146,7 @@ impl ClusterState {
         if standing == Standing::Removed && present != Standing::Leaving {
             return Ok(());
         }
+
         if standing == Standing::Removed {
             if self.rows.values().any(|row| row.names(node)) || self.hosts.members(node).len() > 1 {
                 return Err(NotChanged::HoldsReplicas(node));
@@ -149,7 +158,8 @@ impl ClusterState {
                 changes.push((key(KIND_REMOVED, replica.0), None));
             }
         }
-        // The node was emptied, or began to be.
+
+        // The node has given up some or all of its replicas, so it must be filled again.
         let standing = if standing == Standing::Active { Standing::Filling } else { standing };
         self.note_standing(node, standing, changes);
         Ok(())

@@ -123,11 +123,14 @@ impl ClusterState {
     pub(super) fn restore(&mut self, record_key: &[u8], record: Bytes) -> Result<(), CodecError> {
         let mut key = Reader::new(Bytes::copy_from_slice(&record_key[1..]));
         // Numbers in keys are big-endian, so that records come in their order.
-        let (kind, id) = (key.u8()?, key.u64()?.swap_bytes());
+        let kind = key.u8()?;
+        let id = key.u64()?.swap_bytes();
+
         let mut reader = Reader::new(record);
         match kind {
             KIND_COUNTERS if id == 0 => {
-                (self.last_node, self.last_replica) = (NodeId(reader.varint()?), ReplicaId(reader.varint()?));
+                self.last_node = NodeId(reader.varint()?);
+                self.last_replica = ReplicaId(reader.varint()?);
                 self.last_shard = ShardId(reader.varint()?);
             }
             KIND_ACCEPTANCE if id == 0 => self.awaits_acceptance = reader.bool()?,
@@ -139,6 +142,7 @@ impl ClusterState {
             }
             KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
             KIND_POLICY if id == 0 => self.policy = Policy::decode(&mut reader)?,
+
             KIND_ROW => {
                 let row = ShardRow::decode(&mut reader)?;
                 let followed = LogIndex(reader.varint()?);
@@ -148,6 +152,7 @@ impl ClusterState {
                 }
                 self.rows.insert(row.shard, ClusterRow { row, followed, plan });
             }
+
             KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
             KIND_HOST => drop(self.hosts.0.insert(NodeId(id), NodeId(reader.varint()?))),
             KIND_CHOSEN if reader.bool()? => drop(self.chosen.insert(ShardId(id))),
@@ -155,6 +160,7 @@ impl ClusterState {
             KIND_SPLIT => drop(self.splits.insert(ShardId(id), Split::decode(&mut reader)?)),
             _ => return Err(CodecError("a known record of the cluster")),
         }
+
         reader.finish()
     }
 

@@ -21,9 +21,11 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
         let row = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
+        // Once a split is prepared, a leader may have proposed it. Only before that can a plan end the split.
         if self.is_splitting(shard) && self.splits.get(&shard).is_none_or(Split::is_prepared) {
             return Err(NotChanged::UnderWay);
         }
+
         if row.row.epoch != epoch {
             return Err(NotChanged::Outdated);
         }
@@ -34,6 +36,9 @@ impl ClusterState {
         if let Some(unknown) = wanted.iter().find(|node| !is_member(node)) {
             return Err(NotChanged::NoNode(*unknown));
         }
+
+        // A node keeps the replica that it has or that is planned for it. New ids are drawn from a copy of the counter,
+        // because a refused plan must change nothing.
         let known = row.known();
         let planned = row.plan.as_ref().map_or(&row.row.replicas, |plan| &plan.replicas);
         let mut last_replica = self.last_replica;
@@ -50,6 +55,7 @@ impl ClusterState {
             };
             replicas.push(place);
         }
+
         if replicas == *planned {
             return Ok(());
         }
@@ -57,9 +63,13 @@ impl ClusterState {
             replicas.iter().map(|place| &place.node).eq(wanted),
             "a plan has one replica on each wanted node"
         );
+
+        // The plan lists all other known replicas, since the group may still have them.
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
         self.give_up_split(shard, changes);
         self.unmark_chosen(shard, changes);
+
+        // A new order of the same replicas needs no change in the group, so the row takes it at once.
         let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
         let is_another_order = others.is_empty() && replicas.len() == row.row.replicas.len() && row.plan.is_none();
         if is_another_order {
@@ -68,6 +78,7 @@ impl ClusterState {
         } else {
             row.plan = Some(Plan { number, replicas, others });
         }
+
         changes.push(row.record());
         if last_replica > self.last_replica {
             self.last_replica = last_replica;
@@ -127,16 +138,19 @@ impl ClusterState {
         if index < row.followed || voters.is_empty() {
             return Ok(());
         }
+
         let known = row.known();
         // A group has no replicas but those that were planned for it.
         if !voters.iter().chain(others).all(|place| known.contains(place)) {
             return Err(NotChanged::Outdated);
         }
+
         // Until the group has noted the plan, a leader may still carry out an earlier one: all that was planned may be
         // there.
         let is_noted = noted == number;
         row.followed = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
+
         // In the order of the plan, then in that of the row.
         let mut replicas: Vec<ReplicaPlace> = Vec::with_capacity(voters.len());
         for place in planned.iter().chain(&row.row.replicas).chain(voters) {
@@ -144,10 +158,12 @@ impl ClusterState {
                 replicas.push(*place);
             }
         }
+
         let is_here = |place: &ReplicaPlace| {
             !is_noted || voters.contains(place) || others.contains(place) || planned.contains(place)
         };
         let removed: Vec<_> = known.iter().filter(|place| !is_here(place)).copied().collect();
+
         if let Some(plan) = row.plan.as_mut().filter(|_| !is_noted) {
             plan.others = known.into_iter().filter(|place| !plan.replicas.contains(place)).collect();
         } else if let Some(plan) = &mut row.plan {
@@ -159,11 +175,13 @@ impl ClusterState {
                 row.plan = None;
             }
         }
+
         debug_assert!(removed.iter().all(|place| !replicas.contains(place)), "no voter is listed as removed");
         if replicas != row.row.replicas {
             row.row.replicas = replicas;
             row.row.epoch = row.row.epoch.next();
         }
+
         changes.push(row.record());
         for place in removed {
             self.note_removed(place, changes);

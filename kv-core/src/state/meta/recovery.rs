@@ -30,6 +30,7 @@ impl ClusterState {
             self.rows.insert(row.row.shard, row);
         }
         self.unmark_all_chosen(changes);
+
         // Each node that is left deletes its other replicas by itself.
         for replica in std::mem::take(&mut self.removed).into_keys() {
             changes.push((key(KIND_REMOVED, replica.0), None));
@@ -40,6 +41,7 @@ impl ClusterState {
         for shard in std::mem::take(&mut self.splits).into_keys() {
             changes.push((key(KIND_SPLIT, shard.0), None));
         }
+
         for node in nodes.keys().filter(|node| !is_left(node)) {
             self.note_standing(*node, Standing::Removed, changes);
         }
@@ -48,12 +50,15 @@ impl ClusterState {
                 self.note_standing(node, Standing::Filling, changes);
             }
         }
+
         for member in std::mem::take(&mut self.hosts.0).into_keys() {
             changes.push((key(KIND_HOST, member.0), None));
         }
         for (member, host) in &map.members.hosts.0 {
             self.note_host(*member, *host, changes);
         }
+
+        // The lost nodes may have drawn ids that this state has not seen, so the counters leap ahead.
         let replicas = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.replica).max();
         let last_node = map.nodes.iter().map(|node| node.node).chain(nodes.keys().copied()).max();
         let last_node = self.last_node.max(last_node.unwrap_or_default());
@@ -63,6 +68,7 @@ impl ClusterState {
         // Ids of shards begin those of their sessions, so they can't leap as far as other numbers.
         self.last_shard = ShardId(last_shard.0 + map.members.level.shards_max() as u64);
         changes.push(self.counters());
+
         let is_new = |node: &&NodeDescription| !nodes.contains_key(&node.node);
         map.nodes.iter().filter(is_new).cloned().collect()
     }

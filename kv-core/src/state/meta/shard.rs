@@ -83,6 +83,7 @@ impl MetaShard {
         if header.arc.is_some() {
             return CommandOutcome::Misplaced;
         }
+
         let mut changes = Vec::new();
         if let ClusterCommand::Recover(map) = command {
             header.level = header.level.max(map.members.level);
@@ -95,6 +96,7 @@ impl MetaShard {
                 self.record_node(records, &node);
             }
         }
+
         if let ClusterCommand::Raise { level, map } = command {
             if header.level < *level {
                 header.level = *level;
@@ -106,10 +108,12 @@ impl MetaShard {
         } else if header.level < Level::MEMBERS {
             return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Level));
         }
+
         let version = MapVersion(header.revision.next().0);
         let (outcome, newcomer) = self.cluster.apply(command, (header.level, version), &self.nodes, &mut changes);
         let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
-        // The revision is the map's version.
+
+        // The revision is the map's version, so only changes that show in the map raise it.
         let is_in_map = !matches!(
             command,
             ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::UserStore(_)
@@ -117,6 +121,7 @@ impl MetaShard {
         if is_in_map && (newcomer.is_some() || !changes.is_empty()) {
             header.next_revision();
         }
+
         if let Some(node) = newcomer {
             self.record_node(records, &node);
         }

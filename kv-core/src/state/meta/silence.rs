@@ -67,7 +67,8 @@ mod tests {
         assert!(minutes(nine, 1, true).is_dead(10));
         // A node that comes and goes is found too, but only while it is away.
         let flapping = minutes(nine, 40, false);
-        assert!(!flapping.is_dead(10) && flapping.after(true).is_dead(10));
+        assert!(!flapping.is_dead(10));
+        assert!(flapping.after(true).is_dead(10));
         // Older silence is forgotten.
         assert_eq!(minutes(nine, 60, false), Silence::default());
     }

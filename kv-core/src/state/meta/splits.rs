@@ -43,8 +43,10 @@ impl ClusterState {
         if self.rows.len() + self.splits.len() > level.shards_max() {
             return Err(NotChanged::Indivisible);
         }
+
         let known = self.rows.keys().copied().chain(self.splits.values().map(|split| split.child));
         let child = known.max().unwrap_or_default().max(self.last_shard).next();
+
         // The other half gets another preferred leader, so that both share the load.
         let mut nodes: Vec<_> = row.replicas.iter().map(|place| place.node).collect();
         nodes.rotate_left(1);
@@ -53,10 +55,12 @@ impl ClusterState {
             ReplicaPlace { replica: self.last_replica, node }
         });
         let replicas = replicas.collect();
+
         let cut = Position(arc.middle().0 + 1);
         let split = Split { child, cut, epoch: epoch.next(), replicas, ready: Vec::new() };
         debug_assert!(arc.first < cut && cut <= arc.last, "a split leaves both shards a position");
         debug_assert!(!self.rows.contains_key(&child), "the id of a shard is drawn once");
+
         self.note_split(shard, Some(split), changes);
         changes.push(self.counters());
         Ok(())

@@ -46,10 +46,12 @@ impl TestCluster {
             };
             assert_eq!(self.apply(&follow), ClusterOutcome::Done);
         }
+
         for (shard, Split { child, .. }) in self.map().members.splits {
             self.apply(&ClusterCommand::Divide { shard, child });
             self.apply(&ClusterCommand::Settle { shard, child });
         }
+
         for (replica, node) in self.map().members.removed {
             assert_eq!(self.apply(&ClusterCommand::Gone { node, replicas: vec![replica] }), ClusterOutcome::Done);
         }

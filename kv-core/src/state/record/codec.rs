@@ -35,7 +35,8 @@ const HEADER_WITH_NOTES: u8 = 0x80;
 /// The record key of a user's key.
 #[must_use]
 pub fn entry_key(key: &Key) -> RecordKey {
-    let (name, mut short) = (key.as_bytes(), [SPACE_ENTRIES; 24]);
+    let name = key.as_bytes();
+    let mut short = [SPACE_ENTRIES; 24];
     match short.get_mut(1..=name.len()) {
         Some(rest) => {
             rest.copy_from_slice(name);
@@ -232,6 +233,7 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         put_u8(out, if has_notes { format | HEADER_WITH_NOTES } else { format });
         put_varint(out, u64::from(header.level.0));
     }
+
     put_varint(out, header.index.0);
     put_varint(out, header.term.0);
     put_u8(out, u8::from(header.arc.is_some()));
@@ -242,16 +244,20 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
     put_varint(out, header.epoch.0);
     put_varint(out, header.revision.0);
     put_varint(out, header.last_session.0);
+
     put_varint(out, header.terms.len() as u64);
     for (term, first) in &header.terms {
         put_varint(out, term.0);
         put_varint(out, first.0);
     }
+
     put_varint(out, configurations.len() as u64);
     for (index, configuration) in configurations {
         put_varint(out, index.0);
         configuration.encode(out);
     }
+
+    // Each later section has its own fields for the split children, so that the earlier sections keep their format.
     if header.level > Level::FIRST {
         put_varint(out, header.offshoots.len() as u64);
         header.offshoots.iter().for_each(|split_child| split_child.encode(out));
@@ -261,6 +267,7 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
             header.offshoots.iter().for_each(|split_child| put_varint(out, split_child.time.0));
         }
     }
+
     if header.level >= Level::GENERATIONS {
         put_varint(out, header.generations.len() as u64);
         for (generation, begins_after) in &header.generations {
@@ -271,6 +278,7 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
         put_varint(out, header.dropped.len() as u64);
         header.dropped.iter().for_each(|child| child.encode(out));
     }
+
     if has_notes {
         header.notes.encode(out);
         header.offshoots.iter().for_each(|split_child| split_child.restore.encode(out));
@@ -278,7 +286,9 @@ fn encode_header(header: &StateHeader, configurations: &[(LogIndex, Configuratio
 }
 
 fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
-    let (format, has_notes) = reader.u8().map(|byte| (byte & !HEADER_WITH_NOTES, byte & HEADER_WITH_NOTES != 0))?;
+    let first_byte = reader.u8()?;
+    let format = first_byte & !HEADER_WITH_NOTES;
+    let has_notes = first_byte & HEADER_WITH_NOTES != 0;
     let level = match format {
         HEADER_FORMAT => Level::FIRST,
         HEADER_FORMAT_WITH_LEVEL | HEADER_FORMAT_WITH_TIME => match Level::decode(reader)? {
@@ -287,6 +297,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         },
         _ => return Err(CodecError("a state header of a known format")),
     };
+
     let index = LogIndex(reader.varint()?);
     let term = Term(reader.varint()?);
     let arc = if reader.bool()? {
@@ -297,6 +308,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     let epoch = Epoch(reader.varint()?);
     let revision = Revision(reader.varint()?);
     let last_session = SessionId(reader.varint()?);
+
     let count = reader.count(2)?;
     if count > TERMS_MAX {
         return Err(CodecError("at most 4,096 terms"));
@@ -308,6 +320,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     if !terms.is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1) {
         return Err(CodecError("terms that rise"));
     }
+
     let count = reader.count(8)?;
     let mut configurations = Vec::with_capacity(count);
     for _ in 0..count {
@@ -316,7 +329,9 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     if !configurations.is_sorted_by(|a, b| a.0 < b.0) {
         return Err(CodecError("configurations that rise"));
     }
-    let (mut split_children, mut strays_since) = (Vec::new(), LogIndex(0));
+
+    let mut split_children = Vec::new();
+    let mut strays_since = LogIndex(0);
     if level > Level::FIRST {
         for _ in 0..reader.count(24)? {
             split_children.push(SplitChild::decode(reader)?);
@@ -328,6 +343,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
         if level >= Level::GENERATIONS { decode_generations(reader, &mut split_children)? } else { Vec::new() };
     let dropped = if level >= Level::GENERATIONS { decode_dropped(reader)? } else { Vec::new() };
     let notes = if has_notes { decode_notes(reader, level, &mut split_children)? } else { BackupNotes::default() };
+
     Ok(StateHeader {
         index,
         term,
@@ -408,8 +424,11 @@ impl SplitChild {
     }
 
     fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
-        let (split, last) = (Split::decode(reader)?, Position(reader.u64()?));
-        let (index, term, revision) = (LogIndex(reader.varint()?), Term(reader.varint()?), Revision(reader.varint()?));
+        let split = Split::decode(reader)?;
+        let last = Position(reader.u64()?);
+        let index = LogIndex(reader.varint()?);
+        let term = Term(reader.varint()?);
+        let revision = Revision(reader.varint()?);
         Ok(Self {
             split,
             last,

@@ -154,7 +154,8 @@ impl StateHeader {
             "a split leaves both shards a position"
         );
         self.offshoots.push(child);
-        (self.arc, self.epoch) = (Some(kept), split.epoch);
+        self.arc = Some(kept);
+        self.epoch = split.epoch;
     }
 
     /// The child serves by itself, so its records here become leftover records.
@@ -205,6 +206,7 @@ mod tests {
         let arc = Some(Arc { first: Position(0), last: Position(half.0 - 1) });
         let header = StateHeader { arc, offshoots: vec![split_child.clone()], ..StateHeader::default() };
         let settled = StateHeader { offshoots: Vec::new(), ..header.clone() };
+
         let keys = (0..64).map(|number| Key::new(format!("key-{number}")).unwrap());
         let mut gone = 0;
         for key in keys {
@@ -215,11 +217,14 @@ mod tests {
             assert_eq!((header.is_leftover(&record), settled.is_leftover(&record)), (false, is_gone));
         }
         assert!((1..64).contains(&gone));
+
         let kept = handed_key(ShardId(7), SessionId(4));
         assert_eq!(split_child.own_key(&kept), Some(session_key(SessionId(4))));
         assert_eq!((header.is_leftover(&kept), settled.is_leftover(&kept)), (false, true));
+
         let own = session_key(SessionId(4));
-        assert!(split_child.own_key(&own).is_none() && !settled.is_leftover(&own));
+        assert!(split_child.own_key(&own).is_none());
+        assert!(!settled.is_leftover(&own));
         assert!(split_child.header().last_session > SessionId(1 << 40), "no session number is given by both shards");
     }
 }

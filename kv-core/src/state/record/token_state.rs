@@ -55,7 +55,8 @@ pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -
 
 /// The fate of a token that a client has brought.
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
-    let (has_tag, token) = (token.term.0 >> TERM_BITS != 0, flip_tag(header, cluster, token));
+    let has_tag = token.term.0 >> TERM_BITS != 0;
+    let token = flip_tag(header, cluster, token);
     match (token.term.0 >> TERM_BITS, header.notes.restore.number) {
         (0, _) | (_, 0) => durability(header, token),
         // This replica may not have applied a later restore yet.
@@ -109,8 +110,9 @@ mod tests {
     fn a_restored_shard_knows_only_the_tokens_that_it_has_given_since() {
         let mut header = StateHeader::default();
         record_term(&mut header, LogIndex(1), Term(1));
-        let (own, lost, plain) =
-            (ClusterId(1), ClusterId(2), Token { shard: ShardId(1), term: Term(1), index: LogIndex(1) });
+        let own = ClusterId(1);
+        let lost = ClusterId(2);
+        let plain = Token { shard: ShardId(1), term: Term(1), index: LogIndex(1) };
         assert_eq!(flip_tag(&header, own, plain), plain);
         header.notes.restore.number = 1;
         let given = flip_tag(&header, own, plain);

@@ -196,12 +196,14 @@ impl Sessions {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
         };
+
         let session = &mut kept.session;
         self.bytes -= session.bytes;
         session.last_applied = at;
         // The outcome is looked up before the floor rises, which may drop it.
         let remembered = session.outcomes.get(stamp.sequence).cloned();
         session.raise_floor(stamp.floor);
+
         let answer = if let Some(remembered) = remembered {
             point!(SessionReplayed);
             point!(SessionReplayedConflict if matches!(remembered, Remembered::Conflict { .. }));
@@ -215,6 +217,7 @@ impl Sessions {
         } else {
             None
         };
+
         self.bytes += session.bytes;
         if !std::mem::replace(&mut kept.is_changed, true) {
             self.changed.insert(stamp.session);
@@ -262,6 +265,7 @@ impl Sessions {
             self.sessions.values().filter(|kept| kept.is_changed).count(),
             "a checkpoint gets every session that changed"
         );
+
         let mut records: Vec<_> =
             std::mem::take(&mut self.gone).into_iter().map(|id| (session_key(id), None)).collect();
         for id in std::mem::take(&mut self.changed) {

@@ -145,6 +145,7 @@ pub(super) fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
         put_u8(out, tag);
         put_u64(out, number);
     };
+
     match outcome {
         Remembered::Conflict { current } => head(TAG_CONFLICT, current.0),
         Remembered::Written { revision, previous: Previous::NotAsked } => head(TAG_NOT_ASKED, revision.0),
@@ -154,6 +155,7 @@ pub(super) fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
             head(TAG_ENTRY, revision.0);
             encode_entry(Some(entry), out);
         }
+
         Remembered::Counted { revision, number } => {
             head(TAG_COUNTED, revision.0);
             put_u64(out, number.cast_unsigned());
@@ -161,6 +163,7 @@ pub(super) fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
         Remembered::NotCounted(NotCounted::NoNumber) => head(TAG_NO_NUMBER, 0),
         Remembered::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
         Remembered::TooLarge => head(TAG_TOO_LARGE, 0),
+
         Remembered::Transacted(transacted) => match &**transacted {
             Transacted::Refused(refusal) => head(TAG_REFUSED, *refusal as u64),
             Transacted::Aborted => head(TAG_ABORTED, 0),
@@ -195,7 +198,8 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
 }
 
 pub(super) fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
-    let (tag, revision) = (reader.u8()?, Revision(reader.u64()?));
+    let tag = reader.u8()?;
+    let revision = Revision(reader.u64()?);
     let transacted = |transacted| Remembered::Transacted(Box::new(transacted));
     Ok(match (tag, revision.0) {
         (TAG_NOT_ASKED, _) => Remembered::Written { revision, previous: Previous::NotAsked },
@@ -231,7 +235,8 @@ fn decode_reads(reader: &mut Reader) -> Result<Vec<Option<Entry>>, CodecError> {
 }
 
 fn decode_entry(reader: &mut Reader) -> Result<Entry, CodecError> {
-    let (revision, length) = (Revision(reader.u64()?), reader.u32()? as usize);
+    let revision = Revision(reader.u64()?);
+    let length = reader.u32()? as usize;
     // A copy, so that a small value does not keep a whole session's bytes alive.
     let value = Bytes::copy_from_slice(&reader.take(length)?);
     Ok(Entry { revision, value: Value::new(value).map_err(|_| CodecError("a value within bounds"))? })

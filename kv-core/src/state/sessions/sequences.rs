@@ -116,7 +116,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_behaves_like_an_ordered_map(steps in prop::collection::vec((0_u8..6, 0_u64..40), 0..200)) {
-            let (mut map, mut model) = (SequenceMap::default(), BTreeMap::new());
+            let mut map = SequenceMap::default();
+            let mut model = BTreeMap::new();
             for (position, (what, number)) in steps.into_iter().enumerate() {
                 let sequence = Sequence(number);
                 match what {
@@ -132,6 +133,7 @@ mod tests {
                         model.values_mut().for_each(|value| *value += 1);
                     }
                 }
+
                 prop_assert!(map.iter().eq(model.iter().map(|(sequence, value)| (*sequence, value))));
                 prop_assert_eq!((map.len(), map.is_empty()), (model.len(), model.is_empty()));
                 prop_assert_eq!(map.last(), model.last_key_value().map(|(last, _)| *last));

@@ -36,7 +36,8 @@ fn timed(number: usize, millis: u64) -> Command {
 fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usize) {
     assert!(replica.state.order(&mut (1 << 30)));
     let mut merge = Merge::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
-    let (mut keys, mut empty) = (Vec::new(), 0);
+    let mut keys = Vec::new();
+    let mut empty = 0;
     while !merge.is_done() {
         for request in merge.requests() {
             let tree = Tree::new(&replica.store, REPLICA);
@@ -64,7 +65,8 @@ fn a_scan_passes_many_deleted_keys_in_bounded_pages() {
 
     let left: Vec<_> = (0..1_500).chain(29_000..30_000).map(name).collect();
     let (forward, empty) = scan(&mut replica, KeyRange::default(), false);
-    assert!(forward == left && empty > 0, "{} keys, {empty} empty pages", forward.len());
+    assert!(forward == left, "{} keys, {empty} empty pages", forward.len());
+    assert!(empty > 0, "{} keys, {empty} empty pages", forward.len());
     replica.insert();
     let (backward, _) = scan(&mut replica, KeyRange::prefix(b"{a}"), true);
     assert!(backward.iter().rev().eq(&left));
@@ -89,7 +91,8 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
     while let Some(request) = count.next_request() {
         let tree = Tree::new(&replica.store, REPLICA);
         let (page, cost) = replica.state.page(&tree, &request, request.arc, LogTime(0)).unwrap();
-        assert!(page.entries.is_empty() && cost < 2 << 20, "{cost}");
+        assert!(page.entries.is_empty(), "{cost}");
+        assert!(cost < 2 << 20, "{cost}");
         count.take(request, page).unwrap();
     }
     let all = count.finish()[&b""[..]];
@@ -114,7 +117,8 @@ fn many_due_keys_go_in_steps_and_the_oldest_first() {
         replica.apply(Term(1), &[Command::Time(now), Command::Expire(due.to_vec())]);
     }
     assert!(gone == (400..1_000).rev().map(name).collect::<Vec<_>>());
-    assert!(replica.get(&name(399)).is_some() && replica.get(&name(400)).is_none());
+    assert!(replica.get(&name(399)).is_some());
+    assert!(replica.get(&name(400)).is_none());
 }
 
 #[test]
@@ -179,5 +183,6 @@ fn a_shard_whose_last_deadline_is_gone_notes_no_time() {
     replica.apply(Term(1), &[Command::Time(LogTime(1)), timed(1, Ttl::MILLIS_MAX), change(name(1), Action::Delete)]);
     let later = LogTime(2 * NOTE_MICROS);
     assert_eq!(replica.state.due(&Tree::new(&replica.store, REPLICA), later), Ok(Vec::new()));
-    assert!(!replica.state.has_deadlines() && !replica.state.is_note_due(later));
+    assert!(!replica.state.has_deadlines());
+    assert!(!replica.state.is_note_due(later));
 }

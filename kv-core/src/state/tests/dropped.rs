@@ -86,7 +86,8 @@ fn the_list_has_a_bound_up_to_which_a_footer_decodes() {
         replica.apply(Term(1), &[Command::Settle(child.shard)]);
         assert_eq!(replica.state.header.strays_since > LogIndex(0), number == DROPPED_MAX as u64);
     }
-    let (footer, mut encoded) = (Footer { header: replica.state.header, digest: Digest(0) }, Vec::new());
+    let footer = Footer { header: replica.state.header, digest: Digest(0) };
+    let mut encoded = Vec::new();
     assert_eq!(footer.header.dropped.len(), DROPPED_MAX);
     encode_footer(&footer, &mut encoded);
     assert_eq!(decode_footer(&mut Reader::new(encoded.into())), Ok(footer));

@@ -62,6 +62,7 @@ fn a_session() {
         .zip(outcomes)
         .for_each(|(sequence, outcome)| assert!(remembered.insert(sequence, outcome).is_none()));
     let session = Session::restore(UserId::NOBODY, (LogIndex(9), 2), Sequence(3), remembered);
+
     let encoded = encode_session(&session);
     assert_eq!(
         hex(&encoded),
@@ -69,6 +70,7 @@ fn a_session() {
          03000000000000000307000000000000000600000000000000010000007604000000000000000108000000000000000500000000000000\
          02090000000000000006000000000000000400000000000000000700000000000000050500000000000000"
     );
+
     assert_eq!(decode_session(encoded.clone()), Ok(session));
     for cut in 0..encoded.len() {
         assert!(decode_session(encoded.slice(..cut)).is_err());

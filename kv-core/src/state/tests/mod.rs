@@ -179,6 +179,7 @@ impl Replica {
         for (key, record) in state.sessions.take_changes() {
             changes.set(&key, record.as_deref());
         }
+
         let frozen = self.frozen.as_ref().map(|(table, _)| &**table);
         for table in frozen.into_iter().chain([&self.state.memtables.active, &changes]) {
             for (key, value) in table.sorted() {
@@ -188,6 +189,7 @@ impl Replica {
                 };
             }
         }
+
         let mut sum = RecordSum::default();
         for (key, value) in &records {
             sum.add(key, value);
@@ -252,6 +254,7 @@ fn write() -> impl Strategy<Value = Command> {
             stamp(session, sequence, sequence.saturating_sub(open))
         }),
     ];
+
     (0_u8..8, action, condition, any::<bool>(), session).prop_map(
         |(key_number, action, condition, return_previous, session)| {
             Command::Write(Write { key: key(key_number), action, condition, return_previous, session })

@@ -35,6 +35,7 @@ impl Model {
                 unreachable!("the simulator's model has these")
             }
         };
+
         if let Some(stamp) = write.session {
             let Some((floor, outcomes)) = self.sessions.get_mut(&stamp.session.0) else {
                 return CommandOutcome::SessionExpired;
@@ -49,9 +50,11 @@ impl Model {
                 return CommandOutcome::Finished;
             }
         }
+
         if !HALF.contains(ring::position(write.key.as_bytes())) {
             return CommandOutcome::NotInArc;
         }
+
         let outcome = self.run(write);
         if let Some(stamp) = write.session {
             self.sessions.get_mut(&stamp.session.0).unwrap().1.insert(stamp.sequence.0, outcome.clone());
@@ -67,6 +70,7 @@ impl Model {
             Condition::RevisionIs(revision) if revision != current => return CommandOutcome::Conflict { current },
             _ => {}
         }
+
         let mut revision = Revision(0);
         if matches!(write.action, Action::Put(_)) || old.is_some() {
             self.revision += 1;
@@ -76,6 +80,7 @@ impl Model {
             Some(value) => self.entries.insert(write.key.clone(), Entry { revision, value: value.clone() }),
             None => self.entries.remove(&write.key),
         };
+
         let previous = match old {
             _ if !write.return_previous => Previous::NotAsked,
             None => Previous::Absent,
@@ -113,11 +118,13 @@ proptest! {
                 Step::Insert => replica.insert(),
                 Step::Reload => replica.reload(),
             }
+
             prop_assert_eq!(replica.state.revision(), Revision(model.revision));
             for number in 0..8 {
                 prop_assert_eq!(replica.get(&key(number)), model.entries.get(&key(number)).cloned());
             }
         }
+
         for index in 2..model.terms.len() as u64 + 4 {
             for asked in 1..=term.0 + 1 {
                 let token = Token { shard: crate::model::types::ShardId(1), term: Term(asked), index: LogIndex(index) };

@@ -15,6 +15,7 @@ proptest! {
         let mut one = Replica::with_bounds(Some(HALF), bounds);
         let mut two = Replica::with_bounds(Some(HALF), bounds);
         let mut term = Term(1);
+
         for (step, other) in steps.into_iter().zip(other) {
             match step {
                 Step::Entry(terms, commands) => {
@@ -25,14 +26,17 @@ proptest! {
                 Step::Insert => one.insert(),
                 Step::Reload => one.reload(),
             }
+
             match other {
                 0 => two.freeze(),
                 1 => two.insert(),
                 2 => two.reload(),
                 _ => {}
             }
+
             prop_assert_eq!(one.digest(), two.digest());
-            prop_assert!(one.state.sessions_bytes() <= 200 && one.state.sessions_count() <= 3);
+            prop_assert!(one.state.sessions_bytes() <= 200);
+            prop_assert!(one.state.sessions_count() <= 3);
         }
     }
 }
@@ -45,16 +49,20 @@ fn the_digest_shows_every_change() {
         assert!(!seen.contains(&replica.digest()));
         seen.push(replica.digest());
     };
+
     replica.apply(Term(1), &[Command::Write(put(0, b"x"))]);
     check(&replica);
     replica.apply(Term(1), &[Command::Write(put(0, b"x"))]);
     check(&replica);
+
     replica.apply(Term(1), &[Command::OpenSession(UserId::NOBODY)]);
     check(&replica);
     replica.apply(Term(1), &[Command::Write(Write { session: stamp(1, 1, 1), ..put(0, b"y") })]);
     check(&replica);
+
     replica.apply(Term(2), &[]);
     check(&replica);
+
     let change = ConfigurationChange { plan: MapVersion(3), step: ConfigurationStep::Note };
     replica.state.apply_configuration(LogIndex(7), Term(2), &change).unwrap();
     check(&replica);
@@ -103,10 +111,12 @@ fn the_meta_shard_records_nodes_and_nothing_else() {
             describe("b:1"),
         ],
     );
+
     let described = CommandOutcome::NodeDescribed;
     let misplaced = CommandOutcome::Misplaced;
     assert_eq!(outcomes, [described.clone(), described.clone(), misplaced.clone(), misplaced.clone(), described]);
     assert_eq!(meta.state.revision(), Revision(2), "an unchanged description gets no revision");
+
     meta.freeze();
     meta.insert();
     meta.reload();
@@ -121,21 +131,25 @@ fn the_meta_shard_records_nodes_and_nothing_else() {
 fn tables_count_their_bytes_and_know_when_they_changed() {
     let mut replica = Replica::new(Some(WHOLE));
     assert!(!replica.state.is_changed());
+
     replica.apply(Term(1), &[Command::Write(put(0, b"1234"))]);
     let bytes = replica.state.active_bytes();
     assert!((2 + 1 + 4..32).contains(&bytes), "{bytes}");
     replica.apply(Term(1), &[Command::Write(put(0, b"12"))]);
     assert_eq!(replica.state.active_bytes(), bytes, "it takes the place of the one before");
     assert!(replica.state.is_changed());
+
     replica.freeze();
     assert!(!replica.state.is_changed());
     assert_eq!((replica.state.active_bytes(), replica.state.frozen_bytes()), (0, bytes));
     replica.state.drop_frozen(LogIndex(1));
     assert!(replica.state.has_frozen(), "only the table of that index is let go");
     assert_eq!(replica.get(&key(0)).unwrap().value, value(b"12"), "read from the frozen table");
+
     replica.insert();
     assert!(!replica.state.has_frozen());
     assert_eq!(replica.get(&key(0)).unwrap().value, value(b"12"), "read from the tree");
+
     let delete = Write { action: Action::Delete, ..put(0, b"") };
     replica.apply(Term(1), &[Command::Write(delete)]);
     assert_eq!(replica.get(&key(0)), None, "the tombstone hides the tree's record");

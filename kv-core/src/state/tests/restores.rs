@@ -26,7 +26,8 @@ fn putting(text: &'static str) -> Transaction {
 }
 
 fn writes_of_clients() -> [Command; 3] {
-    let (action, condition) = (Action::Put(value("client")), Condition::Always);
+    let action = Action::Put(value("client"));
+    let condition = Condition::Always;
     let owner =
         Owner { primary: Position(1), session: SessionId(1), sequence: Sequence(1), user: UserId::NOBODY, digest: 2 };
     let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, is_read_only: false };
@@ -60,7 +61,8 @@ fn between_its_notes_only_the_restore_writes() {
 
 #[test]
 fn a_restore_does_not_go_on_after_a_recovery() {
-    let (mut meta, mut map) = (Replica::new(None), crate::membership::founding::tests::record(1, 1, 1).layout());
+    let mut meta = Replica::new(None);
+    let mut map = crate::membership::founding::tests::record(1, 1, 1).layout();
     map.members.level = Level::NEWEST;
     let recover = Command::Cluster(Box::new(ClusterCommand::Recover(map)));
     meta.apply(Term(1), &[recover.clone(), note(Restore::CHECKING), note(Restore::WRITING + 2), recover]);

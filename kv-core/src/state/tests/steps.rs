@@ -111,7 +111,8 @@ fn aborts_pass_the_bound_of_a_session_until_it_is_dropped() {
 fn an_abort_raises_the_floor_up_to_its_own_sequence() {
     let mut replica = shard();
     for sequence in 1..10 {
-        let (owner, floor) = (owner(sequence), Sequence(u64::MAX));
+        let owner = owner(sequence);
+        let floor = Sequence(u64::MAX);
         run(&mut replica, Step::Resolve(Resolve { owner, floor, reason: NotDone::Aborted, locks: Vec::new() }));
     }
     let session = replica.state.session(SessionId(1)).unwrap();
@@ -128,7 +129,8 @@ fn the_stored_bytes() {
     assert_eq!(hex(&listed_key(Position(1), lock)), "70000000000000000100000000000000020000000000000003");
 
     let granted = vec![Granted { key: name(7), revision: Revision(4), is_written: true, entry: None }];
-    let (part, locked) = ("000001013701017600", "020000000000000003");
+    let part = "000001013701017600";
+    let locked = "020000000000000003";
     let steps = [
         (
             Step::Prepare(Prepare { owner: owner(3), part: putting(7, 1), read_bytes_max: 9, is_read_only: false }),
@@ -145,6 +147,7 @@ fn the_stored_bytes() {
         (Step::Finish(vec![(lock, Resolution::Commit)]), format!("0401{locked}01")),
         (Step::Forget(vec![(Position(1), lock)]), format!("05010100000000000000{locked}")),
     ];
+
     for (step, stored) in steps {
         let commands = vec![Command::Step(Box::new(step))];
         let bytes = encode_batch(&commands);

@@ -96,7 +96,8 @@ impl Lock {
     pub(crate) fn decode(name: Bytes, record: Bytes) -> Result<Self, CodecError> {
         const NO_LOCK: CodecError = CodecError("a lock");
         let mut reader = Reader::new(record);
-        let (owner, revision) = (Owner::decode(&mut reader)?, Revision(reader.varint()?));
+        let owner = Owner::decode(&mut reader)?;
+        let revision = Revision(reader.varint()?);
         let intent = match reader.u8()? {
             0 => reader.finish().map(|()| Intent::Keep)?,
             1 => reader.finish().map(|()| Intent::Delete)?,

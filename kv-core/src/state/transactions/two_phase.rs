@@ -1,4 +1,4 @@
-//! What each step of two-phase commit does to a shard's state. [`crate::model::command::two_phase`] explains the
+//! Applies the steps of two-phase commit to a shard's state. [`crate::model::command::two_phase`] explains the
 //! protocol.
 //!
 //! A shard has two roles, often at once. For its own keys it keeps locks (`Prepare`, `Finish`). As the primary shard of
@@ -51,6 +51,7 @@ impl<S: StateStore> Participant<'_, S> {
         if self.writer.header.is_closed() && matches!(step, Step::Prepare(_) | Step::Decide(_)) {
             return Ok(CommandOutcome::Closed);
         }
+
         let mut changes = Vec::new();
         let answer = match step {
             Step::Prepare(prepare) => self.prepare(prepare)?,
@@ -75,6 +76,7 @@ impl<S: StateStore> Participant<'_, S> {
                 StepAnswer::Done
             }
         };
+
         Ok(CommandOutcome::Stepped(Box::new(Stepped { answer, changes })))
     }
 
@@ -82,6 +84,7 @@ impl<S: StateStore> Participant<'_, S> {
     fn prepare(&mut self, prepare: &Prepare) -> Result<StepAnswer, StoreError> {
         let Prepare { owner, part, read_bytes_max, .. } = prepare;
         let keys: BTreeSet<&Key> = part.keys().collect();
+
         // A `Prepare` never waits for a lock, so two transactions can not deadlock: the later one aborts.
         let is_taken = keys.iter().any(|key| self.locks.of(key).is_some_and(|lock| lock.owner != *owner));
         if is_taken
@@ -90,28 +93,31 @@ impl<S: StateStore> Participant<'_, S> {
             point!(PrepareMetALock);
             return Ok(StepAnswer::NotGranted(NotDone::Aborted));
         }
+
         if let Some((requirement, current)) = self.writer.first_unmet(part, &[])? {
             return Ok(StepAnswer::NotGranted(NotDone::Unmet { requirement, current }));
         }
+
         // All reads come before the first lock, because a transaction that reads too much must leave none behind.
-        let (mut wanted, mut read_bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut wanted = Vec::with_capacity(keys.len());
+        let mut read_bytes = 0;
         for key in keys {
             let put = part.mutations.iter().find(|mutation| mutation.key == *key).map(|mutation| &mutation.put);
             let is_read = part.reads.contains(key);
             let by = part.increments.iter().find(|(counter, _)| counter == key).map(|(_, by)| *by);
             let old = if is_read || by.is_some() || put == Some(&None) { self.writer.read(key)? } else { None };
-            let sum = match by
-                .map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by))
-                .transpose()
-            {
+            let added = by.map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by));
+            let sum = match added.transpose() {
                 Ok(sum) => sum,
                 Err(reason) => return Ok(StepAnswer::NotGranted(NotDone::Refused(reason.into()))),
             };
+
             let intent = match put {
                 Some(Some((value, lifetime))) => Intent::Put(value.clone(), *lifetime),
                 Some(None) if old.is_some() => Intent::Delete,
                 _ => sum.map_or(Intent::Keep, |sum| Intent::Put(counter::value_of(sum), Lifetime::Kept)),
             };
+
             let entry = old.map(|old| old.entry).filter(|_| is_read);
             read_bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             if read_bytes > *read_bytes_max {
@@ -119,6 +125,7 @@ impl<S: StateStore> Participant<'_, S> {
             }
             wanted.push((key.clone(), intent, entry));
         }
+
         let granted = wanted.into_iter().map(|(key, intent, entry)| {
             let is_written = intent != Intent::Keep;
             // A `Prepare` that is sent again must name the same locks: the `Decide` may list those of the first answer.
@@ -134,6 +141,7 @@ impl<S: StateStore> Participant<'_, S> {
             });
             Granted { key, revision, is_written, entry }
         });
+
         let granted: Vec<_> = granted.collect();
         debug_assert!(granted.is_sorted_by(|a, b| a.key < b.key), "a `Decide` finds granted keys by binary search");
         Ok(StepAnswer::Granted(granted))
@@ -148,6 +156,7 @@ impl<S: StateStore> Participant<'_, S> {
             Some(CommandOutcome::SessionFull) => true,
             Some(outcome) => return Ok(decision_of(outcome)),
         };
+
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
         // A split may have taken one of the primary shard's own keys away since the transaction began.
         let is_free = |key: &Key| self.writer.header.owns(key) && self.locks.of(key).is_none();
@@ -158,6 +167,7 @@ impl<S: StateStore> Participant<'_, S> {
         } else {
             self.writer.run_transaction(transaction, granted, *bytes)?
         };
+
         // This is the commit point. The outcome, the own writes and the list all come from this one entry.
         self.sessions.remember_in_any_case(*stamp, done.clone());
         let decision = decision_of(done.into());
@@ -166,6 +176,7 @@ impl<S: StateStore> Participant<'_, S> {
             for lock in granted.iter().filter(|granted| granted.is_written) {
                 self.locks.enlist(&mut self.writer.memtables.active, transaction.position(), lock.id());
             }
+
             let own = transaction.mutations.iter().zip(revisions.iter().copied());
             let own = own.filter(|(mutation, revision)| is_own(&mutation.key) && *revision > Revision(0));
             changes.extend(own.map(|(mutation, revision)| {

@@ -15,9 +15,11 @@ use crate::{
 #[test]
 fn the_account_is_read_back_from_its_records() {
     let map = record(3, 2, 3).layout();
-    let (mut state, mut changes) = (ClusterState::default(), Vec::new());
+    let mut state = ClusterState::default();
+    let mut changes = Vec::new();
     let mut nodes: BTreeMap<_, _> =
         state.found(&map, &BTreeMap::new(), &mut changes).into_iter().map(|node| (node.node, node)).collect();
+
     let newcomer = Newcomer {
         incarnation: Incarnation(77),
         peer_address: "d:1".into(),
@@ -28,6 +30,7 @@ fn the_account_is_read_back_from_its_records() {
     };
     let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
     let [one, two] = [1, 2].map(|node| place(map.shards[1].replica_on(NodeId(node)).unwrap().0, node));
+
     for command in [
         ClusterCommand::Join(newcomer),
         ClusterCommand::Plan { shard: ShardId(1), epoch: Epoch(1), nodes: [1, 2, 4].map(NodeId).to_vec() },
@@ -43,7 +46,9 @@ fn the_account_is_read_back_from_its_records() {
         let (_, new) = state.apply(&command, (Level::MEMBERS, MapVersion(300)), &nodes, &mut changes);
         nodes.extend(new.map(|node| (node.node, node)));
     }
-    assert!(!state.removed.is_empty() && !state.standings.is_empty(), "{state:?}");
+    assert!(!state.removed.is_empty(), "{state:?}");
+    assert!(!state.standings.is_empty(), "{state:?}");
+
     let records: BTreeMap<_, _> = changes.into_iter().collect();
     let mut read = ClusterState::default();
     for (key, record) in records {
@@ -63,6 +68,7 @@ fn a_late_account_ends_no_later_plan() {
     let nodes: Vec<NodeId> = row.replicas.iter().map(|place| place.node).collect();
     let free = (1..=5).map(NodeId).find(|node| !nodes.contains(node)).unwrap();
     let plan = |nodes: Vec<NodeId>| ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes };
+
     // The leader tells this at the end of an earlier plan, again and again until it hears that it is known.
     let told = ClusterCommand::Follow {
         shard: row.shard,
@@ -71,13 +77,16 @@ fn a_late_account_ends_no_later_plan() {
         voters: row.replicas.clone(),
         others: Vec::new(),
     };
+
     assert_eq!(user_store.apply(&told), ClusterOutcome::Done);
     assert_eq!(user_store.apply(&plan(vec![nodes[0], nodes[1], free])), ClusterOutcome::Done);
     let new = plan_of(&user_store, row.shard.0).unwrap().replicas[2];
     assert_eq!(user_store.apply(&plan(nodes)), ClusterOutcome::Done);
     assert_eq!(user_store.apply(&told), ClusterOutcome::Done);
+
     let removed = user_store.map().members.removed;
-    assert!(plan_of(&user_store, row.shard.0).is_some() && removed.is_empty(), "{new:?} is deleted: {removed:?}");
+    assert!(plan_of(&user_store, row.shard.0).is_some(), "{new:?} is deleted: {removed:?}");
+    assert!(removed.is_empty(), "{new:?} is deleted: {removed:?}");
 }
 
 #[test]
@@ -123,7 +132,9 @@ fn a_node_that_was_kept_is_not_removed() {
 fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
     let row = user_store.map().shards[1].clone();
-    let (shard, epoch, arc) = (row.shard, row.epoch, row.arc.unwrap());
+    let shard = row.shard;
+    let epoch = row.epoch;
+    let arc = row.arc.unwrap();
     let refused = |told, reason| assert_eq!(told, ClusterOutcome::NotChanged(reason));
     let order = ClusterCommand::Split { shard, epoch };
     assert_eq!(user_store.apply(&order), ClusterOutcome::Done);
@@ -140,8 +151,8 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     assert!(split.replicas.iter().all(|place| known.iter().all(|other| other.replica != place.replica)));
     assert_eq!(user_store.map().shards.len(), 3, "the new shard has no row until the arc is cut");
     // Each step may be told twice, and the last one too early.
-    let (divide, settle) =
-        (ClusterCommand::Divide { shard, child: split.child }, ClusterCommand::Settle { shard, child: split.child });
+    let divide = ClusterCommand::Divide { shard, child: split.child };
+    let settle = ClusterCommand::Settle { shard, child: split.child };
     for command in [&settle, &divide, &divide] {
         assert_eq!(user_store.apply(command), ClusterOutcome::Done);
         assert!(user_store.map().members.splits.contains_key(&shard));
@@ -158,7 +169,9 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
 #[test]
 fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
     let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
-    let (shard, other, epoch) = (ShardId(1), ShardId(2), Epoch(1));
+    let shard = ShardId(1);
+    let other = ShardId(2);
+    let epoch = Epoch(1);
     user_store.apply(&ClusterCommand::Split { shard, epoch });
     user_store.apply(&ClusterCommand::Ready { shard, node: NodeId(1) });
     let split = user_store.map().members.splits[&shard].clone();
@@ -180,13 +193,16 @@ fn an_order_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
         let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());
         user_store.level = level;
         let node = NodeId(2);
+
         user_store.apply(&ClusterCommand::Stand { node, standing });
         for (shard, nodes) in [(1, [1, 3]), (2, [1, 2])] {
             let nodes = nodes.map(NodeId).to_vec();
             user_store.apply(&ClusterCommand::Plan { shard: ShardId(shard), epoch: Epoch(1), nodes });
         }
+
         user_store.apply(&ClusterCommand::Stand { node, standing: Standing::Active });
         user_store.carry_out_plans();
+
         let rows = user_store.map().shards;
         assert_eq!(rows[1].replica_on(node).is_some(), kept, "{level:?} {standing:?}");
         assert_eq!(rows[2].nodes(), [1, 2].map(NodeId), "a plan that keeps the node goes on");
