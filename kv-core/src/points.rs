@@ -1,5 +1,5 @@
-//! Named points: rare branches that a rule of safety or liveness needs, counted, so that a run of the simulator can be
-//! asked which of them it never came to.
+//! Named points: rare branches that a rule of safety or liveness needs. The core counts them, so that the simulator can
+//! report those that a run never reached.
 //!
 //! A rule is only as well tested as the moments in which it matters. `point!(Name)` marks such a moment; the list
 //! below describes it in a sentence. A long run fails if it never reaches a point: either the generator is
