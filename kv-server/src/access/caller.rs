@@ -108,7 +108,8 @@ impl Caller {
     }
 
     async fn until_rights_shrink(&self, security: &Security) {
-        let (mut tables, mut held) = (security.users.subscribe(), None::<Arc<User>>);
+        let mut tables = security.users.subscribe();
+        let mut held = None::<Arc<User>>;
         loop {
             let table = tables.borrow_and_update().clone();
             if let Some(users) = table {

@@ -94,6 +94,7 @@ pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router 
     if shared.security.tls.is_none() {
         return routes;
     }
+
     let shared = Arc::clone(shared);
     routes.layer(from_fn(move |mut request: Request, next: Next| {
         let passed = enter(&shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers());
@@ -135,6 +136,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
     if port == Port::Peers || attempt.is_open_to_all() {
         return Ok(caller);
     }
+
     let Some(users) = shared.security.users.table() else { return Ok(caller) };
     if users.is_locked() {
         return Err(error_to_status(&Error::not_applied(
@@ -142,20 +144,24 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
             "this node has lost its users, and waits for them; ask another",
         )));
     }
+
     let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
     let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
         let refusal = unauthenticated(&unknown(&caller.proof));
         turn_away(shared, &caller.origin, attempt, &refusal);
         return Err(refusal);
     };
-    let (need, line) = (need_of(path), || Line::new(&user.name, caller.origin.address(), path));
+
+    let need = need_of(path);
+    let line = || Line::new(&user.name, caller.origin.address(), path);
     if !user.rights.allow(need) {
         let reason = lacks(&user.name, need);
         shared.security.note_denial(port, line(), &reason);
         return Err(denied(&reason));
     }
+
     let is_on_keys = [KV_SERVICE, TOPICS_SERVICE, HTTP_DATA].iter().any(|service| path.starts_with(service));
-    // No limit keeps an administrator from lifting it.
+    // Only calls on keys count for an administrator, who must stay able to lift a limit.
     if let (Some(meter), Some(connection)) =
         (shared.security.users.meter(user.id).filter(|_| is_on_keys || !user.rights.admin), &caller.origin.0)
     {
@@ -196,11 +202,14 @@ fn turn_away(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refusal: &S
 fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> Result<(), Status> {
     let Some(tls) = shared.security.tls.as_ref().map(|tls| &tls.config) else { return Ok(()) };
     let is_for_clients = matches!(attempt, Attempt::Call(Port::Clients | Port::Http, _));
+
+    // A token can stand in for a certificate only while the cluster has users to check it against.
     let needs_certificate = match tls.client_certificates {
         ClientCertificates::Required => true,
         ClientCertificates::OrToken => !shared.security.users.are_on(),
         ClientCertificates::Optional | ClientCertificates::Off => false,
     };
+
     match (credentials, attempt) {
         (Credentials::Plain, _) if tls.mode == TlsMode::Require => {
             Err(unauthenticated("this node requires TLS, and the connection has none"))
@@ -209,16 +218,19 @@ fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> 
             Err(unknown_call())
         }
         (Credentials::Plain, _) => Ok(()),
+
         _ if attempt.is_open_to_all() => Ok(()),
         (Credentials::Invalid(reason), _) => Err(unauthenticated(reason)),
         (Credentials::Anonymous, _) if is_for_clients && !needs_certificate => Ok(()),
         (Credentials::Anonymous, _) => {
             Err(unauthenticated("this port needs a certificate, and the caller has shown none"))
         }
+
         (Credentials::Client(_), _) if is_for_clients => Ok(()),
         (Credentials::Client(_), _) => Err(denied(&format!(
             "this is the port for peers, and the caller's certificate lacks the name {NODE_NAME}; clients have another port"
         ))),
+
         (Credentials::Node(_), Attempt::Call(Port::Clients, path)) if peers_of(path) == Peers::AnyNode => {
             Err(denied(&format!(
                 "this is the port for clients; --join and --cluster need the address for peers, which is {}",

@@ -70,7 +70,8 @@ impl<'a> Admission<'a> {
             return self.allowed(user, &proof, operation.need(), || self.line(user, operation)).map(|()| None);
         }
         operation.set_user(self.user());
-        let (audit, line) = (&self.security.audit, || self.line(self.user.as_ref(), operation));
+        let audit = &self.security.audit;
+        let line = || self.line(self.user.as_ref(), operation);
         self.begin(operation.need(), operation.bytes(), line)?;
         let lines = match operation.need() {
             Need::Read(_) | Need::ReadRange(_) if audit.has(Audited::Reads) => vec![audit.begin(line())],
@@ -96,7 +97,8 @@ impl<'a> Admission<'a> {
 
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
     pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<OpenLine>, Error> {
-        let (audit, line) = (&self.security.audit, || self.range_line(self.user.as_ref(), what, range));
+        let audit = &self.security.audit;
+        let line = || self.range_line(self.user.as_ref(), what, range);
         self.begin(Need::ReadRange(range), range.bytes(), line)?;
         Ok(audit.has(Audited::Reads).then(|| audit.begin(line())))
     }
@@ -158,7 +160,8 @@ impl<'a> Admission<'a> {
     }
 
     fn range_line(&self, user: Option<&Arc<User>>, what: &str, range: &KeyRange) -> Line {
-        let (key, to) = (Some(range.from.to_vec()), range.to.as_deref().map(<[u8]>::to_vec));
+        let key = Some(range.from.to_vec());
+        let to = range.to.as_deref().map(<[u8]>::to_vec);
         Line { key, to, ..self.caller.line_as(user, what) }
     }
 

@@ -14,7 +14,7 @@ use crate::net::{
     accept::listener::PortListener, limits::connection_state::ConnectionState, port::Port, tls::Credentials,
 };
 
-/// What a caller tries to do.
+/// The action that a caller attempts.
 #[derive(Clone, Copy)]
 pub(crate) enum Attempt<'a> {
     /// A call with this path.

@@ -33,6 +33,7 @@ pub(super) fn allowed_to_node(
     let map = shared.view.known_map().ok();
     let members = map.as_ref().map_or(&[][..], |map| &map.map().nodes);
     let is = |node| is_of(&shared.view, certificate, node);
+
     match attempt {
         Attempt::Call(_, path) if peers_of(path) == Peers::AnyNode => Ok(()),
         Attempt::Call(_, path) if peers_of(path) == Peers::Never => Err(unknown_call()),
@@ -41,11 +42,13 @@ pub(super) fn allowed_to_node(
             Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))
         }
         Attempt::Call(..) => as_member(&shared.view, certificate),
+
         Attempt::Greet(node) if is(node) => Ok(()),
         Attempt::Greet(node) => Err(denied(&format!(
             "the certificate of node {node} does not name the host under which the cluster knows it; a node that moves \
              needs one with both hosts"
         ))),
+
         Attempt::Join(request) if request.forwarded => as_member(&shared.view, certificate),
         // A member asks in this way for the newest map.
         Attempt::Join(request)

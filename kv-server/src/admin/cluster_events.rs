@@ -56,13 +56,18 @@ async fn leads(shared: &Shared) -> bool {
 fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
     let mut events = Vec::new();
     for now in &map.nodes {
-        let (id, zone, weight, version) = (now.node, &now.zone, now.weight, map.version);
+        let id = now.node;
+        let zone = &now.zone;
+        let weight = now.weight;
+        let version = map.version;
+
         let Some(known) = before.node(id) else {
             events.push(format!("node {id} joins at {:?}, in zone {zone:?}, with weight {weight}", now.peer_address));
             let replaced = before.nodes.iter().filter(|old| old.peer_address == now.peer_address);
             events.extend(replaced.map(|old| format!("node {id} takes the address of node {}", old.node)));
             continue;
         };
+
         match (before.members.standing(id), map.members.standing(id)) {
             (Standing::Dead, Standing::Dead) => {}
             (_, Standing::Dead) => events.push(format!("node {id} is declared dead (map {version})")),
@@ -71,6 +76,7 @@ fn events(before: &ShardMap, map: &ShardMap) -> Vec<String> {
             }
             _ => {}
         }
+
         if (&known.zone, known.weight) != (zone, weight) {
             events.push(format!("node {id} is now in zone {zone:?}, with weight {weight} (map {version})"));
         }
@@ -97,7 +103,8 @@ async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
 
 async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
     let line = Line::new("", None, what);
-    let (seconds, node) = (clock::seconds(), shared.identity.node());
+    let seconds = clock::seconds();
+    let node = shared.identity.node();
     let event = AuditEvent { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
     shared.security.audit.begin(line).end(None);
     if map.members.level >= Level::GENERATIONS

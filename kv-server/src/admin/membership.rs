@@ -88,16 +88,18 @@ enum Done {
 /// `Invalid` if the node can't join as it is; any other error may pass.
 pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let is_forwarded = request.forwarded;
-    let (own, needed) = (Level(request.level).max(Level::MEMBERS), shared.peering.level_needed());
+    let own = Level(request.level).max(Level::MEMBERS);
+    let needed = shared.peering.level_needed();
     if own < needed {
         let message = format!("the cluster works at level {needed}, and this node's version only at {own}; upgrade it");
         return Err(Error::invalid(message));
     }
+
     let node = match carry_out(shared, AdminOperation::Join(request)).await {
         Ok(Done::Joined(response)) => return Ok(*response),
         Ok(Done::Here(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
-        // Until all nodes are upgraded the cluster takes no new ones. That passes.
+        // The cluster takes no new nodes until all are upgraded, so the new node must ask again.
         Err(error) if error.kind() == ErrorKind::Invalid && !is_forwarded && level(shared) < Level::MEMBERS => {
             return Err(Error::not_applied(ErrorKind::NoQuorum, error.message().to_owned()));
         }
@@ -109,6 +111,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         }
         Err(error) => return Err(error),
     };
+
     // This node has applied the change, and makes its map from it in the same turn.
     let mut maps = shared.view.subscribe();
     let has_node = |map: &Option<Arc<CheckedMap>>| map.as_ref().is_some_and(|map| map.node(node).is_some());
@@ -151,6 +154,7 @@ pub(crate) async fn apply_to_user_store(
     if let Done::UserStore(response) = carry_out(shared, operation).await? {
         return Ok(response);
     }
+
     let (Some(store), Ok(map)) =
         (shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.user_store), shared.view.known_map())
     else {
@@ -159,6 +163,7 @@ pub(crate) async fn apply_to_user_store(
             "the leader of the meta shard could not read the users in time",
         ));
     };
+
     let seconds = clock::seconds();
     Ok(v1::LedgerResponse {
         version: store.users.version(),
@@ -211,13 +216,16 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
         AdminOperation::PlanReplicas(request) => (OperationKind::Write, request.forwarded),
         AdminOperation::SplitShard(request) => (OperationKind::Write, request.forwarded),
     };
+
     let deadline = clock::now().plus_micros(OPERATION_WAIT.as_micros() as u64);
     let leader = shared.view.leaders.leader_of(META_SHARD);
     let mut relay = Relay::new(shared.identity.node(), deadline, kind, is_forwarded).toward(leader);
+
     loop {
         let map = shared.view.known_map().map_err(|error| relay.give_up(error))?;
         let row = map.row(META_SHARD).ok_or_else(|| Error::not_applied(ErrorKind::Internal, "no meta shard"))?;
         let (node, answer_micros_max) = relay.next(row, clock::now());
+
         let tried = if node == shared.identity.node() {
             if let (AdminOperation::Join(request), ClusterCommand::Join(newcomer)) = (&operation, &command)
                 && request.replaces
@@ -233,6 +241,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
             Ok(done) => return Ok(done),
             Err(error) => error,
         };
+
         match relay.failed(node, &error, clock::now()) {
             Retry::AtOnce => {}
             Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
@@ -332,6 +341,7 @@ async fn pass_on(
     if address.is_empty() {
         return Err(unknown());
     }
+
     let began = Instant::now();
     let failed = |error: Error| {
         let named = format!("node {node} at {address}: {}", error.message());
@@ -343,15 +353,18 @@ async fn pass_on(
             // The other node's own words say what to do.
             ErrorKind::Invalid | ErrorKind::NotLeader => error,
             kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {
-                (detail.leader, detail.retry_after_ms) = (error.leader(), error.retry_after_ms());
+                detail.leader = error.leader();
+                detail.retry_after_ms = error.retry_after_ms();
             }),
         }
     };
+
     if let AdminOperation::Join(request) = operation {
         let request = v1::JoinRequest { forwarded: true, ..request };
         let response = send_join(shared, address, request, patience).await;
         return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
     }
+
     let channel = shared.dialer.connect_member(shared.view.peer_addresses(node), address, Pings::Rare).await;
     let passed = send(channel.map_err(not_reached).map_err(failed)?, operation);
     match timeout(patience.saturating_sub(began.elapsed()), passed).await {
@@ -361,7 +374,8 @@ async fn pass_on(
 }
 
 async fn send(channel: Channel, operation: AdminOperation) -> Result<Done, Status> {
-    let (mut client, forwarded) = (ClusterClient::new(channel.clone()), true);
+    let mut client = ClusterClient::new(channel.clone());
+    let forwarded = true;
     match operation {
         AdminOperation::ChangeNode(request) => {
             drop(client.change_node(v1::ChangeNodeRequest { forwarded, ..request }).await?)

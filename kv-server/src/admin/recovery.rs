@@ -61,9 +61,11 @@ impl LeftCluster {
     /// # Errors
     /// If a directory can't be used, or two don't belong together.
     pub fn read(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
-        let (mut directories, mut remains) = (Vec::<(PathBuf, OfflineDirectory)>::new(), Vec::new());
+        let mut directories = Vec::<(PathBuf, OfflineDirectory)>::new();
+        let mut remains = Vec::new();
         let further = paths.iter().flat_map(|path| stored_members(path).map(|number| member_directory(path, number)));
         let further: Vec<_> = further.filter(|path| !paths.contains(path)).collect();
+
         for path in paths.iter().chain(&further) {
             let mut directory = OfflineDirectory::open(path).map_err(|error| match error {
                 DirectoryError::Damaged(message) => left_out(&message),
@@ -73,6 +75,7 @@ impl LeftCluster {
                 other => other.into(),
             })?;
             belong_together(&directories, path, &directory)?;
+
             let mut reading = Reading { path, done: 0, all: directory.bytes };
             let read = read_remains(&mut directory.disks, &LogSettings::default(), |bytes| {
                 reading.done += bytes as u64;
@@ -81,10 +84,12 @@ impl LeftCluster {
             remains.push(read.map_err(|error| failure(error, path))?);
             directories.push((path.clone(), directory));
         }
+
         let Some((_, first)) = directories.first() else {
             return Err(Failure::new(Trouble::Configuration, "no data directory is given"));
         };
         let cluster = first.record.cluster_id();
+
         let map = directories.iter().filter_map(|(_, left)| left.map.as_ref()).max_by_key(|map| map.version);
         let is_removed = |node: NodeId| map.is_some_and(|map| map.members.standing(node) == Standing::Removed);
         if let Some((path, removed)) = directories.iter().find(|(_, left)| is_removed(left.node)) {
@@ -95,6 +100,7 @@ impl LeftCluster {
             );
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
+
         let recovery = Recovery::plan(&first.record, map, &remains).at(leap()?);
         Ok(Self { cluster, directories, remains, recovery })
     }
@@ -150,8 +156,8 @@ impl LeftCluster {
         let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
-        let (cluster_incarnation, directories) =
-            (ClusterIncarnation { number, run }, self.remains.into_iter().zip(disks).collect());
+        let cluster_incarnation = ClusterIncarnation { number, run };
+        let directories = self.remains.into_iter().zip(disks).collect();
         carry_out(&self.recovery, (self.cluster, cluster_incarnation), directories, &LogSettings::default()).map_err(|error| {
             let failure = match error {
                 RecoveryError::Disk(error) => Failure::from(error),

@@ -19,7 +19,8 @@ const SWITCHES: [&str; 8] = ["false", "true", "no", "yes", "off", "on", "0", "1"
 
 /// The change that a request asks for.
 pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
-    let (name, names) = (plain(&change.name).replace('_', "-"), Setting::ALL.map(Setting::name));
+    let name = plain(&change.name).replace('_', "-");
+    let names = Setting::ALL.map(Setting::name);
     let setting = Setting::ALL[position(name.trim_start_matches('-'), &names).map_err(|nearest| {
         Error::invalid(format!("there is no setting {name:?}; the nearest is `{nearest}`, of {}", names.join(", ")))
     })?];
@@ -214,7 +215,8 @@ mod tests {
             ("log-level", "warning\u{1b}", "`warn`"),
         ] {
             let error = read(name, value).unwrap_err();
-            assert!(error.message().contains(advice) && !error.message().contains(char::is_control), "{error}");
+            assert!(error.message().contains(advice), "{error}");
+            assert!(!error.message().contains(char::is_control), "{error}");
         }
     }
 }

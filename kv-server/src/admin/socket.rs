@@ -120,7 +120,8 @@ async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> 
 
 /// Calls `with` with the socket's path. An address has room for about 100 bytes, so a longer path goes through `/proc`.
 fn at_socket<T>(data: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
-    let (path, directory) = (data.join(SOCKET), File::open(data)?);
+    let path = data.join(SOCKET);
+    let directory = File::open(data)?;
     match net::SocketAddr::from_pathname(&path) {
         Ok(_) => with(&path),
         Err(_) => with(format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd()).as_ref()),

@@ -27,6 +27,7 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
     let settings = report.settings.unwrap_or_default();
     let record = shared.identity.cluster().map(|cluster| &cluster.record);
+
     Ok(v1::StatusResponse {
         cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
         node: shared.identity.node().0,
@@ -67,7 +68,7 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
             .unwrap_or_default(),
         settings_version: settings.of_cluster().version(),
         vitals: Some(vitals(shared, &report)),
-        // While the host starts, at least one more is to come.
+        // While the host starts, at least one more member is to come.
         host_members: 1 + shared.further_members().count() as u32 + u32::from(!shared.host.has_started()),
     })
 }
@@ -131,6 +132,7 @@ fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
         Role::Follower => v1::ReplicaRole::Follower,
         Role::Candidate | Role::PreCandidate => v1::ReplicaRole::Candidate,
     };
+
     v1::ShardStatus {
         shard: shard.shard.0,
         replica: shard.replica.0,

@@ -43,8 +43,11 @@ pub(crate) async fn change(
 ) -> Result<v1::ChangeUserResponse, Error> {
     check_tls(shared)?;
     change.check().map_err(|refused| Error::invalid(refused.to_string()))?;
+
     let line = caller.line(&shared.security, &change.to_string());
-    let (event, line) = (event_of(shared, &line), shared.security.audit.begin(line));
+    let event = event_of(shared, &line);
+    let line = shared.security.audit.begin(line);
+
     let changing = async {
         if matches!(change, UserChange::Enable(..)) {
             check_members(shared, caller, deadline).await?;
@@ -59,6 +62,7 @@ pub(crate) async fn change(
     };
     let changed = changing.await;
     line.end(changed.as_ref().err());
+
     let store = changed?;
     let unconfirmed = unconfirmed(shared, &store, deadline).await;
     Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled })
@@ -75,14 +79,19 @@ pub(crate) async fn recorded(
     if caller.is_forwarded() {
         return operation.await;
     }
+
     let Some(what) = what else {
         if shared.security.users.are_on() {
             read(shared, caller, false).await?;
         }
         return operation.await;
     };
+
     let line = caller.line(&shared.security, what);
-    let (event, line) = (event_of(shared, &line), shared.security.audit.begin(line));
+    let event = event_of(shared, &line);
+    let line = shared.security.audit.begin(line);
+
+    // The record comes first, so that no operation takes effect without one.
     let doing = async {
         if shared.security.users.are_on() {
             let command = UserStoreCommand::Record(caller.proof.clone(), event, None);
@@ -98,6 +107,7 @@ pub(crate) async fn recorded(
         }
         operation.await
     };
+
     let done = doing.await;
     line.end(done.as_ref().err());
     done
