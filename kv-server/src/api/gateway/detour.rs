@@ -55,7 +55,8 @@ impl Parcel {
         shared: &Shared,
         forwarder: &Forwarder,
     ) -> Result<v1::result::Result, Error> {
-        let (map, to) = (shared.view.known_map()?, self.to);
+        let map = shared.view.known_map()?;
+        let to = self.to;
         let is_third = |node: &NodeId| {
             !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
                 && shared.peering.starts.is_answering(*node)
@@ -63,10 +64,12 @@ impl Parcel {
         // Older builds pass nothing on.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::GENERATIONS);
         let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());
+
         let mut parcel = self;
         let through = match (!shared.peering.starts.is_answering(to)).then(third).flatten() {
             Some(through) => through,
             None => {
+                // A detour follows only if the call was never sent, so that it can't take effect twice.
                 let began = tokio::time::Instant::now();
                 let result = parcel.clone().send_to(to, epoch, (shared, &map), forwarder).await;
                 match result.as_ref().is_err_and(was_not_sent).then(third).flatten() {
@@ -78,6 +81,7 @@ impl Parcel {
                 }
             }
         };
+
         parcel.send_to(through, Epoch(THROUGH + to.0), (shared, &map), forwarder).await
     }
 
@@ -99,6 +103,7 @@ impl Parcel {
         if !shared.peering.links.allows(shared.identity.node(), node) {
             return Err(Error::not_applied(ErrorKind::NoQuorum, format!("a test has cut the link to node {node}")));
         }
+
         #[cfg(feature = "traces")]
         if crate::telemetry::traces::Trace::current().is_some() {
             let Self { user, shard, call, patience, ends_at_silence, .. } = self;
@@ -106,6 +111,7 @@ impl Parcel {
             return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, patience))
                 .await;
         }
+
         forwarder
             .call_for(
                 self.user,

@@ -49,7 +49,9 @@ pub(crate) struct Gateway {
 
 impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
-        let (calls, scans, watches) = (Arc::new(forwarder(shared)), Scans::new(shared), WatchDriver::new(shared));
+        let calls = Arc::new(forwarder(shared));
+        let scans = Scans::new(shared);
+        let watches = WatchDriver::new(shared);
         Self {
             shared: Arc::clone(shared),
             calls,
@@ -118,7 +120,8 @@ impl Gateway {
 
     /// Passes an operation of another node on.
     pub(crate) async fn pass_on(&self, parcel: Parcel) -> Result<v1::result::Result, Error> {
-        let (shared, to) = (&self.shared, parcel.to);
+        let shared = &self.shared;
+        let to = parcel.to;
         if !shared.peering.starts.is_answering(to) {
             let message = format!("node {to} can't be reached, also not through node {}", shared.identity.node());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));

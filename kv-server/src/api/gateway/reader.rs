@@ -60,7 +60,8 @@ impl Reader {
     ) -> Result<(Self, Revoked, Option<OpenLine>), Error> {
         let revoked = Revoked(revoked(shared, &caller));
         let admission = Admission::new(&shared.security, &caller);
-        let (line, user) = (admission.admit_range(what, &range)?, admission.user());
+        let line = admission.admit_range(what, &range)?;
+        let user = admission.user();
         Ok((Self { shared: Arc::clone(shared), caller, what, range, user }, revoked, line))
     }
 
@@ -133,7 +134,8 @@ pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, caller: &Call
     if shared.security.tls.is_none() {
         return std::future::pending().boxed();
     }
-    let (shared, caller) = (Arc::clone(shared), caller.clone());
+    let shared = Arc::clone(shared);
+    let caller = caller.clone();
     let mut waits =
         async move { caller.until_revoked(&shared.security, &shared.view).await.with_outcome(outcome) }.boxed();
     // The first poll notes the rights. A stream may be polled much later than it was opened.

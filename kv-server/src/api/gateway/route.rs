@@ -65,6 +65,7 @@ impl<'a> Route<'a> {
             self.shared.identity.cluster().ok_or_else(|| self.shared.lifecycle.not_founded())?.record.shards;
         let shard = session_token::founding_shard(key, founded_shards);
         session_token::take_shard(&mut call, shard, founded_shards)?;
+
         let mut operation = operation_from_wire(Some(call.clone()))?;
         let revoked = revoked_with(Outcome::Unknown, self.shared, caller);
         let charge = {
@@ -72,11 +73,13 @@ impl<'a> Route<'a> {
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
+
         let reply = tokio::select! {
             biased;
             error = revoked => Err(error),
             reply = self.ask(key, &call, &operation) => reply.map_err(explain_older_refusal),
         };
+
         let result = reply.and_then(|reply| match reply {
             Reply::Here(answer) => answer_to_wire(answer),
             Reply::There(result) => Ok(result),
@@ -84,6 +87,7 @@ impl<'a> Route<'a> {
         if let Some(charge) = charge {
             charge.answered(&result);
         }
+
         let mut answer = result?;
         session_token::add_shard(&mut answer, shard);
         Ok(answer)
@@ -102,19 +106,24 @@ impl<'a> Route<'a> {
             _ => None,
         };
         let mut relay = Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).toward(leader);
-        let (mut call, mut operation) = (Cow::Borrowed(call), Cow::Borrowed(operation));
+        let mut call = Cow::Borrowed(call);
+        let mut operation = Cow::Borrowed(operation);
+
         loop {
             let map = self.shared.view.known_map().map_err(|error| relay.give_up(error))?;
             let Some(row) = map.row_at(key) else {
                 return Err(relay.give_up(Error::not_applied(ErrorKind::StaleEpoch, "the map is changing")));
             };
+
             let (node, answer_micros_max) = relay.next(row, clock::now());
             let tried = if node == self.shared.identity.node() {
                 self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
             } else {
                 let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
                 let patience = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
-                let (shard, user, call) = (row.shard, self.user, call.as_ref().clone());
+                let shard = row.shard;
+                let user = self.user;
+                let call = call.as_ref().clone();
                 let ends_at_silence = wait_millis == 0 && relay.ends_at_silence();
                 let parcel = Parcel { to: node, shard, user, call, patience, ends_at_silence };
                 parcel.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
@@ -126,6 +135,7 @@ impl<'a> Route<'a> {
                 }
                 Err(error) => error,
             };
+
             let further = relay.failed(node, &error, clock::now());
             match error.kind() {
                 _ if relay.is_silent(node) => self.remember_leader(kind, row, node, false),
@@ -137,6 +147,7 @@ impl<'a> Route<'a> {
                 ErrorKind::Timeout | ErrorKind::Invalid => {}
                 _ => self.remember_leader(kind, row, node, false),
             }
+
             match further {
                 Retry::AtOnce => {}
                 Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,

@@ -87,7 +87,8 @@ impl Gateway {
         topic: &str,
         start: Start,
     ) -> kv_client::Result<BoxStream<'static, kv_client::Result<News>>> {
-        let (revoked, closing) = (revoked(&self.shared, &caller), self.shared.lifecycle.closing.clone());
+        let revoked = revoked(&self.shared, &caller);
+        let closing = self.shared.lifecycle.closing.clone();
         let ended = async move { closing.run_until_cancelled(revoked).await.unwrap_or_else(stopping) }.boxed();
         let (client, reader) = self.reading_client(caller, time, false)?;
         let subscriber = client.topic(topic).subscribe().from(start).await?;
@@ -211,7 +212,8 @@ struct Agent {
 
 impl Agent {
     async fn call_once(&self, call: Operation, time: Duration) -> Result<Answered, Error> {
-        let (gateway, closing) = (&self.gateway, &self.gateway.shared.lifecycle.closing);
+        let gateway = &self.gateway;
+        let closing = &self.gateway.shared.lifecycle.closing;
         let is_read = Method::of_wire(Some(&call)).effect() == Effect::Read;
         let answer = match call {
             // Most waits end by being dropped, which the metrics would count as a failure.
@@ -224,7 +226,8 @@ impl Agent {
             Operation::Execute(request) if is_claim(&request) && closing.is_cancelled() => Err(stopping()),
             // A subscriber drops the reads beyond its bound of bytes. In a task they end by themselves, and are no failures either.
             Operation::Get(_) if self.reader.is_some() => {
-                let (gateway, caller) = (gateway.clone(), self.caller.clone());
+                let gateway = gateway.clone();
+                let caller = self.caller.clone();
                 let read = tokio::spawn(async move { gateway.call(&caller, time, call).await });
                 read.await.unwrap_or_else(|_| Err(stopping()))
             }

@@ -45,7 +45,8 @@ impl Access for AccessService {
         &self,
         request: Request<v1::ChangeUserRequest>,
     ) -> Result<Response<v1::ChangeUserResponse>, Status> {
-        let (caller, deadline) = (Caller::of(request.extensions()), deadline_of(&request));
+        let caller = Caller::of(request.extensions());
+        let deadline = deadline_of(&request);
         self.counted(async {
             let (token, change) = change_of(request.into_inner())?;
             Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &caller, change, deadline).await? })
@@ -57,7 +58,8 @@ impl Access for AccessService {
         &self,
         request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
-        let (caller, deadline) = (Caller::of(request.extensions()), deadline_of(&request));
+        let caller = Caller::of(request.extensions());
+        let deadline = deadline_of(&request);
         self.counted(async {
             let store = user_store::read(&self.shared, &caller, false).await?;
             let unconfirmed =

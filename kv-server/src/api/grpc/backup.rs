@@ -36,7 +36,8 @@ pub(super) struct BackupService {
 #[tonic::async_trait]
 impl Backup for BackupService {
     async fn run_steps(&self, request: Request<v1::RunStepsRequest>) -> Result<Response<v1::RunStepsResponse>, Status> {
-        let (caller, v1::RunStepsRequest { cut, steps }) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let v1::RunStepsRequest { cut, steps } = request.into_inner();
         let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
         self.counted(async {
             if count(BackupStepKind::Read) > BACKUP_READS_MAX {
@@ -66,9 +67,12 @@ impl Backup for BackupService {
         &self,
         request: Request<v1::NoteRestoreRequest>,
     ) -> Result<Response<v1::NoteResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
-        let (shard, restore) = (ShardId(request.shard), restore_from_wire(request.restore));
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
+        let shard = ShardId(request.shard);
+        let restore = restore_from_wire(request.restore);
         let note = Note { notes: BackupNotes { backup_seconds: 0, restore }, floor: Revision(request.floor) };
+
         let verb = match restore.progress {
             _ if shard != META_SHARD || restore.number == 0 => None,
             Restore::CHECKING => Some("begin"),
@@ -77,6 +81,7 @@ impl Backup for BackupService {
             _ => None,
         };
         let what = verb.map(|verb| format!("{verb} the restore of backup {:016x}", restore.backup));
+
         self.counted(async {
             let operation = Operation::Backup(Box::new(BackupRequest::Note(note)));
             Admission::new(&self.shared.security, &caller).check(&operation)?;
@@ -92,7 +97,8 @@ impl Backup for BackupService {
         &self,
         request: Request<v1::PutRestoredRequest>,
     ) -> Result<Response<v1::PutRestoredResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         self.counted(async {
             let puts = transaction_from_wire(v1::TransactRequest { mutations: request.puts, ..Default::default() })?;
             let mut operation = Operation::Backup(Box::new(BackupRequest::Put(request.restore, puts)));

@@ -52,7 +52,8 @@ impl Cluster for ClusterService {
         let have = request.get_ref().map_version;
         let shared = Arc::clone(&self.shared);
         let closing = shared.lifecycle.closing.clone().cancelled_owned();
-        let (own, caller) = (Arc::clone(&shared), Caller::of(request.extensions()));
+        let own = Arc::clone(&shared);
+        let caller = Caller::of(request.extensions());
         // An error ends the stream.
         let revoked = stream::once(async move {
             Err(error_to_status(&Error::denied(
@@ -81,7 +82,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         let asked = CoreRequest {
             id: RequestId(0),
             shard: ShardId(request.shard),
@@ -98,7 +100,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         let is_forwarded = request.forwarded;
         let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
         let what = format!("make node {} {standing}", request.node);
@@ -110,7 +113,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::PlanReplicasRequest>,
     ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         let is_forwarded = request.forwarded;
         let what = format!("place shard {} on nodes {:?}", request.shard, request.nodes);
         let is_audited = !self.shared.view.known_map().is_ok_and(|map| follows_removal(map.map(), &request));
@@ -122,13 +126,15 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         self.change(&caller, Some("accept the plan"), AdminOperation::AcceptPlan(request), request.forwarded).await?;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
-        let (caller, host) = (Caller::of(request.extensions()), &request.get_ref().host);
+        let caller = Caller::of(request.extensions());
+        let host = &request.get_ref().host;
         let invited = async {
             match self.shared.security.tls {
                 Some(_) => self.shared.security.invitations.add(host, clock::now()),
@@ -149,10 +155,12 @@ impl Cluster for ClusterService {
         if self.shared.identity.level < Level::GENERATIONS {
             return Err(unknown_call());
         }
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         let what = policy::check(&self.shared, &request).and_then(|()| policy::describe(&self.shared, &request));
         let what = what.map_err(|error| error_to_status(&error))?;
-        let (is_forwarded, mut response) = (request.forwarded, v1::ChangePolicyResponse::default());
+        let is_forwarded = request.forwarded;
+        let mut response = v1::ChangePolicyResponse::default();
         let change = async { policy::change(&self.shared, request).await.map(|policy| response = policy) };
         self.audited(&caller, what.as_deref(), is_forwarded, change).await?;
         Ok(Response::new(response))
@@ -162,7 +170,8 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
-        let (caller, request) = (Caller::of(request.extensions()), request.into_inner());
+        let caller = Caller::of(request.extensions());
+        let request = request.into_inner();
         let is_forwarded = request.forwarded;
         self.change(
             &caller,

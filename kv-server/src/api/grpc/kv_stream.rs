@@ -79,7 +79,9 @@ struct StreamReader {
 
 impl StreamReader {
     async fn run(self, inbound: Streaming<v1::BatchRequestMessage>) {
-        let (shared, caller, sender) = (Arc::clone(&self.shared), self.caller.clone(), Arc::downgrade(&self.sender));
+        let shared = Arc::clone(&self.shared);
+        let caller = self.caller.clone();
+        let sender = Arc::downgrade(&self.sender);
         let served = async {
             self.read(inbound).await;
             // Operations that are still open end with the caller's rights too.
@@ -141,6 +143,7 @@ impl StreamReader {
                 hello.protocol
             )));
         }
+
         let map = self.shared.view.known_map().map_err(|error| error_to_status(&error))?;
         let cluster = self.shared.identity.cluster_id();
         if !hello.cluster.is_empty() {
@@ -152,12 +155,14 @@ impl StreamReader {
                 )));
             }
         }
+
         // Other nodes get the map elsewhere. They say so with a version that no map has.
         if hello.map_version == u64::MAX {
             self.sender.set_from_node();
         }
         self.sender.set_takes_map_changes(hello.takes_map_changes);
         let since = MapVersion(if hello.takes_map_changes { hello.map_version } else { 0 });
+
         self.sender.welcome(v1::Welcome {
             cluster: id_to_wire(cluster.0),
             node: self.shared.identity.node().0,
@@ -168,6 +173,7 @@ impl StreamReader {
             map: (map.map().version.0 > hello.map_version || hello.map_version == 0)
                 .then(|| map_to_wire_since(&map, since)),
         });
+
         // No map may overtake the welcome. A map that another loop has published meanwhile may come twice, but is never missed.
         self.shared.clients.streams.add(&self.sender);
         if let Some(newer) = self.shared.view.known_map().ok().filter(|newer| newer.map().version > map.map().version) {
@@ -183,6 +189,7 @@ impl StreamReader {
         let mut asked = Vec::with_capacity(batch.ops.len());
         let mut refused = false;
         let admission = Admission::new(&self.shared.security, &self.caller);
+
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
@@ -195,15 +202,17 @@ impl StreamReader {
             } else {
                 Err(Error::overloaded("the stream has 1,024 operations outstanding; wait for answers", 10))
             };
+
             match admitted {
                 Ok((charge, operation)) => {
                     let deadline = match op.deadline_ms {
                         0 => DEADLINE_MAX,
                         ms => Duration::from_millis(u64::from(ms)).min(DEADLINE_MAX),
                     };
+
                     if let Some((to, call)) = detour {
                         let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
-                        // The caller can't reach that node.
+                        // The caller can't reach the node `to`, so this node passes the call on.
                         let parcel = Parcel {
                             to,
                             shard: ShardId(op.shard),
@@ -216,6 +225,7 @@ impl StreamReader {
                         self.answer_later(id, charge, async move { gateway.pass_on(parcel).await });
                         continue;
                     }
+
                     let request = Request {
                         id: RequestId(0),
                         shard: ShardId(op.shard),
@@ -238,6 +248,7 @@ impl StreamReader {
                 }
             }
         }
+
         if let Err(asked) = self.shared.inbox.ask(asked) {
             refused = true;
             for (reply_to, request) in asked {
@@ -249,6 +260,7 @@ impl StreamReader {
                 }
             }
         }
+
         if refused {
             self.sender.flush();
         }

@@ -71,7 +71,8 @@ fn detached(mut request: v1::WatchRequest) -> v1::WatchRequest {
 impl WatchStream {
     /// Starts a stream and the task that reads it.
     pub(super) fn open(gateway: Gateway, caller: Caller, mut inbound: Streaming<v1::WatchRequest>) -> Self {
-        let ((sender, requests), connection) = (mpsc::unbounded_channel(), caller.connection().cloned());
+        let (sender, requests) = mpsc::unbounded_channel();
+        let connection = caller.connection().cloned();
         tokio::spawn(async move {
             let read = async {
                 while let Some(request) = inbound.message().await.transpose() {
@@ -87,9 +88,11 @@ impl WatchStream {
                 () = read => {}
             }
         });
-        let (closing, revoked) =
-            (gateway.shared().lifecycle.closing.clone().cancelled_owned().boxed(), revoked(gateway.shared(), &caller));
-        let (backlog, watches, ids) = (Backlog::new(caller.connection()), SelectAll::new(), BTreeMap::new());
+        let closing = gateway.shared().lifecycle.closing.clone().cancelled_owned().boxed();
+        let revoked = revoked(gateway.shared(), &caller);
+        let backlog = Backlog::new(caller.connection());
+        let watches = SelectAll::new();
+        let ids = BTreeMap::new();
         Self { gateway, caller, backlog, requests: Some(requests), watches, ids, closing, revoked, state: State::Open }
     }
 
@@ -123,6 +126,7 @@ impl WatchStream {
         {
             self.state = State::Revoked(error);
         }
+
         while let State::Open = self.state
             && let Some(requests) = &mut self.requests
             && let Poll::Ready(request) = requests.poll_recv(context)
@@ -137,6 +141,7 @@ impl WatchStream {
                 None => self.requests = None,
             }
         }
+
         match (self.watches.poll_next_unpin(context), &self.state) {
             (Poll::Ready(Some(response)), _) => {
                 if response.news() == v1::WatchNews::Failed {

@@ -88,7 +88,8 @@ impl Topics for KvService {
     }
 
     async fn subscribe(&self, request: Request<v1::SubscribeRequest>) -> Answer<Self::SubscribeStream> {
-        let ((gateway, caller, time), request) = (self.begin(&request)?, request.into_inner());
+        let (gateway, caller, time) = self.begin(&request)?;
+        let request = request.into_inner();
         let start = if request.position.is_empty() { Start::Now } else { request.position.parse().map_err(failed)? };
         let news = gateway.subscribe(caller, time, &request.topic, start).await.map_err(failed)?;
         Ok(Response::new(news.map_ok(news_to_wire).map_err(failed).boxed()))
@@ -96,7 +97,8 @@ impl Topics for KvService {
 
     async fn claim(&self, request: Request<v1::ClaimRequest>) -> Answer<v1::ClaimResponse> {
         let wait_max = timeout_of(request.metadata()).map(|time| time - CLAIM_MARGIN.min(time / 2));
-        let ((gateway, caller, time), mut request) = (self.begin(&request)?, request.into_inner());
+        let (gateway, caller, time) = self.begin(&request)?;
+        let mut request = request.into_inner();
         request.wait_ms = request.wait_ms.min(wait_max.map_or(u64::MAX, |wait| wait.as_millis() as u64));
         let answer = |deliveries: &[Delivery]| deliveries.iter().map(delivery_to_wire).collect();
         let deliveries = gateway.claim(caller, time, request, answer).await.map_err(failed)?;
@@ -165,6 +167,7 @@ fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
         dedup_window_ms: options.dedup_window.as_millis() as u64,
         ordered: options.is_ordered,
     };
+
     let partitions = status.partitions.iter().map(|partition| v1::TopicPartitionStatus {
         first: partition.first,
         next: partition.next,
@@ -175,12 +178,14 @@ fn status_to_wire(status: &TopicStatus) -> v1::DescribeTopicResponse {
         delayed: partition.delayed,
         delayed_bytes: partition.delayed_bytes,
     });
+
     let groups = status.groups().into_iter().map(|group| v1::TopicGroupStatus {
         name: group.name,
         waiting: group.waiting,
         pending: group.pending,
         dead: group.dead,
     });
+
     v1::DescribeTopicResponse { settings: Some(settings), partitions: partitions.collect(), groups: groups.collect() }
 }
 
@@ -205,7 +210,8 @@ fn delivery_to_wire(delivery: &Delivery) -> v1::TopicDelivery {
 }
 
 fn message_to_wire(message: &Message) -> v1::TopicMessage {
-    let (value, key) = (message.value.clone(), message.key.clone().unwrap_or_default());
+    let value = message.value.clone();
+    let key = message.key.clone().unwrap_or_default();
     v1::TopicMessage { value, key, time_ms: time_ms(message.time).unwrap_or(0) }
 }
 

@@ -128,10 +128,12 @@ impl<S: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> http_body::Bod
                 *self = Self::Ending(status);
             }
         }
+
         if !piece.is_empty() {
             // The connection counts the length of a piece as unread, so the piece keeps no spare room.
             return Poll::Ready(Some(Ok(Frame::data(piece.into_boxed_slice().into()))));
         }
+
         match &*self {
             Self::Open(_) => Poll::Pending,
             Self::Ending(status) => {

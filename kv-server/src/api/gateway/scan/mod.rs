@@ -41,7 +41,7 @@ const OVERLOAD_PAUSE_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
 const AHEAD_DIVISOR: usize = 32;
 
-/// What all scans of a gateway share.
+/// The state that all scans of a gateway share.
 pub(super) struct Scans {
     shared: Arc<Shared>,
     /// Pages are long and would delay the answers to calls, so they have streams of their own.
@@ -76,11 +76,13 @@ impl Scans {
         is_here_only: bool,
     ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
         let limit = request.limit;
-        let ((scan, consistency), map) = (scan_from_wire(request)?, self.shared.view.known_map()?);
+        let (scan, consistency) = scan_from_wire(request)?;
+        let map = self.shared.view.known_map()?;
         let (reader, revoked, line) = Reader::admit(&self.shared, caller, Method::Scan.label(), scan.range.clone())?;
         let ahead_bytes = self.shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
         let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
-        let (unread, scans) = (Unread::new(reader.caller.connection(), 0), Arc::clone(self));
+        let unread = Unread::new(reader.caller.connection(), 0);
+        let scans = Arc::clone(self);
         let scan = OpenScan { scans, reader, merge, consistency, is_here_only, unread, line, turn: None };
         Ok(reader::items(scan, revoked))
     }
@@ -120,7 +122,8 @@ impl Source for OpenScan {
 impl OpenScan {
     /// Asks the shards that are short of entries, and merges a page. It may be empty.
     async fn round(&mut self) -> Result<Vec<Found>, Error> {
-        let (mut requests, mut pages) = (self.merge.requests().into_iter(), JoinSet::new());
+        let mut requests = self.merge.requests().into_iter();
+        let mut pages = JoinSet::new();
         loop {
             // Tasks count their pages even if the stream is not polled in the middle of a round.
             for request in requests.by_ref().take(SHARDS_AT_ONCE - pages.len()) {
@@ -133,6 +136,7 @@ impl OpenScan {
                     Ok::<_, Error>((page, unread))
                 });
             }
+
             let Some(ended) = pages.join_next().await else { break };
             let (page, unread) =
                 ended.map_err(|_| Error::not_applied(ErrorKind::Internal, "a page of the scan was lost"))??;
@@ -140,6 +144,7 @@ impl OpenScan {
             self.unread.set(self.unread.bytes() + memory_bytes(&page.entries));
             self.merge.take(page)?;
         }
+
         let entries = self.merge.next_page();
         self.unread.set(self.unread.bytes().saturating_sub(memory_bytes(&entries)));
         self.reader.give(entries.iter().map(Found::bytes).sum())?;

@@ -30,8 +30,9 @@ impl Turns {
 
     /// Waits for a turn. Only one of the scans that share a `place` is in the queue, so many of them delay no others.
     pub(super) async fn next(&self, place: Arc<Mutex<()>>) -> Turn {
-        let (turns, (turn, mut dropped), (begin, begun)) =
-            (Arc::clone(&self.0), oneshot::channel(), oneshot::channel());
+        let turns = Arc::clone(&self.0);
+        let (turn, mut dropped) = oneshot::channel();
+        let (begin, begun) = oneshot::channel();
         tokio::spawn(async move {
             let _permit = tokio::select! {
                 permit = async { let _place = place.lock().await; turns.acquire().await } => permit,
@@ -61,19 +62,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_turn_ends_when_it_is_dropped_or_its_time_is_up() {
-        let (turns, began) = (Turns::new(TURN_BYTES), Instant::now());
+        let turns = Turns::new(TURN_BYTES);
+        let began = Instant::now();
         drop(turns.next(Arc::default()).await);
         let kept = turns.next(Arc::default()).await;
-        assert!(began.elapsed().is_zero() && !kept.is_over());
+        assert!(began.elapsed().is_zero());
+        assert!(!kept.is_over());
         let _next = turns.next(Arc::default()).await;
-        assert!(began.elapsed() >= TURN_MAX && kept.is_over());
+        assert!(began.elapsed() >= TURN_MAX);
+        assert!(kept.is_over());
     }
 
     #[tokio::test(start_paused = true)]
     async fn many_idle_scans_of_one_connection_delay_another_by_two_turns() {
-        let (turns, place) = (Arc::new(Turns::new(TURN_BYTES)), Arc::<Mutex<()>>::default());
+        let turns = Arc::new(Turns::new(TURN_BYTES));
+        let place = Arc::<Mutex<()>>::default();
         for _ in 0..50 {
-            let (turns, place) = (Arc::clone(&turns), Arc::clone(&place));
+            let turns = Arc::clone(&turns);
+            let place = Arc::clone(&place);
             tokio::spawn(async move {
                 let _kept = turns.next(place).await;
                 std::future::pending::<()>().await;

@@ -57,7 +57,8 @@ mod tests {
     #[test]
     fn lanes_grow_with_the_polls_up_to_their_limit_and_shrink_again() {
         let lanes = Lanes::default();
-        let (poll, count) = (|| lanes.to(NodeId(2), Forwarder::default), || lanes.0.lock().unwrap()[&NodeId(2)].len());
+        let poll = || lanes.to(NodeId(2), Forwarder::default);
+        let count = || lanes.0.lock().unwrap()[&NodeId(2)].len();
         let mut polls: Vec<_> = (0..=LANE_POLLS_MAX).map(|_| poll().unwrap()).collect();
         assert_eq!(count(), 2);
         polls.extend(std::iter::from_fn(|| poll().ok()));

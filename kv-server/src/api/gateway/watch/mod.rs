@@ -47,7 +47,7 @@ const FOLLOWED_BYTES: usize = 1024;
 
 type AllNews = Vec<(News, WatchToken)>;
 
-/// What all watches of a gateway share.
+/// The state that all watches of a gateway share.
 pub(super) struct WatchDriver {
     shared: Arc<Shared>,
     polls: Lanes,
@@ -92,30 +92,41 @@ impl WatchDriver {
         caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        let (shared, id, keys_only, token_bytes) = (&self.shared, request.id, request.keys_only, request.after.len());
+        let shared = &self.shared;
+        let id = request.id;
+        let keys_only = request.keys_only;
+        let token_bytes = request.after.len();
         let has_generations = request.generations;
-        let ((range, start), map) = (watch_from_wire(request)?, shared.view.known_map()?);
+
+        let (range, start) = watch_from_wire(request)?;
+        let map = shared.view.known_map()?;
         let (reader, revoked, line) = Reader::admit(shared, caller, Method::Watch.label(), range.clone())?;
+
         // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
         let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
         let arcs = range.arcs(map.map());
         let followed = arcs.len().max(in_token).max(token_bytes / FOLLOWED_BYTES);
         let begun = Watcher::new(range.clone(), start, keys_only, shared.identity.cluster_id(), &map)
             .and_then(|watcher| Ok((watcher, shared.clients.watches.slot(followed)?)));
-        // A watch may stay open for days, so its line does not wait for its end.
+        // A watch may stay open for days, so its audit line does not wait for its end.
         if let Some(line) = line {
             line.end(begun.as_ref().err());
         }
         let (mut watcher, slot) = begun?;
+
         self.polls.retain(&map);
         shared.metrics.requests.came(1, false);
-        let (mailbox, news) = (Mailbox::open(range, keys_only, backlog, slot), watcher.started().into_iter());
+        let mailbox = Mailbox::open(range, keys_only, backlog, slot);
+        let news = watcher.started().into_iter();
+
         let stage = if news.len() > 0 {
             Stage::Running(watcher)
         } else {
             let only = if let [arc] = arcs[..] { map.row_at(arc.first).map(|row| row.shard) } else { None };
-            let (driver, user, mailbox, (mut sender, started)) =
-                (Arc::clone(self), reader.user, Arc::clone(&mailbox), oneshot::channel());
+            let driver = Arc::clone(self);
+            let user = reader.user;
+            let mailbox = Arc::clone(&mailbox);
+            let (mut sender, started) = oneshot::channel();
             tokio::spawn(async move {
                 let result = tokio::select! {
                     biased;
@@ -127,6 +138,7 @@ impl WatchDriver {
             });
             Stage::Starting(started)
         };
+
         let watch = OpenWatch {
             driver: Arc::clone(self),
             reader,
@@ -211,7 +223,8 @@ impl WatchDriver {
     fn send_there(self: Arc<Self>, (user, poll): Outgoing) {
         tokio::spawn(async move {
             let result = {
-                let (line, mut asked) = (Line::of(&poll), pin!(self.ask_there(user, &poll)));
+                let line = Line::of(&poll);
+                let mut asked = pin!(self.ask_there(user, &poll));
                 let early = tokio::select! {
                     biased;
                     result = &mut asked => Some(result),
@@ -230,7 +243,8 @@ impl WatchDriver {
     }
 
     async fn ask_there(&self, user: UserId, poll: &Poll) -> Result<Answer, Error> {
-        let (shared, node) = (&self.shared, poll.node);
+        let shared = &self.shared;
+        let node = poll.node;
         let lane = self.polls.to(node, || forwarder(shared))?;
         let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
         // The other node answers after half of this time at the latest.
@@ -267,10 +281,12 @@ impl Source for OpenWatch {
             match &mut self.stage {
                 Stage::Starting(started) => {
                     let (watcher, news) = started.await.map_err(|_| stopping())??;
-                    (self.stage, self.news) = (Stage::Running(watcher), news.into_iter());
+                    self.stage = Stage::Running(watcher);
+                    self.news = news.into_iter();
                 }
                 Stage::Running(watcher) => {
-                    let (driver, user) = (&self.driver, self.reader.user);
+                    let driver = &self.driver;
+                    let user = self.reader.user;
                     driver.ask(user, &self.mailbox, watcher)?;
                     for poll in std::mem::take(&mut self.again) {
                         driver.send(user, poll.pause(), poll);
@@ -301,7 +317,9 @@ impl OpenWatch {
                 self.count(None);
                 return Ok(Some(response));
             }
-            (self.news, self.kept) = Default::default();
+
+            self.news = Default::default();
+            self.kept = None;
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(Mail::Answer(id, result, kept)) => {

@@ -116,15 +116,18 @@ mod tests {
     }
 
     fn poll(mailbox: &Arc<Mailbox>, node: u64, shard: u64, after: Option<Revision>) -> Outgoing {
-        let (range, arc) = (KeyRange::default(), shard_map::Arc::RING);
+        let range = KeyRange::default();
+        let arc = shard_map::Arc::RING;
         let request = ChangesRequest { range, arc, after, generation: None, unlisted: None, keys_only: false };
-        let (node, shard) = (NodeId(node), ShardId(shard));
+        let node = NodeId(node);
+        let shard = ShardId(shard);
         (UserId::NOBODY, Poll::new(mailbox, Ask { id: 1, pause_micros: 0, node, shard, deadline_micros: 1, request }))
     }
 
     #[test]
     fn polls_past_a_window_wait_in_order_and_delay_no_other_line() {
-        let (outbox, watches) = (Outbox::default(), mailboxes(7));
+        let outbox = Outbox::default();
+        let watches = mailboxes(7);
         let sent = watches.iter().map(|watch| outbox.enter(poll(watch, 2, 1, None), SHARDS, Time(0)).is_some());
         assert_eq!(sent.collect::<Vec<_>>(), [true, true, true, true, false, false, false]);
         for (node, shard, after) in [(3, 1, None), (2, 2, None), (2, 1, Some(Revision(1)))] {
@@ -143,7 +146,8 @@ mod tests {
 
     #[test]
     fn the_clock_of_a_watch_stands_still_while_any_of_its_polls_is_held_back() {
-        let (outbox, watches) = (Outbox::default(), mailboxes(2));
+        let outbox = Outbox::default();
+        let watches = mailboxes(2);
         let [first, second] = [(1, 10), (2, 20)].map(|(shard, since)| {
             (0..4).for_each(|_| drop(outbox.enter(poll(&watches[0], 2, shard, None), SHARDS, Time(0))));
             assert!(outbox.enter(poll(&watches[1], 2, shard, None), SHARDS, Time(since)).is_none());
