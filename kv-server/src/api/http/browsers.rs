@@ -96,10 +96,12 @@ fn judge(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error>
             "the host {host} is not known as a name of this node; use its IP address, or add the name to --http-hosts"
         )));
     }
+
     let origin = text(headers, "origin");
     if origin.is_some_and(|origin| sites.has_origin(origin)) {
         return Ok(headers.get(header::ORIGIN).cloned());
     }
+
     let caller = Caller::of(request.extensions());
     let is_plain =
         matches!(caller.connection().and_then(|connection| connection.credentials()), Some(Credentials::Plain));
@@ -110,6 +112,7 @@ fn judge(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error>
             "pages of {origin} may not use this node; add the origin to --http-origins"
         )));
     }
+
     if headers.get_all("sec-fetch-site").iter().any(|site| site == "cross-site") {
         return Err(Error::denied(
             "a page of another site has made this request; such a page needs `fetch` and an entry in --http-origins",

@@ -57,10 +57,12 @@ impl Census {
     /// Begins a census if one is due.
     pub(super) fn begin(census: &Arc<Mutex<Self>>, shared: &Arc<Shared>, report: &Report) {
         let Ok(mut census) = Arc::clone(census).try_lock_owned() else { return };
-        let (began, commands) = (Instant::now(), shared.metrics.requests.succeeded(Method::Execute));
+        let began = Instant::now();
+        let commands = shared.metrics.requests.succeeded(Method::Execute);
         if began < census.earliest || (began < census.latest && commands == census.commands) {
             return;
         }
+
         let led = report.shards().iter().filter(|status| status.role == Role::Leader);
         let replicas: Vec<_> = led
             .filter_map(|it| {
@@ -68,11 +70,14 @@ impl Census {
             })
             .collect();
         let metrics = Arc::clone(&shared.metrics);
+
         tokio::spawn(async move {
-            let (mut table, mut is_whole) = (TopicTable::default(), true);
+            let mut table = TopicTable::default();
+            let mut is_whole = true;
             for replica in replicas {
                 is_whole &= replica.count(&mut table).await.is_some();
             }
+
             let earliest = Instant::now() + PAUSE.max(PAUSE_FACTOR * began.elapsed());
             let latest = if is_whole && table.is_empty() { began + IDLE_PAUSE } else { earliest };
             *census = Self { earliest, latest, commands };
@@ -104,6 +109,7 @@ impl Replica {
             };
             let asked = Operation::Page { request: Box::new(request), consistency: Consistency::Stale };
             let Answer::Page(page) = self.ask(asked).await? else { return None };
+
             for found in &page.entries {
                 let Some(partition) = Partition::of_head(found.key.as_bytes().clone()) else { continue };
                 if let Some(figures) = self.figures(&partition).await {
@@ -112,6 +118,7 @@ impl Replica {
                 // The messages follow the head.
                 range.from = Bytes::from([partition.prefix(), b"\xff"].concat());
             }
+
             let Some(next) = page.next else { break };
             range.from = range.from.max(next);
         }
@@ -124,7 +131,9 @@ impl Replica {
         let stored = &head.stored;
         let limits = head.limits;
 
-        let (mut backlog, mut dead, mut unsettled) = (0, 0, Vec::new());
+        let mut backlog = 0;
+        let mut dead = 0;
+        let mut unsettled = Vec::new();
         for name in &head.groups {
             let group = self.get(partition.group(name)).await?.map_or(Ok(Group::default()), Group::decode).ok()?;
             let pending = group.pending.iter().map(|pending| pending.offset).filter(|offset| stored.contains(*offset));
@@ -135,7 +144,8 @@ impl Replica {
         }
         // A queue keeps all for its first group.
         if limits.is_queue && head.groups.is_empty() {
-            (backlog, unsettled) = (stored.count(), Vec::from_iter(stored.first()));
+            backlog = stored.count();
+            unsettled = Vec::from_iter(stored.first());
         }
         let part =
             |used: u64, most: u64| if most == 0 || limits.drops_oldest { 0.0 } else { used as f64 / most as f64 };

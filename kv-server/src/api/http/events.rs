@@ -99,6 +99,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         }
         Some(_) => return Err(Problem::invalid("a watch takes `key` or a range; leave one out")),
     };
+
     // A browser comes back to the same address, so the header is newer than the parameter.
     let last_id = call.head.headers.get("last-event-id").filter(|id| !id.is_empty());
     let after = last_id.map(|id| Bytes::copy_from_slice(id.as_bytes())).or_else(|| query.bytes("after"));
@@ -107,6 +108,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         .filter(|_| !is_lost)
         .map(|text| WatchToken::decode(&from_base64(&text).unwrap_or_default()))
         .transpose()?;
+
     let request = v1::WatchRequest {
         generations: true,
         range: Some(range),
@@ -119,9 +121,13 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         "full" => Ok(usize::MAX),
         _ => Err(format!("it is {}, and can only be full", quoted(text.as_bytes()))),
     })?;
-    let (keys_only, id_chars_max) = (request.keys_only, id_chars_max.unwrap_or(ID_CHARS_MAX));
+    let keys_only = request.keys_only;
+    let id_chars_max = id_chars_max.unwrap_or(ID_CHARS_MAX);
+
     let (feed, started) = Feed::start(&call, request, DEADLINE_MAX).await.map_err(Problem::of_read)?;
-    let (shared, token, events) = (Arc::clone(call.gateway.shared()), started.token, VecDeque::new());
+    let shared = Arc::clone(call.gateway.shared());
+    let token = started.token;
+    let events = VecDeque::new();
     let writer = Writer {
         shared,
         caller: call.caller,
@@ -133,6 +139,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         passed: None,
         rest: None,
     };
+
     let first = writer.beginning(is_lost);
     let pieces = stream::unfold(Some((feed, writer)), |state| async {
         let (mut feed, mut writer) = state?;
@@ -226,9 +233,11 @@ impl Writer {
                 v1::EventKind::Expired => ("expired", EventKind::Expired, false),
                 v1::EventKind::Unspecified => return Err(unexpected()),
             };
+
             let token = match &mut self.passed {
                 Some(passed) if !self.events.is_empty() => {
-                    let (key, value) = (Key::new(event.key.clone())?, Value::default());
+                    let key = Key::new(event.key.clone())?;
+                    let value = Value::default();
                     passed.pass(&Event {
                         kind,
                         key,
@@ -242,6 +251,7 @@ impl Writer {
             };
             let id = self.id(&token);
             self.id_bytes += if self.events.is_empty() { id.len().saturating_sub(token.len()) } else { id.len() };
+
             let value = (exists && !self.keys_only).then_some(&event.value[..]);
             let entry = json::Entry { key: &event.key, value, revision: event.revision, ttl_ms: None };
             if value.is_some_and(|value| value.len() > PIECE_BYTES && str::from_utf8(value).is_ok()) {

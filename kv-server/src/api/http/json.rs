@@ -51,7 +51,8 @@ pub(super) fn around_value(entry: Entry<'_>) -> (String, String) {
 /// Takes the whole characters among the first bytes of a text, and escapes them. A control character grows sixfold by that.
 pub(super) fn take_escaped(text: &mut Bytes, bytes_max: usize) -> String {
     let first = text[..text.len().min(bytes_max)].utf8_chunks().next().map_or("", |chunk| chunk.valid());
-    let (quoted, bytes) = (line(&first), first.len());
+    let quoted = line(&first);
+    let bytes = first.len();
     *text = text.slice(bytes..);
     quoted[1..quoted.len() - 2].to_owned()
 }

@@ -35,10 +35,13 @@ const WAIT_MAX: Duration = Duration::from_secs(600);
 /// Answers a GET or a HEAD.
 pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
     call.query.allow("a read of a key", &["key", "consistency", "wait", "with_ttl", "timeout"])?;
-    let (condition, (consistency, age_ms_max)) = (Condition::of(&call.head.headers)?, call.query.consistency()?);
+    let condition = Condition::of(&call.head.headers)?;
+    let (consistency, age_ms_max) = call.query.consistency()?;
     let request = v1::GetRequest { key: key.as_bytes().clone(), consistency: consistency.into(), age_ms_max };
     let is_linearizable = consistency == v1::Consistency::Linearizable;
-    let (with_ttl, mut ttl) = (call.query.switch("with_ttl")?, None);
+    let with_ttl = call.query.switch("with_ttl")?;
+    let mut ttl = None;
+
     let read = match call.query.duration("wait", WAIT_MAX)? {
         None if with_ttl => read_with_ttl(&call, request).await.map(|v1::GetTtlResponse { entry, ttl_ms }| {
             ttl = Some([("kv-ttl-ms", ttl_ms.map_or_else(|| "none".to_owned(), |ttl_ms| ttl_ms.to_string()))]);
@@ -52,9 +55,11 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
         Some(_) if !is_linearizable => Err(Error::invalid("`wait` reads linearizably; leave `consistency` out")),
         Some(wait) => read_once_it_holds(&call, &request, &condition, Instant::now() + wait).await,
     };
+
     let v1::GetResponse { entry, age_ms, .. } = read.map_err(Problem::of_read)?;
     let age = age_ms.filter(|_| !is_linearizable).map(|age_ms| [("kv-age-ms", age_ms.to_string())]);
     let Some(v1::Entry { revision, value }) = entry else { return Ok((age, problem::absent()).into_response()) };
+
     match condition {
         _ if condition.holds(revision) => {
             Ok((age, ttl, etag(revision), [(header::CONTENT_TYPE, "application/octet-stream")], value).into_response())
@@ -91,16 +96,19 @@ async fn read_once_it_holds(
     let range = v1::KeyRange { from: request.key.clone(), to: successor(&request.key), ..Default::default() };
     let watch = v1::WatchRequest { range: Some(range), ..Default::default() };
     let (mut feed, _started) = Feed::start(call, watch, timeout(call)?).await?;
+
     let holds = |entry: &Option<v1::Entry>| condition.holds(entry.as_ref().map_or(0, |entry| entry.revision));
     let mut last = read(call, request).await?;
     while !holds(&last.entry) {
         // A silent watch does not prove that the key is unchanged: this node may be cut off.
         let Ok(news) = timeout_at(end, feed.next()).await else { return read(call, request).await };
         let news = news?;
+
         // The history was lost, and a deleted key has no event then.
         if news.news() == v1::WatchNews::Synced {
             last = read(call, request).await?;
         }
+
         let later = news.events.into_iter().filter(|event| event.revision > last.revision);
         let mut entries = later.map(|event| match event.kind() {
             v1::EventKind::Delete | v1::EventKind::Expired => None,
@@ -124,7 +132,9 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
         let message = "the node stores the body as it is and keeps no headers; leave Content-Encoding out";
         return Err(Problem::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
     }
-    let (ttl_ms, keep_ttl) = (call.query.read("ttl", ttl_millis)?, call.query.switch("keep_ttl")?);
+
+    let ttl_ms = call.query.read("ttl", ttl_millis)?;
+    let keep_ttl = call.query.switch("keep_ttl")?;
     let put = v1::PutRequest {
         key: key.as_bytes().clone(),
         value,
@@ -137,6 +147,7 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
         (Some(_), true) => return Err(Problem::invalid("the request has both `ttl` and `keep_ttl`; leave one out")),
         _ => Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), ttl_ms: ttl_ms.unwrap_or(0), keep_ttl }),
     };
+
     let written = write(&call, operation).await?;
     Ok((etag(written.revision), json::response(&written)).into_response())
 }
@@ -167,6 +178,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
     if Condition::of(&call.head.headers)? != Condition::Always {
         return Err(Problem::invalid("an increment takes no condition; leave If-Match and If-None-Match out"));
     }
+
     // The `+` of `increment=+5` arrives as a space.
     let number = |text: &str| {
         text.trim_start().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())
@@ -177,6 +189,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         ttl_ms: call.query.read("ttl", ttl_millis)?.unwrap_or(0),
         session: None,
     };
+
     match call.gateway.call(&call.caller, timeout(&call)?, Operation::Increment(increment)).await? {
         Answered::Increment(v1::IncrementResponse { value, revision }) => {
             Ok((etag(revision), json::response(&serde_json::json!({ "revision": revision, "value": value })))

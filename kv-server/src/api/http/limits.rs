@@ -102,11 +102,16 @@ impl Slot {
             let message = format!("the body is too long; a value has at most {VALUE_BYTES_MAX} bytes");
             Problem::refused(StatusCode::PAYLOAD_TOO_LARGE, message)
         };
+
+        // A sender with `Expect` waits before it sends the body, so it sees a refusal at once.
         let bytes_max = if headers.contains_key(header::EXPECT) { VALUE_BYTES_MAX } else { MESSAGE_BYTES_MAX };
         if body.size_hint().lower() > bytes_max as u64 {
             return Err(too_long());
         }
-        let (mut pieces, mut value, mut bytes) = (body.into_data_stream(), Vec::new(), 0);
+
+        let mut pieces = body.into_data_stream();
+        let mut value = Vec::new();
+        let mut bytes = 0;
         let receives = async {
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|_| Problem::invalid("the body is cut short or malformed; send it again"))?;
@@ -121,10 +126,12 @@ impl Slot {
             }
             Ok(())
         };
+
         timeout(RECEIVE_WAIT, receives).await.map_err(|_| {
             let message = format!("the body has not arrived within {} seconds; send it again", RECEIVE_WAIT.as_secs());
             Problem::from(Error::not_applied(ErrorKind::Timeout, message)).with_status(StatusCode::REQUEST_TIMEOUT)
         })??;
+
         self.is_received = true;
         // The value may stay in a table for long, which counts only its length.
         if bytes > VALUE_BYTES_MAX { Err(too_long()) } else { Ok(value.into_boxed_slice().into()) }

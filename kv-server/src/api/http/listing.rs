@@ -42,21 +42,25 @@ pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
             format!("it is {}, and can be 1 to {ENTRIES_MAX}; `next` leads to more", quoted(text.as_bytes()))
         })
     })?;
-    let (limit, keys_only) = (limit.unwrap_or(ENTRIES_MAX), query.switch("keys_only")?);
+    let limit = limit.unwrap_or(ENTRIES_MAX);
+    let keys_only = query.switch("keys_only")?;
     let (consistency, age_ms_max) = query.consistency()?;
+
     let request = v1::ScanRequest {
         range: Some(query.range()),
         reverse: query.switch("reverse")?,
-        // One more tells whether there is a next page.
+        // One more entry tells whether there is a next page.
         limit: Some(limit as u64 + 1),
         keys_only,
         consistency: consistency.into(),
         age_ms_max,
         after: query.bytes("after").unwrap_or_default(),
     };
+
     let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
     let collected = timeout(DEADLINE_MAX, collect(&call, request, limit)).await.unwrap_or_else(late);
     let (entries, has_more) = collected.map_err(Problem::of_read)?;
+
     let path = if has_passed_a_proxy(call.head) { "" } else { "/v1/keys" };
     let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", query.with_after(&last.key)));
     let entries = entries.iter().map(|v1::KeyEntry { key, revision, value, ttl_ms }| json::Entry {
@@ -87,7 +91,8 @@ pub(super) async fn from_root(mut request: Request) -> Request {
 /// The entries of a page, and whether another one follows them.
 async fn collect(call: &Call<'_>, request: v1::ScanRequest, limit: usize) -> Result<(Vec<v1::KeyEntry>, bool), Error> {
     let mut responses = call.gateway.scan(call.caller.clone(), request)?;
-    let (mut entries, mut bytes) = (Vec::new(), 0);
+    let mut entries = Vec::new();
+    let mut bytes = 0;
     while let Some(response) = responses.next().await {
         for entry in response?.entries {
             bytes += entry.key.len() + entry.value.len();

@@ -66,17 +66,20 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
     let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
     let files = page.as_ref().map_or_else(page::absent, Page::files);
     let api = Arc::new(Api { gateway: Gateway::new(&shared), slots, page });
+
     let data =
         Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer)).route(PAGE_EVENTS, get(answer));
     let router = probes::routes(&shared).merge(files).merge(data.with_state(Arc::clone(&api)));
+
     let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard(router, Port::Http, &shared)
         .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
         .layer(from_fn(events::keep_browsers_trying))
         .layer(map_response(close_unless_kept));
-    // A layer runs behind the choice of a route, so a path is changed in a router of its own.
+    // A layer runs after the route is chosen, so the layer that rewrites paths needs an outer router.
     let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
     let router = router.into_make_service_with_connect_info::<Origin>();
+
     let serves =
         axum::serve(listener, router).with_graceful_shutdown(shared.lifecycle.closing_last.clone().cancelled_owned());
     let drains = async {
@@ -138,16 +141,19 @@ impl Api {
         let body = slot.receive(&head.headers, body).await?;
         let query = Query::parse(head.uri.query().unwrap_or_default())?;
         let call = Call { gateway: &self.gateway, caller: Caller::of(&head.extensions), head, query };
-        let (path, method) = (head.uri.path(), &head.method);
+        let path = head.uri.path();
+        let method = &head.method;
+
         if let Some(page) = self.page.as_ref().filter(|_| path == PAGE_EVENTS) {
             conditions::check_untagged(&head.headers, false)?;
             return page.events(call);
         }
         if let Some(route) = topics::route(path) {
             conditions::check_untagged(&head.headers, method == Method::PUT)?;
-            // In a box, or each request for a key would be as large as these.
+            // Without the box, the future of each request for a key would be as large as that of a topic's request.
             return Box::pin(topics::answer(call, route, body)).await;
         }
+
         let key = match path.strip_prefix("/v1/keys/") {
             Some(rest) => Some(call.query.key_of_path(rest)?),
             None if path == "/v1/keys" => call.query.key()?,
@@ -160,6 +166,7 @@ impl Api {
         if key.is_none() {
             conditions::check_untagged(&head.headers, false)?;
         }
+
         match (key, method) {
             (Some(key), &Method::PUT) => keys::put(call, key, body).await,
             (_, &Method::GET | &Method::DELETE | &Method::PATCH) if !body.is_empty() => {
@@ -175,6 +182,7 @@ impl Api {
                 "GET, HEAD, PUT, PATCH, DELETE",
                 "write a key with PUT, or add to a counter with POST and ?increment=1",
             )),
+
             (None, &Method::GET) if path == "/v1/watch" => events::watch(call).await,
             (None, _) if path == "/v1/watch" => Err(Problem::method("GET", "a watch only reads")),
             (None, &Method::GET | &Method::HEAD) => listing::page(call).await,

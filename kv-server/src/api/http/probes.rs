@@ -71,7 +71,8 @@ impl RenderedMetrics {
     /// Whether the metrics may be rendered once more.
     fn may_render(&mut self, now: Instant) -> bool {
         if now.duration_since(self.since) >= Duration::from_secs(1) {
-            (self.since, self.times) = (now, 0);
+            self.since = now;
+            self.times = 0;
         }
         self.times += 1;
         self.times <= METRICS_PER_SECOND_MAX
@@ -86,7 +87,8 @@ async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
 }
 
 async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
-    let (first, pages) = (&pages.shared, &pages);
+    let first = &pages.shared;
+    let pages = &pages;
     let members =
         std::iter::once(Arc::clone(first)).chain(first.further_members().filter(|it| it.identity.node() != NodeId(0)));
     let reports = try_join_all(members.map(|member| async move {
@@ -98,6 +100,7 @@ async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
         );
         Ok((member, report))
     }));
+
     let render = |reports: &Vec<(Arc<Shared>, Report)>| match &reports[..] {
         [(only, report)] if !only.host.is_shared() => only.metrics.render(report),
         all => Metrics::render_members(all.iter().map(|(it, report)| (it.identity.node(), &*it.metrics, report))),
@@ -126,7 +129,8 @@ async fn scrape<R: Send + 'static>(
     let report = report.await?;
     // The thread owns the lock, so clients that hang up can't start more threads.
     let rendered = spawn_blocking(move || {
-        (last.text, last.as_of) = (Bytes::from(render(&report)), Some(now));
+        last.text = Bytes::from(render(&report));
+        last.as_of = Some(now);
         last.text.clone()
     });
     let failed = |error| Error::not_applied(ErrorKind::Internal, format!("no metrics were rendered: {error}"));
@@ -148,7 +152,8 @@ mod tests {
     #[tokio::test]
     async fn the_loop_runs_during_a_rendering_and_an_abandoned_one_keeps_others_out() {
         let last = Arc::new(Mutex::new(RenderedMetrics::empty()));
-        let ((begin, begun), (end, ended)) = (oneshot::channel(), oneshot::channel());
+        let (begin, begun) = oneshot::channel();
+        let (end, ended) = oneshot::channel();
         let event_loop = thread::current().id();
         let render = move |_: &Report| {
             assert_ne!(thread::current().id(), event_loop);

@@ -187,9 +187,8 @@ mod tests {
         );
         assert_eq!((next.bytes("after"), next.switch("reverse")), (Some(all.into()), Ok(true)));
         let longest = first.with_after(&[0; KEY_BYTES_MAX]);
-        assert!(
-            longest.len() < 6_000 && Query::parse(&longest).unwrap().bytes("after").unwrap() == [0; KEY_BYTES_MAX][..]
-        );
+        assert!(longest.len() < 6_000);
+        assert!(Query::parse(&longest).unwrap().bytes("after").unwrap() == [0; KEY_BYTES_MAX][..]);
     }
 
     #[test]

@@ -54,6 +54,7 @@ pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: 
         ("" | "claim" | "events", _) if !body.is_empty() => Err(Problem::invalid(
             "this request takes no body; parameters go behind a `?` in the address, and POST /v1/topics/TOPIC publishes",
         )),
+
         ("", &Method::GET | &Method::HEAD) if topic.is_empty() => {
             call.query.allow("a list of topics", &["prefix", "timeout"])?;
             let prefix = text_of(&call, "prefix").unwrap_or_default();
@@ -68,6 +69,7 @@ pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: 
             Ok(StatusCode::NO_CONTENT.into_response())
         }
         ("", _) => Err(Problem::method("GET, HEAD, PUT, POST, DELETE", "PUT creates a topic, and POST publishes")),
+
         ("events", &Method::GET) => subscribe(&call, topic).await,
         ("events", _) => Err(Problem::method("GET", "a subscription only reads")),
         ("claim", &Method::POST) => claim(&call, topic).await,
@@ -96,6 +98,7 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
         "timeout",
     ];
     query.allow("a new topic", &known)?;
+
     let create = Create {
         topic: topic.to_owned(),
         partitions: query.read("partitions", number)?.unwrap_or(1),
@@ -112,6 +115,7 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
             dedup_window: query.read("dedup_window", text::duration)?,
         },
     };
+
     client(call)?.topic(topic).create(create.options()).await?;
     Ok(StatusCode::CREATED.into_response())
 }
@@ -119,6 +123,7 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
 async fn describe(call: &Call<'_>, topic: &str) -> Answer {
     call.query.allow("the state of a topic", &["timeout"])?;
     let status = client(call)?.topic(topic).describe().await?;
+
     let group = |group: &GroupStatus| json!({ "name": group.name, "waiting": group.waiting, "pending": group.pending, "dead": group.dead });
     let partition = |partition: &PartitionStatus| {
         json!({
@@ -132,6 +137,7 @@ async fn describe(call: &Call<'_>, topic: &str) -> Answer {
             "oldest_time_ms": time_ms(partition.oldest),
         })
     };
+
     Ok(response(&json!({
         "name": status.name,
         "queue": status.options.is_queue,

@@ -53,7 +53,9 @@ impl Journal {
                 self.note(changes(before.map(), now.map()));
             }
             self.note(map.iter().flat_map(|map| settings::changes(&settings_before, &settings, map.map())));
-            (peers_before, map_before, settings_before) = (peers, map, settings);
+            peers_before = peers;
+            map_before = map;
+            settings_before = settings;
         }
     }
 

@@ -89,7 +89,8 @@ pub(super) fn absent() -> Router {
 
 impl Page {
     pub(super) fn start(sites: &Sites, shared: &Arc<Shared>) -> Arc<Self> {
-        let (survey, journal) = (Arc::<Survey>::default(), Arc::<Journal>::default());
+        let survey = Arc::<Survey>::default();
+        let journal = Arc::<Journal>::default();
         // The node can serve without these tasks.
         tokio::spawn(Arc::clone(&survey).run(Arc::clone(shared)));
         tokio::spawn(Arc::clone(&journal).run(Arc::clone(shared)));
@@ -106,7 +107,9 @@ impl Page {
 
     /// Streams a screen until the node stops or the user loses a right. A reader that lags skips views.
     pub(super) fn events(self: &Arc<Self>, call: Call<'_>) -> Result<Response, Problem> {
-        let (wanted, shared, caller) = (Wanted::parse(&call.query)?, Arc::clone(&self.shared), call.caller.clone());
+        let wanted = Wanted::parse(&call.query)?;
+        let shared = Arc::clone(&self.shared);
+        let caller = call.caller.clone();
         let ended = async move {
             tokio::select! {
                 () = shared.lifecycle.closing.cancelled() => {}

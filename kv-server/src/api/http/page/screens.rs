@@ -156,7 +156,8 @@ impl Screen<'_> {
 
     /// The rows of the table of shards, and the number of further ones.
     fn shards(&self) -> (Vec<(&Shard, &ShardStatus, State)>, usize) {
-        let (Wanted { node, from, .. }, detail) = (self.wanted, &self.view.checkup.detail);
+        let Wanted { node, from, .. } = self.wanted;
+        let detail = &self.view.checkup.detail;
         let all = detail.layout.shards.iter().zip(&detail.status.shards).zip(&self.view.states);
         let mut rows: Vec<_> = all.map(|((shard, status), state)| (shard, status, *state)).collect();
         rows.retain(|(shard, ..)| {
@@ -177,7 +178,8 @@ impl Screen<'_> {
         list: fn(&v1::Vitals) -> &[v1::Busy],
         key: impl Fn(&'a v1::Busy) -> Option<K>,
     ) -> Vec<(K, f64, f64)> {
-        let (mut rates, nodes) = (BTreeMap::<K, f64>::new(), self.view.vitals.values());
+        let mut rates = BTreeMap::<K, f64>::new();
+        let nodes = self.view.vitals.values();
         for (key, rate) in nodes.clone().flat_map(list).filter_map(|busy| Some((key(busy)?, busy.per_second))) {
             *rates.entry(key).or_default() += rate;
         }

@@ -68,8 +68,10 @@ impl Survey {
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
         loop {
             self.opened.notified().await;
-            let (mut connections, mut peers, mut quick, mut due) =
-                (BTreeMap::new(), answering(&shared), 1, Instant::now());
+            let mut connections = BTreeMap::new();
+            let mut peers = answering(&shared);
+            let mut quick = 1;
+            let mut due = Instant::now();
             while !self.views.is_closed() || timeout(LINGER, self.opened.notified()).await.is_ok() {
                 let began = Instant::now();
                 if std::mem::replace(&mut peers, answering(&shared)) != peers {
@@ -80,7 +82,8 @@ impl Survey {
                     continue;
                 };
                 let replicas: usize = map.map().shards.iter().map(|row| row.replicas.len()).sum();
-                (quick, due) = (quick.saturating_sub(1), began + PERIOD_PER_REPLICA * replicas as u32);
+                quick = quick.saturating_sub(1);
+                due = began + PERIOD_PER_REPLICA * replicas as u32;
                 self.publish(&shared, map, &mut connections).await;
                 sleep_until(began + PERIOD_MIN).await;
             }
@@ -99,7 +102,8 @@ impl Survey {
         let questions: Vec<_> =
             nodes.iter().zip(connections.values_mut()).map(|(node, kept)| answer(shared, node, kept)).collect();
         let answers = join_all(questions).await.into_iter().collect();
-        let (own, before) = ((shared.identity.cluster_id(), shared.identity.node()), self.views.borrow().clone());
+        let own = (shared.identity.cluster_id(), shared.identity.node());
+        let before = self.views.borrow().clone();
         // With thousands of shards this would delay the event loop.
         if let Ok(view) = spawn_blocking(move || View::new(own, map.map(), answers, before.as_deref())).await {
             self.views.send_replace(Some(Arc::new(view)));
@@ -135,8 +139,9 @@ async fn ask(
 }
 
 fn connect(shared: &Arc<Shared>, node: &NodeDescription) -> Connection {
-    let (dialer, peers, address) =
-        (Arc::clone(&shared.dialer), shared.view.peer_addresses(node.node), node.client_address.clone());
+    let dialer = Arc::clone(&shared.dialer);
+    let peers = shared.view.peer_addresses(node.node);
+    let address = node.client_address.clone();
     let task = tokio::spawn(async move { dialer.connect_member(peers, &address, Pings::Frequent).await });
     task.map(|ended| ended.map_err(|error| error.to_string())?.map_err(|reason| reason.to_string())).boxed().shared()
 }

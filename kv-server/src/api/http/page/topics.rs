@@ -41,7 +41,8 @@ pub(super) fn follow(gateway: Gateway, caller: Caller) -> watch::Receiver<Topics
 
 async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) -> Topics {
     let client = gateway.client(caller.clone(), DEADLINE_DEFAULT);
-    let (mut topics, mut names) = (Topics::default(), BTreeSet::new());
+    let mut topics = Topics::default();
+    let mut names = BTreeSet::new();
     let prefixes: BTreeSet<_> =
         caller.readable(&gateway.shared().security).iter().filter_map(|it| of_names(it)).collect();
     for prefix in prefixes {
@@ -50,6 +51,7 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
             Err(error) => return Topics { notes: vec![format!("The topics can't be listed: {error}")], ..topics },
         }
     }
+
     for name in names.iter().take(TOPICS_MAX) {
         match client.topic(name).describe().await {
             _ if page.is_closed() => break,
@@ -57,6 +59,7 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
             Err(error) => topics.notes.push(format!("{name}: {error}")),
         }
     }
+
     match names.len() {
         0 => topics.notes.push("None.".to_owned()),
         1..=TOPICS_MAX => {}

@@ -47,7 +47,8 @@ pub(super) struct Traffic {
 
 impl Traffic {
     pub(super) fn of<'a>(nodes: impl IntoIterator<Item = &'a v1::Vitals>) -> Self {
-        let (mut sum, mut failed) = (Vec::<v1::Bucket>::new(), 0.0);
+        let mut sum = Vec::<v1::Bucket>::new();
+        let mut failed = 0.0;
         for vitals in nodes {
             sum.iter_mut().zip(&vitals.requests).for_each(|(all, one)| all.per_second += one.per_second);
             sum.extend(vitals.requests.iter().skip(sum.len()));
@@ -81,6 +82,7 @@ impl View {
             .filter_map(|(node, answer)| Some((*node, answer.as_ref().ok()?.0.vitals.clone()?)))
             .collect();
         let checkup = Checkup::of(cluster, map, answers);
+
         let layout = &checkup.detail.layout;
         let states =
             layout.shards.iter().zip(&checkup.detail.status.shards).map(|(shard, status)| match shard.reason {
@@ -91,6 +93,7 @@ impl View {
                 None => State::Whole,
             });
         let states: Vec<_> = states.collect();
+
         let pieces = layout.shards.iter().zip(&states).filter_map(|(shard, state)| {
             Some(Piece::new(
                 shard.arc.as_ref()?,
@@ -100,6 +103,7 @@ impl View {
             ))
         });
         let ring = pictures::ring(pieces.collect());
+
         let mut traffic = vec![Traffic::of(vitals.values())];
         traffic.extend(before.into_iter().flat_map(|before| &before.traffic).take(POINTS_MAX - 1));
         Self { node, seconds: clock::seconds(), hosts: layout.hosts(), checkup, vitals, states, ring, traffic }
