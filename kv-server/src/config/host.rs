@@ -114,11 +114,13 @@ mod tests {
     #[test]
     fn a_further_member_has_the_next_ports_and_a_part_of_the_memory() {
         let mut host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
-        (host.client_listen, host.memory_bytes) = ("0.0.0.0:7101".to_owned(), Some(3 << 30));
+        host.client_listen = "0.0.0.0:7101".to_owned();
+        host.memory_bytes = Some(3 << 30);
         let third = of_further(&divided(host.clone(), 3).unwrap(), 3).unwrap();
         assert_eq!((third.own_address(), &*third.client_listen), (Some("[::1]:7203"), "0.0.0.0:7103"));
         assert_eq!((third.check(), third.memory_bytes, third.data), (Ok(()), Some(1 << 30), "data/member-3".into()));
-        assert!(divided(host.clone(), 25).is_err() && shifted("a:65535", 1).is_err());
+        assert!(divided(host.clone(), 25).is_err());
+        assert!(shifted("a:65535", 1).is_err());
         assert!([0, 65].into_iter().all(|count| bind_members(host.clone(), count).is_err()));
     }
 

@@ -234,6 +234,7 @@ impl Config {
                 members.join(", ")
             ));
         }
+
         if !self.members.is_empty()
             && let Err(error) = self.founding().check()
         {
@@ -242,12 +243,14 @@ impl Config {
         if let Some(address) = &self.peer_address {
             check_peer_address(address)?;
         }
+
         if self.weight == 0 || self.weight > WEIGHT_MAX {
             return mistake(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", self.weight));
         }
         if self.zone.len() > ADDRESS_BYTES_MAX {
             return mistake(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
         }
+
         if self.connections_max == 0 {
             return mistake("0 connections can't work; it can be 1 at least".to_owned());
         }
@@ -260,6 +263,7 @@ impl Config {
                 self.unread_bytes_max
             ));
         }
+
         Sites::check(self).or_else(mistake)?;
         self.traces.as_deref().map_or(Ok(()), check_collector).or_else(mistake)?;
         self.check_settings()
@@ -268,6 +272,7 @@ impl Config {
     fn check_settings(&self) -> Result<(), Failure> {
         let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
         let settings = &self.settings;
+
         if settings.election_ticks > ELECTION_TICKS_MAX {
             return mistake(format!(
                 "an election of {} ticks; it can be {ELECTION_TICKS_MAX} at most, so that a cluster whose leader is \
@@ -282,6 +287,7 @@ impl Config {
                 settings.election_ticks, settings.heartbeat_ticks
             ));
         }
+
         for (name, bytes) in
             [("move_bytes_per_second", settings.move_bytes_per_second), ("split_bytes", settings.split_bytes)]
         {
@@ -291,6 +297,7 @@ impl Config {
                 ));
             }
         }
+
         if settings.checkpoint_ticks == 0 {
             return mistake("a checkpoint after 0 ticks; it can be 1 at least".to_owned());
         }
@@ -408,7 +415,8 @@ mod tests {
     #[test]
     fn only_a_name_that_hides_a_loopback_address_is_a_surprise() {
         let is_surprise = |address, local: &str| is_loopback_by_surprise(address, local.parse().unwrap());
-        assert!(is_surprise("host1:1", "127.0.1.1:1") && is_surprise("host1.example.com:1", "[::1]:1"));
+        assert!(is_surprise("host1:1", "127.0.1.1:1"));
+        assert!(is_surprise("host1.example.com:1", "[::1]:1"));
         assert!(!is_surprise("host1:1", "10.0.0.1:1"));
         for meant in ["127.0.1.1:1", "[::1]:1", "LocalHost:1", "a.localhost:1"] {
             assert!(!is_surprise(meant, "127.0.1.1:1"), "{meant}");
@@ -419,6 +427,7 @@ mod tests {
     fn invalid_settings_are_reported() {
         assert_eq!(config().check(), Ok(()));
         let message = |config: Config| config.check().unwrap_err().message;
+
         assert!(message(Config { node: NodeId(4), ..config() }).contains("node 4 is not in the cluster"));
         assert!(message(Config { shards: 0, ..config() }).contains("0 shards"));
         assert!(message(Config { weight: 0, ..config() }).contains("weight is 0"));
@@ -429,6 +438,7 @@ mod tests {
         assert_eq!(traced("http://localhost:4317").check().is_ok(), cfg!(feature = "traces"));
         assert!(message(Config { unread_bytes_max: 1_000, ..config() }).contains("1000 bytes of unread answers"));
         assert!(message(Config { memory_bytes: Some(1_000), ..config() }).contains("1000 bytes of memory"));
+
         let settings = Settings { election_ticks: 2, ..Settings::default() };
         assert!(message(Config { settings, ..config() }).contains("election of 2 ticks"));
         for election_ticks in [ELECTION_TICKS_MAX + 1, 1_000_000, u64::MAX] {
@@ -439,6 +449,7 @@ mod tests {
         assert!(message(Config { settings, ..config() }).contains("at least two heartbeats"));
         let settings = Settings { checkpoint_ticks: 0, ..Settings::default() };
         assert!(message(Config { settings, ..config() }).contains("0 ticks"));
+
         let joining = || Config::joining(vec!["127.0.0.1:7201".to_owned()], "127.0.0.1:7204", "data");
         assert_eq!(joining().check(), Ok(()));
         assert!(message(Config { join: joining().join, ..config() }).contains("only one of them"));
@@ -454,6 +465,7 @@ mod tests {
         }
         let own = Config { join: vec!["127.0.0.1:7204".to_owned()], ..joining() };
         assert!(message(own).contains("only this node itself"));
+
         let settings = Settings {
             election_ticks: ELECTION_TICKS_MAX,
             heartbeat_ticks: ELECTION_TICKS_MAX / 2,

@@ -74,8 +74,8 @@ pub(crate) fn begin(level: &str) -> Result<Logger, Failure> {
     }
     let own = with_moved_modules(level);
     let (filter, handle) = reload::Layer::new(EnvFilter::try_new(&own).map_err(|error| mistake(&error.to_string()))?);
-    let (filtered, logs) =
-        (Registry::default().with(filter), tracing_subscriber::fmt::layer().with_writer(|| output::Log));
+    let filtered = Registry::default().with(filter);
+    let logs = tracing_subscriber::fmt::layer().with_writer(|| output::Log);
     if std::io::stderr().is_terminal() {
         filtered.with(logs).init();
     } else {
@@ -95,7 +95,9 @@ pub(crate) struct Logger {
 impl Logger {
     /// Follows the cluster's setting for as long as this node runs.
     pub(crate) fn follow(&self, server: &Server) {
-        let (Self { own, handle }, mut levels, mut present) = (self.clone(), server.log_levels(), None);
+        let Self { own, handle } = self.clone();
+        let mut levels = server.log_levels();
+        let mut present = None;
         tokio::spawn(async move {
             while let Some(level) = levels.next().await {
                 let filter = match level {

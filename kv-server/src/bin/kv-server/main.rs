@@ -37,15 +37,18 @@ fn main() -> ExitCode {
         }
         Err(error) => tokens::without_tokens(error).exit(),
     };
+
     let _last = match output::begin() {
         Ok(last) => last,
         // Without output there is no way to report the error.
         Err(_) => return ExitCode::from(Trouble::Internal.exit_code()),
     };
+
     if cli.version {
         output::print_line(cli::version());
         return ExitCode::SUCCESS;
     }
+
     let ran = match cli.command {
         Some(Command::Serve(serve)) => serve::run(*serve),
         Some(Command::Playground(playground)) => playground::run(playground),
@@ -64,6 +67,7 @@ fn main() -> ExitCode {
         }
         None => Ok(ExitCode::SUCCESS),
     };
+
     ran.unwrap_or_else(|failure| {
         output::print_error(format_args!("kv-server: {failure}"));
         ExitCode::from(failure.trouble.exit_code())

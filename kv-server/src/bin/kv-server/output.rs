@@ -58,7 +58,8 @@ thread_local! {
 /// If a thread can't be started or a stream can't be used.
 pub(crate) fn begin() -> io::Result<FlushOnExit> {
     block_output_signals()?;
-    let (stdout, stderr) = (io::stdout().as_fd().try_clone_to_owned()?, io::stderr().as_fd().try_clone_to_owned()?);
+    let stdout = io::stdout().as_fd().try_clone_to_owned()?;
+    let stderr = io::stderr().as_fd().try_clone_to_owned()?;
     for (outlet, name, stream) in [(&STDOUT, "stdout", stdout), (&STDERR, "stderr", stderr)] {
         let writer = Writer { outlet, name, stream: File::from(stream), is_torn: false, unsaid: 0 };
         thread::Builder::new().name(name.to_owned()).spawn(move || writer.run())?;
@@ -259,7 +260,10 @@ impl<W: Write> Writer<W> {
         }
         text.extend(&line.text);
         match self.write_all(&text) {
-            Ok(()) => (self.is_torn, self.unsaid) = (false, 0),
+            Ok(()) => {
+                self.is_torn = false;
+                self.unsaid = 0;
+            }
             Err(flushed) => {
                 self.is_torn |= flushed > 0;
                 let lost = u64::from(!line.text.is_empty());
@@ -278,11 +282,15 @@ impl<W: Write> Writer<W> {
 
     /// Writes everything, or returns how much could be written.
     fn write_all(&mut self, text: &[u8]) -> Result<(), usize> {
-        let (mut flushed, mut pause) = (0, Duration::from_millis(1));
+        let mut flushed = 0;
+        let mut pause = Duration::from_millis(1);
         while flushed < text.len() {
             match self.stream.write(&text[flushed..]) {
                 Ok(0) => return Err(flushed),
-                Ok(bytes) => (flushed, pause) = (flushed + bytes, Duration::from_millis(1)),
+                Ok(bytes) => {
+                    flushed += bytes;
+                    pause = Duration::from_millis(1);
+                }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // Another process may have made the stream non-blocking.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -370,14 +378,17 @@ mod tests {
             let taken = writer.taken();
             let lines: Vec<_> = taken.lines().collect();
             assert_eq!(lines.len(), 4 + 1 + 1);
-            assert!(lines[4].contains("\"lines\":3") && lines[4].starts_with("{\"timestamp\""), "{}", lines[4]);
+            assert!(lines[4].contains("\"lines\":3"), "{}", lines[4]);
+            assert!(lines[4].starts_with("{\"timestamp\""), "{}", lines[4]);
             assert_eq!(lines[5], "the last sentence");
             // A line above the limit is accepted if the queue is empty.
             writer.print_line(&"y".repeat(2 * WAITING_BYTES_MAX));
             writer.print_line("z");
             writer.catch_up();
             let taken = writer.taken();
-            assert!(taken.starts_with("yy") && taken.contains("\"lines\":1") && !taken.contains('z'));
+            assert!(taken.starts_with("yy"));
+            assert!(taken.contains("\"lines\":1"));
+            assert!(!taken.contains('z'));
             assert_eq!(writer.outlet.lock().bytes, 0);
         });
     }

@@ -30,17 +30,22 @@ const WITH_USERS: &str = "TLS required, authentication on: peers need certificat
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
     let logger = logging::begin(keys.log_level())?;
-    let (stop_delay, members, config) = (keys.stop_delay(), keys.members(), keys.config()?);
+    let stop_delay = keys.stop_delay();
+    let members = keys.members();
+    let config = keys.config()?;
+
     raise_file_limit();
     if config.loops > 1 {
         tracing::warn!("--loops has no effect; --members uses more cores");
     }
+
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     let ending = runtime.block_on(async {
         // Signals are handled before the node starts, so that none is missed.
         let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
         let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
         let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
+
         let host = Host::start(config.clone(), members)?;
         logger.follow(host.first());
         introduce(&host, &config);
@@ -49,6 +54,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
             never = supervisor::report_running(&host) => match never {},
         }
     })?;
+
     match ending {
         Ending::Shutdown => Ok(ExitCode::SUCCESS),
         Ending::Kill => Ok(ExitCode::FAILURE),
@@ -60,7 +66,10 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 fn introduce(host: &Host, config: &Config) {
     let first = host.first();
     let data = shown_path(&config.data);
-    let (addresses, join, peers) = (first.addresses(), config.join.join(","), config.peers.join(","));
+    let addresses = first.addresses();
+    let join = config.join.join(",");
+    let peers = config.peers.join(",");
+
     print_line(cli::version());
     match first.node() {
         _ if !peers.is_empty() => print_line(format_args!("a node of the cluster at {peers}, data in {data}")),
@@ -70,6 +79,7 @@ fn introduce(host: &Host, config: &Config) {
         Some(node) => print_line(format_args!("node {node}, data in {data}")),
         None => print_line(format_args!("a new node, which joins its cluster through {join}, data in {data}")),
     }
+
     let http = addresses.http.map_or_else(|| "off".to_owned(), |http| http.to_string());
     let keys = if config.http_data { "  with keys under /v1/" } else { "" };
     print_line(format_args!("clients {}  peers {}  http {http}{keys}", addresses.client, addresses.peer));
@@ -84,7 +94,8 @@ fn introduce(host: &Host, config: &Config) {
 
 /// The first signal shuts the node down after the delay, the second kills it.
 async fn until_ended(host: &Host, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
-    let (mut is_stopping, mut shutdown_at) = (false, None);
+    let mut is_stopping = false;
+    let mut shutdown_at = None;
     loop {
         tokio::select! {
             ending = host.ended() => return ending,
@@ -100,6 +111,7 @@ async fn until_ended(host: &Host, delay: Duration, [terminate, interrupt, hangup
                 continue;
             }
         }
+
         if is_stopping {
             host.members().for_each(Server::kill);
         } else {

@@ -12,7 +12,8 @@ const HIDDEN: &[u8] = b"<hidden>";
 
 /// The text without the digits of any token.
 pub(crate) fn hidden(text: &[u8]) -> Cow<'_, [u8]> {
-    let (mut shown, mut rest) = (Vec::new(), text);
+    let mut shown = Vec::new();
+    let mut rest = text;
     while let Some((before, behind)) = around_token(rest) {
         shown.extend_from_slice(before);
         shown.extend_from_slice(HIDDEN);

@@ -85,10 +85,13 @@ impl MemoryBudget {
         let thousandths = thousandths(budget_bytes);
         let shrunk = |bytes| shrunk_bytes(bytes, thousandths);
         let usual = Limits::default();
+
         let unread_bytes_max = match unread_bytes_max {
             0 => shrunk(UNREAD_BYTES_MAX).max(UNREAD_BYTES_LEAST),
             set => set,
         };
+
+        // A large budget lets these two limits grow, but only while they have their usual values.
         let growth = (budget_bytes.saturating_sub(AMPLE_BYTES) / GROWTH_DIVISOR).min(GROWTH_BYTES_MAX);
         let mut settings = settings.clone().shrunk_to(thousandths);
         let mut others = BASE_BYTES + shrunk(parts_bytes());
@@ -100,6 +103,7 @@ impl MemoryBudget {
                 others += growth / 100 * percent;
             }
         }
+
         Self {
             budget_bytes,
             index_bytes: budget_bytes.saturating_sub(others).max(budget_bytes / 5),
@@ -124,6 +128,7 @@ impl MemoryBudget {
                 "the node's memory limits are below the defaults; they follow from memory_bytes"
             );
         }
+
         tell(
             "kv_memory_budget_bytes",
             "Memory that the node may use; its memory limits follow from it.",
@@ -215,7 +220,8 @@ mod tests {
     fn the_cost_of_all_limits_stays_within_the_budget() {
         for budget_mib in [MEMORY_BYTES_LEAST / MIB, 192, 256, 384, 512, 1_024, 2_047, 4_096, 65_536] {
             let MemoryBudget { settings, inbox, index_bytes, unread_bytes_max, .. } = memory(budget_mib);
-            let (tables, log) = (settings.tables_bytes_max, settings.kept_node_bytes_max);
+            let tables = settings.tables_bytes_max;
+            let log = settings.kept_node_bytes_max;
             let waiting = [inbox.requests_bytes_max, inbox.peer_bytes_max];
             let bounds = [tables, log, unread_bytes_max, settings.answer_bytes_max];
             let queues = shrunk_bytes(PARTS[6].0, thousandths(budget_mib * MIB));
@@ -231,7 +237,8 @@ mod tests {
     fn indexes_get_a_fifth_of_any_budget_and_most_of_a_large_one() {
         assert!((128..2_000).all(|budget_mib| memory(budget_mib).index_bytes >= budget_mib * MIB / 5));
         let large = memory(32_768);
-        assert!(large.index_bytes > 28_000 * MIB && large.settings.tables_bytes_max == 1_024 * MIB);
+        assert!(large.index_bytes > 28_000 * MIB);
+        assert_eq!(large.settings.tables_bytes_max, 1_024 * MIB);
     }
 
     #[test]

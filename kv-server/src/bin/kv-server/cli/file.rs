@@ -77,7 +77,8 @@ mod tests {
             assert_eq!(format!("{:?}", parse_bytes(bytes).unwrap()), clean);
         }
         let latin = parse_bytes(b"node = 1\nzone = \"Z\xfcrich\"").unwrap_err();
-        assert!(latin.contains("line 2") && latin.contains("UTF-8"), "{latin}");
+        assert!(latin.contains("line 2"), "{latin}");
+        assert!(latin.contains("UTF-8"), "{latin}");
     }
 
     #[test]
@@ -85,6 +86,7 @@ mod tests {
         let clean = format!("{:?}", parse(CLEAN).unwrap());
         let quoted = CLEAN.replace("= 2", "= \"2\"").replace("true", "'True'").replace("1_000", "\" 1000 \"");
         assert_eq!(format!("{:?}", parse(&quoted).unwrap()), clean);
+
         // Each key that accepts a bare value accepts a quoted one as well.
         let command = Keys::augment_args(clap::Command::new("keys"));
         for key in command.get_arguments().map(|argument| argument.get_id().as_str()) {
@@ -95,15 +97,19 @@ mod tests {
                 }
             }
         }
+
         for (text, line) in [("shards = \"many\"", "line 1"), ("node = 1\ninsecure = \"maybe\"", "line 2")] {
             let error = parse(text).unwrap_err();
             assert!(error.contains(line), "{error}");
         }
+
         for text in ["shards\u{a0}= 3", "shards =\u{a0}3", "zone = “north”"] {
             let error = parse(&format!("node = 1\n{text}\n")).unwrap_err();
-            assert!(error.contains("line 2") && error.contains("U+"), "{error}");
+            assert!(error.contains("line 2"), "{error}");
+            assert!(error.contains("U+"), "{error}");
         }
         assert!(!parse("zone = north").unwrap_err().contains("U+"));
-        assert!(parse("shards = \"-1\"").is_err() && parse("shards = \"[1]\"").is_err());
+        assert!(parse("shards = \"-1\"").is_err());
+        assert!(parse("shards = \"[1]\"").is_err());
     }
 }

@@ -166,6 +166,7 @@ fn a_configuration_file() {
     let seeds = [full, "node = 1\ncluster = '1=a:1'", huge, "[node]\na.b.c = {d = [1, 2]}", &nested];
     let seeds = seeds.map(|seed| seed.as_bytes().to_vec()).to_vec();
     let target = kv_judge::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
+
     target.run(|input| {
         let mut said = String::new();
         let info = allocation_counter::measure(|| {
@@ -175,6 +176,7 @@ fn a_configuration_file() {
                 Err(error) => error.lines().last().unwrap_or_default().to_owned(),
             };
         });
+
         let most = 256 * 1024 + 400 * input.len() as u64;
         assert!(info.bytes_max <= most, "{} bytes were held for {} bytes", info.bytes_max, input.len());
         // Errors that differ only in quoted names and values are the same kind.

@@ -65,12 +65,14 @@ impl Command {
             Some((word, rest)) => (word, rest.trim()),
             None => (line, ""),
         };
+
         let key = || match rest {
             "" => Err(format!("{word} what? Give a key: {word} hello")),
             rest => whole(rest),
         };
         let node = || rest.parse().map_err(|_| format!("which node? Give its number: {word} 2"));
         let data = || Data::of_line(line).map(|data| Self::Data(Box::new(data)));
+
         match word {
             "put" => match first(rest)? {
                 (key, value) if !value.is_empty() => {
@@ -96,6 +98,7 @@ impl Command {
             "topic" | "publish" | "subscribe" | "consume" => data(),
             "commit" | "abort" => Err("no transaction is open; `txn` begins one".to_owned()),
             "del" | "delete" => Ok(Self::Delete(key()?)),
+
             "status" => Ok(Self::Status),
             "\\kill" => Ok(Self::Kill(node()?)),
             "\\restart" => Ok(Self::Restart(node()?)),
@@ -109,6 +112,7 @@ impl Command {
             "\\join" => Ok(Self::Join),
             "\\drain" => Ok(Self::Drain(node()?)),
             "\\remove" => Ok(Self::Remove(node()?)),
+
             "\\help" | "help" | "?" => Ok(Self::Help),
             "\\quit" | "quit" | "exit" => Ok(Self::Quit),
             _ => Err(format!("`{}` is no command; \\help lists them", shown(word.as_bytes()))),
@@ -118,7 +122,8 @@ impl Command {
 
 /// Splits a script at each `;` outside quotes. The apostrophe in `it's` opens no quote.
 pub(super) fn split_script(script: &str) -> impl Iterator<Item = &str> {
-    let (mut quote, mut before) = (None, ' ');
+    let mut quote = None;
+    let mut before = ' ';
     let parts = script.split(move |character| {
         let is_in_word = std::mem::replace(&mut before, character).is_alphanumeric();
         match (quote, character) {

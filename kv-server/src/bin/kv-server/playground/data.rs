@@ -129,6 +129,7 @@ impl Open {
             Data::Incr(incr) => print_line(incr.run(client).await?),
             Data::Del { prefix, yes, .. } => return delete(client, prefix, yes).await,
             Data::Txn => self.transaction = Some(Draft::default()),
+
             Data::Watch(watch) => {
                 let keys_only = watch.keys_only;
                 let lines = watch.start(client).await?.filter_map(move |event| {
@@ -146,6 +147,7 @@ impl Open {
                 self.watches.clear();
                 print_line("all watches are ended");
             }
+
             Data::Lock(lock) => {
                 let guard = lock.take(client, "playground".to_owned()).await?;
                 print_line(format_args!("OK fencing number {}; `unlock` releases it", guard.token()));
@@ -158,6 +160,7 @@ impl Open {
                 guard.release().await?;
                 print_line("OK released");
             }
+
             Data::Topics(command) => return command.run(client, &mut self.watches).await,
             Data::Sleep { time } => self.show_news(time, time).await,
         }
@@ -245,7 +248,8 @@ async fn scan(client: &Client, options: &options::Scan) -> Result<u8, Error> {
         Ok(scan) => scan.stream().chunks(ROWS_AT_ONCE),
         Err(why) => return Ok(refuse(why)),
     };
-    let (mut listing, mut count) = (Listing::new(options.keys_only), 0);
+    let mut listing = Listing::new(options.keys_only);
+    let mut count = 0;
     while let Some(part) = parts.next().await {
         let part: Vec<_> = part.into_iter().collect::<Result<_, _>>()?;
         count += part.len() as u64;

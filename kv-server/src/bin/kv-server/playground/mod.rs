@@ -54,7 +54,10 @@ async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8
     let shards = arguments.shards;
     let keeps_data = arguments.data.is_some();
     let change = |config: &mut Config| {
-        (config.shards, config.http_data, config.ui, config.ui_write) = (shards, true, true, true)
+        config.shards = shards;
+        config.http_data = true;
+        config.ui = true;
+        config.ui_write = true;
     };
     let (cluster, scheme) = match arguments.secure {
         true => (TestCluster::start_secure_with(arguments.nodes, arguments.data, change).await?, "https"),
@@ -122,6 +125,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
     let mut editor = DefaultEditor::new().map_err(terminal)?;
     let above = above_prompt(&mut editor);
     let (ask, mut typed) = lines(editor);
+
     loop {
         // Everything printed so far must appear before the prompt.
         flushed().await;
@@ -129,6 +133,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
         if ask.send(if session.open.is_in_transaction() { "txn> " } else { "kv> " }).is_err() {
             break;
         }
+
         let line = loop {
             tokio::select! {
                 biased;
@@ -141,6 +146,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
             None | Some(Err(ReadlineError::Eof | ReadlineError::Interrupted)) => break,
             Some(Err(error)) => return Err(terminal(error)),
         };
+
         // A terminal hands over a pasted block as one text.
         for line in line.lines().map(str::trim).filter(|line| !line.is_empty()) {
             if session.run_line(line).await.is_none() {

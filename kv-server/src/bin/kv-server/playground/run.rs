@@ -54,6 +54,7 @@ impl Session {
         };
         let written =
             |receipt: kv_client::Receipt| done(format!("OK revision {}", receipt.revision.unwrap_or_default()));
+
         let result = match command {
             Command::Put(key, value, ttl) => {
                 let put = self.client.put(key, value);
@@ -83,6 +84,7 @@ impl Session {
                 }
                 Err(error) => Err(error),
             },
+
             Command::Status => self.show_status().await,
             Command::Kill(node) => return told(self.cluster.kill(node), &format!("node {node} is killed")),
             Command::Restart(node) => return told(self.cluster.restart(node), &format!("node {node} starts")),
@@ -98,6 +100,7 @@ impl Session {
             Command::Join => return self.join().await,
             Command::Drain(node) => return self.drain(node).await,
             Command::Remove(node) => return self.remove(node).await,
+
             Command::Help | Command::Quit => {
                 print_line(HELP);
                 Ok(0)
@@ -143,6 +146,7 @@ impl Session {
     async fn show_status(&self) -> Result<u8, Error> {
         let ClusterDetail { status: cluster, layout, .. } = self.client.detailed_status().await?;
         print_line(format_args!("cluster {}  map version {}", cluster.cluster, cluster.map_version));
+
         for node in &cluster.nodes {
             let leads = cluster.shards.iter().filter(|shard| shard.leader == Some(node.node)).count();
             let state = match &node.report {
@@ -154,16 +158,19 @@ impl Session {
             let standing = standing.map(|standing| format!(", {}", standing.name())).unwrap_or_default();
             print_line(format_args!("  node {}  {}  leads {leads}  {state}{standing}", node.node, node.address));
         }
+
         for shard in &cluster.shards {
             let nodes: Vec<_> = shard.replicas.iter().map(|replica| replica.node.to_string()).collect();
             let leader = shard.leader.map_or("none".to_owned(), |node| format!("node {node}"));
             let name = if shard.shard.0 == 0 { "meta shard".to_owned() } else { format!("shard {}", shard.shard) };
-            let (term, commit) = (shard.term, shard.commit);
+            let term = shard.term;
+            let commit = shard.commit;
             print_line(format_args!(
                 "  {name}  leader {leader}  term {term}  commit {commit}  on nodes {}",
                 nodes.join(",")
             ));
         }
+
         layout.sentences().into_iter().for_each(print_line);
         Ok(0)
     }

@@ -91,6 +91,7 @@ impl Topics {
                 client.topic(topic).delete().await?;
                 print_line("OK deleted");
             }
+
             Self::Publish { topic, value, key, delay } => {
                 let publish = client.topic(topic).publish(value.join(OsStr::new(" ")).into_encoded_bytes());
                 let publish = publish.key(key.unwrap_or_default().as_encoded_bytes());

@@ -105,10 +105,12 @@ impl Needed {
         let usage = |what: String| {
             Err(Failure::new(Trouble::Configuration, format!("{what}. Nothing was changed. To go on:\n    {command}")))
         };
+
         let lost: BTreeSet<u64> = given.lost_nodes.iter().copied().collect();
         if lost != self.lost {
             if !lost.is_empty() {
-                let (given, own) = (report::nodes(&ids(&lost)), report::nodes(&ids(&self.lost)));
+                let given = report::nodes(&ids(&lost));
+                let own = report::nodes(&ids(&self.lost));
                 return usage(format!("--lost-nodes names {given}, and lost are {own}"));
             }
             if !is_asked {
@@ -119,6 +121,7 @@ impl Needed {
                 typed.collect::<Result<BTreeSet<u64>, _>>().is_ok_and(|typed| typed == self.lost)
             })?;
         }
+
         let empty = given.empty_shards.unwrap_or_default();
         if empty != self.empty_shards {
             if given.empty_shards.is_some() || !is_asked {

@@ -19,6 +19,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         })
         .collect();
     lines.push(String::new());
+
     if cluster.was_interrupted() {
         lines.push(
             "A recovery of these directories did not end. What it said about losses still holds; what follows counts from \
@@ -26,6 +27,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
                 .to_owned(),
         );
     }
+
     for LeftNode { node, .. } in cluster.nodes() {
         let shards = cluster.damaged_shards(node);
         if !shards.is_empty() {
@@ -35,6 +37,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
                 names(&shards)
             ));
         }
+
         let shards = cluster.truncated_shards(node);
         if !shards.is_empty() {
             lines.push(format!(
@@ -45,6 +48,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
             ));
         }
     }
+
     lines.append(&mut sentences(cluster.recovery()));
     lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
     lines.join("\n")
@@ -59,6 +63,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
              instead."
         ));
     }
+
     let mut alike: BTreeMap<Fate, Vec<ShardId>> = BTreeMap::new();
     let mut undecided = 0;
     for shard in &recovery.shards {
@@ -72,6 +77,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
         undecided += more;
         alike.entry(fate).or_default().push(shard.shard);
     }
+
     let is_whole = alike.keys().all(|fate| *fate == Fate::Whole);
     for (fate, shards) in &alike {
         let has = if shards.len() == 1 { "has" } else { "have" };
@@ -86,6 +92,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
             Fate::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
         });
     }
+
     if undecided > 0 {
         lines.push(format!(
             "Up to {} at the end of the logs may not have been acknowledged. They count from now on, so writes that were \
@@ -93,6 +100,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
             count(usize::try_from(undecided).unwrap_or(usize::MAX), "entry")
         ));
     }
+
     if !recovery.lost.is_empty() {
         let (their, they_are) = if recovery.lost.len() == 1 { ("its", "it is") } else { ("their", "they are") };
         lines.push(format!(
@@ -101,6 +109,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
             nodes(&recovery.lost)
         ));
     }
+
     if is_whole && recovery.copies.is_empty() {
         lines.push(
             "A majority is left of everything. If these are the directories that the nodes used last, the cluster needs no \
@@ -126,6 +135,7 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
     let members: Vec<NodeId> = left.iter().map(|left| left.node).collect();
     let address = left.first().map_or("", |left| left.peer_address);
     let them = if left.len() == 1 { "it" } else { "them" };
+
     if cluster.recovery().lost.is_empty() {
         return format!(
             "The cluster goes on with {}. Start {them} as before. The cluster makes its other replicas anew by itself; `kv node \
@@ -133,6 +143,7 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
             nodes(&members)
         );
     }
+
     let is_alone = |left: &&LeftNode<'_>| {
         let was_further = left.path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"member-"));
         was_further && cluster.recovery().map.members.hosts.of(left.node) == left.node
@@ -144,6 +155,7 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
         )
     });
     let moves = moves.collect::<String>();
+
     format!(
         "{moves}The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories:\n    \
          kv-server serve --join {address} --peer HOST:PORT --data DIR\nThe cluster makes its replicas there by itself; `kv node \
@@ -255,7 +267,8 @@ mod tests {
             assert!(text.contains(part), "{part}\n{text}");
         }
         let text = sentences(&recovery(&[Left::Everything { undecided: 1 }])).join("\n");
-        assert!(text.contains("Up to 1 entry at") && text.contains("needs no recovery"), "{text}");
+        assert!(text.contains("Up to 1 entry at"), "{text}");
+        assert!(text.contains("needs no recovery"), "{text}");
     }
 
     #[test]

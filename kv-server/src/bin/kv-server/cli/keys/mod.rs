@@ -256,13 +256,16 @@ impl Keys {
         for key in texts.into_iter().chain(addresses).chain(http) {
             *key = key.as_deref().map(typed::text);
         }
+
         let tls = [&mut self.tls_mode, &mut self.client_certificates];
         for key in [&mut self.durability, &mut self.engine, &mut self.audit].into_iter().chain(tls) {
             *key = key.as_deref().map(typed::word);
         }
+
         for key in [&mut self.data, &mut self.tls_cert, &mut self.tls_key, &mut self.tls_ca, &mut self.audit_log] {
             *key = key.take().map(typed::path);
         }
+
         // An empty variable must not hide the zone in the file.
         self.zone = self.zone.filter(|zone| !zone.is_empty());
         self.cluster_id = self.cluster_id.filter(|id| !id.is_empty());
@@ -286,8 +289,8 @@ impl Keys {
 
     /// A configuration that says to which cluster the node belongs, and where its data is.
     fn place(&self) -> Result<Config, Failure> {
-        let (join, peers) =
-            (parse_addresses("join", self.join.as_deref())?, parse_addresses("peers", self.peers.as_deref())?);
+        let join = parse_addresses("join", self.join.as_deref())?;
+        let peers = parse_addresses("peers", self.peers.as_deref())?;
         let has_no_id = !join.is_empty() || !peers.is_empty();
         let node = match self.node {
             Some(node) => NodeId(node),
@@ -299,11 +302,13 @@ impl Keys {
                 ));
             }
         };
+
         let members = match &self.cluster {
             Some(cluster) => parse_cluster(cluster)?,
             None if has_no_id => BTreeMap::new(),
             None => return Err(mistake("no cluster is given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT")),
         };
+
         let data = match &self.data {
             Some(data) => data.clone(),
             None if node == NodeId(0) => {
@@ -313,6 +318,7 @@ impl Keys {
             }
             None => PathBuf::from(format!("data/{node}")),
         };
+
         let cluster_id = self.cluster_id.as_deref().map(parse_cluster_id).transpose()?;
         Ok(Config { join, peers, cluster_id, ..Config::new(node, members, data) })
     }
@@ -322,16 +328,19 @@ impl Keys {
         let mut config = self.place()?;
         config.tls = self.tls()?;
         config.audit_log = self.audit_log()?;
+
         config.peer_address = self.peer;
         config.peer_listen = self.peer_listen;
         config.client_listen = self.client.unwrap_or_else(|| "127.0.0.1:7101".to_owned());
         config.client_address = self.client_address;
         config.http_listen = self.http;
         config.http_data = self.http_data.unwrap_or(false);
-        (config.ui, config.ui_write) = (self.ui.unwrap_or(false), self.ui_write.unwrap_or(false));
+        config.ui = self.ui.unwrap_or(false);
+        config.ui_write = self.ui_write.unwrap_or(false);
         config.traces = self.traces.as_deref().map(typed::text).filter(|url| !url.is_empty());
         config.http_hosts = parse_list(self.http_hosts.as_deref());
         config.http_origins = parse_list(self.http_origins.as_deref());
+
         config.shards = self.shards.unwrap_or(config.shards);
         config.replication = self.replication.unwrap_or(config.replication);
         config.durability = match self.durability.as_deref() {
@@ -347,9 +356,11 @@ impl Keys {
                 config.engine = Engine::named(name).ok_or_else(unknown)?;
             }
         }
+
         config.loops = self.loops.unwrap_or(config.loops);
         config.zone = self.zone.unwrap_or_default();
-        (config.weight, config.sets_weight) = (self.weight.unwrap_or(config.weight), self.weight.is_some());
+        config.weight = self.weight.unwrap_or(config.weight);
+        config.sets_weight = self.weight.is_some();
         config.sets_disk_reserve = self.disk_reserve_bytes.is_some();
         config.compression = !self.no_compression.unwrap_or(false);
         config.hold_level = self.hold_level.unwrap_or(false);
@@ -357,6 +368,7 @@ impl Keys {
         config.connections_max = self.connections_max.unwrap_or(config.connections_max);
         config.memory_bytes = self.memory_bytes;
         config.unread_bytes_max = self.unread_bytes_max.unwrap_or(config.unread_bytes_max);
+
         let settings = &mut config.settings;
         settings.tick_micros = self.tick_ms.map_or(settings.tick_micros, |ms| ms.saturating_mul(1_000));
         settings.heartbeat_ticks = self.heartbeat_ticks.unwrap_or(settings.heartbeat_ticks);

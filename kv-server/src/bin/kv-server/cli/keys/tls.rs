@@ -30,6 +30,7 @@ impl Keys {
             Some("require") => Some(TlsMode::Require),
             Some(other) => return Err(mistake(format!("the TLS mode is `{other}`; it is off, accept or require"))),
         };
+
         let clients = match self.client_certificates.as_deref() {
             None => None,
             Some("or-token") => Some(ClientCertificates::OrToken),
@@ -42,6 +43,7 @@ impl Keys {
                 )));
             }
         };
+
         match (&self.tls_cert, &self.tls_key, &self.tls_ca) {
             (Some(certificate), Some(key), Some(authorities)) => {
                 let mut tls = TlsConfig::new(certificate, key, authorities);
