@@ -19,7 +19,8 @@ const STATUS_VALUE_BYTES_MAX: usize = 4 * 1024;
 
 /// Encodes an error as the status of a single call, with the detail in `grpc-status-details-bin`.
 pub(crate) fn error_to_status(error: &Error) -> Status {
-    let (code, message) = (code(error), error.to_string());
+    let code = code(error);
+    let message = error.to_string();
     let mut detail = error_to_wire(error);
     detail.current_entry = detail.current_entry.filter(|entry| entry.value.len() <= STATUS_VALUE_BYTES_MAX);
     let details = status::to_details(code.into(), &message, &detail);

@@ -51,6 +51,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
     let shard = message.shard().map_or(0, |shard| shard.0);
     let body = match message {
         PeerMessage::Raft { message, .. } => Body::Raft(raft_to_wire(message)),
+
         PeerMessage::ReadProbe { probe, is_watched, .. } => {
             Body::ReadProbe(v1::ReadProbe { number: probe, is_watched })
         }
@@ -72,6 +73,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
                 promise_micros,
             })
         }
+
         PeerMessage::StateAsk { at_least, at_most, .. } => {
             Body::StateAsk(v1::StateAsk { at_least: at_least.0, at_most: at_most.0 })
         }
@@ -88,6 +90,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::SnapshotEnd { stream, complete, .. } => Body::SnapshotEnd(v1::SnapshotEnd { stream, complete }),
         PeerMessage::Marks { report, .. } => Body::Marks(marks_to_wire(report)),
+
         PeerMessage::MapAsk { have } => Body::MapAsk(v1::MapAsk { map_version: have.0 }),
         PeerMessage::MapTell(map) => Body::MapTell(map_to_wire(&map)),
         PeerMessage::MapChanges(changes) => Body::MapTell(map_changes_to_wire(&changes)),
@@ -96,6 +99,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             replica: replica.0,
             configuration: Some(configuration_to_wire(&configuration)),
         }),
+
         PeerMessage::Time { report: TimeReport { time, applied, wants_answer }, .. } => {
             Body::Time(v1::TimeReport { micros: time.0, applied: applied.0, wants_answer })
         }
@@ -108,6 +112,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
         }
+
         PeerMessage::Step { number, step, .. } => {
             let mut data = Vec::with_capacity(step.bytes_about());
             step.encode(&mut data);
@@ -116,6 +121,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::StepAnswer { number, result } => {
             Body::StepAnswer(v1::Step { number, data: encode_step_result(&result) })
         }
+
         PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
         PeerMessage::Unheard { nodes } => {
             Body::Unheard(v1::Unheard { nodes: nodes.into_iter().map(|node| node.0).collect() })
@@ -163,6 +169,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
     let shard = ShardId(message.shard);
     let message = match message.body.ok_or_else(|| Error::invalid("a message of an unknown kind"))? {
         Body::Raft(message) => PeerMessage::Raft { shard, message: raft_from_wire(message)? },
+
         Body::ReadProbe(probe) => PeerMessage::ReadProbe { shard, probe: probe.number, is_watched: probe.is_watched },
         Body::ReadProbeAnswer(answer) => {
             PeerMessage::ReadProbeAnswer { shard, probe: answer.number, index: answer.index.map(LogIndex) }
@@ -176,6 +183,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             let shards = answer.shards.into_iter().map(ShardId).collect();
             PeerMessage::LeadershipAnswer { round, shards, promise_micros: answer.promise_micros }
         }
+
         Body::StateAsk(ask) => {
             PeerMessage::StateAsk { shard, at_least: LogIndex(ask.at_least), at_most: LogIndex(ask.at_most) }
         }
@@ -208,6 +216,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         }
         Body::SnapshotEnd(end) => PeerMessage::SnapshotEnd { shard, stream: end.stream, complete: end.complete },
         Body::Marks(report) => PeerMessage::Marks { shard, report: marks_from_wire(report)? },
+
         Body::MapAsk(ask) => PeerMessage::MapAsk { have: MapVersion(ask.map_version) },
         Body::MapTell(map) => match (map.base, checked_map_from_wire(map)?) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
@@ -219,9 +228,11 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::CreateReplica(order) => {
             let configuration =
                 order.configuration.ok_or_else(|| Error::invalid("an order without a configuration"))?;
-            let (replica, configuration) = (ReplicaId(order.replica), configuration_from_wire(configuration));
+            let replica = ReplicaId(order.replica);
+            let configuration = configuration_from_wire(configuration);
             PeerMessage::CreateReplica { shard, replica, configuration }
         }
+
         Body::Time(v1::TimeReport { micros, applied, wants_answer }) => PeerMessage::Time {
             shard,
             report: TimeReport { time: LogTime(micros), applied: LogIndex(applied), wants_answer },
@@ -244,11 +255,13 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },
         Body::ClusterTell(bytes) => PeerMessage::ClusterTell(whole(bytes, ClusterCommand::decode)?),
+
         Body::Step(v1::Step { number, data }) => PeerMessage::Step { shard, number, step: whole(data, Step::decode)? },
         Body::StepAnswer(v1::Step { number, data }) => {
             let result = decode_step_result(data).map_err(|error| Error::invalid(error.to_string()))?;
             PeerMessage::StepAnswer { number, result: Box::new(result) }
         }
+
         Body::Heartbeats(_) => return Err(Error::invalid("heartbeats of several groups are several messages")),
         Body::Founding(bytes) => {
             let message = FoundingMessage::decode(bytes);

@@ -50,6 +50,7 @@ pub(super) fn raft_from_wire(message: v1::RaftMessage) -> Result<RaftMessage, Er
         })),
         None => None,
     };
+
     Ok(RaftMessage {
         kind: kind_from_wire(message.message_type)?,
         to: ReplicaId(message.to),

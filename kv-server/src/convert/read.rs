@@ -25,7 +25,8 @@ pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result
 
 /// Decodes a scan over all shards. Its limit needs no decoding.
 pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, Consistency), Error> {
-    let (range, after) = (range_from_wire(scan.range)?, bound_from_wire(scan.after)?);
+    let range = range_from_wire(scan.range)?;
+    let after = bound_from_wire(scan.after)?;
     let range = if after.is_empty() { range } else { range.behind(Key::new(after)?.as_bytes(), scan.reverse) };
     let consistency = consistency_from_wire(scan.consistency, scan.age_ms_max)?;
     Ok((Scan { range, reverse: scan.reverse, keys_only: scan.keys_only }, consistency))

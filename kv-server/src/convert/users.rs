@@ -13,7 +13,8 @@ pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> 
         return Err(Error::invalid("a prefix is empty; to allow all keys, say so with --all-keys"));
     }
     let prefixes = |some, all| if all { vec![Bytes::new()] } else { some };
-    let (read, write) = (prefixes(rights.read, rights.read_all), prefixes(rights.write, rights.write_all));
+    let read = prefixes(rights.read, rights.read_all);
+    let write = prefixes(rights.write, rights.write_all);
     Ok(Rights { read, write, monitor: rights.monitor, admin: rights.admin, backup: rights.backup })
 }
 
@@ -21,9 +22,11 @@ pub(crate) fn rights_from_wire(rights: v1::UserRights) -> Result<Rights, Error> 
 pub(crate) fn user_to_wire(user: &User, seconds: u64) -> v1::User {
     let prefixes =
         |all: &[Bytes]| if all.iter().any(Bytes::is_empty) { (Vec::new(), true) } else { (all.to_vec(), false) };
-    let ((read, read_all), (write, write_all)) = (prefixes(&user.rights.read), prefixes(&user.rights.write));
-    let (Rights { monitor, admin, backup, .. }, Limits { operations, bytes, connections }) =
-        (&user.rights, user.limits);
+    let (read, read_all) = prefixes(&user.rights.read);
+    let (write, write_all) = prefixes(&user.rights.write);
+    let Rights { monitor, admin, backup, .. } = &user.rights;
+    let Limits { operations, bytes, connections } = user.limits;
+
     v1::User {
         name: user.name.clone(),
         rights: Some(v1::UserRights {

@@ -38,8 +38,10 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
             Some(token) => Ok(Operation::WaitDurable { token: token_from_wire(token) }),
             None => Err(Error::invalid("wait_durable without a token; give the token that the write returned")),
         },
+
         Some(op::Operation::Page(page)) => {
-            let (consistency, age_ms_max) = (page.consistency, page.age_ms_max);
+            let consistency = page.consistency;
+            let age_ms_max = page.age_ms_max;
             let request = Box::new(page_request_from_wire(page)?);
             Ok(Operation::Page { request, consistency: consistency_from_wire(consistency, age_ms_max)? })
         }
@@ -60,10 +62,12 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
             Condition::Always,
             add.session,
         ),
+
         Some(op::Operation::Transact(request)) => Ok(Operation::Transact(Box::new(transaction_from_wire(request)?))),
         Some(op::Operation::Changes(request)) => Ok(Operation::Changes(Box::new(changes_request_from_wire(request)?))),
         Some(op::Operation::Execute(request)) => Ok(Operation::Transact(Box::new(execution_from_wire(*request)?))),
         Some(op::Operation::AwaitMessages(wait)) => Ok(Operation::AwaitMessages(Box::new(wait_from_wire(wait)?))),
+
         None => Err(Error::invalid(
             "an unknown operation; this version knows get, put, delete, open_session, wait_durable, page, put_with_ttl, \
              renew, get_ttl, increment, transact, changes, execute and await_messages",

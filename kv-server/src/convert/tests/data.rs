@@ -32,7 +32,8 @@ fn page_request() -> PageRequest {
 }
 
 fn changes_request() -> ChangesRequest {
-    let (range, unlisted) = (KeyRange::prefix(b"a/"), Some("a/5".into()));
+    let range = KeyRange::prefix(b"a/");
+    let unlisted = Some("a/5".into());
     ChangesRequest {
         range,
         arc: ARC,
@@ -63,8 +64,8 @@ fn changes() -> Box<Changes> {
         place: Revision(5),
         value: Value::default(),
     };
-    let (changes, listed) =
-        ([EventKind::Put, EventKind::Delete, EventKind::Expired].map(event).to_vec(), vec![event(EventKind::Exists)]);
+    let changes = [EventKind::Put, EventKind::Delete, EventKind::Expired].map(event).to_vec();
+    let listed = vec![event(EventKind::Exists)];
     Box::new(Changes {
         generation: kv_core::types::Generation::of(6),
         arc: ARC,
@@ -128,7 +129,9 @@ fn totals_come_back_as_they_went_and_only_if_they_were_asked_for() {
     let decoded = operation_from_wire(Some(op::Operation::Page(page_request_to_wire(&asked, consistency))));
     assert_eq!(decoded, Ok(Operation::Page { request: Box::new(asked.clone()), consistency }));
     let mut totals = Totals::default();
-    (totals.keys, totals.sum, totals.max) = (3, i128::MIN, Some(0));
+    totals.keys = 3;
+    totals.sum = i128::MIN;
+    totals.max = Some(0);
     let page = Page { entries: Vec::new(), groups: vec![("a/".into(), totals)], ..page() };
     let result::Result::Page(sent) = answer(Answer::Page(Box::new(page.clone()))) else { panic!("a page") };
     assert_eq!(page_from_wire(sent.clone(), &asked), Ok(page));
@@ -163,8 +166,10 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
     let [Page(page), PutWithTtl(put), Renew(renew), _, Increment(add), _, Changes(changes)] = operations() else {
         panic!()
     };
-    let (long, key) = (Bytes::from(vec![b'k'; 4_098]), Bytes::from("{t}3"));
+    let long = Bytes::from(vec![b'k'; 4_098]);
+    let key = Bytes::from("{t}3");
     let delete = v1::Mutation { key: key.clone(), delete: true, ttl_ms: 1, ..Default::default() };
+
     for (operation, cause) in [
         (Page(v1::PageRequest { totals: Some(v1::Grouping::default()), ..page.clone() }), "reverse"),
         (
@@ -193,7 +198,8 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
         (Changes(v1::ChangesRequest { unlisted: Some(long), ..changes }), "4098"),
     ] {
         let error = operation_from_wire(Some(operation)).unwrap_err();
-        assert!(error.kind() == ErrorKind::Invalid && error.message().contains(cause), "{cause}: {error}");
+        assert_eq!(error.kind(), ErrorKind::Invalid, "{cause}: {error}");
+        assert!(error.message().contains(cause), "{cause}: {error}");
     }
 }
 
@@ -211,6 +217,7 @@ fn a_range_or_its_answer() {
     ];
     let answers = answers.map(|answer| [vec![3], answer_to_result(1, Ok(answer)).encode_to_vec()].concat());
     let seeds = seeds.into_iter().zip(0..).map(|(seed, what)| [vec![what], seed].concat()).chain(answers).collect();
+
     Target { name: "range", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
@@ -229,6 +236,7 @@ fn a_range_or_its_answer() {
                 },
             })
         });
+
         match read {
             Ok(Ok(what)) => what.to_owned(),
             // Numbers and quoted keys differ.

@@ -75,6 +75,7 @@ fn a_peers_frame() {
     for hello in [greeting(), v1::PeerHello { cluster: Bytes::new(), ..greeting() }] {
         seeds.push(v1::Envelope { content: Some(Content::Hello(hello)) }.encode_to_vec());
     }
+
     let target = Target { name: "peer", runs: 40_000, bytes_max: 12 * 1024, seeds };
     target.run(|input| {
         let bytes = Bytes::copy_from_slice(input);
@@ -92,11 +93,13 @@ fn a_peers_frame() {
             batch_from_wire(batch, |message| messages.push(message));
             Ok(messages.into_iter().collect::<Result<Vec<_>, Error>>())
         });
+
         let messages = match said {
             Ok(Ok(messages)) => messages,
             Ok(Err(error)) => return error.message().to_owned(),
             Err(what) => return what,
         };
+
         let kinds: Vec<_> = messages
             .into_iter()
             .take(3)
@@ -130,7 +133,8 @@ fn greeted(hello: &v1::PeerHello) -> String {
             "one that is not founded".to_owned()
         }
         Err(refusal) => {
-            assert!(refusal.reason() != v1::RefusalReason::Unspecified && !refusal.message.is_empty());
+            assert_ne!(refusal.reason(), v1::RefusalReason::Unspecified);
+            assert!(!refusal.message.is_empty());
             refusal.reason().as_str_name().to_owned()
         }
     }
@@ -210,12 +214,14 @@ fn an_order() {
     let change = v1::ChangeNodeRequest { node: 2, standing: v1::Standing::Leaving.into(), forwarded: true };
     let plan = v1::PlanReplicasRequest { shard: 1, epoch: 2, nodes: vec![1, 2], forwarded: false };
     let split = v1::SplitShardRequest { shard: 1, epoch: 2, forwarded: false };
+
     let (_, record) = &*FOUNDED;
     let mut map = record.layout();
     map.nodes.push(NodeDescription { node: NodeId(3), incarnation, ..map.nodes[0].clone() });
     let map = Some(map_to_wire(&map));
     let joined = v1::JoinResponse { node: 3, record: record.encode(), map, life: 1, life_run: 5, users: Bytes::new() };
     assert!(membership::admittance(joined.clone(), incarnation).is_ok());
+
     let seeds = [
         join.encode_to_vec(),
         change.encode_to_vec(),
@@ -224,6 +230,7 @@ fn an_order() {
         split.encode_to_vec(),
     ];
     let seeds = seeds.into_iter().zip(0..).map(|(seed, what)| [vec![what], seed].concat()).collect();
+
     let target = Target { name: "order", runs: 40_000, bytes_max: 4 * 1024, seeds };
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
@@ -243,6 +250,7 @@ fn an_order() {
             }?;
             Ok::<_, Status>(membership::command(&order).map(|command| format!("{command:?}")))
         });
+
         match read {
             Ok(Ok(order)) => order.split([' ', '(', '{']).next().unwrap_or_default().to_owned(),
             // Numbers and quoted names differ.
@@ -269,6 +277,7 @@ fn a_clients_request() {
         op::Operation::WaitDurable(wait),
         op::Operation::OpenSession(v1::OpenSessionRequest::default()),
     ];
+
     let op = |operation| v1::Op { id: 1, shard: 2, epoch: 1, deadline_ms: 9, user: 0, operation: Some(operation) };
     let batch = |ops| {
         let message = v1::BatchRequestMessage { message: Some(Message::Batch(v1::BatchRequest { ops })) };
@@ -281,6 +290,7 @@ fn a_clients_request() {
     seeds.push([vec![1], put.encode_to_vec()].concat());
     seeds.push([vec![2], delete.encode_to_vec()].concat());
     seeds.push([vec![3], get.encode_to_vec()].concat());
+
     let target = Target { name: "request", runs: 80_000, bytes_max: 4 * 1024, seeds };
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
@@ -297,6 +307,7 @@ fn a_clients_request() {
                 .map(|delete| delete_from_wire(delete).map(|delete| vec![delete])),
             _ => frame::decode::<v1::GetRequest>(bytes).map(|get| get_from_wire(get).map(|get| vec![get])),
         });
+
         match read {
             Ok(Ok(operations)) => {
                 let names = operations.iter().take(3).map(|operation| format!("{operation:?}"));

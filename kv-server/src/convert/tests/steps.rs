@@ -14,8 +14,11 @@ use kv_core::{
 };
 
 pub(super) fn step(random: &mut Rng) -> Step {
-    let (session, sequence, user) = (SessionId(random.u64(..)), Sequence(random.u64(..)), UserId(random.u64(..2)));
+    let session = SessionId(random.u64(..));
+    let sequence = Sequence(random.u64(..));
+    let user = UserId(random.u64(..2));
     let owner = Owner { primary: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
+
     let mutation = |random: &mut Rng| {
         let lifetime = if random.bool() { Lifetime::Kept } else { Ttl::from_millis(random.u64(..3)).ok().into() };
         let put = random.bool().then(|| (Value::new("v").unwrap(), lifetime));
@@ -29,6 +32,7 @@ pub(super) fn step(random: &mut Rng) -> Step {
         ..Transaction::default()
     };
     let bytes = random.usize(..1 << 21);
+
     match random.u32(..5) {
         0 => Step::Prepare(Prepare { owner, part: transaction, read_bytes_max: bytes, is_read_only: random.bool() }),
         1 => Step::Decide(Decide { stamp: owner.stamp(), transaction, bytes, granted: some(random, granted) }),

@@ -57,6 +57,7 @@ fn a_message_that_does_not_fit_into_a_row_stays_separate() {
     };
     let is_row = |message: RaftMessage| HeartbeatRow::of(&PeerMessage::Raft { shard, message }).is_some();
     assert!(is_row(plain.clone()));
+
     let configuration = Configuration::default();
     let mark = SnapshotMark { index: LogIndex(1), term: Term(1), configuration };
     let changes: [fn(&mut RaftMessage); 9] = [
@@ -75,6 +76,7 @@ fn a_message_that_does_not_fit_into_a_row_stays_separate() {
         change(&mut message);
         assert!(!is_row(message.clone()), "{message:?}");
     }
+
     assert!(!is_row(RaftMessage { snapshot: Some(Box::new(mark)), ..plain.clone() }));
     let entry = LogEntry {
         index: LogIndex(1),
@@ -98,6 +100,7 @@ fn rows_that_do_not_fit_are_refused_and_the_other_messages_taken() {
     };
     let message = |rows| v1::PeerMessage { shard: 0, body: Some(Body::Heartbeats(rows)) };
     let other = || message_to_wire(heartbeat(true, &mut Rng::with_seed(6)));
+
     let short: [fn(&mut v1::Heartbeats); 5] = [
         |rows| rows.shards.truncate(2),
         |rows| rows.to.truncate(2),
@@ -111,6 +114,7 @@ fn rows_that_do_not_fit_are_refused_and_the_other_messages_taken() {
         let read = read_all(vec![other(), message(bad), other()]);
         assert!(matches!(&read[..], [Ok(_), Err(_), Ok(_)]), "{read:?}");
     }
+
     let counts = |counts: &[usize]| {
         let read = read_all(counts.iter().map(|count| message(rows(*count))).collect());
         (read.iter().filter(|read| read.is_ok()).count(), read.iter().filter(|read| read.is_err()).count())

@@ -135,7 +135,8 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             message: random.bool().then(|| Box::new(raft(random))),
         },
         5 => {
-            let (file, offset) = (random.u32(..), number_of(random));
+            let file = random.u32(..);
+            let offset = number_of(random);
             PeerMessage::SnapshotWant { shard, stream: number_of(random), file, offset, ahead: random.u32(..) }
         }
         6 => PeerMessage::SnapshotChunk {
@@ -176,7 +177,8 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         }
         15 => PeerMessage::ClusterTell(Box::new(cluster_command(random))),
         17 => {
-            let (since, nodes_hash) = (MapVersion(number_of(random)), random.u64(..));
+            let since = MapVersion(number_of(random));
+            let nodes_hash = random.u64(..);
             PeerMessage::MapChanges(Box::new(MapChanges { since, changed: map(random), nodes_hash }))
         }
         18 => {
@@ -207,7 +209,8 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         21 => PeerMessage::Step { shard, number: number_of(random), step: Box::new(steps::step(random)) },
         22 => PeerMessage::StepAnswer { number: number_of(random), result: Box::new(steps::result(random)) },
         23 => {
-            let (time, applied) = (LogTime(number_of(random)), LogIndex(number_of(random)));
+            let time = LogTime(number_of(random));
+            let applied = LogIndex(number_of(random));
             PeerMessage::Time { shard, report: TimeReport { time, applied, wants_answer: random.bool() } }
         }
         _ => PeerMessage::Unheard { nodes: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
@@ -293,7 +296,8 @@ fn places(random: &mut Rng) -> Vec<ReplicaPlace> {
 }
 
 fn split(random: &mut Rng) -> Split {
-    let (child, epoch) = (ShardId(number_of(random).max(1)), Epoch(number_of(random).max(1)));
+    let child = ShardId(number_of(random).max(1));
+    let epoch = Epoch(number_of(random).max(1));
     let place = ReplicaPlace { replica: ReplicaId(number_of(random)), node: NodeId(number_of(random)) };
     Split { child, cut: Position(random.u64(..)), epoch, replicas: vec![place], ready: vec![place.node] }
 }
@@ -318,7 +322,8 @@ fn map(random: &mut Rng) -> ShardMap {
 }
 
 fn cluster_command(random: &mut Rng) -> ClusterCommand {
-    let (shard, node) = (ShardId(number_of(random)), NodeId(number_of(random)));
+    let shard = ShardId(number_of(random));
+    let node = NodeId(number_of(random));
     match random.usize(..14) {
         0 => ClusterCommand::Raise { level: Level::MEMBERS, map: map(random) },
         1 => ClusterCommand::Join(Newcomer {
@@ -366,7 +371,9 @@ fn raft(random: &mut Rng) -> RaftMessage {
         })
         .collect();
     let configuration = configuration(random);
-    let (index, term) = (LogIndex(number_of(random)), Term(number_of(random)));
+    let index = LogIndex(number_of(random));
+    let term = Term(number_of(random));
+
     RaftMessage {
         kind: RAFT_KINDS[random.usize(..RAFT_KINDS.len())],
         to: ReplicaId(number_of(random)),
@@ -389,7 +396,8 @@ fn raft(random: &mut Rng) -> RaftMessage {
 #[test]
 fn every_message_is_decoded_to_what_was_encoded() {
     let mut random = Rng::with_seed(1);
-    let (mut seen, mut seen_raft) = (BTreeSet::new(), BTreeSet::new());
+    let mut seen = BTreeSet::new();
+    let mut seen_raft = BTreeSet::new();
     for round in 0..2_000 {
         let message = message(round % KINDS, &mut random);
         seen.insert(number(&message));
