@@ -121,17 +121,20 @@ impl DataDirectory {
     fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
         make(path)?;
         let lock = lock(path)?;
+
         let stored = StoredIdentity::load(&mut RealFiles::at(path)).map_err(|error| unusable(path, error))?;
         let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::Founder(file) if is_void(file)));
         let owner = stored.as_ref().and_then(StoredIdentity::node);
         if let Some(owner) = owner.filter(|owner| node != NodeId(0) && *owner != node) {
             return Err(unusable(path, IdentityError::OtherNode { owner }));
         }
+
         let (identity, joiner) = match stored {
             None => (None, None),
             Some(StoredIdentity::Founder(file)) => (Some(file), None),
             Some(StoredIdentity::Joiner(file)) => (Some(identity_of(&file)), Some(file)),
         };
+
         if identity.is_some() {
             check_starts(path, owner.unwrap_or(node), &load_starts(path)?.unwrap_or_default())?;
         }
@@ -142,6 +145,7 @@ impl DataDirectory {
                 shown_path(path)
             )));
         }
+
         Ok(Self { path: path.to_owned(), identity, joiner, lock: DirectoryLock { _file: Arc::new(lock) } })
     }
 
@@ -217,7 +221,8 @@ impl DataDirectory {
     /// If writing fails.
     pub fn write_joiner(&mut self, joiner: JoinerFile) -> Result<(), DirectoryError> {
         joiner.store(&mut RealFiles::at(&self.path))?;
-        (self.identity, self.joiner) = (Some(identity_of(&joiner)), Some(joiner));
+        self.identity = Some(identity_of(&joiner));
+        self.joiner = Some(joiner);
         Ok(())
     }
 }
@@ -373,11 +378,15 @@ mod tests {
     #[test]
     fn a_parent_may_lack_syncs_but_must_not_fail() {
         // EIO, EINVAL and EROFS have these numbers on every Unix.
-        let (io_error, invalid, read_only) = (5, 22, 30);
+        let io_error = 5;
+        let invalid = 22;
+        let read_only = 30;
         let has_nothing = |code| has_nothing_to_sync(&io::Error::from_raw_os_error(code));
-        assert!(has_nothing(invalid) && has_nothing(read_only));
+        assert!(has_nothing(invalid));
+        assert!(has_nothing(read_only));
         assert!(has_nothing_to_sync(&io::ErrorKind::Unsupported.into()));
-        assert!(!has_nothing(io_error) && !has_nothing_to_sync(&io::ErrorKind::StorageFull.into()));
+        assert!(!has_nothing(io_error));
+        assert!(!has_nothing_to_sync(&io::ErrorKind::StorageFull.into()));
     }
 
     #[test]

@@ -141,7 +141,8 @@ mod tests {
             calls += 1;
             Err(Errno::NOSPC.into())
         });
-        assert!(refused.is_err_and(|error| may_pass(&error)) && calls == 1);
+        assert!(refused.is_err_and(|error| may_pass(&error)));
+        assert_eq!(calls, 1);
     }
 
     #[test]

@@ -76,7 +76,8 @@ impl NextSegment {
         self.stop();
         self.bytes = bytes;
         let stop = Arc::new(AtomicBool::new(false));
-        let (path, stopped) = (self.path.clone(), Arc::clone(&stop));
+        let path = self.path.clone();
+        let stopped = Arc::clone(&stop);
         let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || make(&path, bytes, &stopped));
         // Without a thread, the file is created when it is taken.
         let Ok(thread) = thread else { return Ok(true) };
@@ -182,7 +183,8 @@ mod tests {
         prepared(&mut next);
         assert!(next.prepare(BYTES).unwrap());
         let mut bytes = fs::read(next.path()).unwrap();
-        assert!(bytes.len() as u64 == BYTES && bytes.iter().all(|byte| *byte == 0));
+        assert_eq!(bytes.len() as u64, BYTES);
+        assert!(bytes.iter().all(|byte| *byte == 0));
         // The mark shows whether the taken file is the one that was prepared.
         OpenOptions::new().write(true).open(next.path()).unwrap().write_all_at(b"mark", 512).unwrap();
         let file = next.take(BYTES).unwrap();
@@ -226,10 +228,12 @@ mod tests {
         let full = DiskError::new(DiskErrorKind::Full, "no room");
         let failed = || State::Failed { error: full.clone(), at: Instant::now() };
         let mut next = NextSegment::new(directory.path().join("next.new"));
-        (next.state, next.pause) = (failed(), Duration::MAX);
+        next.state = failed();
+        next.pause = Duration::MAX;
         assert_eq!(next.prepare(BYTES).unwrap_err(), full);
         assert!(next.take(BYTES).is_ok());
-        (next.state, next.pause) = (failed(), Duration::ZERO);
+        next.state = failed();
+        next.pause = Duration::ZERO;
         prepared(&mut next);
     }
 

@@ -45,6 +45,7 @@ impl OfflineDirectory {
                 return Err(not_usable(&format!("is no data directory of a node: it has no `{needed}`")));
             }
         }
+
         let locked = DirectoryLock { _file: Arc::new(lock(path)?) };
         let mut files = RealFiles::at(path);
         let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
@@ -61,11 +62,14 @@ impl OfflineDirectory {
             return Err(not_usable("is of a node that was in no cluster yet, and has no data; leave it out"));
         };
         let map = load_map(&mut files, record.cluster_id())?.into_iter().chain(first_map).max_by_key(|map| map.version);
+
         let log_path = path.join("log");
         let written = newest_file(&log_path).map_err(|error| disk_error("look at", &log_path, &error))?;
         let checkpoints = path.join("checkpoints");
         let bytes = bytes_below(&checkpoints).map_err(|error| disk_error("look at", &checkpoints, &error))?;
-        let (checkpoints, log) = (RealFiles::open(checkpoints)?, RealLog::open(log_path)?);
+
+        let checkpoints = RealFiles::open(checkpoints)?;
+        let log = RealLog::open(log_path)?;
         Ok(Self { node, record, map, disks: Disks { node, files, checkpoints, log }, written, bytes, lock: locked })
     }
 

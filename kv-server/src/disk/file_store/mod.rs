@@ -170,7 +170,8 @@ impl KeyIndex {
     }
 
     fn new(directory: &Path, limits: FileLimits, meters: Meters) -> Self {
-        let (root, stored) = (directory.join("checkpoints"), StoredIndexes::open(&directory.join("index")));
+        let root = directory.join("checkpoints");
+        let stored = StoredIndexes::open(&directory.join("index"));
         let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
         let share = Share {
             file_bytes_at_start: Mutex::new(bytes_below(&root).unwrap_or(0)),
@@ -227,9 +228,11 @@ impl FileTrees for KeyIndex {
     /// Where memory is short, the files of a start share eight ninths of the limit evenly. Later files get a part of the rest,
     /// by which the indexes settle at eight ninths again. So there is room for the files that replace them.
     fn plan(&self, file_bytes: u64) -> IndexPlan {
-        let (used, limits) = (*lock(&self.share.used), &self.share.limits);
+        let used = *lock(&self.share.used);
+        let limits = &self.share.limits;
         let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
-        let (free, all) = (limits.memory_bytes_max.saturating_sub(used.memory_bytes), used.file_bytes + file_bytes);
+        let free = limits.memory_bytes_max.saturating_sub(used.memory_bytes);
+        let all = used.file_bytes + file_bytes;
         let at_start = *lock(&self.share.file_bytes_at_start);
         let share =
             if all <= at_start { per_mib(limits.memory_bytes_max / 9 * 8, at_start) } else { per_mib(free, all / 8) };
@@ -251,7 +254,8 @@ impl FileTrees for KeyIndex {
     }
 
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
-        let (old, share) = (self.tree(tree)?, Arc::clone(&self.share));
+        let old = self.tree(tree)?;
+        let share = Arc::clone(&self.share);
         let used = Used {
             memory_bytes: index.memory_bytes(),
             file_bytes: index.file_bytes(),

@@ -71,7 +71,8 @@ impl Readers {
         let mut state = lock(&self.0.state);
         state.queues[lane as usize].push_back(Box::new(job));
         if state.threads.len() < state.threads_wanted() {
-            let (pool, builder) = (Arc::clone(&self.0), thread::Builder::new().name("reader".to_owned()));
+            let pool = Arc::clone(&self.0);
+            let builder = thread::Builder::new().name("reader".to_owned());
             state.threads.extend(builder.stack_size(STACK_BYTES).spawn(move || pool.work()));
         }
         let has_idle = state.running.iter().sum::<usize>() < state.threads.len();
@@ -88,8 +89,8 @@ impl Readers {
     pub(super) fn close(&self) -> Vec<JoinHandle<()>> {
         let mut state = lock(&self.0.state);
         state.is_closed = true;
-        let (_dropped_without_the_lock, threads) =
-            (std::mem::take(&mut state.queues), std::mem::take(&mut state.threads));
+        let _dropped_without_the_lock = std::mem::take(&mut state.queues);
+        let threads = std::mem::take(&mut state.threads);
         drop(state);
         self.0.filled.notify_all();
         threads
@@ -126,11 +127,14 @@ mod tests {
 
     #[test]
     fn threads_are_bounded_and_scans_that_hang_hold_up_no_get() {
-        let (readers, disk, (done, ended)) = (Readers::default(), Arc::new(RwLock::new(())), mpsc::channel());
+        let readers = Readers::default();
+        let disk = Arc::new(RwLock::new(()));
+        let (done, ended) = mpsc::channel();
         let hangs = disk.write().unwrap();
         let flood = |lane| {
             for _ in 0..100 {
-                let (disk, done) = (Arc::clone(&disk), done.clone());
+                let disk = Arc::clone(&disk);
+                let done = done.clone();
                 readers.run(lane, move || done.send(disk.read().is_ok()).unwrap());
             }
         };

@@ -82,7 +82,8 @@ impl TreeFile {
     }
 
     pub(super) fn fetch(&self, extent: &Extent) -> Result<Bytes, StoreError> {
-        let (sections, place) = (&self.share.sections, (self.number, extent.offset));
+        let sections = &self.share.sections;
+        let place = (self.number, extent.offset);
         sections.get(place).map_or_else(|| self.read(extent).inspect(|read| sections.put(place, read.clone())), Ok)
     }
 
@@ -95,7 +96,8 @@ impl TreeFile {
         if lacks.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Unsupported.into());
         }
-        let (file, mut bytes) = (self.open()?, vec![0; extent.bytes]);
+        let file = self.open()?;
+        let mut bytes = vec![0; extent.bytes];
         let read = page_cache::read_cached(&file, &mut bytes, extent.offset);
         Ok(read.inspect_err(|_| lacks.store(true, Ordering::Relaxed))?.then(|| self.counted(bytes)))
     }
@@ -124,7 +126,8 @@ impl OpenFile for TreeFile {
     }
 
     fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
-        let (mut all, mut cold) = (vec![Bytes::new(); extents.len()], Vec::new());
+        let mut all = vec![Bytes::new(); extents.len()];
+        let mut cold = Vec::new();
         // One handle for each file, however few the cache of open files keeps.
         let mut handles = std::collections::BTreeMap::new();
         for (at, (file, extent)) in extents.iter().enumerate() {
@@ -142,7 +145,8 @@ impl OpenFile for TreeFile {
 
         let (done, results) = mpsc::channel();
         for part in cold.chunks(cold.len().div_ceil(CHECKPOINT_THREADS_MAX)) {
-            let (part, done) = (part.to_vec(), done.clone());
+            let part = part.to_vec();
+            let done = done.clone();
             extents[0].0.share.readers.run(Lane::Checkpoints, move || {
                 let read = part.into_iter().map(|(at, file, offset, count)| (at, read_waiting(&file, offset, count)));
                 let _another_has_failed = done.send(read.collect::<Vec<_>>());

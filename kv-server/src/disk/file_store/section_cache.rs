@@ -78,7 +78,8 @@ impl SectionCache {
     }
 
     pub(super) fn put(&self, place: Place, section: Bytes) {
-        let (mut state, bytes) = (lock(&self.state), ENTRY_BYTES + section.len());
+        let mut state = lock(&self.state);
+        let bytes = ENTRY_BYTES + section.len();
         if state.sections.put(place, section).is_none() {
             state.bytes += bytes;
             state.turn_bytes += bytes;
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn the_newest_sections_stay_within_the_bound() {
-        let (cache, section) = (SectionCache::new(), Bytes::from(vec![0; BASE_BYTES / 4 - ENTRY_BYTES]));
+        let cache = SectionCache::new();
+        let section = Bytes::from(vec![0; BASE_BYTES / 4 - ENTRY_BYTES]);
         [0, 1, 2, 3, 4, 4, 5].into_iter().for_each(|file| cache.put((file, 0), section.clone()));
         assert_eq!(Vec::from_iter((0..6).filter(|file| cache.get((*file, 0)).is_some())), [2, 3, 4, 5]);
     }

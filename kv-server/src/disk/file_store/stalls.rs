@@ -42,7 +42,9 @@ mod tests {
     #[test]
     fn slow_reads_get_their_share_of_the_time_and_quick_ones_all() {
         for (micros, expected) in [(5, 8_000..=8_000), (1_000, 1_000..=1_020), (8_000, 1_000..=1_003)] {
-            let (mut stalls, start, took) = (Stalls::default(), Instant::now(), Duration::from_micros(micros));
+            let mut stalls = Stalls::default();
+            let start = Instant::now();
+            let took = Duration::from_micros(micros);
             let mut reads = 0;
             for now in (0..8_000).map(|step| start + took * step) {
                 if stalls.allow_a_read(now) {

@@ -63,7 +63,8 @@ impl Bench {
     }
 
     fn load(&mut self, replica: ReplicaId) {
-        let (at_least, initial) = (LogIndex(1), Some(header(1)));
+        let at_least = LogIndex(1);
+        let initial = Some(header(1));
         let events = self.run(CheckpointJob::Load { shard: SHARD, replica, at_least, install: None, initial });
         assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
     }
@@ -90,11 +91,13 @@ impl Bench {
 #[test]
 fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
     for open_max in [1, 2, 100] {
-        let (mut bench, replica) = (Bench::new(1 << 20, open_max), ReplicaId(1));
+        let mut bench = Bench::new(1 << 20, open_max);
+        let replica = ReplicaId(1);
         bench.load(replica);
         for index in 2..9 {
             bench.write(replica, index, u32::from(index)..600);
         }
+
         for _ in 0..2 {
             for number in 0..610 {
                 let value = (2..600).contains(&number).then(|| vec![number.min(8) as u8; 130].into());
@@ -108,6 +111,7 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
             open_max.min(3),
             "a base of five checkpoints, and two deltas"
         );
+
         bench.run(CheckpointJob::Forget { replica });
         assert_eq!(bench.used(), Used::default());
         assert!(bench.store.get(replica, &key(5)).is_err(), "no tree is not an empty tree");
@@ -116,7 +120,8 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
 
 #[test]
 fn a_reader_keeps_the_files_that_a_merge_removes() {
-    let (mut bench, replica) = (Bench::new(1 << 20, 1), ReplicaId(1));
+    let mut bench = Bench::new(1 << 20, 1);
+    let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..10);
     let old = bench.store.tree(replica).unwrap();
@@ -127,7 +132,8 @@ fn a_reader_keeps_the_files_that_a_merge_removes() {
 
 #[test]
 fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
-    let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
+    let mut bench = Bench::new(1 << 20, 100);
+    let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..10);
     let file = File::options().write(true).open(bench.directory.path().join("checkpoints/r1/set-1/base-2")).unwrap();
@@ -139,8 +145,9 @@ fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
 
 #[test]
 fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
-    // They would like 120 KiB.
-    let (mut bench, limit) = (Bench::new(64 * 1024, 100), 64 * 1024);
+    // Without a limit, the indexes would take 120 KiB.
+    let mut bench = Bench::new(64 * 1024, 100);
+    let limit = 64 * 1024;
     for replica in (1..=8).map(ReplicaId) {
         bench.load(replica);
         for index in 2..5 {
@@ -168,11 +175,14 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
 
 #[test]
 fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
-    let (mut bench, replica) = (Bench::new(1 << 20, 100), ReplicaId(1));
+    let mut bench = Bench::new(1 << 20, 100);
+    let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..2_000);
-    let (store, tree) = (&bench.store, bench.store.tree(replica).unwrap());
+    let store = &bench.store;
+    let tree = bench.store.tree(replica).unwrap();
     lock(&store.share.stalls).note_read(Instant::now(), Duration::from_secs(86_400), 0);
+
     for (reverse, from) in [(false, 500), (true, 1_000)] {
         let span = Span {
             from: &key(from),
@@ -186,6 +196,7 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
         tree.fetch(&Lookup::Span(OwnedSpan::new(&span)), &TreeFile::fetch).unwrap();
         assert_eq!(store.try_scan(replica, &span).unwrap(), store.scan_in_turn(replica, &span).unwrap());
     }
+
     let before = store.share.meters.reads.get();
     assert_eq!(store.try_get(replica, &key(7)), Err(NotRead::Cold { record_bytes: 0 }));
     tree.fetch(&Lookup::Key(key(7).into()), &TreeFile::fetch).unwrap();
@@ -195,7 +206,8 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
 
 #[test]
 fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_answer() {
-    let (mut bench, replica) = (Bench::new(1 << 20, 1), ReplicaId(1));
+    let mut bench = Bench::new(1 << 20, 1);
+    let replica = ReplicaId(1);
     bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
     bench.load(replica);
     bench.write(replica, 2, 0..3_000);

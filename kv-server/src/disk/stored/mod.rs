@@ -121,7 +121,9 @@ mod tests {
 
     #[test]
     fn small_and_bulky_indexes_outlive_the_process_and_leave_nothing_behind() {
-        let (root, replica, bulky) = (tempfile::tempdir().unwrap(), ReplicaId(3), vec![1; SLED_VALUE_BYTES_MAX + 1]);
+        let root = tempfile::tempdir().unwrap();
+        let replica = ReplicaId(3);
+        let bulky = vec![1; SLED_VALUE_BYTES_MAX + 1];
         let stored = StoredIndexes::open(root.path());
         for (hash, bytes) in [(1, &b"one"[..]), (2, &bulky), (3, &bulky), (3, b"rebuilt"), (4, b"x"), (5, &bulky)] {
             stored.put(replica, hash, bytes);

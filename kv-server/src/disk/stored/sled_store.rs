@@ -153,7 +153,8 @@ impl IndexStore {
         mut takes: impl FnMut(&[u8]) -> bool,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.on_tree(tree, |database| {
-            let (prefix, mut found) = (key_of(RECORDS, tree, b""), Vec::new());
+            let prefix = key_of(RECORDS, tree, b"");
+            let mut found = Vec::new();
             for record in database.range(key_of(RECORDS, tree, from)..) {
                 let (key, value) = record?;
                 let Some(key) = key.strip_prefix(&prefix[..]).filter(|key| takes(key)) else { break };
@@ -220,7 +221,8 @@ mod tests {
 
     #[test]
     fn trees_are_apart_outlive_a_full_disk_and_are_replaced_after_a_panic() {
-        let (root, [one, two]) = (tempfile::tempdir().unwrap(), [1, 2].map(ReplicaId));
+        let root = tempfile::tempdir().unwrap();
+        let [one, two] = [1, 2].map(ReplicaId);
         let store = IndexStore::open(root.path(), Engine::Redb);
         for tree in [one, two] {
             store.reset(tree).unwrap();
