@@ -110,6 +110,7 @@ impl RequestBody {
     fn take(&mut self, mut piece: &[u8]) {
         let mut whole_bytes = 0;
         while !piece.is_empty() {
+            // The prefix with a message's length can be split over several pieces too.
             if self.missing == 0 {
                 let taken = (PREFIX_BYTES - self.prefix_bytes).min(piece.len());
                 self.prefix[self.prefix_bytes..self.prefix_bytes + taken].copy_from_slice(&piece[..taken]);
@@ -117,7 +118,9 @@ impl RequestBody {
                 piece = &piece[taken..];
                 if self.prefix_bytes == PREFIX_BYTES {
                     let [_, length @ ..] = self.prefix;
-                    (self.missing, self.received, self.prefix_bytes) = (u32::from_be_bytes(length) as usize, 0, 0);
+                    self.missing = u32::from_be_bytes(length) as usize;
+                    self.received = 0;
+                    self.prefix_bytes = 0;
                     if self.missing == 0 {
                         self.whole += 1;
                         whole_bytes += PREFIX_BYTES;
@@ -125,14 +128,17 @@ impl RequestBody {
                 }
                 continue;
             }
+
             let taken = self.missing.min(piece.len());
-            (self.missing, self.received) = (self.missing - taken, self.received + taken);
+            self.missing -= taken;
+            self.received += taken;
             piece = &piece[taken..];
             if self.missing == 0 {
                 self.whole += 1;
                 whole_bytes += PREFIX_BYTES + self.received;
             }
         }
+
         if whole_bytes > 0 {
             self.call.connection().count_complete(whole_bytes);
         }
@@ -236,12 +242,16 @@ mod tests {
         let connection = ConnectionState::open(&memory, None);
         let call = Arc::new(connection.call(100));
         let own = memory.request_bytes();
-        assert!(own > 100 && connection.has_called() && !connection.is_idle());
+        assert!(own > 100);
+        assert!(connection.has_called());
+        assert!(!connection.is_idle());
+
         let mut asked = RequestBody::new(TonicBody::empty(), Arc::clone(&call));
         let counts = |asked: &mut RequestBody, piece: &[u8]| {
             asked.take(piece);
             memory.request_bytes() - own
         };
+
         // A message of 3 bytes and the prefix of one of 1,000, in two pieces.
         assert_eq!(counts(&mut asked, &[0, 0, 0, 0, 3, 7, 7, 7, 0, 0]), 0);
         assert_eq!(counts(&mut asked, &[0, 3, 0xe8]), 0);
@@ -249,6 +259,7 @@ mod tests {
         assert_eq!(counts(&mut asked, &[7; 399]), 999);
         assert_eq!(counts(&mut asked, &[7, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff, 7]), 1);
         assert_eq!((connection.partial_bytes(), connection.whole_bytes()), (1, 3 + 5 + 1_000 + 5 + 5));
+
         drop(asked);
         assert_eq!((memory.request_bytes(), connection.partial_bytes()), (own, 0));
         drop(call);
@@ -259,7 +270,8 @@ mod tests {
     #[test]
     fn above_the_limit_the_largest_sender_is_aborted() {
         let memory = PortMemory::new(1_000_000, UnreadCounters::unlisted());
-        let (greedy, modest) = (ConnectionState::open(&memory, None), ConnectionState::open(&memory, None));
+        let greedy = ConnectionState::open(&memory, None);
+        let modest = ConnectionState::open(&memory, None);
         let small = modest.call(0);
         let call = Arc::new(greedy.call(0));
         let mut asked: Vec<_> = (0..10).map(|_| RequestBody::new(TonicBody::empty(), Arc::clone(&call))).collect();
@@ -269,7 +281,8 @@ mod tests {
         }
         assert!(!greedy.is_aborted());
         asked[0].take(&vec![7; 100_000]);
-        assert!(greedy.is_aborted() && !modest.is_aborted());
+        assert!(greedy.is_aborted());
+        assert!(!modest.is_aborted());
         drop((asked, call, small));
         assert_eq!(memory.request_bytes(), 0);
     }

@@ -73,6 +73,8 @@ impl CallMonitor {
         let closed = async {
             self.call.connection().told_to_close().await;
             let is_stopping = self.closing.is_cancelled();
+
+            // The call may still end by itself until shortly before the connection is closed.
             sleep(CLOSE_WAIT - CLOSE_MARGIN).await;
             if is_stopping {
                 "the node stops; connect to another"
@@ -80,6 +82,7 @@ impl CallMonitor {
                 "the connection has to make room for others; connect again"
             }
         };
+
         let (kind, message) = tokio::select! {
             biased;
             response = response => {
@@ -90,6 +93,7 @@ impl CallMonitor {
             () = late => (ErrorKind::Timeout, "the deadline passed before the node had an answer"),
             message = closed => (ErrorKind::NoQuorum, message),
         };
+
         let error = Error::not_applied(kind, message).with_outcome(self.outcome());
         Ok(error_to_status(&error).into_http())
     }
@@ -105,6 +109,7 @@ impl CallMonitor {
         if status.code() == Code::Unimplemented && status.message().is_empty() {
             status = Status::unimplemented("this version has no such method");
         }
+
         let kind = match kind(status.code()) {
             // The message itself was refused, and would be refused again.
             v1::ErrorKind::Internal | v1::ErrorKind::Overloaded if !self.call.has_begun() => v1::ErrorKind::Invalid,
@@ -120,6 +125,7 @@ impl CallMonitor {
             message: status.message().to_owned(),
             ..Default::default()
         };
+
         // No library may repeat a call that may have taken effect.
         let code = match (outcome, kind) {
             (v1::Outcome::Unknown, v1::ErrorKind::Timeout) => Code::DeadlineExceeded,
@@ -133,6 +139,7 @@ impl CallMonitor {
         if outcome == v1::Outcome::Unknown {
             headers.insert(PUSHBACK, HeaderValue::from_static("-1"));
         }
+
         let details = to_details(code.into(), status.message(), &detail);
         if Status::with_details(code, status.message(), details).add_header(headers).is_err() {
             tracing::error!(%status, "the detail of a failed call can't be written");
@@ -218,7 +225,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_call_that_is_ended_says_whether_it_may_have_taken_effect() {
-        let (write, read) = (call("Put", Some("1m")), call("Get", Some("1m")));
+        let write = call("Put", Some("1m"));
+        let read = call("Get", Some("1m"));
         assert_eq!(ended(&write).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::NotApplied));
         write.call.set_begun();
         assert_eq!(ended(&write).await, (Code::DeadlineExceeded, v1::ErrorKind::Timeout, v1::Outcome::Unknown));

@@ -99,11 +99,14 @@ impl AsyncRead for Connection {
         {
             return self.unless_aborted(context, Poll::Pending);
         }
+
+        // A connection that always has bytes yields now and then, so that other tasks get to run.
         if connection.turn_bytes >= TURN_BYTES {
             connection.turn_bytes = 0;
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
+
         let before = into.filled().len();
         let had_kept = connection.rate_limiter.as_mut().is_some_and(|rate_limiter| rate_limiter.take_buffered(into));
         let read = if had_kept {
@@ -114,6 +117,7 @@ impl AsyncRead for Connection {
         } else {
             connection.socket.poll(context, |stream, context| stream.poll_read(context, into))
         };
+
         if read.is_pending() {
             connection.turn_bytes = 0;
             if let Some(rate_limiter) = &mut connection.rate_limiter {

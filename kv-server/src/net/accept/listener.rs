@@ -83,14 +83,19 @@ impl PortListener {
             Port::Clients | Port::Http => Arc::clone(client_memory),
             Port::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
         };
-        let (opener, counts) = (Opener::new(port, tls, metrics.sockets(port.name())), metrics.port(port.name()));
+        let opener = Opener::new(port, tls, metrics.sockets(port.name()));
+        let counts = metrics.port(port.name());
+
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
+
         let permits = Arc::new(Semaphore::new(limits.connections_max));
         let evictor = Evictor::new(limits);
         let stalls = (port != Port::Http).then(|| Arc::new(StallDetector::new(clock::now())));
         tokio::spawn(watch(Arc::downgrade(&evictor), stalls.clone(), counts.evicted.clone()));
-        let (errors, full) = (LogRateLimit::default(), LogRateLimit::default());
+
+        let errors = LogRateLimit::default();
+        let full = LogRateLimit::default();
         let next_eviction = Instant::now();
         Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, opener, stalls })
     }
@@ -217,6 +222,7 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
         };
         Failure::new(trouble, format!("can't listen on {address} for {what}: {error}{hint}"))
     })?;
+
     let local = listener.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
     if !may_be_public && !local.ip().is_loopback() {
         return Err(Failure::new(

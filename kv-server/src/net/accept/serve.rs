@@ -42,8 +42,12 @@ pub(crate) async fn serve(
             () = closing.cancelled() => break,
             accepted = listener.accept_next() => accepted,
         };
-        let (server, routes, other) = (server.clone(), routes.clone(), other.clone());
-        let (open, closing) = (open.clone(), closing.clone());
+
+        let server = server.clone();
+        let routes = routes.clone();
+        let other = other.clone();
+        let open = open.clone();
+        let closing = closing.clone();
         tokio::spawn(async move {
             if let Some(connection) = offer(other, connection, &closing).await {
                 serve_one(server, routes, connection, closing).await;
@@ -51,6 +55,7 @@ pub(crate) async fn serve(
             drop(open);
         });
     }
+
     // No new connections are accepted while the others close.
     drop((listener, open));
     let _gone = all_gone.recv().await;

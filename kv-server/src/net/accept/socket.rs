@@ -111,7 +111,8 @@ impl Opener {
 
     /// Wraps an accepted stream. The state has the caller's credentials before the socket yields a byte.
     pub(crate) fn socket(self: &Arc<Self>, stream: TcpStream, state: &Arc<ConnectionState>) -> Socket {
-        let (opener, state) = (Arc::clone(self), Arc::clone(state));
+        let opener = Arc::clone(self);
+        let state = Arc::clone(state);
         match self.tls.clone() {
             None => Socket { phase: Phase::Open(self.plain(stream, &state)), unheard: Some(opener) },
             Some(tls) => {
@@ -129,6 +130,7 @@ impl Opener {
     }
 
     async fn open(&self, stream: TcpStream, tls: &NodeTls, state: &ConnectionState) -> io::Result<Opened> {
+        // A peek leaves the byte in the socket, for TLS or the plain protocol to read.
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -136,10 +138,12 @@ impl Opener {
         if first != [HANDSHAKE_RECORD] {
             return Ok(self.plain(stream, state));
         }
+
         if timeout(HANDSHAKE_WAIT, self.turn()).await.is_err() {
             self.failed(state, "too many handshakes wait; clients should keep their connections");
             return Err(io::ErrorKind::TimedOut.into());
         }
+
         let keys = tls.keys();
         let config = match self.port {
             Port::Clients => &keys.for_clients,
@@ -153,6 +157,7 @@ impl Opener {
             Some(error) => self.failed(state, &explain("the caller's certificate", error)),
             None => self.hung_up(state),
         })?;
+
         state.set_credentials(
             self.timed(|| tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default())),
         );
@@ -169,7 +174,8 @@ impl Opener {
     }
 
     fn timed<T>(&self, step: impl FnOnce() -> T) -> T {
-        let (before, result) = (clock::cpu(), step());
+        let before = clock::cpu();
+        let result = step();
         self.spent_micros.fetch_add(clock::cpu().saturating_sub(before).as_micros() as u64, Ordering::Relaxed);
         result
     }
@@ -178,7 +184,8 @@ impl Opener {
     fn hung_up(&self, state: &ConnectionState) {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.hang_ups.check() {
-            let (port, from) = (self.port.name(), state.address().map(tracing::field::display));
+            let port = self.port.name();
+            let from = state.address().map(tracing::field::display);
             tracing::info!(port, from, unsaid, "a caller hung up during the TLS handshake; it may not trust this node");
         }
     }

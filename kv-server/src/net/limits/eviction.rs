@@ -185,7 +185,9 @@ mod tests {
     fn unused_connections_are_evicted_first_and_idle_ones_next() {
         let evictor = evictor(4);
         let old = add(&evictor, 1);
-        let (young, used, busy) = (add(&evictor, 1), add(&evictor, 1), add(&evictor, 1));
+        let young = add(&evictor, 1);
+        let used = add(&evictor, 1);
+        let busy = add(&evictor, 1);
         drop(used.call(0));
         let call = busy.call(0);
         let cut = || [&old, &young, &used, &busy].map(|connection| connection.is_aborted());
@@ -212,7 +214,9 @@ mod tests {
             drop(connection.call(0));
         }
         assert_eq!((port.available_permits(), evictor.0.evict_for(newcomer(2)), port.available_permits()), (0, 1, 1));
-        assert!(used[0].is_closing() && !used[0].is_aborted() && !used[1].is_closing());
+        assert!(used[0].is_closing());
+        assert!(!used[0].is_aborted());
+        assert!(!used[1].is_closing());
         // A port this small allows only one closing connection. The next is closed immediately, and its permit is free
         // once it is gone.
         assert_eq!((evictor.0.evict_for(newcomer(2)), port.available_permits()), (1, 1));
@@ -235,25 +239,29 @@ mod tests {
     #[test]
     fn a_connection_without_a_call_is_closed_in_time() {
         let evictor = evictor(4);
-        let (asks, silent) = (add(&evictor, 1), add(&evictor, 1));
+        let asks = add(&evictor, 1);
+        let silent = add(&evictor, 1);
         let call = asks.call(0);
         drop(call);
         let due = silent.idle_since() + WAIT;
         assert_eq!(evictor.0.close_unused(due - Duration::from_micros(1)), 0);
         assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due)), (1, 0));
-        assert!(silent.is_aborted() && !asks.is_aborted());
+        assert!(silent.is_aborted());
+        assert!(!asks.is_aborted());
     }
 
     #[test]
     fn a_limit_of_idle_time_counts_from_the_last_call_and_spares_open_calls() {
         let limits = PortLimits { connections_max: 4, first_call_wait: WAIT, idle_wait: Some(2 * WAIT) };
         let evictor = (Evictor::new(limits), evictor(4).1);
-        let (idle, busy) = (add(&evictor, 1), add(&evictor, 1));
+        let idle = add(&evictor, 1);
+        let busy = add(&evictor, 1);
         let _open = busy.call(0);
         drop(idle.call(0));
         let due = idle.idle_since() + 2 * WAIT;
         assert_eq!(evictor.0.close_unused(due - Duration::from_micros(1)), 0);
         assert_eq!((evictor.0.close_unused(due), evictor.0.close_unused(due + 100 * WAIT)), (1, 0));
-        assert!(idle.is_aborted() && !busy.is_aborted());
+        assert!(idle.is_aborted());
+        assert!(!busy.is_aborted());
     }
 }

@@ -54,7 +54,8 @@ impl Rate {
 
     /// Takes so much if that is left, or the allowance is full. Otherwise returns the milliseconds to wait.
     fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
-        let (mut left, wanted) = (self.left(now), wanted as i128);
+        let mut left = self.left(now);
+        let wanted = wanted as i128;
         let lacking = wanted.min(self.limit) * MILLION - left.0;
         if lacking > 0 {
             return Err((lacking / self.limit / 1_000 + 1).min(WAIT_MILLIS_MAX) as u64);
@@ -76,7 +77,8 @@ pub(crate) struct Meter<C: Clock = NodeClock> {
 
 impl<C: Clock> Meter<C> {
     pub(crate) fn new(limits: Limits, clock: C) -> Self {
-        let (operations, bytes) = (Rate::new(limits.operations, clock.now()), Rate::new(limits.bytes, clock.now()));
+        let operations = Rate::new(limits.operations, clock.now());
+        let bytes = Rate::new(limits.bytes, clock.now());
         Self { limits, clock, operations, bytes, connections: Mutex::default() }
     }
 
@@ -106,7 +108,8 @@ impl<C: Clock> Meter<C> {
 
     /// Counts a connection from its first call on, until it closes.
     pub(crate) fn connect(&self, connection: &Arc<ConnectionState>) -> Result<(), Error> {
-        let (mut open, key) = (lock(&self.connections), Arc::as_ptr(connection).addr());
+        let mut open = lock(&self.connections);
+        let key = Arc::as_ptr(connection).addr();
         if self.limits.connections == 0 || open.contains_key(&key) {
             return Ok(());
         }
@@ -134,7 +137,9 @@ mod tests {
     /// The operations that a caller gets through in 100 seconds, if it waits as it is told.
     fn served(limits: Limits, request_bytes: usize, answer_bytes: usize) -> u32 {
         let clock = &Cell::new(Time(0));
-        let (meter, mut served, mut waited) = (Meter::new(limits, clock), 0, 0);
+        let meter = Meter::new(limits, clock);
+        let mut served = 0;
+        let mut waited = 0;
         while waited < 100_000 {
             match meter.take(request_bytes).map_err(|error| error.retry_after_ms().unwrap()) {
                 Ok(()) => {

@@ -78,7 +78,8 @@ impl Watches {
 
     /// Makes room for a watch that follows so many shards.
     pub(crate) fn slot(self: &Arc<Self>, shards: usize) -> Result<Slot, Error> {
-        let (mut taken, (watches_max, followed_max)) = (lock(&self.taken), self.limits);
+        let mut taken = lock(&self.taken);
+        let (watches_max, followed_max) = self.limits;
         let refusal = if taken.0 >= watches_max {
             format!(
                 "the node is at its limit of {watches_max} watches; watch at another node, or join several into one"
@@ -260,7 +261,8 @@ impl Poll {
             request: ChangesRequest { arc, after, generation, unlisted, .. },
             ..
         } = ask;
-        let (deadline_micros, unlisted) = (u32::try_from(deadline_micros).unwrap_or(u32::MAX), unlisted.map(Box::new));
+        let deadline_micros = u32::try_from(deadline_micros).unwrap_or(u32::MAX);
+        let unlisted = unlisted.map(Box::new);
         Box::new(Self {
             mailbox: Arc::clone(mailbox),
             id,
@@ -292,7 +294,8 @@ impl Poll {
 
     /// Its question.
     pub(crate) fn changes(&self) -> ChangesRequest {
-        let (range, keys_only) = (self.mailbox.range.clone(), self.mailbox.keys_only);
+        let range = self.mailbox.range.clone();
+        let keys_only = self.mailbox.keys_only;
         ChangesRequest {
             range,
             arc: self.arc,
@@ -305,8 +308,8 @@ impl Poll {
 
     /// Its request for a replica of this node.
     pub(crate) fn request(&self, now: Time) -> Request {
-        let (deadline, operation) =
-            (now.plus_micros(self.deadline_micros.into()), Operation::Changes(Box::new(self.changes())));
+        let deadline = now.plus_micros(self.deadline_micros.into());
+        let operation = Operation::Changes(Box::new(self.changes()));
         Request { id: RequestId(0), shard: self.shard, epoch: None, deadline, operation }
     }
 
@@ -315,21 +318,21 @@ impl Poll {
         if !self.is_wanted() {
             return;
         }
+
         let result = result.and_then(|answer| match answer {
             Answer::Changes(changes) => Ok(changes),
             _ => Err(unexpected_answer()),
         });
         let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
         let mailbox = Arc::clone(&self.mailbox);
-        let mail = match mailbox
-            .backlog
-            .add(events.map(|event| size_of::<Event>() + event.bytes()).sum(), &mut self.put_off)
-        {
+        let bytes = events.map(|event| size_of::<Event>() + event.bytes()).sum();
+        let mail = match mailbox.backlog.add(bytes, &mut self.put_off) {
             Some(kept) => Mail::Answer(self.id, result, kept),
             None => Mail::Again(self),
         };
+
         let mut waiting = lock(&mailbox.waiting);
-        // Another loop may have closed the watch meanwhile. A poll in its mailbox would keep that alive for ever.
+        // Another loop may have closed the watch meanwhile. A queued poll would keep the mailbox alive for ever.
         if mailbox.is_closed.load(Ordering::Relaxed) {
             return;
         }
@@ -358,7 +361,8 @@ mod tests {
     const MIB: usize = 1024 * 1024;
 
     fn poll(mailbox: &Arc<Mailbox>) -> Box<Poll> {
-        let (range, arc) = (KeyRange::default(), shard_map::Arc::RING);
+        let range = KeyRange::default();
+        let arc = shard_map::Arc::RING;
         let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
         Poll::new(
             mailbox,
@@ -367,9 +371,11 @@ mod tests {
     }
 
     fn long_change() -> Box<Changes> {
-        let (key, value, revision) = (Key::new("k").unwrap(), Value::new(vec![7; MIB]).unwrap(), Revision(1));
-        let (changes, arc) =
-            (vec![Event { kind: EventKind::Put, key, revision, place: revision, value }], shard_map::Arc::RING);
+        let key = Key::new("k").unwrap();
+        let value = Value::new(vec![7; MIB]).unwrap();
+        let revision = Revision(1);
+        let changes = vec![Event { kind: EventKind::Put, key, revision, place: revision, value }];
+        let arc = shard_map::Arc::RING;
         Box::new(Changes {
             arc,
             shard: ShardId(1),
@@ -383,15 +389,16 @@ mod tests {
 
     #[test]
     fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
-        let (memory, watches) =
-            (PortMemory::new(8 * MIB, UnreadCounters::unlisted()), Watches::new(1_000, &Metrics::new()));
+        let memory = PortMemory::new(8 * MIB, UnreadCounters::unlisted());
+        let watches = Watches::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
         let open = |connection| {
             Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
         };
         let mailboxes: Vec<_> = connections.iter().map(open).collect();
         mailboxes.iter().for_each(|mailbox| poll(mailbox).answer(Ok(Answer::Changes(Some(long_change())))));
-        assert!(memory.bytes() <= 4 * MIB && !connections.iter().any(|connection| connection.is_aborted()));
+        assert!(memory.bytes() <= 4 * MIB);
+        assert!(!connections.iter().any(|connection| connection.is_aborted()));
         let mut times = 0;
         while let Some(Mail::Again(poll)) = mailboxes[19].take() {
             times += 1;
@@ -403,8 +410,8 @@ mod tests {
     #[test]
     fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
-        let (backlog, watches) =
-            (Backlog::new(Some(&ConnectionState::open(&memory, None))), Watches::new(1_000, &Metrics::new()));
+        let backlog = Backlog::new(Some(&ConnectionState::open(&memory, None)));
+        let watches = Watches::new(1_000, &Metrics::new());
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
         let changes = long_change();
         for _ in 0..12 {

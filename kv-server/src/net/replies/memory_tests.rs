@@ -28,7 +28,8 @@ fn fill(sender: &ResponseSender, mib: u64) {
 #[test]
 fn above_the_limit_the_fullest_stream_is_closed_and_its_memory_freed() {
     let memory = memory(16);
-    let (few, most) = (ConnectionState::open(&memory, None), ConnectionState::open(&memory, None));
+    let few = ConnectionState::open(&memory, None);
+    let most = ConnectionState::open(&memory, None);
     let (patient, mut messages) = ResponseSender::new(&few);
     let (small, _small) = ResponseSender::new(&most);
     let (large, _large) = ResponseSender::new(&most);
@@ -38,7 +39,9 @@ fn above_the_limit_the_fullest_stream_is_closed_and_its_memory_freed() {
     assert!(!large.is_closed(), "all is within the bound");
     fill(&patient, 1);
     fill(&small, 2);
-    assert!(large.is_closed() && !small.is_closed() && !patient.is_closed());
+    assert!(large.is_closed());
+    assert!(!small.is_closed());
+    assert!(!patient.is_closed());
     assert!(memory.bytes() < 12 * MIB, "{} bytes", memory.bytes());
     drop((large, _large, small, _small));
     while messages.try_next().is_some() {}
@@ -48,7 +51,8 @@ fn above_the_limit_the_fullest_stream_is_closed_and_its_memory_freed() {
 #[test]
 fn the_connection_that_holds_the_most_is_aborted() {
     let memory = memory(16);
-    let (calls, streams) = (ConnectionState::open(&memory, None), ConnectionState::open(&memory, None));
+    let calls = ConnectionState::open(&memory, None);
+    let streams = ConnectionState::open(&memory, None);
     let (sender, _messages) = ResponseSender::new(&streams);
     fill(&sender, 5);
     let mut held: Vec<_> = (0..10).map(|_| calls.hold(Bytes::from(vec![7; MIB]))).collect();
@@ -57,7 +61,8 @@ fn the_connection_that_holds_the_most_is_aborted() {
     // This is twice the limit, and only one connection is the cause.
     held.extend((0..20).map(|_| calls.hold(Bytes::from(vec![7; MIB]))));
     assert!(calls.poll_aborted(&context).is_ready());
-    assert!(streams.poll_aborted(&context).is_pending() && !sender.is_closed());
+    assert!(streams.poll_aborted(&context).is_pending());
+    assert!(!sender.is_closed());
     assert_eq!(held[0], vec![7; MIB]);
     drop(held);
     assert!(memory.bytes() < 6 * MIB);

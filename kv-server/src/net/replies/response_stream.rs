@@ -105,7 +105,8 @@ impl ResponseSender {
         let mut result = answer_to_result(operation, result);
         let mut waiting = lock(&self.queue.waiting);
         if is_of_a_range {
-            let (bytes, connection) = (result.encoded_len(), &self.queue.connection);
+            let bytes = result.encoded_len();
+            let connection = &self.queue.connection;
             let unsent = waiting.range_bytes + waiting.bytes + connection.held_bytes();
             if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.range_bytes + bytes) {
                 let refusal = Error::overloaded("too many long values wait to be sent; ask again a little later", 50);
@@ -422,8 +423,8 @@ pub(crate) mod tests {
     /// A page with a value of this length.
     pub(crate) fn page(bytes: usize) -> Result<Answer, Error> {
         let entry = kv_core::types::Entry { revision: Revision(1), value: Value::new(vec![0; bytes]).unwrap() };
-        let (arc, entries) =
-            (kv_core::shard_map::Arc::RING, vec![Found { key: Key::new("k").unwrap(), entry, ttl_millis: None }]);
+        let arc = kv_core::shard_map::Arc::RING;
+        let entries = vec![Found { key: Key::new("k").unwrap(), entry, ttl_millis: None }];
         Ok(Answer::Page(Box::new(Page { arc, entries, next: None, left_out: None, groups: Vec::new() })))
     }
 

@@ -70,14 +70,19 @@ impl Authority {
             let data = shown_path(data);
             return Err(mistake(format!("{data} is a node's data directory; keep the authority's key somewhere else")));
         }
-        let (certificate, key) = (directory.join("ca.pem"), directory.join("ca.key"));
+
+        let certificate = directory.join("ca.pem");
+        let key = directory.join("ca.key");
         let is_new = !certificate.exists() && !key.exists();
         if is_new {
             create(&directory)?;
         }
-        let (certificates, key) = (Pem::read(&certificate).map_err(mistake)?, Pem::read(&key).map_err(mistake)?);
+
+        let certificates = Pem::read(&certificate).map_err(mistake)?;
+        let key = Pem::read(&key).map_err(mistake)?;
         let pair = KeyPair::try_from(&key.key().map_err(mistake)?)
             .map_err(|_| mistake(format!("{key:?} can't sign; convert it to PKCS #8 with `openssl pkey`")))?;
+
         // While an authority is being replaced, the file has several.
         let is_own = |certificate: &CertificateDer<'_>| {
             x509_parser::parse_x509_certificate(certificate)
@@ -87,6 +92,7 @@ impl Authority {
         let own = own.ok_or_else(|| {
             mistake(format!("{key:?} is not the key of {certificates:?}; a new authority needs both of its files here"))
         })?;
+
         let expires = expiry(&own).filter(|expires| *expires > SystemTime::now());
         let expires = expires.ok_or_else(|| mistake(format!("{certificates:?} has expired; use a new directory")))?;
         Ok(Self { issuer: Issuer::new(&own, pair).map_err(mistake)?, directory, expires, is_new })
@@ -223,12 +229,15 @@ fn store(
         file.as_file().set_permissions(Permissions::from_mode(mode))?;
         file.as_file().sync_all().map(|()| file)
     };
+
     let stored = DirBuilder::new().recursive(true).mode(0o700).create(directory).and_then(|()| {
-        let (key, certificate) = (written(&key.serialize_pem(), 0o600)?, written(certificate, 0o644)?);
+        let key = written(&key.serialize_pem(), 0o600)?;
+        let certificate = written(certificate, 0o644)?;
         key.persist(&issued.key)?;
         certificate.persist(&issued.certificate)?;
         File::open(directory)?.sync_all()
     });
+
     match stored {
         Ok(()) => Ok(issued),
         Err(error) => {

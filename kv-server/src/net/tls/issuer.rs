@@ -59,7 +59,8 @@ fn parsed(certificate: &[u8]) -> Result<X509Certificate<'_>, Error> {
 fn parts_of(sequence: &[u8]) -> Result<Vec<&[u8]>, Error> {
     use x509_parser::asn1_rs::{Any, FromDer};
     let first = |bytes| Any::from_der(bytes).map_err(|_| Error::CouldNotParseCertificate);
-    let (mut left, mut parts) = (first(sequence)?.1.data, Vec::new());
+    let mut left = first(sequence)?.1.data;
+    let mut parts = Vec::new();
     while !left.is_empty() {
         let (after, _) = first(left)?;
         parts.push(&left[..left.len() - after.len()]);

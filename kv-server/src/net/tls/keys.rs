@@ -52,7 +52,8 @@ pub(super) struct Files {
 
 impl Files {
     pub(super) fn read(config: &TlsConfig) -> Result<Self, String> {
-        let (certificate, key) = (Pem::read(&config.certificate)?, Pem::read(&config.key)?);
+        let certificate = Pem::read(&config.certificate)?;
+        let key = Pem::read(&config.key)?;
         Ok(Self { certificate, key, authorities: Pem::read(&config.authorities)? })
     }
 }
@@ -84,12 +85,16 @@ pub(super) struct AuthorityEnd {
 impl Keys {
     /// Checks the files as peers will, who reach this node at `host`.
     pub(super) fn new(files: Files, host: &str, clients: ClientCertificates) -> Result<Self, String> {
-        let (provider, name) = (transport::provider(), format!("{:?}", files.certificate));
-        let (certified, authorities) = (files.certificate.with_key(&files.key)?, files.authorities.authorities()?);
+        let provider = transport::provider();
+        let name = format!("{:?}", files.certificate);
+        let certified = files.certificate.with_key(&files.key)?;
+        let authorities = files.authorities.authorities()?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&authorities), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|error| format!("{:?} can't be used: {error}", files.authorities))?;
+
         let (own, chain) = certified.cert.split_first().ok_or_else(|| format!("{name} has no certificate"))?;
-        let (now, algorithms) = (UnixTime::now(), provider.signature_verification_algorithms.all);
+        let now = UnixTime::now();
+        let algorithms = provider.signature_verification_algorithms.all;
         verifier
             .verify_client_cert(own, chain, now)
             .and_then(|_| ParsedCertificate::try_from(own))
@@ -101,9 +106,11 @@ impl Keys {
                  --host {host}`"
             ));
         }
+
         let begins = certified.cert.iter().filter_map(beginning).max().unwrap_or(SystemTime::UNIX_EPOCH);
         let expires = certified.cert.iter().filter_map(expiry).min().ok_or_else(|| format!("{name} has no expiry"))?;
         let ends = authority_ends(&files.authorities.certificates()?, &certified.cert);
+
         let asks: Arc<dyn ClientCertVerifier> = Arc::new(ProofOfKey(Arc::clone(&verifier)));
         let of_clients = if clients == ClientCertificates::Off { Arc::new(NoClientAuth) } else { Arc::clone(&asks) };
         Ok(Self {
@@ -161,7 +168,8 @@ fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_
     let mut ends = BTreeMap::new();
     for authority in authorities.iter().filter_map(parsed) {
         let Some(expires) = time_of(authority.validity().not_after) else { continue };
-        let (name, key) = (authority.subject(), authority.public_key());
+        let name = authority.subject();
+        let key = authority.public_key();
         let has_signed = |link: &X509Certificate<'_>| {
             // x509-parser knows fewer algorithms than rustls, so only a signature that is surely another's rules it out.
             link.issuer().as_raw() == name.as_raw()

@@ -73,7 +73,8 @@ impl NodeTls {
 
     /// Why callers refuse the node's certificate now; `None` if it is valid.
     pub(crate) fn why_refused(&self) -> Option<String> {
-        let (valid, now) = (self.keys().valid.clone(), SystemTime::now());
+        let valid = self.keys().valid.clone();
+        let now = SystemTime::now();
         let (what, time, advice) = match now {
             _ if valid.contains(&now) => return None,
             _ if now < *valid.start() => ("is not valid before", valid.start(), "check this machine's clock"),
@@ -144,21 +145,27 @@ impl NodeTls {
         ];
         let unusable =
             metrics.own_gauge("kv_certificate_files_unusable", "1 while the certificate files can't be used.");
-        let (mut warned, mut was_refused, mut failures) = (None::<Instant>, false, 0_u64);
+
+        let mut warned = None::<Instant>;
+        let mut was_refused = false;
+        let mut failures = 0_u64;
         loop {
             let warns = warned.is_none_or(|warned| warned.elapsed() >= DAY);
             if self.check_ends(&days, warns) && warns {
                 warned = Some(Instant::now());
             }
+
             let refused = self.why_refused();
-            if let (false, Some(reason)) = (std::mem::replace(&mut was_refused, refused.is_some()), refused) {
+            let is_first = !std::mem::replace(&mut was_refused, refused.is_some());
+            if is_first && let Some(reason) = refused {
                 tracing::error!(reason, "the node is not ready, and hands its leaderships over");
             }
+
             sleep(LOOK_PAUSE).await;
             let tls = Arc::clone(&self);
             let reloaded = spawn_blocking(move || tls.reload()).await.unwrap_or_else(|error| Err(error.to_string()));
             failures = if reloaded.is_ok() { 0 } else { failures + 1 };
-            // One failure is no news: a certificate and its key are replaced one after the other.
+            // A single failure is expected, because a certificate and its key are replaced one after the other.
             unusable.set(u8::from(failures > 1).into());
             match reloaded {
                 Ok(true) => {

@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn complete_messages_are_never_delayed() {
-        let (now, mut whole_bytes) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut whole_bytes = 0;
         let mut byte_limit = ByteLimiter::new(now);
         let mut message = |bytes: u64, is_pressed: bool| {
             for piece in 0..bytes / PIECE as u64 {

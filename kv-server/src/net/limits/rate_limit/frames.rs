@@ -113,7 +113,8 @@ impl FrameLimiter {
 
     /// Scans bytes that are being read, up to the last allowed reset.
     pub(crate) fn read(&mut self, bytes: &[u8]) -> Scanned {
-        let (mut left, mut data_bytes) = (bytes, 0);
+        let mut left = bytes;
+        let mut data_bytes = 0;
         while !left.is_empty() && self.resets_left > 0 {
             if self.skip > 0 {
                 let skipped = self.skip.min(left.len());
@@ -184,20 +185,23 @@ mod tests {
         assert!(frame_limit.has_allowance());
         frame_limit.read(&ping);
         assert!(frame_limit.allowance <= 0);
-        let (began, mut now) = (frame_limit.granted, frame_limit.granted);
+        let began = frame_limit.granted;
+        let mut now = frame_limit.granted;
         for _ in 0..10_000 {
             while let Some(wait) = frame_limit.pause(now) {
                 now += wait;
             }
             frame_limit.read(&ping);
         }
-        let (took, fair) = ((now - began).as_secs_f64(), 10_000.0 / FRAMES_PER_SECOND as f64);
+        let took = (now - began).as_secs_f64();
+        let fair = 10_000.0 / FRAMES_PER_SECOND as f64;
         assert!((took / fair - 1.0).abs() < 0.1, "{took} s, where {fair} s are fair");
     }
 
     #[test]
     fn frames_are_found_in_single_bytes_as_well() {
-        let (mut whole, mut single) = (greeted(), greeted());
+        let mut whole = greeted();
+        let mut single = greeted();
         let bytes = [frame(6, 8), frame(0, 0), frame(0, 1_000), frame(1, 20), frame(4, 6), frame(0, 10)].concat();
         whole.allowance = 100;
         single.allowance = 100;

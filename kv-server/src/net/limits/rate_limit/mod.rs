@@ -102,6 +102,7 @@ impl RateLimiter {
                 }
                 self.pause = None;
             }
+
             let traffic = Traffic::of(&self.connection);
             let is_within = self.byte_limit.is_within(&traffic);
             if is_within {
@@ -113,6 +114,7 @@ impl RateLimiter {
                 self.throttled = Some(self.connection.port_memory().throttle());
                 continue;
             }
+
             let now = Instant::now();
             match self.frame_limit.pause(now).max(self.byte_limit.pause(now, &traffic)) {
                 None => return Poll::Ready(()),
