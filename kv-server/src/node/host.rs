@@ -28,7 +28,8 @@ impl Host {
     /// If the configuration, an address or a data directory is refused.
     pub fn start(config: Config, members: u16) -> Result<Self, Failure> {
         let bound = bind_members(config, members)?;
-        let (places, mut members) = (HostPlace::first_of(bound.len()), Vec::new());
+        let places = HostPlace::first_of(bound.len());
+        let mut members = Vec::new();
         for (index, BoundMember { number, config, listeners }) in bound.into_iter().enumerate() {
             let directory = shown_path(&config.data);
             match Server::start_in(places.at(index), config, listeners) {

@@ -46,7 +46,8 @@ pub(super) struct Surroundings {
 
 /// Runs the event loop until the node ends.
 pub(super) fn run_loop(parts: EventLoopParts, around: Surroundings) -> io::Result<()> {
-    let (shared, Surroundings { config, listeners, data }) = (Arc::clone(&parts.shared), around);
+    let shared = Arc::clone(&parts.shared);
+    let Surroundings { config, listeners, data } = around;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let serves = async {
         #[cfg(feature = "traces")]
@@ -80,10 +81,13 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
             &shared.metrics,
         )
     };
-    let (peers, clients) = (open(listeners.peer, Port::Peers)?, open(listeners.client, Port::Clients)?);
+    let peers = open(listeners.peer, Port::Peers)?;
+    let clients = open(listeners.client, Port::Clients)?;
+
     let closed = ClosedPorts::default();
     let [peers_open, clients_open, http_data_open] =
         [&closed.peers, &closed.clients, &closed.http_data].map(|closed| closed.clone().drop_guard());
+
     shared.spawn("the port for peers", |shared| async move {
         grpc::serve_peers(peers, shared).await;
         drop(peers_open);
@@ -92,6 +96,7 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
         grpc::serve_clients(clients, shared).await;
         drop(clients_open);
     });
+
     if let Some(listener) = listeners.http {
         let listener = open(listener, Port::Http)?;
         shared.spawn("the HTTP port", |shared| http::serve(listener, Sites::of(config), shared, http_data_open));
@@ -138,6 +143,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         // The event loop ends by itself, without a shutdown.
         return std::future::pending().await;
     }
+
     if shared.identity.cluster().is_some() {
         tracing::info!("the node hands its leaderships over and stops");
     } else {
@@ -146,6 +152,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     if timeout(HAND_OVER_WAIT, shared.lifecycle.until_idle()).await.is_err() {
         tracing::warn!("not all leaderships could be handed over in time");
     }
+
     // Tells clients to send further requests to other nodes.
     shared.lifecycle.closing.cancel();
     let calls_ended = async {
@@ -159,6 +166,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     if timeout(CALLS_WAIT, calls_ended).await.is_err() {
         tracing::warn!("calls that did not end in time are aborted");
     }
+
     shared.clients.streams.each(|sink| {
         sink.flush();
         sink.close(None);

@@ -112,7 +112,8 @@ impl Server {
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, node, tls, host);
         let audit = protect(&config, &directory, &shared.security)?;
-        let (data, directory_lock) = (directory.path().to_owned(), directory.lock());
+        let data = directory.path().to_owned();
+        let directory_lock = directory.lock();
         let (log, recovered) = open_log(&directory, &config)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
@@ -151,7 +152,8 @@ impl Server {
             description: OwnDescription::new(description, &config),
             keeps_room_for_merges: config.keeps_room_for_merges(),
         };
-        let (inbox, stop) = (Arc::clone(&shared.inbox), Arc::clone(&shared.stop));
+        let inbox = Arc::clone(&shared.inbox);
+        let stop = Arc::clone(&shared.stop);
         let worker = checkpoint_thread::worker(files, store.clone(), config.compression);
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
@@ -325,12 +327,15 @@ fn opener(
     shared: &Arc<Shared>,
     store: KeyIndex,
 ) -> Result<OpenNode, Failure> {
-    let (seed, run) = (u64::from_le_bytes(random()?), u64::from_le_bytes(random()?));
-    let (settings, tables) = (shared.memory.settings.clone(), shared.security.users.subscribe());
+    let seed = u64::from_le_bytes(random()?);
+    let run = u64::from_le_bytes(random()?);
+    let settings = shared.memory.settings.clone();
+    let tables = shared.security.users.subscribe();
     Ok(Box::new(move |membership: Membership| {
         let cluster = membership.cluster();
         let Membership { node: id, record, map, .. } = membership;
-        let (now, users) = (clock::now(), tables.borrow().clone());
+        let now = clock::now();
+        let users = tables.borrow().clone();
         let opening = Opening { node: id, record, map, users, recovered, footers, settings, seed, run, now };
         let mut outputs = Vec::new();
         let node = Node::open(opening, store, &mut outputs).map_err(open_failure)?;
@@ -346,6 +351,7 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
         directory.forget_unanswered_join();
     }
     check_level(config, &directory)?;
+
     let stored = directory.identity().and_then(|identity| identity.record.as_ref()).map(|record| record.cluster_id());
     let path = shown_path(directory.path());
     let refuse = |message| Err(Failure::new(Trouble::DataDirectory, message));
@@ -360,6 +366,7 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
         }
         _ => {}
     }
+
     if !config.peers.is_empty() {
         resolve_peers(config, stored.is_none());
     }

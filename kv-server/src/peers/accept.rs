@@ -84,6 +84,7 @@ impl Peer for PeerService {
             }
             Err(_) => return Err(Status::deadline_exceeded("no greeting arrived in time")),
         };
+
         let (answers, outgoing) = mpsc::channel(1);
         let shared = Arc::clone(&self.shared);
         let (content, peer) = answer(&shared, &origin, &hello).await;
@@ -91,10 +92,11 @@ impl Peer for PeerService {
             let open = answers.clone();
             tokio::spawn(async move {
                 read(&shared, peer, Inbound::Grpc(Box::new(inbound))).await;
-                // It has kept the other direction open.
+                // This sender has kept the stream of answers open.
                 drop(open);
             });
         }
+
         let greeting = Ok(v1::Envelope { content: Some(content) });
         answers.try_send(greeting).map_err(|_| Status::internal("a fresh connection has room for a greeting"))?;
         Ok(Response::new(ReceiverStream::new(outgoing)))
@@ -162,6 +164,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
             if !hello.searches && !shared.is_on_host(peer.node) {
                 shared.peering.contacts.accept(peer.node);
             }
+
             let Introduction { start, earlier } = shared.peering.starts.own();
             let welcome = v1::PeerWelcome {
                 protocol: PROTOCOL,
@@ -218,6 +221,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     if !shared.peering.links.allows(node, shared.identity.node()) {
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
     }
+
     if shared.identity.is_listed_and_unfounded()
         && let Ok((Some(cluster), _)) = read_ids(hello)
     {
@@ -226,17 +230,20 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
             shared.peering.taken_for_member.cancel();
         }
     }
+
     if shared.identity.node() == NodeId(0) {
         // The others may have heard of this node before the answer to its request has arrived.
         return Err(refusal(v1::RefusalReason::Unspecified, STILL_JOINING.to_owned()));
     }
+
     let own = shared.identity.cluster();
     let map = shared.view.map();
     let standing = match own {
         None => Greeted::Unfounded(shared.identity.node()),
         Some(own) => {
-            let (node, incarnation, cluster_incarnation) =
-                (shared.identity.node(), shared.identity.incarnation(), shared.peering.starts.cluster_incarnation());
+            let node = shared.identity.node();
+            let incarnation = shared.identity.incarnation();
+            let cluster_incarnation = shared.peering.starts.cluster_incarnation();
             let identity = Identity { cluster: own.id, node, incarnation, cluster_incarnation };
             match map.as_deref().map(CheckedMap::map) {
                 Some(map) => Greeted::Informed { own: identity, record: &own.record, map },
@@ -244,6 +251,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
             }
         }
     };
+
     let admission = judge(standing, hello)?;
     // Nothing of the greeting is written to the disk before this.
     access::check(shared, origin, Attempt::Greet(node))
@@ -253,6 +261,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     if admission == Admission::Member {
         shared.peering.starts.check_peer(node, &met, &shared.view, &shared.stop).await.map_err(say)?;
     }
+
     let level = level_from_wire(hello.level);
     identity::check_level(node, level, shared.peering.level_needed()).map_err(say)?;
     let incarnation = id_from_wire(&hello.incarnation, "an incarnation").map(Incarnation).unwrap_or_default();
@@ -341,6 +350,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     let refuse = |reason: &'static str, what: &dyn Display| {
         shared.peering.refused_messages.refused(peer.node, reason, what, &shared.metrics);
     };
+
     let take = async {
         loop {
             let envelope = match inbound.message().await {
@@ -357,9 +367,11 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
                 refuse("it is no batch, and those are all that follows a greeting", &"the connection is closed");
                 break;
             };
+
             if batch.start > 0 && peer.admission == Admission::Member {
                 counted(shared, peer, batch.start);
             }
+
             let mut messages = Vec::with_capacity(count_of(&batch));
             batch_from_wire(batch, |message| match message {
                 Ok(FromPeer::Node(_)) if peer.admission != Admission::Member => {}
@@ -369,6 +381,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
             shared.inbox.push_peer(peer.node, messages).await;
         }
     };
+
     let is_member = peer.admission == Admission::Member;
     tokio::select! {
         () = take => {}

@@ -108,6 +108,7 @@ impl LaneTask {
                 self.miss(address, &addresses, "the link is cut by request".to_owned());
                 self.shared.peering.links.until(self.shared.identity.node(), self.to, true).await;
             }
+
             self.queue.begin();
             let broken = self.connect(address).await;
             let lost = self.queue.fail();
@@ -115,6 +116,7 @@ impl LaneTask {
                 Broken::NotMade(reason) => (false, reason),
                 Broken::Lost(reason) => (true, reason),
             };
+
             if (lost || was_up) && self.shared.identity.cluster().is_some() {
                 self.shared.metrics.undelivered();
                 self.shared.inbox.push(Event::Input(Input::Undelivered { to: self.to, shard: None }));
@@ -124,6 +126,7 @@ impl LaneTask {
             if !was_up && self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 self.miss(address, &addresses, reason);
             }
+
             pause = if was_up { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
             // The jitter keeps nodes from reconnecting all at the same moment.
             sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
@@ -147,6 +150,7 @@ impl LaneTask {
         if let Err(reason) = transport::resolve(address).await {
             return Broken::NotMade(reason.to_string());
         }
+
         let hello = || hello(&self.shared, self.to, self.lane);
         let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
         let listed = self.shared.identity.is_listed_and_unfounded().then(|| self.shared.identity.incarnation());
@@ -157,12 +161,14 @@ impl LaneTask {
             }
             self.welcomed(greeted).await
         };
+
         let mut welcomed = match timeout(2 * CONNECT_WAIT, by_grpc).await {
             Ok(Ok(welcomed)) => welcomed,
             Ok(Err(reason)) => return Broken::NotMade(reason),
             Err(_) => return Broken::NotMade("no answer in time".to_owned()),
         };
         self.refusals.accepted(self.to);
+
         if welcomed.takes_frames && welcomed.start.is_some() && self.shared.identity.level >= Level::MEMBERS {
             let by_frames =
                 async { self.welcomed(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await };
@@ -174,6 +180,7 @@ impl LaneTask {
                 Err(_) => {}
             }
         }
+
         if !self.queue.connected(welcomed.level) {
             return Broken::NotMade(self.too_old(welcomed.level));
         }
@@ -181,6 +188,7 @@ impl LaneTask {
         if self.lane == Lane::Main {
             self.shared.peering.contacts.reach(self.to, address);
         }
+
         let start = welcomed.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.peering.starts.mark_answering(self.to, start));
@@ -199,7 +207,8 @@ impl LaneTask {
         let (link, first) = greeted?;
         match first {
             Some(Content::Welcome(welcome)) if welcome.node == self.to.0 => {
-                let (start, level) = (self.check_start(&welcome).await?, level_from_wire(welcome.level));
+                let start = self.check_start(&welcome).await?;
+                let level = level_from_wire(welcome.level);
                 Ok(Welcomed { link, takes_frames: welcome.takes_frames, start, level })
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
@@ -240,12 +249,14 @@ impl LaneTask {
             };
             Some((v1::Envelope { content: Some(Content::Batch(batch)) }, counted))
         }));
+
         let is_over = async {
             match start {
                 Some(start) => starts.replaced(self.to, start).await,
                 None => std::future::pending().await,
             }
         };
+
         let reason = tokio::select! {
             reason = link.send(envelopes) => reason,
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
@@ -260,7 +271,8 @@ impl LaneTask {
 
 /// This node's greeting.
 pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
-    let (own, cluster_incarnation) = (shared.peering.starts.own(), shared.peering.starts.cluster_incarnation());
+    let own = shared.peering.starts.own();
+    let cluster_incarnation = shared.peering.starts.cluster_incarnation();
     v1::PeerHello {
         protocol: PROTOCOL,
         cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),

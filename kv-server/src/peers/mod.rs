@@ -123,7 +123,9 @@ impl Peers {
 
     /// Queues a message of the core. If it is dropped at once, the core is told.
     pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
-        let (lane, shard, bytes) = (message.lane(), message.shard(), message.bytes_about());
+        let lane = message.lane();
+        let shard = message.shard();
+        let bytes = message.bytes_about();
         if lane != Lane::Main && self.lanes.contains_key(&(to, Lane::Main)) {
             self.open(to, lane);
         }

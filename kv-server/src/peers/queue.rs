@@ -150,7 +150,8 @@ impl LaneQueue {
     fn take(&self) -> Option<v1::PeerBatch> {
         let mut waiting = lock(&self.waiting);
         let mut messages = Vec::new();
-        let (mut bytes, mut count) = (0, 0);
+        let mut bytes = 0;
+        let mut count = 0;
         while let Some((_, more)) = waiting.messages.front() {
             if !messages.is_empty() && bytes + more > ENVELOPE_BYTES_MAX {
                 break;
@@ -204,16 +205,19 @@ mod tests {
     async fn nothing_that_needs_a_level_is_sent_to_an_older_build() {
         let message = || v1::PeerMessage { shard: 1, body: None };
         let queue = LaneQueue::new(Lane::Main, 1_000);
-        assert!(queue.connected(Level::FIRST) && queue.push(message(), 1));
+        assert!(queue.connected(Level::FIRST));
+        assert!(queue.push(message(), 1));
         queue.need_level(Level::MEMBERS);
         assert!(!queue.push(message(), 1), "the connection has to end first");
         assert_eq!(queue.next().await, None);
         queue.fail();
         queue.begin();
-        assert!(queue.push(message(), 1) && !queue.connected(Level::FIRST), "the peer was not upgraded");
+        assert!(queue.push(message(), 1), "the peer was not upgraded");
+        assert!(!queue.connected(Level::FIRST), "the peer was not upgraded");
         queue.fail();
         queue.begin();
-        assert!(queue.push(message(), 1) && queue.connected(Level::MEMBERS));
+        assert!(queue.push(message(), 1));
+        assert!(queue.connected(Level::MEMBERS));
         queue.need_level(Level::MEMBERS);
         assert_eq!(queue.next().await.map(|batch| batch.messages.len()), Some(1));
     }

@@ -1,4 +1,4 @@
-//! What a node does when peers refuse its handshakes.
+//! A node's reaction to peers that refuse its handshakes.
 
 use std::sync::Mutex;
 
@@ -39,12 +39,14 @@ impl Refusals {
             // This version does not know the reason. The peer counts as not reached.
             v1::RefusalReason::Unspecified => return refusal.message,
         };
+
         let admitted = shared.identity.cluster().and_then(|cluster| cluster.admitted);
         let told_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
         if kind != told_kind {
             return NOT_HEARD_OF.to_owned();
         }
+
         let mut told = lock(&self.told);
         match told.refused(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
             Some(expelled) => {

@@ -51,6 +51,7 @@ impl Founding {
             on_disk: directory.identity().cloned(),
             entropy,
         };
+
         let begun = if config.peers.is_empty() {
             Founder::new(start)
         } else {
@@ -61,6 +62,7 @@ impl Founding {
             let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
             Failure::new(trouble, error.message().to_owned())
         })?;
+
         shared.identity.set_incarnation(founder.identity().incarnation);
         // The low half reveals nothing about the incarnation, which is a hash of the whole.
         shared.peering.starts.count_start(&directory, entropy as u64)?;

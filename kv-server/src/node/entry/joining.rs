@@ -93,7 +93,8 @@ impl Joining {
 
     /// Begins to ask.
     pub(super) fn ask(&self) {
-        let (addresses, request) = (self.ask.clone(), self.request.clone());
+        let addresses = self.ask.clone();
+        let request = self.request.clone();
         self.shared.spawn("the request to join", |shared| async move { ask_all(&shared, &addresses, &request).await });
     }
 
@@ -118,10 +119,12 @@ impl Joining {
 async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
     let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
     let mut waiting = String::new();
-    let (has_peer_list, taken_for_member) = (shared.identity.has_peer_list, &shared.peering.taken_for_member);
+    let has_peer_list = shared.identity.has_peer_list;
+    let taken_for_member = &shared.peering.taken_for_member;
     if has_peer_list {
         let _has_a_new_address = timeout(CALL_WAIT, taken_for_member.cancelled()).await;
     }
+
     let first = shared.host.first();
     for address in addresses.iter().take(if first.is_some() { 1 } else { usize::MAX }).cycle() {
         // Only calls that arrive here show that the address is this node's. One with a copy of a member's configuration
@@ -131,12 +134,14 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
             Some(first) => join_host(shared, first, request).await,
             None => membership::send_join(shared, address, request, ANSWER_WAIT).await,
         };
+
         let cluster_incarnation = answer.as_ref().map_or_else(
             |_| ClusterIncarnation::default(),
             |told| ClusterIncarnation { number: told.life, run: told.life_run },
         );
         let is_refused = first.is_some() && answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Invalid);
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
+
         match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
             Ok(admittance) => match store_first(shared, cluster_incarnation, users).await {
                 Ok(true) => {
@@ -152,7 +157,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
                               --peer and `kv status`";
                 reasons.insert(address, reason.to_owned());
             }
-            // The end of a further member would stop those that serve.
+            // A further member keeps asking instead, because its end would stop the members that serve.
             Err(error) if error.kind() == ErrorKind::Invalid && first.is_none() => {
                 let sentence = format!("the cluster does not take this node: {}", error.message());
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
@@ -163,6 +168,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
             }
             Err(error) => drop(reasons.insert(address, without_quoted_reasons(error.message()))),
         }
+
         let list: Vec<_> = reasons.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
         let sentence = format!("{WAITING}; {}", list.join("; "));
         if sentence != waiting {
@@ -185,7 +191,8 @@ fn without_quoted_reasons(refusal: &str) -> String {
 
 /// Has the first member of the host ask for a further one.
 async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
-    let (map, host) = (first.view.known_map()?, first.identity.node());
+    let map = first.view.known_map()?;
+    let host = first.identity.node();
     // An older leader would overlook the host, and admit a machine of its own.
     if map.map().members.level < Level::GENERATIONS {
         // The upgrade waits for this host to be ready, and at its end the members of all hosts join at once.

@@ -1,4 +1,4 @@
-//! What a data directory knows of its cluster.
+//! The facts about its cluster that a data directory holds.
 
 use std::path::Path;
 

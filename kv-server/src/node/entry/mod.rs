@@ -50,6 +50,7 @@ impl Entry {
         let path = shown_path(directory.path());
         let wrong = |what: &str| Err(Failure::new(Trouble::DataDirectory, format!("{path} {what}")));
         let joins = !config.join.is_empty();
+
         match (directory.identity(), directory.joiner()) {
             (_, Some(joiner)) if joiner.admittance.is_none() && !joins => wrong(
                 "has asked to join a cluster and got no answer yet; start it with --join as before, or give this node \
@@ -64,6 +65,7 @@ impl Entry {
                 Trouble::Configuration,
                 "the cluster gives an id to a node that joins it; leave --node out",
             )),
+
             (_, Some(_)) => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
             (None, None) if joins => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
             _ => Founding::begin(config, directory, entropy, shared, own).map(Self::Founding),

@@ -38,8 +38,9 @@ pub(super) struct Answers {
 impl Answers {
     pub(super) fn new(shared: &Shared) -> Self {
         let (pending, slow, answered, called) = Default::default();
-        let (inbox, metrics, vitals) =
-            (Arc::clone(&shared.inbox), Arc::clone(&shared.metrics), Arc::clone(&shared.vitals));
+        let inbox = Arc::clone(&shared.inbox);
+        let metrics = Arc::clone(&shared.metrics);
+        let vitals = Arc::clone(&shared.vitals);
         Self { inbox, metrics, vitals, gap: 0, pending, slow, answered, called }
     }
 

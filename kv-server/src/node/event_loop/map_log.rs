@@ -25,11 +25,15 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
     };
     for node in map.nodes.iter().filter(has_new_zone) {
         if let Some(other) = map.nodes.iter().find(|other| are_alike(&node.zone, &other.zone)) {
-            let (zone, other_zone, node, other) = (&node.zone, &other.zone, node.node, other.node);
+            let zone = &node.zone;
+            let other_zone = &other.zone;
+            let node = node.node;
+            let other = other.node;
             tracing::warn!(%node, ?zone, %other, ?other_zone, "two zones differ only in spelling, and count as two");
             break;
         }
     }
+
     let Some(before) = before else { return };
     for node in &map.nodes {
         match before.node(node.node) {
@@ -40,9 +44,11 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
             }
         }
     }
+
     for node in before.map().nodes.iter().map(|known| known.node) {
         log_standing(node, before.map().members.standing(node), map.members.standing(node));
     }
+
     for row in map.shards.iter().filter(|row| before.row(row.shard).is_none()) {
         tracing::info!(shard = %row.shard, "a split has made a new shard");
     }
@@ -50,7 +56,8 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
 
 fn log_description(own: NodeId, before: &NodeDescription, now: &NodeDescription) {
     let NodeDescription { node, peer_address, client_address, zone, weight, .. } = now;
-    let (zone_before, weight_before) = (&before.zone, before.weight);
+    let zone_before = &before.zone;
+    let weight_before = before.weight;
     if (zone_before, weight_before) != (zone, *weight) {
         if *node == own {
             tracing::warn!(?zone, ?zone_before, weight, weight_before, "--zone or --weight has changed this node");

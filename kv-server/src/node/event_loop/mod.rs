@@ -89,7 +89,7 @@ pub(crate) struct OpenedNode {
     pub(crate) cluster: Cluster,
 }
 
-/// What the log's thread and the monitor of free space have reported so far.
+/// The figures that the log's thread and the monitor of free space have reported so far.
 #[derive(Default)]
 struct DiskUse {
     free_bytes: u64,
@@ -153,6 +153,7 @@ impl EventLoop {
         } = parts;
         let peers = Peers::start(&shared);
         let answers = Answers::new(&shared);
+
         let mut this = Self {
             shared,
             peers,
@@ -174,6 +175,7 @@ impl EventLoop {
             inputs: Vec::new(),
             outputs: Vec::new(),
         };
+
         match node {
             Some(node) => this.begin_node(node),
             None => {
@@ -191,10 +193,12 @@ impl EventLoop {
         // After a stall there is one tick, and not all that were missed.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut events = Vec::new();
-        let (mut is_leaving, mut is_closing) = (false, false);
+        let mut is_leaving = false;
+        let mut is_closing = false;
         let mut abrupt = std::pin::pin!(shared.stop.abrupt());
         let mut asked = std::pin::pin!(shared.stop.requested());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
+
         loop {
             tokio::select! {
                 biased;
@@ -210,11 +214,13 @@ impl EventLoop {
                 _ = ticks.tick() => shared.inbox.push(Event::Input(Input::Tick)),
                 () = shared.inbox.filled() => {}
             }
+
             // Lets other tasks run first, so that their events belong to the same turn.
             tokio::task::yield_now().await;
             if shared.stop.is_abrupt() {
                 return;
             }
+
             // After one turn the ticks are checked again, so that no load delays them.
             let is_last = shared.inbox.take(clock::now(), &mut events);
             self.turn(&mut events);
@@ -268,6 +274,7 @@ impl EventLoop {
                     self.now,
                 );
             }
+
             Event::Peer(from, FromPeer::Node(message)) => {
                 if self.node.is_some() {
                     self.inputs.push(Input::Peer { from, message });
@@ -282,6 +289,7 @@ impl EventLoop {
                 self.entered(is_member);
             }
             Event::Greeted(cluster) => self.entry.greeted_by(cluster),
+
             Event::Status(asked) => {
                 // The receiver may have stopped waiting.
                 let _gone = asked.send(self.report());
@@ -345,7 +353,8 @@ impl EventLoop {
         self.shared.identity.set_cluster(cluster);
         self.take_map(node.map().clone());
         self.shared.lifecycle.set_unready(Some("the replicas load their state".to_owned()));
-        (self.node, self.readiness) = (Some(node), Readiness::new(clock::now()));
+        self.node = Some(node);
+        self.readiness = Readiness::new(clock::now());
         self.outputs.extend(outputs);
 
         self.inputs.extend(self.keeps_room_for_merges.then_some(Input::KeepRoomForMerges));
@@ -409,6 +418,7 @@ impl EventLoop {
                 }
             }
         }
+
         self.outputs = outputs;
         self.answers.send();
     }

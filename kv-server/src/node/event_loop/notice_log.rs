@@ -28,11 +28,13 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         }
         _ => {}
     }
+
     match notice {
         Notice::Role { shard, leads: true, term, .. } => tracing::info!(%shard, %term, "this node leads a shard"),
         Notice::Role { shard, term, leader, .. } => {
             tracing::debug!(%shard, %term, leader = leader.map(|node| node.0), "a shard has another leader");
         }
+
         Notice::Quarantined { shard, reason } => {
             tracing::error!(%shard, %reason, "a replica is out of service until the node is started again");
         }
@@ -42,6 +44,7 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         Notice::ReplicaRemoved { shard, replica } => {
             tracing::info!(%shard, %replica, "a replica was removed from its shard, and is deleted here");
         }
+
         Notice::Verified { shard, index } => tracing::debug!(%shard, %index, "a replica has proven its state"),
         Notice::StateLost { shard, reason } => {
             tracing::warn!(%shard, %reason, "a replica takes its state from a peer");
@@ -69,6 +72,7 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         Notice::Settled { shard } => {
             tracing::warn!(%shard, "a majority agrees with the replica's state: it serves again");
         }
+
         Notice::Refused { from, shard, reason } => {
             let what = shard.map_or_else(|| "the map, or several shards".to_owned(), |shard| format!("shard {shard}"));
             if notice.may_follow_a_change() {
@@ -77,6 +81,7 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
                 peering.refused_messages.refused(*from, reason, &what, metrics);
             }
         }
+
         Notice::LogStalled => {
             tracing::error!("the log's disk does not answer; leaderships are handed over");
         }

@@ -29,13 +29,16 @@ impl SlowRequests {
         if took < SLOW_MICROS || pending.method == Method::WaitDurable || pending.method.is_poll() {
             return;
         }
-        let (what, shard, took_ms) = (pending.method.label(), pending.shard, took / 1_000);
+        let what = pending.method.label();
+        let shard = pending.shard;
+        let took_ms = took / 1_000;
         let logged = (took >= LOGGED_MICROS).then(|| self.log_limit.check()).flatten();
         if let Some(unnamed) = logged {
             tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
         }
         if self.note_limit.check().or(logged).is_some() {
-            let (seconds, method) = (clock::seconds(), what.to_owned());
+            let seconds = clock::seconds();
+            let method = what.to_owned();
             vitals.note_slow(v1::SlowOperation { seconds, method, shard: shard.0, took_ms, succeeded });
         }
     }

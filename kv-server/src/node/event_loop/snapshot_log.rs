@@ -9,7 +9,8 @@ pub(super) fn log_snapshot(to: NodeId, message: &PeerMessage) {
         PeerMessage::SnapshotOffer { shard, manifest, .. } => {
             let base = manifest.files.first().map(|file| file.name.as_str());
             let bytes: u64 = manifest.files.iter().map(|file| file.bytes).sum();
-            let (index, files) = (manifest.index, manifest.files.len());
+            let index = manifest.index;
+            let files = manifest.files.len();
             tracing::debug!(%shard, %to, %index, base, files, bytes, "the node offers a snapshot");
         }
         PeerMessage::SnapshotChunk { shard, file: 0, offset: 0, .. } => {

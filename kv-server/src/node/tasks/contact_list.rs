@@ -34,12 +34,14 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
     if shared.identity.level < Level::MEMBERS || contacts.is_empty() {
         return;
     }
+
     shared.identity.until_founded().await;
     let request = v1::JoinRequest {
         incarnation: id_to_wire(shared.identity.incarnation().0),
         level: shared.identity.level.0,
         ..own
     };
+
     let mut was_lost = false;
     for contact in contacts.iter().cycle() {
         sleep(LOOK_PAUSE).await;
@@ -47,9 +49,12 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             was_lost = false;
             continue;
         };
+
+        // The node asks only after two looks in a row have found no peer, so that a short gap costs no call.
         if !std::mem::replace(&mut was_lost, true) {
             continue;
         }
+
         match membership::send_join(&shared, contact, request.clone(), ANSWER_WAIT).await {
             Ok(response) => {
                 if let Some(Ok(map)) = response.map.map(checked_map_from_wire) {

@@ -87,16 +87,21 @@ fn run(
                 Err(TryRecvError::Disconnected) => return,
             }
         }
-        let (can_wait, began) = (worker.can_wait(), Instant::now());
+
+        // A pause ends the round, so that the worker sees jobs that arrive meanwhile before its next step.
+        let can_wait = worker.can_wait();
+        let began = Instant::now();
         if can_wait && let Some(pause) = pauses.take() {
             thread::sleep(pause);
             continue;
         }
+
         let events = worker.step().events;
         if can_wait {
             pauses.count_step(began, Instant::now(), clock::cpu_of_other_threads);
         }
         measure(worker, &events);
+
         for event in events {
             if let CheckpointEvent::DiskFailed { reason } = event {
                 stop.fail(Trouble::Disk, reason);

@@ -52,7 +52,8 @@ mod tests {
 
     #[test]
     fn the_thread_rests_only_beside_busy_threads_and_not_for_long() {
-        let (start, ms) = (Instant::now(), Duration::from_millis);
+        let start = Instant::now();
+        let ms = Duration::from_millis;
         let mut pauses = Pauses::new(start);
         let mut rest = |from, to, cpu| {
             pauses.count_step(start + ms(from), start + ms(to), || ms(cpu));

@@ -172,7 +172,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
     ) -> Result<Option<v1::Envelope>, Status> {
         let Self { stream, mut reader } = self;
         let (mut from, mut to) = tokio::io::split(stream);
-        let (mut ticker, mut buffer) = (reader.patience.ticker(), Vec::new());
+        let mut ticker = reader.patience.ticker();
+        let mut buffer = Vec::new();
+
         let send = async {
             loop {
                 let envelope = tokio::select! {
@@ -188,6 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
                 write(&mut to, &mut buffer, &envelope).await?;
             }
         };
+
         tokio::select! {
             biased;
             ended = send => ended,

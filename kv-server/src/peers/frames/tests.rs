@@ -105,7 +105,8 @@ async fn a_stall_of_both_ends_is_no_silence() {
 #[tokio::test(start_paused = true)]
 async fn an_unfinished_frame_counts_as_memory_until_the_callee_gives_up() {
     let (mut receiving, _open) = after(&[&100_000_u32.to_be_bytes()[..], &[0; 60_000]].concat()).await;
-    let (state, began) = (Arc::clone(&receiving.state), Instant::now());
+    let state = Arc::clone(&receiving.state);
+    let began = Instant::now();
     assert_eq!(receiving.next().await.unwrap_err().code(), Code::Unavailable);
     assert_eq!((began.elapsed().as_secs(), state.partial_bytes()), (20, 60_000));
     drop(receiving);
