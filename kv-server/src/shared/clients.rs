@@ -1,4 +1,4 @@
-//! What the node holds for its clients, over all their connections.
+//! The state that the node holds for its clients, over all their connections.
 
 use std::{cell::LazyCell, sync::Arc};
 
@@ -42,7 +42,8 @@ impl Clients {
 
     /// Sends a new map to each batch stream: whole, or as its changes since the last version if the client takes those.
     pub(crate) fn push_map(&self, map: &CheckedMap, since: MapVersion) {
-        let (changes, whole) = (map_to_wire_since(map, since), LazyCell::new(|| map_to_wire(map.map())));
+        let changes = map_to_wire_since(map, since);
+        let whole = LazyCell::new(|| map_to_wire(map.map()));
         self.streams.each(|stream| {
             stream.push_map(if stream.takes_map_changes() { changes.clone() } else { whole.clone() });
         });

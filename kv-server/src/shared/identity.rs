@@ -1,4 +1,4 @@
-//! Who this node is, and to which cluster it belongs.
+//! The identity of this node, and the cluster to which it belongs.
 
 use std::sync::{
     Mutex, OnceLock,
@@ -25,7 +25,7 @@ pub(crate) struct Cluster {
     pub(crate) admitted: Option<MapVersion>,
 }
 
-/// What a node says about itself. A node that joins or founds a cluster learns most of it while it runs.
+/// The identity that a node presents to others. A node that joins or founds a cluster learns most of it while it runs.
 pub(crate) struct NodeIdentity {
     node: AtomicU64,
     span: tracing::Span,

@@ -291,7 +291,8 @@ mod tests {
         let full = Limits::default().peer_bytes_max;
         lock(&inbox.queue).push_peer(full, Event::Peer(NodeId(3), message()));
         let pushing = tokio::spawn({
-            let (inbox, message) = (std::sync::Arc::clone(&inbox), message());
+            let inbox = std::sync::Arc::clone(&inbox);
+            let message = message();
             async move { inbox.push_peer(NodeId(2), vec![message]).await }
         });
         tokio::task::yield_now().await;

@@ -31,7 +31,7 @@ use crate::{
 
 /// The parts of a node that its tasks and threads share.
 pub(crate) struct Shared {
-    /// Who the node is.
+    /// The node's identity.
     pub(crate) identity: NodeIdentity,
     /// The other members of its process.
     pub(crate) host: HostPlace<Self>,
@@ -49,7 +49,7 @@ pub(crate) struct Shared {
     pub(crate) peering: Peering,
     /// Opens connections to them.
     pub(crate) dialer: Arc<Dialer>,
-    /// What it holds for its clients.
+    /// The state that the node holds for its clients.
     pub(crate) clients: Clients,
     /// Certificates, users and the audit log.
     pub(crate) security: Security,
@@ -74,10 +74,13 @@ impl Shared {
         tls: Option<Arc<NodeTls>>,
         host: HostPlace<Self>,
     ) -> Arc<Self> {
-        let (metrics, stop, files) = (Arc::new(Metrics::new()), Arc::default(), SmallFiles::default());
+        let metrics = Arc::new(Metrics::new());
+        let stop = Arc::default();
+        let files = SmallFiles::default();
         let memory = MemoryBudget::new(config.memory_bytes, config.unread_bytes_max, &config.settings);
         memory.publish(&metrics);
         let lifecycle = Arc::new(Lifecycle::new(&stop));
+
         Arc::new(Self {
             identity: NodeIdentity::new(node, config),
             inbox: Arc::new(Inbox::new(memory.inbox)),
@@ -129,7 +132,8 @@ impl Shared {
     where
         Task: Future<Output = ()> + Send + 'static,
     {
-        let (task, stop) = (task(Arc::clone(self)), Arc::clone(&self.stop));
+        let task = task(Arc::clone(self));
+        let stop = Arc::clone(&self.stop);
         tokio::spawn(async move {
             if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {
                 stop.panicked(what, panic.as_ref());

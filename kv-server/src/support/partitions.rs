@@ -76,12 +76,14 @@ mod tests {
     fn a_partition_cuts_both_ways_between_the_groups_only() {
         let links = Links::default();
         links.partition(&NODES[..1], &NODES[1..]);
-        assert!(!links.allows(NODES[0], NODES[1]) && !links.allows(NODES[2], NODES[0]));
+        assert!(!links.allows(NODES[0], NODES[1]));
+        assert!(!links.allows(NODES[2], NODES[0]));
         assert!(links.allows(NODES[1], NODES[2]));
         links.heal();
         assert!(links.allows(NODES[0], NODES[1]));
         links.cut_one_way(NODES[0], NODES[1]);
-        assert!(!links.allows(NODES[0], NODES[1]) && links.allows(NODES[1], NODES[0]));
+        assert!(!links.allows(NODES[0], NODES[1]));
+        assert!(links.allows(NODES[1], NODES[0]));
     }
 
     #[tokio::test]

@@ -72,7 +72,8 @@ impl Traces {
         if !parent.span().span_context().is_sampled() {
             return None;
         }
-        let (mut begun, second) = (lock(&self.begun), clock::now().0 / 1_000_000);
+        let mut begun = lock(&self.begun);
+        let second = clock::now().0 / 1_000_000;
         *begun = (second, if begun.0 == second { begun.1 + 1 } else { 1 });
         (begun.1 <= CALLS_PER_SECOND_MAX).then(|| Trace { tracer: self.provider.tracer("kv"), parent })
     }

@@ -83,10 +83,13 @@ impl TestCluster {
                 (temporary.path().to_owned(), Some(temporary))
             }
         };
+
         let left = left_there(&data);
         let founders = (1..=nodes).map(|id| (NodeId(id), data.join(id.to_string())));
         let directories: BTreeMap<_, _> =
             founders.filter(|(id, _)| !left.removed.contains(id)).chain(left.joined.clone()).collect();
+
+        // All ports for peers are bound first, because each node's configuration needs the addresses of all.
         let mut ports = BTreeMap::new();
         for id in directories.keys() {
             ports.insert(*id, listener::bind("peers", LOOPBACK, false)?);
@@ -96,6 +99,7 @@ impl TestCluster {
             let address = port.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
             members.insert(*id, address.to_string());
         }
+
         let mut cluster =
             Self { nodes: BTreeMap::new(), links: Links::default(), data, certificates: None, _temporary: temporary };
         for (id, peer) in ports {
@@ -111,6 +115,7 @@ impl TestCluster {
             let addresses = server.addresses();
             cluster.nodes.insert(id, Slot { config, addresses, server: Some(server) });
         }
+
         cluster.ready().await?;
         Ok(cluster)
     }

@@ -24,6 +24,7 @@ pub(super) fn left_there(data: &Path) -> Left {
             StoredIdentity::Joiner(file) => file.admittance.as_ref().map(|admittance| &admittance.record),
         };
         let Some(record) = record else { continue };
+
         if let Ok(Some(map)) = load_map(&mut files, record.cluster_id())
             && newest.as_ref().is_none_or(|newest| newest.version < map.version)
         {
@@ -33,6 +34,7 @@ pub(super) fn left_there(data: &Path) -> Left {
             left.joined.push((node, entry.path()));
         }
     }
+
     let is_removed = |node: NodeId| newest.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed);
     left.joined.retain(|(node, _)| !is_removed(*node));
     let standings = newest.iter().flat_map(|map| map.members.standings.keys().copied());

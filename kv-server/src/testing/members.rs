@@ -50,19 +50,25 @@ impl TestCluster {
         let Some(first) = self.nodes.values().next().filter(|_| !join.is_empty()) else {
             return Err(Failure::new(Trouble::Configuration, "no node runs that a new one could ask"));
         };
+
         let peer = listener::bind("peers", LOOPBACK, false)?;
         let address = peer.local_addr().map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let mut config = Config { peer_listen: None, faults: Faults::default(), ..first.config.clone() };
         let like = Config::joining(join, address.to_string(), self.free_directory());
-        (config.node, config.members, config.data) = (like.node, like.members, like.data);
-        (config.join, config.peer_address) = (like.join, like.peer_address);
+        config.node = like.node;
+        config.members = like.members;
+        config.data = like.data;
+        config.join = like.join;
+        config.peer_address = like.peer_address;
         change(&mut config);
+
         let http = config.http_listen.as_deref().map(|address| listener::bind("HTTP", address, false)).transpose()?;
         let listeners = Listeners { peer, client: listener::bind("clients", LOOPBACK, false)?, http };
         for member in self.nodes.values().filter_map(|slot| slot.server.as_ref()) {
             let invited = member.shared().security.invitations.add(&address.ip().to_string(), clock::now());
             invited.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
         }
+
         let server = Server::start_with(config.clone(), listeners)?;
         let mut told = None;
         loop {

@@ -117,6 +117,7 @@ impl TestCluster {
         random.shuffle(&mut nodes);
         let (one, others) = nodes.split_first().map(|(one, others)| (*one, others.to_vec())).unwrap_or_default();
         let mut struck = vec![one];
+
         match nemesis {
             Nemesis::Kill => self.kill(one)?,
             Nemesis::KillAll => {
@@ -124,6 +125,7 @@ impl TestCluster {
                 struck = nodes;
             }
             Nemesis::Pause => self.with_faults(one, |faults| faults.pause()),
+
             Nemesis::Partition => {
                 let side = &nodes[..random.usize(1..nodes.len().max(2))];
                 self.partition(side, &nodes[side.len()..])?;
@@ -149,6 +151,7 @@ impl TestCluster {
                 }
                 return Ok(struck);
             }
+
             Nemesis::SlowLog => {
                 let delay = Duration::from_millis(random.u64(DELAY_MS));
                 self.with_faults(one, |faults| faults.slow_log(delay));
@@ -157,6 +160,7 @@ impl TestCluster {
             Nemesis::FailedSync => self.with_faults(one, |faults| faults.fail_log()),
             Nemesis::FullDisk => self.with_faults(one, |faults| faults.fill_disk(true)),
         }
+
         sleep(lasts).await;
         // The node ends in any case, even if no sync has happened in that time.
         if nemesis == Nemesis::FailedSync {

@@ -72,7 +72,8 @@ impl TestCluster {
         let directory = tempfile::Builder::new().prefix("kv-certificates-").tempdir();
         let directory = directory.map_err(|error| Failure::new(Trouble::Disk, error.to_string()))?;
         let authority = Authority::open(directory.path())?;
-        let (node, user) = (authority.node(&["localhost"])?, authority.user("admin")?);
+        let node = authority.node(&["localhost"])?;
+        let user = authority.user("admin")?;
         let tls = TlsConfig::new(node.certificate, node.key, authority.files().certificate);
         let secure = |config: &mut Config| {
             config.tls = Some(tls.clone());

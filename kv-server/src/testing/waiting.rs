@@ -9,9 +9,9 @@ const PATIENCE: Duration = Duration::from_secs(120);
 /// Pause between two polls.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What a poll of [`until`] returns: a `bool`, an `Option`, or a `Result` whose error says what is still missing.
+/// The result of a poll of [`until`]: a `bool`, an `Option`, or a `Result` whose error says what is still missing.
 pub trait Polled {
-    /// What the test waits for.
+    /// The value that the test waits for.
     type Found;
 
     /// That, or a description of what was seen instead.

@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn an_absence_is_news_once_for_each_reason_and_a_warning_once_it_lasts() {
-        let (contacts, addresses) = (PeerContacts::default(), ["a:1".to_owned()]);
+        let contacts = PeerContacts::default();
+        let addresses = ["a:1".to_owned()];
         let said = |reason, at| contacts.note_miss(&missed("a:1", reason), &addresses, false, second(at));
         assert_eq!([said("refused", 0), said("refused", 1)], [Loudness::News, Loudness::Silent]);
         assert_eq!([said("no answer", 2), said("refused", 29)], [Loudness::News, Loudness::Silent]);
@@ -216,7 +217,8 @@ mod tests {
 
     #[test]
     fn the_status_has_the_last_reason_at_each_address_that_is_still_tried() {
-        let (contacts, addresses) = (PeerContacts::default(), ["a:1", "b:1"].map(str::to_owned));
+        let contacts = PeerContacts::default();
+        let addresses = ["a:1", "b:1"].map(str::to_owned);
         for (address, reason) in [("a:1", "one"), ("b:1", "two"), ("a:1", "three")] {
             contacts.miss(&missed(address, reason), &addresses, false, second(0));
         }
@@ -231,7 +233,8 @@ mod tests {
     fn a_refused_stranger_is_logged_once_for_each_reason() {
         let contacts = PeerContacts::default();
         let is_due = |from, reason| contacts.is_refusal_due(from, reason, 0, second(0));
-        assert!(is_due(7, "one reason") && !is_due(7, "one reason"));
+        assert!(is_due(7, "one reason"));
+        assert!(!is_due(7, "one reason"));
         assert!(is_due(7, "another"));
         contacts.accept(NodeId(7));
         assert!(is_due(7, "another"));

@@ -167,6 +167,7 @@ impl DirectoryStarts {
         if let Ok(map) = view.known_map() {
             starts.make_room(|known| known == peer || map.node(known).is_some());
         }
+
         if starts.meet(peer, met, answers.is_some() && answers == known)? {
             match self.store(&starts).await {
                 // Without room on the disk, the start is remembered until this node ends.
@@ -215,7 +216,8 @@ mod tests {
     #[test]
     fn the_file_grows_beyond_what_releases_read_only_in_a_larger_cluster() {
         let directory = tempfile::tempdir().unwrap();
-        let (mut files, mut starts) = (RealFiles::at(directory.path()), Starts::default());
+        let mut files = RealFiles::at(directory.path());
+        let mut starts = Starts::default();
         let met = Introduction { start: Start { number: u64::MAX / 2, run: 1 }, earlier: Vec::new() };
         for (peers, bytes) in [(100, 8 << 10), (101, 64 << 10), (1_024, 64 << 10)] {
             let mut peers = (0..peers).map(|peer| NodeId(u64::MAX - peer));

@@ -52,7 +52,9 @@ mod tests {
 
     #[test]
     fn a_node_that_has_missed_the_raise_gives_up_its_hold() {
-        let (hold, own, present) = (LevelHold::new(Level::NEWEST, true), NodeId(2), Level::MEMBERS);
+        let hold = LevelHold::new(Level::NEWEST, true);
+        let own = NodeId(2);
+        let present = Level::MEMBERS;
         let refusal = |theirs, needed| check_level(own, theirs, needed).unwrap_err().to_string();
         hold.refused(own, present, &refusal(Level::FIRST, present));
         assert_eq!(hold.greeted(present), present);

@@ -1,4 +1,4 @@
-//! What outlasts the single connections to and from peers.
+//! State about peers that outlasts the single connections to and from them.
 
 pub(crate) mod contacts;
 pub(crate) mod directory_starts;

@@ -63,8 +63,10 @@ mod tests {
         let invitations = Invitations::default();
         invitations.add("Host4.example.", Time(0)).unwrap();
         invitations.add("[fd00:0::4]", Time(0)).unwrap();
-        assert!(invitations.has("host4.example", Time(VALID_MICROS - 1)) && invitations.has("fd00::4", Time(1)));
-        assert!(!invitations.has("host4.example", Time(VALID_MICROS)) && !invitations.has("host4", Time(1)));
+        assert!(invitations.has("host4.example", Time(VALID_MICROS - 1)));
+        assert!(invitations.has("fd00::4", Time(1)));
+        assert!(!invitations.has("host4.example", Time(VALID_MICROS)));
+        assert!(!invitations.has("host4", Time(1)));
         assert!(["", "host4:7201", "*", "a b"].iter().all(|wrong| invitations.add(wrong, Time(0)).is_err()));
         let taken = (0..HOSTS_MAX).filter(|number| invitations.add(&format!("h{number}"), Time(0)).is_ok());
         assert_eq!(taken.count(), HOSTS_MAX - 2);

@@ -1,4 +1,4 @@
-//! What the node knows of its callers, and its record of what they did. The folder `access` decides by it.
+//! The certificates, users, invitations and audit log of the node. The folder `access` decides by them.
 
 mod invitations;
 mod users;

@@ -1,4 +1,4 @@
-//! What this node knows of the cluster: the newest map, the addresses of peers, and the leaders of shards.
+//! This node's view of the cluster: the newest map, the addresses of peers, and the leaders of shards.
 
 mod leaders;
 mod peer_addresses;

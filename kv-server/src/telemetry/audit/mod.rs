@@ -113,7 +113,8 @@ impl Record {
     }
 
     fn json(&self) -> String {
-        let (Line { user, from, what, key, to }, time) = (&self.line, humantime::format_rfc3339_millis(self.time));
+        let Line { user, from, what, key, to } = &self.line;
+        let time = humantime::format_rfc3339_millis(self.time);
         let mut object =
             json!({ "time": time.to_string(), "user": user, "from": from, "what": what, "outcome": self.outcome });
         for (name, key) in [("key", key), ("to", to)] {
@@ -157,10 +158,13 @@ impl Audit {
 
     /// Opens the file, and starts the thread.
     pub(crate) fn open(self: &Arc<Self>, log: &AuditLog) -> io::Result<Writer> {
-        let (mut sink, audit) = (Sink::open(log.file.clone())?, Arc::clone(self));
-        let ((close, closed), (running, ended)) = (mpsc::channel(), mpsc::channel());
+        let mut sink = Sink::open(log.file.clone())?;
+        let audit = Arc::clone(self);
+        let (close, closed) = mpsc::channel();
+        let (running, ended) = mpsc::channel();
         thread::Builder::new().name("audit".to_owned()).spawn(move || {
-            let (_running, mut refusals_at) = (running, Instant::now());
+            let _running = running;
+            let mut refusals_at = Instant::now();
             while closed.recv_timeout(WRITE_PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
                 let with_refusals = refusals_at.elapsed() >= REFUSALS_PAUSE;
                 if with_refusals {
@@ -189,7 +193,8 @@ impl Audit {
         if !self.has(Audited::Acts) {
             return;
         }
-        let (line, mut queues) = (line(), lock(&self.queues));
+        let line = line();
+        let mut queues = lock(&self.queues);
         let caller = (line.user.clone(), line.from.map(|from| from.ip()), outcome);
         if queues.refusals.len() >= CALLERS_MAX && !queues.refusals.contains_key(&caller) {
             return self.lose(&mut queues, 1);
@@ -198,7 +203,8 @@ impl Audit {
     }
 
     fn push(&self, record: Record) {
-        let (Line { user, what, key, to, .. }, mut queues) = (&record.line, lock(&self.queues));
+        let Line { user, what, key, to, .. } = &record.line;
+        let mut queues = lock(&self.queues);
         let more = size_of::<Record>()
             + user.len()
             + what.len()
@@ -214,7 +220,8 @@ impl Audit {
 
     fn write(&self, sink: &mut Sink, with_refusals: bool) {
         let mut queues = lock(&self.queues);
-        let (lines, unreported) = (std::mem::take(&mut queues.lines), std::mem::take(&mut queues.unreported));
+        let lines = std::mem::take(&mut queues.lines);
+        let unreported = std::mem::take(&mut queues.unreported);
         let refusals = if with_refusals { std::mem::take(&mut queues.refusals) } else { BTreeMap::new() };
         drop(queues);
         let mut records: Vec<_> =

@@ -35,7 +35,9 @@ fn floods_cost_no_act_and_each_lost_line_is_counted() {
     audit.write(&mut sink, true);
     let [kept, lost, denied, acts] = ["ok", "lost", "denied", "unknown"].map(|outcome| lines(file.path(), outcome));
     assert_eq!(lost[0]["count"], 3_000 - kept.len());
-    assert!(denied.len() == 1 && denied[0]["count"] == 3_000 && acts[0]["user"] == "admin");
+    assert_eq!(denied.len(), 1);
+    assert_eq!(denied[0]["count"], 3_000);
+    assert_eq!(acts[0]["user"], "admin");
 }
 
 #[test]

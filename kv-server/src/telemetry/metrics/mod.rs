@@ -156,6 +156,7 @@ impl Refusals {
         for reason in (1..).map_while(|number| RefusalReason::try_from(number).ok()) {
             peers.with_label_values(&[reason.as_str_name()]);
         }
+
         let messages = "Invalid messages of peers that were refused, by reason.";
         let marks = "Marks for which the replica was too busy with a checkpoint.";
         let states = "States replaced because a majority held another one. Check that node's hardware.";
@@ -165,6 +166,7 @@ impl Refusals {
         let left = "Connections closed because they made no call in time, or had no open call when the port was full, \
                     by port.";
         let slowed = "Pauses in reading connections that sent frames or bytes without making calls, by port.";
+
         Self {
             undelivered: registry.counter("kv_peer_messages_undelivered_total", "Messages to peers that were dropped."),
             messages: by("reason", "kv_peer_messages_refused_total", messages),

@@ -83,7 +83,8 @@ mod tests {
     fn usage_grows_with_work() {
         let before = of_this_process().expect("Linux tells");
         assert_eq!(before.process, u64::from(std::process::id()));
-        assert!(before.resident_bytes > 100_000 && before.started > 0);
+        assert!(before.resident_bytes > 100_000);
+        assert!(before.started > 0);
         let mut after = before;
         // Runs until the difference is visible, so that the test ends on fast and slow machines alike.
         while after.cpu_micros == before.cpu_micros {

@@ -217,6 +217,7 @@ mod tests {
             assert!(requests.call(Method::Delete).answered(Ok::<_, Error>(())).is_ok());
             drop(requests.call(Method::Delete));
         });
+
         for line in [
             "kv_requests_total 6",
             "kv_requests_from_nodes_total 2",

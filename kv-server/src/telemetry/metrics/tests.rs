@@ -16,6 +16,7 @@ fn leader() -> ShardStatus {
         snapshot_bytes: 0,
         snapshot_sent_bytes: 0,
     };
+
     ShardStatus {
         shard: ShardId(3),
         replica: ReplicaId(1),
@@ -75,12 +76,14 @@ fn has(text: &str, lines: &[&str]) {
 
 #[test]
 fn two_nodes_count_apart() {
-    let (one, other) = (Metrics::new(), Metrics::new());
+    let one = Metrics::new();
+    let other = Metrics::new();
     one.turn(3, Duration::from_micros(60));
     one.peer_message_refused("it has no term");
     one.state_replaced(ShardId(3));
     one.peer_refused("REFUSAL_REASON_WIPED");
     one.log_synced(Duration::from_micros(700), 4, 4096);
+
     let text = one.render(&Report { log_written_bytes: 9_000, ..report(vec![leader()]) });
     has(
         &text,
@@ -97,6 +100,7 @@ fn two_nodes_count_apart() {
             "kv_log_written_bytes_total 9000",
         ],
     );
+
     has(&other.render(&Report::default()), &["kv_turns_total 0"]);
 }
 

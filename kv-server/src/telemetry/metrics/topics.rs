@@ -106,7 +106,8 @@ mod tests {
 
     #[test]
     fn further_topics_share_one_series_and_a_topic_that_is_gone_has_none() {
-        let (registry, mut table) = (Registry::default(), TopicTable::default());
+        let registry = Registry::default();
+        let mut table = TopicTable::default();
         let gauges = TopicGauges::new(&registry);
         for number in (0..TOPICS_MAX + 3).rev().chain(0..TOPICS_MAX + 3) {
             table.add(&format!("-{number:03}"), TopicFigures { dead: 1.0, ..TopicFigures::default() });
@@ -118,7 +119,8 @@ mod tests {
         };
         let text = scrape(table);
         assert_eq!(text.matches("} 2\n").count(), TOPICS_MAX);
-        assert!(text.contains("kv_topic_dead_messages{topic=\"(others)\"} 6\n") && !text.contains("-200"), "{text}");
+        assert!(text.contains("kv_topic_dead_messages{topic=\"(others)\"} 6\n"), "{text}");
+        assert!(!text.contains("-200"), "{text}");
         assert_eq!(scrape(TopicTable::default()), "");
     }
 }

@@ -70,7 +70,9 @@ impl Busiest {
         let all = rate(self.shards.values().sum());
         let shards = take_most(&mut self.shards, TOLD_MAX).map(|(shard, count)| busy(shard.0, Bytes::new(), count));
         let prefixes = take_most(&mut self.prefixes, TOLD_MAX).map(|(prefix, count)| busy(0, prefix.into(), count));
-        (self.told, self.since, self.samples) = ((shards.collect(), prefixes.collect(), all), Some(now), 0);
+        self.told = (shards.collect(), prefixes.collect(), all);
+        self.since = Some(now);
+        self.samples = 0;
     }
 
     pub(super) fn fill(&self, vitals: &mut v1::Vitals) {
@@ -92,16 +94,20 @@ mod tests {
     #[test]
     fn a_hot_prefix_is_found_among_a_million_others_from_a_small_sample() {
         fastrand::seed(1);
-        let (mut busiest, began, mut request) = (Busiest::default(), Instant::now(), 0);
+        let mut busiest = Busiest::default();
+        let began = Instant::now();
+        let mut request = 0;
         busiest.roll(began);
         while request < 1_000_000 {
             let (shard, key) = if request % 4 == 0 { (7, format!("hot/{request}")) } else { (8, request.to_string()) };
             request += 1 + busiest.sample(ShardId(shard), Some(key.as_bytes()));
-            assert!(busiest.prefixes.len() <= PREFIXES_MAX && busiest.samples < 11_000);
+            assert!(busiest.prefixes.len() <= PREFIXES_MAX);
+            assert!(busiest.samples < 11_000);
         }
         busiest.roll(began + Duration::from_secs(10));
         let (shards, prefixes, all) = &busiest.told;
         assert_eq!((shards[1].shard, &prefixes[0].prefix[..]), (7, &b"hot/"[..]));
-        assert!((prefixes[0].per_second - 25_000.0).abs() < 2_000.0 && (all - 100_000.0).abs() < 100.0);
+        assert!((prefixes[0].per_second - 25_000.0).abs() < 2_000.0);
+        assert!((all - 100_000.0).abs() < 100.0);
     }
 }

@@ -56,7 +56,8 @@ mod tests {
     #[test]
     fn it_is_that_of_the_last_day_and_a_wrong_sample_does_not_count() {
         let after = |minutes: u32, bytes: fn(u32) -> u32| {
-            let (mut growth, began) = (Growth::default(), Instant::now());
+            let mut growth = Growth::default();
+            let began = Instant::now();
             (0..minutes).for_each(|minute| growth.note(bytes(minute).into(), began + Duration::from_secs(60) * minute));
             growth.per_day().map(|(bytes, _)| bytes)
         };
