@@ -263,6 +263,7 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Option<&'a [u8]>)> {
         *bytes = rest;
         Some(content)
     };
+
     let content = match key & 7 {
         0 => {
             varint(bytes)?;
@@ -399,6 +400,7 @@ mod tests {
             message(peer_message::Body::Marks(marks)),
             message(peer_message::Body::DiskUsage(usage)),
         ]);
+
         let counted: Vec<usize> = v1::Envelope::LISTS.iter().map(|list| count(&bytes, list.path)).collect();
         assert_eq!(counted, [6, 7, 2, 3, 4, 5, 9, 10, 11, 12, 14, 8, 13]);
         for length in 0..bytes.len() {

@@ -67,6 +67,7 @@ pub fn backup_result_from_wire(result: v1::BackupStepResult) -> Result<BackupAns
     let file = |v1::OfferedFile { name, bytes, hash }| {
         Ok(FileDescription { name, bytes, hash: id_from_wire(&hash, "a hash")? })
     };
+
     Ok(match result.result {
         None => BackupAnswer::Done,
         Some(Wire::Applied(state)) => BackupAnswer::Applied(AppliedState {

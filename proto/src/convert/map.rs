@@ -175,7 +175,8 @@ fn plan_to_wire((shard, plan): (&ShardId, &Plan)) -> v1::ReplicaPlan {
 
 fn plan_from_wire(plan: v1::ReplicaPlan) -> (ShardId, Plan) {
     let places = |places: Vec<v1::ReplicaPlace>| places.into_iter().map(place_from_wire).collect();
-    let (replicas, others) = (places(plan.replicas), places(plan.others));
+    let replicas = places(plan.replicas);
+    let others = places(plan.others);
     (ShardId(plan.shard), Plan { number: MapVersion(plan.number), replicas, others })
 }
 
@@ -192,7 +193,9 @@ fn split_to_wire((shard, split): (&ShardId, &Split)) -> v1::ShardSplit {
 
 fn split_from_wire(split: v1::ShardSplit) -> (ShardId, Split) {
     let replicas = split.replicas.into_iter().map(place_from_wire).collect();
-    let (child, cut, epoch) = (ShardId(split.new_shard), Position(split.cut), Epoch(split.epoch));
+    let child = ShardId(split.new_shard);
+    let cut = Position(split.cut);
+    let epoch = Epoch(split.epoch);
     let ready = split.ready.into_iter().map(NodeId).collect();
     (ShardId(split.shard), Split { child, cut, epoch, replicas, ready })
 }
@@ -245,8 +248,10 @@ mod tests {
             replication: 2,
             durability: Durability::Sync,
         };
+
         let map = record.layout();
         assert_eq!(checked_map_from_wire(map_to_wire(&map)).unwrap(), map);
+
         let wire = || map_to_wire(&map);
         assert!(checked_map_from_wire(v1::ShardMap { ring_version: 9, ..wire() }).is_err());
         let mut short = wire();

@@ -61,7 +61,8 @@ pub fn page_request_to_wire(request: &PageRequest) -> v1::PageRequest {
 
 /// Decodes the request for a page of one shard, except for its consistency.
 pub fn page_request_from_wire(page: v1::PageRequest) -> Result<PageRequest, Error> {
-    let (count_max, bytes_max) = (page.count_max as usize, page.bytes_max as usize);
+    let count_max = page.count_max as usize;
+    let bytes_max = page.bytes_max as usize;
     if !(1..=PAGE_ENTRIES_MAX).contains(&count_max) || !(1..=PAGE_BYTES_MAX).contains(&bytes_max) {
         return Err(Error::invalid(format!(
             "a page needs a count_max of 1 to {PAGE_ENTRIES_MAX}, and a bytes_max of 1 to {PAGE_BYTES_MAX}"
@@ -94,8 +95,12 @@ fn group_to_wire((prefix, totals): (Bytes, Totals)) -> v1::PrefixTotals {
 
 fn group_from_wire(group: v1::PrefixTotals) -> Result<(Bytes, Totals), Error> {
     let mut totals = Totals::default();
-    (totals.keys, totals.key_bytes, totals.value_bytes) = (group.keys, group.key_bytes, group.value_bytes);
-    (totals.counters, totals.min, totals.max) = (group.counters, group.min, group.max);
+    totals.keys = group.keys;
+    totals.key_bytes = group.key_bytes;
+    totals.value_bytes = group.value_bytes;
+    totals.counters = group.counters;
+    totals.min = group.min;
+    totals.max = group.max;
     totals.sum = group.sum.parse().map_err(|_| unexpected_answer())?;
     Ok((bound_from_wire(group.prefix)?, totals))
 }
@@ -128,6 +133,7 @@ pub fn page_from_wire(page: v1::PageResponse, asked: &PageRequest) -> Result<Pag
             groups: page.groups.into_iter().map(group_from_wire).collect::<Result<_, Error>>()?,
         })
     };
+
     let fits = |page: &Page| {
         let keys = || page.entries.iter().map(|found| found.key.as_bytes());
         asked.arc.begins_with(page.arc)
@@ -136,6 +142,7 @@ pub fn page_from_wire(page: v1::PageResponse, asked: &PageRequest) -> Result<Pag
             && keys().all(|key| asked.scan.range.contains(key))
             && keys().is_sorted_by(|key, next| if asked.scan.reverse { key > next } else { key < next })
     };
+
     decode()
         .map_err(|_: Error| unexpected_answer())
         .and_then(|page| if fits(&page) { Ok(page) } else { Err(unexpected_answer()) })

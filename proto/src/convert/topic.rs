@@ -78,6 +78,7 @@ pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
         TopicAction::Sweep => Action::Sweep(true),
         TopicAction::Close => Action::Close(true),
     };
+
     let group = command.action.group().cloned().map(Bytes::from).unwrap_or_default();
     v1::TopicCommand { partition: partition_to_wire(&command.partition, command.topic_id), group, action: Some(action) }
 }
@@ -85,6 +86,7 @@ pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
 pub(super) fn command_from_wire(command: v1::TopicCommand) -> Result<TopicCommand, Error> {
     let (partition, topic_id) = partition_from_wire(command.partition)?;
     let group = || Name::new(command.group);
+
     let action = match command.action {
         Some(Action::Append(append)) => TopicAction::Append(messages_from_wire(&append.messages)?),
         Some(Action::Publish(publish)) => TopicAction::Publish(Publishing {
@@ -133,6 +135,7 @@ pub(super) fn command_from_wire(command: v1::TopicCommand) -> Result<TopicComman
             return Err(Error::invalid("the command on a topic has no action that this version knows"));
         }
     };
+
     Ok(TopicCommand { partition, topic_id, action })
 }
 

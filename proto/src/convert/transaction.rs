@@ -32,7 +32,8 @@ pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::Sessio
     let requirement =
         |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
     let mutation = |Mutation { key, put }: &Mutation| {
-        let (key, rest) = (key.as_bytes().clone(), v1::Mutation::default());
+        let key = key.as_bytes().clone();
+        let rest = v1::Mutation::default();
         match put.as_ref().map(|(value, lifetime)| (value.as_bytes().clone(), *lifetime)) {
             None => v1::Mutation { key, delete: true, ..rest },
             Some((value, Lifetime::Kept)) => v1::Mutation { key_keeping_ttl: key, value, ..rest },

@@ -55,7 +55,8 @@ pub fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchRespons
 
 /// Encodes the end of the watch with this id.
 pub fn failure_to_wire(id: u64, error: &Error) -> v1::WatchResponse {
-    let (news, denied) = (v1::WatchNews::Failed.into(), error.is_denial());
+    let news = v1::WatchNews::Failed.into();
+    let denied = error.is_denial();
     v1::WatchResponse { id, news, error: Some(error_to_wire(error)), denied, ..Default::default() }
 }
 
@@ -121,6 +122,7 @@ pub fn changes_from_wire(response: v1::ChangesResponse, range: &KeyRange) -> Res
     if response.lost {
         return Ok(None);
     }
+
     let events = |events: Vec<v1::Event>, are_listed: bool| {
         let fits = |event: &Event| {
             range.contains(event.key.as_bytes())
@@ -133,6 +135,7 @@ pub fn changes_from_wire(response: v1::ChangesResponse, range: &KeyRange) -> Res
             .collect::<Option<_>>()
             .ok_or_else(unexpected_answer)
     };
+
     Ok(Some(Box::new(Changes {
         arc: positions_from_wire(response.arc).map_err(|_| unexpected_answer())?,
         shard: ShardId(response.shard),
@@ -171,7 +174,8 @@ fn event_from_wire(event: v1::Event) -> Option<Event> {
         v1::EventKind::Exists => EventKind::Exists,
         v1::EventKind::Unspecified => return None,
     };
-    let (key, value) = (Key::new(event.key).ok()?, Value::new(event.value).ok()?);
+    let key = Key::new(event.key).ok()?;
+    let value = Value::new(event.value).ok()?;
     Some(Event {
         kind,
         key,
