@@ -160,7 +160,8 @@ fn a_map_from_before_the_order_is_no_sign_that_it_was_replaced() {
     seen.nodes[1].standing = Standing::Leaving;
     let mut following = Following::new(Goal::Removed(vec![node]));
     let progress = following.look(&seen).unwrap();
-    assert!(!progress.is_done() && progress.steps[0].reason == Reason::Leaving { nodes: vec![node] }, "{progress}");
+    assert!(!progress.is_done(), "{progress}");
+    assert_eq!(progress.steps[0].reason, Reason::Leaving { nodes: vec![node] }, "{progress}");
     seen.nodes.pop();
     assert!(following.look(&seen).unwrap().is_done());
 }
@@ -171,7 +172,8 @@ fn a_split_that_gave_way_is_not_reported_as_done() {
         layout(Vec::new(), vec![Shard { arc: Some(0..=99), splits_into: Some(ShardId(8)), ..shard(7, &[1]) }]);
     let mut following = Following::new(Goal::Split(ShardId(7), None, Some(0..=99)));
     assert!(!following.look(&seen).unwrap().is_done());
-    (seen.shards[0].splits_into, seen.shards[0].epoch) = (None, Epoch(2));
+    seen.shards[0].splits_into = None;
+    seen.shards[0].epoch = Epoch(2);
     assert!(following.look(&seen).is_err());
     seen.shards[0].arc = Some(0..=49);
     assert!(following.look(&seen).unwrap().is_done());
@@ -205,13 +207,15 @@ fn the_plan_names_the_moves_that_wait_for_acceptance() {
     let mut seen = Layout { level: 3, awaits_acceptance: true, outlook, ..layout(nodes, vec![shard(1, &[1, 2, 3])]) };
     let members = "the members of node 1 get equal shares again, which may move replicas and leaderships";
     assert_eq!(seen.plan().unwrap()[1..], [members, "shard 1: a replica moves to another zone"]);
-    (seen.awaits_acceptance, seen.shards) = (false, vec![shard(1, &[1, 3, 4])]);
+    seen.awaits_acceptance = false;
+    seen.shards = vec![shard(1, &[1, 3, 4])];
     assert_eq!(seen.plan().unwrap()[1..], ["no change is due now"]);
 }
 
 #[test]
 fn splits_that_wait_name_the_nodes_that_hold_them_up() {
-    let (nodes, shards) = ((1..=5).map(|id| node(id, "", 2)), (0..2).map(|id| shard(id, &[1, 2, 3, 4])));
+    let nodes = (1..=5).map(|id| node(id, "", 2));
+    let shards = (0..2).map(|id| shard(id, &[1, 2, 3, 4]));
     let outlook = Some(super::Outlook { shards_min: 4, ..Default::default() });
     let mut seen = Layout { outlook, ..layout(nodes.collect(), shards.collect()) };
     seen.nodes[0].room_bytes = Some(51);

@@ -62,9 +62,12 @@ impl Capacity {
 
     /// The forecast for nodes with their data, their room and their part of the ring.
     fn forecast(bytes_per_day: Option<f64>, nodes: impl Iterator<Item = (NodeId, u64, u64, f64)>) -> Self {
-        let (mut disks, mut lacking, mut all) = (Vec::new(), 0.0, 0.0);
+        let mut disks = Vec::new();
+        let mut lacking = 0.0;
+        let mut all = 0.0;
         for (node, data_bytes, room_bytes, part) in nodes {
-            let (growth, room) = (bytes_per_day.unwrap_or(0.0) * part, room_bytes as f64);
+            let growth = bytes_per_day.unwrap_or(0.0) * part;
+            let room = room_bytes as f64;
             disks.push(Disk { node, data_bytes, room_bytes, days_left: (growth >= 1.0).then(|| room / growth) });
             lacking += growth * HORIZON_DAYS - room;
             all += data_bytes as f64 + room;

@@ -63,7 +63,8 @@ pub(super) fn share(shard: &Shard) -> f64 {
 pub fn quantile(buckets: &[v1::Bucket], part: f64) -> Option<f64> {
     let rank = buckets.last().map(|all| all.per_second * part).filter(|rank| *rank > 0.0)?;
     let at = buckets.iter().position(|bucket| bucket.per_second >= rank)?;
-    let (below, bucket) = (buckets[..at].last().copied().unwrap_or_default(), buckets[at]);
+    let below = buckets[..at].last().copied().unwrap_or_default();
+    let bucket = buckets[at];
     let within = (rank - below.per_second) / (bucket.per_second - below.per_second);
     Some(below.seconds + if bucket.seconds.is_finite() { (bucket.seconds - below.seconds) * within } else { 0.0 })
 }

@@ -89,7 +89,8 @@ fn clocks(evidence: &Evidence<'_>) -> Option<Finding> {
 
 fn files(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, (open, limit)) = evidence.vitals_with(|vitals| {
-        let (open, limit) = (vitals.open_files, vitals.open_files_max);
+        let open = vitals.open_files;
+        let limit = vitals.open_files_max;
         // Clients get half of the files.
         (limit < FILES_MIN || open > limit / 2).then_some((open, limit))
     })?;

@@ -53,7 +53,8 @@ fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
     let Some(last) = layout.last_backup else {
         let is_old = answers.values().any(|answer| Duration::from_millis(answer.status.uptime_ms) > BACKUP_AGE_MAX);
         let bytes = layout.shards.iter().filter_map(|shard| shard.data_bytes).fold(0, u64::saturating_add);
-        let (what, advice) = ("The cluster was never backed up", "Run `kv backup URL` from a daily timer.");
+        let what = "The cluster was never backed up";
+        let advice = "Run `kv backup URL` from a daily timer.";
         return (is_old || bytes > TRIAL_BYTES_MAX).then(|| Finding::warning("backup", what.to_owned(), advice));
     };
     let now = UNIX_EPOCH.checked_add(Duration::from_millis(leader.vitals.as_ref()?.clock_ms))?;

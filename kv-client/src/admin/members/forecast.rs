@@ -87,8 +87,10 @@ impl Forecast {
         for shard in &layout.shards {
             let (gone, mut planned): (Vec<_>, Vec<_>) =
                 shard.planned_nodes().into_iter().partition(|node| removed.contains(node));
+
             forecast.replicas += gone.len();
-            let (replicas, mut missing) = (gone.len() + planned.len(), gone.len());
+            let replicas = gone.len() + planned.len();
+            let mut missing = gone.len();
             while missing > 0 {
                 let Some(node) = next_node(layout, &zones, removed, &planned, &added) else { break };
                 *added.entry(node).or_default() += 1;
@@ -101,21 +103,30 @@ impl Forecast {
                     shard_names(&[shard.shard])
                 )));
             }
+
             let is_silent = |node: &&NodeId| !gone.is_empty() && layout.node(**node).is_some_and(Node::is_silent);
             let silent: Vec<_> = planned.iter().filter(is_silent).collect();
-            forecast.stalled.extend((2 * silent.len() >= planned.len()).then_some(shard.shard));
+            if 2 * silent.len() >= planned.len() {
+                forecast.stalled.push(shard.shard);
+            }
             forecast.silent.extend(silent);
-            // Four replicas become three, which can lie better.
+
+            // Four replicas become three, so a shard is not crowded if three of its replicas lie in different zones.
             let is_crowded = zones.survive_a_zone(&shard.planned_nodes())
                 && zones.crowding_min(&planned, 3) > 1
                 && !zones.survive_a_zone(&planned);
-            forecast.crowded.extend(is_crowded.then_some(shard.shard));
+            if is_crowded {
+                forecast.crowded.push(shard.shard);
+            }
+
             if missing > 0 {
                 forecast.losses.push(Loss { shard: shard.shard, replicas, left: planned });
             }
         }
+
         forecast.silent.sort_unstable();
         forecast.silent.dedup();
+
         let gain = |(node, added): (&NodeId, &usize)| {
             let known = layout.node(*node)?;
             let disk_free_bytes = known.report.as_ref().ok().map(|report| report.disk_free_bytes);
@@ -136,22 +147,27 @@ impl Forecast {
 
 impl fmt::Display for Forecast {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (removed, replicas) = (node_names(&self.removed), self.replicas);
+        let removed = node_names(&self.removed);
+        let replicas = self.replicas;
         let holds = if self.removed.len() == 1 { "holds" } else { "hold" };
         match self.replicas {
             0 => write!(f, "{removed} {holds} no replicas")?,
             1 => write!(f, "{removed} {holds} 1 replica")?,
             _ => write!(f, "{removed} {holds} {replicas} replicas")?,
         }
+
         for Gain { node, replicas, added, .. } in &self.gains {
             write!(f, "\nnode {node} gets {added}, and then holds {}", replicas + added)?;
         }
+
         let mut groups: BTreeMap<(usize, usize), Vec<ShardId>> = BTreeMap::new();
         for loss in &self.losses {
             groups.entry((loss.replicas, loss.left.len())).or_default().push(loss.shard);
         }
         for ((replicas, left), shards) in groups {
-            let (names, now, then) = (shard_names(&shards), survived(replicas), survived(left));
+            let names = shard_names(&shards);
+            let now = survived(replicas);
+            let then = survived(left);
             let (keeps, it_survives, has) =
                 if shards.len() == 1 { ("keeps", "it survives", "has") } else { ("keep", "they survive", "have") };
             write!(f, "\n{names} {keeps} {left} of {replicas} replicas, because no other node can take one")?;
@@ -163,6 +179,7 @@ impl fmt::Display for Forecast {
                 write!(f, "; then {it_survives} {then} {failures} instead of {now}")?;
             }
         }
+
         if !self.crowded.is_empty() {
             write!(f, "\n{} will no longer survive the loss of any one zone", shard_names(&self.crowded))?;
         }

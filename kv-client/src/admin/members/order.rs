@@ -144,6 +144,8 @@ impl Wait<'_> {
                 tell(progress);
             }
         };
+
+        // A split with an unknown outcome is not submitted again, since the shard could be split twice.
         let (submitter, goal) = loop {
             let given = async {
                 let submitter = self.order.submitter().await?;
@@ -159,6 +161,7 @@ impl Wait<'_> {
             }
             tokio::time::sleep(LOOK_EVERY).await;
         };
+
         let mut following = Following::new(goal);
         loop {
             let progress = following.look(&ask_all(submitter.cluster).await?.layout)?;

@@ -139,6 +139,8 @@ impl Following {
             }
             Goal::Led(shard, to) => led(layout.known_shard(shard)?, to),
         };
+
+        // The total only grows, so `done` can't underflow when more shards come to have a step.
         let left = steps.iter().filter(|step| step.shard.is_some()).count();
         self.total = self.total.max(left);
         Ok(Progress { done: self.total - left, total: self.total, steps, is_done })

@@ -87,6 +87,7 @@ impl Submitter<'_> {
             }
             Request::CancelDrain(node) => self.take_back(layout, *node).await,
             Request::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
+
             Request::Move { shard, from, to } => {
                 takes_replica(layout, *shard, *to)?;
                 let nodes = self.place(layout, *shard, |shard| moved(shard, *from, *to)).await?;
@@ -100,6 +101,7 @@ impl Submitter<'_> {
                 let nodes = self.place(layout, *shard, |_| Ok(nodes.clone())).await?;
                 Ok(Goal::Placed(*shard, nodes))
             }
+
             Request::Split(shard) => self.split(layout.known_shard(*shard)?).await,
             Request::Lead { shard, to } => self.lead(layout, *shard, *to).await,
         }
@@ -162,7 +164,7 @@ impl Submitter<'_> {
         self.plan(layout, shard, false, nodes_of).await
     }
 
-    /// The same. With `even_if_same` it also sends a plan that the shard has already.
+    /// Works like [`place`](Self::place). With `even_if_same` it also sends a plan that the shard has already.
     async fn plan(
         &self,
         layout: &Layout,
@@ -177,12 +179,15 @@ impl Submitter<'_> {
             if known.planned_nodes() == nodes && !even_if_same {
                 return Ok(nodes);
             }
+
             let operation = AdminOperation::Plan { shard, epoch: known.epoch, nodes: nodes.clone() };
             let refused = match self.send(&operation).await {
                 Ok(()) => return Ok(nodes),
                 Err(error) if error.kind() == ErrorKind::Invalid => error,
                 Err(error) => return Err(error),
             };
+
+            // The shard may have changed since the client looked. If it has not, the same plan would be refused again.
             let now = ask_all(self.cluster).await?.layout.known_shard(shard)?.clone();
             plans += 1;
             if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLANS_MAX {
@@ -193,7 +198,8 @@ impl Submitter<'_> {
     }
 
     async fn split(&self, known: &Shard) -> Result<Goal> {
-        let (shard, epoch) = (known.shard, known.epoch);
+        let shard = known.shard;
+        let epoch = known.epoch;
         if known.arc.is_none() {
             return Err(invalid("the meta shard holds no keys, and can't be split".to_owned()));
         }
@@ -272,7 +278,8 @@ fn on(shard: &Shard) -> String {
 }
 
 fn takes_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
-    let (member, known) = (layout.member(node)?, layout.known_shard(shard)?);
+    let member = layout.member(node)?;
+    let known = layout.known_shard(shard)?;
     if !known.names(node) && !member.has_room_for(known) {
         return Err(invalid(format!(
             "the disk of node {node} has no room for shard {shard}; free some, or name another node"

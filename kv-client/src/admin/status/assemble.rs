@@ -79,7 +79,8 @@ impl Layout {
         let founding = founded.max_by_key(|status| status.settings_version);
 
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
-        let (seconds, restore) = (notes.backup_seconds, restore_from_wire(notes.restore));
+        let seconds = notes.backup_seconds;
+        let restore = restore_from_wire(notes.restore);
         // After a recovery a shard may be closed although the meta shard knows of no restore. Older nodes tell only of that one.
         let restoring = restore.is_running().then_some(restore.backup);
         let restoring = restoring.or_else(|| groups.values().find_map(|group| group.leading?.restoring));

@@ -40,7 +40,8 @@ impl BrokenLink {
                 if is_part_of_a_join(map, *from, peer) {
                     continue;
                 }
-                let (address, reason) = (shown(peer.address.as_bytes()), shown(peer.reason.as_bytes()));
+                let address = shown(peer.address.as_bytes());
+                let reason = shown(peer.reason.as_bytes());
                 links
                     .entry((to, &peer.address))
                     .or_insert(Self { from: Vec::new(), to, address, reason })

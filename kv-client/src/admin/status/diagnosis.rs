@@ -62,10 +62,12 @@ impl<'a> Group<'a> {
                 _ => (!layout.awaits_acceptance && layout.is_spread_due(shard)).then(|| unplanned(shard, layout)),
             };
         }
+
         if self.leader.is_none() {
             let is_silent = |node: &NodeId| layout.node(*node).is_some_and(|node| node.report.is_err());
             return Some(Reason::NoLeader { silent: shard.nodes().into_iter().filter(is_silent).collect() });
         }
+
         if let Some(into) = shard.splits_into {
             let half = shard.data_bytes.unwrap_or(0) / 2;
             let is_full =
@@ -75,6 +77,7 @@ impl<'a> Group<'a> {
             }
             return Some(Reason::Splitting { into, copying: shard.copying.clone() });
         }
+
         let Some(plan) = &shard.plan else { return Some(unplanned(shard, layout)) };
         Some(match (self.leading, self.leader) {
             (Some(leading), _) => under_way(shard, plan, leading, layout),
@@ -92,10 +95,12 @@ fn unplanned(shard: &Shard, layout: &Layout) -> Reason {
         layout.nodes.iter().filter(|node| node.standing.takes_replicas() && !layout.shares_host(node, &staying));
     let (silent, takers): (Vec<&Node>, Vec<&Node>) = others.partition(|node| node.is_silent());
     let ids = |nodes: &[&Node]| nodes.iter().map(|node| node.node).collect::<Vec<_>>();
+
     // The leader of the meta shard plans replicas only on nodes that it reaches.
     let planner = layout.shard(META_SHARD).and_then(|meta| meta.leader);
     let reached: Vec<_> =
         takers.iter().copied().filter(|node| unreachable(layout, planner, &[node.node]).is_none()).collect();
+
     let is_dead = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Dead);
     let can_shrink = shard.shard == META_SHARD && nodes.len() > 3 && layout.replication.is_some_and(|most| most <= 3);
     if reached.iter().any(|node| node.has_room_for(shard)) {
@@ -129,6 +134,7 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
     let follower = |replica: &Replica| leading.followers.iter().find(|follower| follower.replica == replica.id);
     let is_silent = |replica: &&Replica| follower(replica).is_some_and(|follower| !follower.active);
     let new = || plan.replicas.iter().filter(|replica| !shard.replicas.contains(replica));
+
     for replica in new().filter(|replica| replica.id != leading.replica) {
         let node = replica.node;
         match follower(replica) {
@@ -153,6 +159,7 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
             Some(_) => {}
         }
     }
+
     let nodes = |replicas: &mut dyn Iterator<Item = &Replica>| replicas.map(|replica| replica.node).collect::<Vec<_>>();
     let silent = nodes(&mut plan.replicas.iter().filter(is_silent));
     // The leader waits only if the group would have no majority, or fewer voters that answer than now.
@@ -162,10 +169,12 @@ fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Lay
     if answering <= silent.len() || (!is_smaller && answering < answering_now) {
         return unreachable(layout, shard.leader, &silent).unwrap_or(Reason::Silent { nodes: silent });
     }
+
     let joining = nodes(&mut new());
     if !joining.is_empty() {
         return Reason::Joining { nodes: joining };
     }
+
     let former = shard.replicas.iter().chain(&plan.others).filter(|replica| !plan.replicas.contains(replica));
     let former: BTreeSet<_> = former.map(|replica| replica.node).collect();
     if former.is_empty() { Reason::Queued } else { Reason::Removing { nodes: former.into_iter().collect() } }

@@ -176,7 +176,8 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
 /// The state of the cluster by this map and these answers.
 pub(super) fn detail(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> ClusterDetail {
     let mut replicas: BTreeMap<(ShardId, NodeId), &v1::ShardStatus> = BTreeMap::new();
-    let (mut nodes, mut details) = (Vec::with_capacity(map.nodes.len()), BTreeMap::new());
+    let mut nodes = Vec::with_capacity(map.nodes.len());
+    let mut details = BTreeMap::new();
     for (node, told) in map.nodes.iter().filter_map(|node| Some((node, told.get(&node.node)?))) {
         let report = told.answer.as_ref().map_err(Clone::clone).map(|NodeAnswer { status, .. }| {
             let commit = Some(status.commit.clone()).filter(|commit| !commit.is_empty());
@@ -249,7 +250,8 @@ async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, NotConnected>
     let question = async {
         let channel = dialer.channel(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let (mut other, began) = (client.clone(), SystemTime::now());
+        let mut other = client.clone();
+        let began = SystemTime::now();
         let (status, topology) = join(
             client.status(dialer.request(StatusRequest {})),
             other.topology(dialer.request(TopologyRequest::default())),

@@ -38,7 +38,8 @@ impl Layout {
     /// survive it, and have none.
     #[must_use]
     pub fn crowded_shards(&self) -> Vec<ShardId> {
-        let (zones, nodes): (_, Vec<_>) = (self.zones(), self.nodes.iter().map(|node| node.node).collect());
+        let zones = self.zones();
+        let nodes: Vec<_> = self.nodes.iter().map(|node| node.node).collect();
         let has_several = zones.crowding(&nodes) < nodes.len();
         let is_crowded = |shard: &&Shard| {
             let crowding = zones.crowding(&shard.nodes());

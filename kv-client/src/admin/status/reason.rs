@@ -111,6 +111,7 @@ impl Reason {
             Self::NotTaken(reason) => format!("the order is not taken yet: {reason}"),
             Self::Queued => "other changes come first".to_owned(),
             Self::NoRoom => "no other node can take a replica; add a node".to_owned(),
+
             Self::NoLeader { silent } if silent.is_empty() => "there is no leader".to_owned(),
             Self::NoLeader { silent } => {
                 format!("there is no leader, and {} {} silent", node_names(silent), are(silent))
@@ -118,6 +119,7 @@ impl Reason {
             Self::Silent { nodes } => format!("{} {} silent", node_names(nodes), are(nodes)),
             Self::Unreachable { links } => links.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "),
             Self::DisksFull { nodes } => format!("too little disk is free on {}", node_names(nodes)),
+
             Self::SendingFiles { node, sent_bytes, bytes } => {
                 format!("{} % of {} sent to node {node}", percent(*sent_bytes, *bytes), size(*bytes))
             }
@@ -133,6 +135,7 @@ impl Reason {
                 let replicas = if nodes.len() == 1 { "the replica" } else { "the replicas" };
                 format!("{replicas} on {} {} being removed", node_names(nodes), are(nodes))
             }
+
             Self::Splitting { into, copying } if copying.is_empty() => {
                 format!("the upper half of its keys goes to the new shard {into}")
             }

@@ -219,6 +219,7 @@ impl Admin {
             // The denial of the call itself names the right that it needs.
             Err(_) => cluster.routing.members().into_iter().collect(),
         };
+
         let deadline = Instant::now() + patience;
         let mut last = Error::not_applied(ErrorKind::Unavailable, "no node answers");
         for node in nodes.iter().cycle().take_while(|_| Instant::now() < deadline) {
@@ -226,6 +227,8 @@ impl Admin {
             let mut request = cluster.dialer.request(message.clone());
             let wait = deadline.saturating_duration_since(Instant::now());
             request.set_timeout(if changes { wait + CONFIRM_WAIT } else { wait });
+
+            // Only a change can have an unknown outcome: a failed read has applied nothing.
             let error = match cluster.dialer.channel(&address).await {
                 Ok(channel) => match call(AccessClient::new(channel), request).await {
                     Ok(answer) => return Ok(answer.into_inner()),
@@ -234,12 +237,14 @@ impl Admin {
                 },
                 Err(reason) => Error::not_applied(ErrorKind::Unavailable, format!("{address}: {reason}")),
             };
+
             if !error.is_retryable() {
                 return Err(error);
             }
             last = error;
             sleep(NEXT_PAUSE).await;
         }
+
         Err(Error::not_applied(
             last.kind(),
             format!("this needs a leader of the meta shard, and none has served: {last}"),

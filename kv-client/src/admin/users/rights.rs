@@ -80,7 +80,8 @@ impl Rights {
 impl fmt::Display for Rights {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let prefixes = |some: &[Bytes], all| if all { vec![Bytes::new()] } else { some.to_vec() };
-        let (read, write) = (prefixes(&self.read, self.read_all), prefixes(&self.write, self.write_all));
+        let read = prefixes(&self.read, self.read_all);
+        let write = prefixes(&self.write, self.write_all);
         kv_core::users::Rights { read, write, monitor: self.monitor, admin: self.admin, backup: self.backup }.fmt(f)
     }
 }
