@@ -189,7 +189,9 @@ impl Txn {
     /// As [`interactive::Txn::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         // The closure runs within `block_on`, which does not nest. So the background thread reads.
-        let (txn, key, (answer, answered)) = (self.txn.clone(), key.as_ref().to_vec(), mpsc::channel());
+        let txn = self.txn.clone();
+        let key = key.as_ref().to_vec();
+        let (answer, answered) = mpsc::channel();
         self.runtime.handle.spawn(async move { answer.send(txn.get(key).await).is_ok() });
         answered.recv().unwrap_or_else(|_| Err(Error::not_applied(ErrorKind::Internal, "the read has panicked")))
     }
@@ -247,7 +249,8 @@ impl Runtime {
             Error::not_applied(ErrorKind::Overloaded, format!("the client's thread can't start: {error}"))
         };
         let runtime = Builder::new_current_thread().enable_all().build().map_err(refused)?;
-        let (handle, (alive, dropped)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (alive, dropped) = oneshot::channel();
         thread::Builder::new()
             .name("kv-client".to_owned())
             .spawn(move || runtime.block_on(dropped))

@@ -101,10 +101,13 @@ impl ClientBuilder {
             let fits = |(user, token): &(&str, &str)| is_name(user) && !token.trim().is_empty() && !token.contains(':');
             let (user, token) =
                 credential.split_once(':').filter(fits).ok_or_else(|| invalid(CREDENTIAL.to_owned()))?;
-            (dial.user, dial.token, list) = (Some(user.to_owned()), Some(Secret(token.to_owned())), rest);
+            dial.user = Some(user.to_owned());
+            dial.token = Some(Secret(token.to_owned()));
+            list = rest;
         }
         let (tls, cluster) = query.map(parse_query).transpose()?.unwrap_or_default();
-        (dial.tls, dial.cluster) = (tls.or(dial.tls.take()), cluster.or(dial.cluster));
+        dial.tls = tls.or(dial.tls.take());
+        dial.cluster = cluster.or(dial.cluster);
         Ok(self.endpoints(parse(list)?))
     }
 
@@ -118,7 +121,8 @@ impl ClientBuilder {
     /// The token of a user; an empty text for none. It counts before a certificate, and is sent only over TLS or to a loopback
     /// address. By default a client with [`Tls`] takes the token from the variable `KV_TOKEN`.
     pub fn token(mut self, token: impl Into<String>) -> Self {
-        (self.settings.dial.user, self.settings.dial.token) = (None, Some(Secret(token.into())));
+        self.settings.dial.user = None;
+        self.settings.dial.token = Some(Secret(token.into()));
         self
     }
 
@@ -213,9 +217,12 @@ impl ClientBuilder {
     /// * `WrongCluster` if the nodes belong to more than one cluster, or all to others than the one that is named.
     pub async fn connect(self) -> Result<Client> {
         self.check()?;
+
         let is_patient = self.connect_deadline.is_none() && self.settings.deadline == DEADLINE_DEFAULT;
-        let (began, patience) =
-            (Instant::now(), self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX));
+        let began = Instant::now();
+        let patience = self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX);
+
+        // The second branch never ends. It only notes whether the resolver takes over half of the time.
         let mut is_resolver_slow = false;
         let found = tokio::select! {
             found = Connected::find(&self.settings, began + patience) => found,
@@ -224,6 +231,8 @@ impl ClientBuilder {
                 std::future::pending().await
             } => never,
         };
+
+        // A slow resolver may have used up the deadline, so the search gets a second one once the names are resolved.
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
                 resolved(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
@@ -231,6 +240,7 @@ impl ClientBuilder {
             }
             found => found?,
         };
+
         if is_patient || began.elapsed() > self.settings.dial.connect_timeout {
             // The first calls would spend their time on a slow resolver.
             let addresses: Vec<_> = found
@@ -242,6 +252,7 @@ impl ClientBuilder {
                 .collect();
             resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + patience }).await;
         }
+
         Ok(Client { backend: Backend::of_cluster(self.settings, Some(found)) })
     }
 
@@ -302,7 +313,11 @@ fn parse(url: &str) -> Result<Vec<String>> {
 /// The parts of `tls=FILE&cert=FILE&key=FILE&cluster=ID`. The certificate's file may hold the key too.
 fn parse_query(query: &str) -> Result<(Option<Tls>, Option<ClusterId>)> {
     let mistake = |cause: &str| invalid(format!("{cause}; write kv://host:port?tls=ca.pem&cert=app.pem&key=app.key"));
-    let (mut authorities, mut certificate, mut key, mut cluster) = (None, None, None, None);
+
+    let mut authorities = None;
+    let mut certificate = None;
+    let mut key = None;
+    let mut cluster = None;
     for part in query.split('&').map(str::trim).filter(|part| !part.is_empty()) {
         let (name, file) = part.split_once('=').unwrap_or((part, ""));
         let place = match name {
@@ -319,14 +334,17 @@ fn parse_query(query: &str) -> Result<(Option<Tls>, Option<ClusterId>)> {
             }
             _ => return Err(mistake(&format!("an address has no parameter {name:?}"))),
         };
+
         let file = percent_decode_str(file).decode_utf8_lossy().into_owned();
         if file.is_empty() || place.replace(file).is_some() {
             return Err(mistake(&format!("`{name}` in the address must name one file")));
         }
     }
+
     if cluster.is_some() && (&authorities, &certificate, &key) == (&None, &None, &None) {
         return Ok((None, cluster));
     }
+
     let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no authority"))?);
     match (certificate, key) {
         (Some(certificate), key) => {
@@ -425,7 +443,8 @@ mod tests {
             "app:kv_hidden@h:1,app:kv_hidden@i:1?tls=t",
         ] {
             let error = sent(url).unwrap_err();
-            assert!(error.kind() == ErrorKind::Invalid && !format!("{error:?}").contains("hidden"), "{url}: {error}");
+            assert_eq!(error.kind(), ErrorKind::Invalid, "{url}: {error}");
+            assert!(!format!("{error:?}").contains("hidden"), "{url}: {error}");
         }
     }
 }

@@ -39,7 +39,8 @@ mod tests {
 
     #[test]
     fn a_suspend_counts_and_a_wall_clock_that_is_set_back_does_not() {
-        let (mut clock, second) = (Clock::new(), Duration::from_secs(1));
+        let mut clock = Clock::new();
+        let second = Duration::from_secs(1);
         let (steady, wall) = clock.last;
         assert_eq!(clock.advance(steady + second, wall - 500 * second), Time(1_000_000));
         assert_eq!(clock.advance(steady + 2 * second, wall - 440 * second), Time(61_000_000));

@@ -139,7 +139,8 @@ impl NearCache {
     }
 
     fn read(self: &Arc<Self>, key: &Key, bound: Duration) -> Option<Read> {
-        let (key, bound_micros) = (key.as_bytes(), u64::try_from(bound.as_micros()).unwrap_or(u64::MAX));
+        let key = key.as_bytes();
+        let bound_micros = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX);
         let Guarded { state, clock, tasks, .. } = &mut *self.current();
         let now = clock.now();
         if let Some(first) = state.want(key, bound_micros, now) {

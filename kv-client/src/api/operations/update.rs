@@ -100,12 +100,15 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let deadline = deadline.unwrap_or(backend.deadline());
         let began = Instant::now();
         let left = || deadline.saturating_sub(began.elapsed());
+
         // Linearizable whatever the client's default is, because the decision to keep an entry is not checked by any
         // write.
         let read =
             || Get::new(backend.clone(), &key).consistency(Consistency::Linearizable).deadline(left()).into_future();
         let mut held = read().await?;
-        let (mut rounds, mut conflicts) = (Rounds::within(left()), 0);
+        let mut rounds = Rounds::within(left());
+        let mut conflicts = 0;
+
         loop {
             let next = decide(held.as_ref())?;
             let sent = Instant::now();
@@ -114,6 +117,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 Err(error) if error.kind() == ErrorKind::Conflict => error,
                 Err(error) => return Err(error.into()),
             };
+
             rounds.wrote(sent);
             let pause = pause(conflicts);
             conflicts += 1;
@@ -122,6 +126,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
             tokio::time::sleep(pause).await;
+
             held = match conflict.into_current_entry() {
                 Some(entry) => Some(entry),
                 None => read().await?,
@@ -152,6 +157,7 @@ async fn write(
                 (put, Some(ttl)) => put.ttl(ttl),
                 (put, None) => put,
             };
+
             let receipt = settle(put, revision, is_contended, deadline).await?;
             let revision = receipt.revision.ok_or_else(|| {
                 Error::not_applied(ErrorKind::Internal, "a sync write was answered before it was committed")
@@ -221,6 +227,7 @@ mod tests {
         let made = client.update("a", |old| if old.is_none() { "1" } else { "2" }).await.unwrap().unwrap();
         assert_eq!(made.value, "1");
         assert_eq!(client.update("a", |_| Next::Keep).await.unwrap(), Some(made));
+
         #[derive(Debug, PartialEq)]
         enum Failed {
             Full,
@@ -231,11 +238,13 @@ mod tests {
                 Self::Kv(error.kind())
             }
         }
+
         let full = client.try_update("a", |_| Err::<Next, _>(Failed::Full)).await;
         assert_eq!(full, Err(Failed::Full));
         kv.fail(Failure::new(ErrorKind::DiskFull));
         assert_eq!(client.try_update("a", |_| Ok("3")).await, Err::<_, Failed>(Failed::Kv(ErrorKind::DiskFull)));
         assert_eq!(client.get("a").await.unwrap().unwrap().value, "1");
+
         assert_eq!(client.update("a", |_| Next::Delete).await.unwrap(), None);
         assert_eq!(client.get("a").await.unwrap(), None);
     }

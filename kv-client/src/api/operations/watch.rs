@@ -134,7 +134,8 @@ pub enum Event {
 
 impl From<watch::Event> for Event {
     fn from(event: watch::Event) -> Self {
-        let (key, revision) = (event.key.as_bytes().clone(), event.revision);
+        let key = event.key.as_bytes().clone();
+        let revision = event.revision;
         let entry = |key| KeyEntry { key, value: event.value.as_bytes().clone(), revision, ttl: None };
         match event.kind {
             EventKind::Put => Self::Put(entry(key)),
@@ -197,7 +198,8 @@ impl Stream for Watching {
             let Some((news, behind)) = ready!(self.feed.poll_next_unpin(context)?) else { return Poll::Ready(None) };
             let event = match news {
                 News::Events(events) if !events.is_empty() => {
-                    (self.events, self.behind) = (events.into(), Some(behind));
+                    self.events = events.into();
+                    self.behind = Some(behind);
                     continue;
                 }
                 News::Events(_) => Some(Event::Progress(WatchToken::of(&behind))),

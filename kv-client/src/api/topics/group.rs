@@ -227,10 +227,8 @@ impl FromStr for DeliveryId {
         let parse = || {
             let (partition, rest) = text.trim().split_once('-')?;
             let (offset, ids) = rest.split_once('-').filter(|(_, ids)| ids.len() == 32)?;
-            let (ids, partition) = (
-                u128::from_str_radix(ids, 16).ok()?,
-                partition.parse().ok().filter(|number| *number < PARTITIONS_MAX)?,
-            );
+            let ids = u128::from_str_radix(ids, 16).ok()?;
+            let partition = partition.parse().ok().filter(|number| *number < PARTITIONS_MAX)?;
             Some(Self { topic_id: (ids >> 64) as u64, partition, offset: offset.parse().ok()?, token: ids as u64 })
         };
         parse().ok_or_else(|| invalid("this is no id of a delivery; give one that a claim has returned"))

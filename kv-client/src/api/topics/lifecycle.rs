@@ -61,7 +61,8 @@ impl Client {
     /// # Errors
     /// Those of a scan.
     pub async fn topics_with_prefix(&self, prefix: &str) -> Result<Vec<String>> {
-        let (mut names, mut after) = (BTreeSet::new(), Vec::new());
+        let mut names = BTreeSet::new();
+        let mut after = Vec::new();
         loop {
             let found = self.keys_below([TOPICS, prefix].concat()).after(&after).limit(LISTED_KEYS).await?;
             for KeyEntry { key, .. } in &found {

@@ -206,6 +206,7 @@ impl TopicPart {
     ) -> Result<()> {
         let (Self::Publish(Publish { topic, .. }) | Self::Command(topic, _)) = self;
         let error = topic.refused(refusal);
+
         match refusal {
             Refusal::Again if Instant::now() < deadline => Ok(()),
             // A publisher goes on with a topic that was created anew.

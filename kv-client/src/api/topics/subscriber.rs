@@ -72,8 +72,10 @@ impl Subscribe {
     }
 
     async fn begin(self) -> Result<Subscriber> {
-        let (layout, topic) = (self.topic.read_layout(None).await?, self.topic);
-        let (count, topic_id) = (layout.partitions.len(), layout.id);
+        let layout = self.topic.read_layout(None).await?;
+        let topic = self.topic;
+        let count = layout.partitions.len();
+        let topic_id = layout.id;
         let cursors = match &self.start {
             Start::At(position) if position.topic_id != topic_id => return Err(history_lost(&topic)),
             Start::At(position) if position.cursors.len() != count => {
@@ -177,19 +179,27 @@ impl Reads {
 
     /// The next items of a partition, and the offset at which it ends.
     async fn batch(&self, number: usize) -> Result<(Vec<Item>, u64)> {
-        let (topic, partition, mut next) = (&self.topic, &self.layout.partitions[number], self.cursors[number].next);
+        let topic = &self.topic;
+        let partition = &self.layout.partitions[number];
+        let mut next = self.cursors[number].next;
         let head = topic.head(partition, self.layout.id).await?;
+
+        // The size of an average message decides how many fit into a batch.
         let count = (BATCH_BYTES / (head.bytes / head.stored.count().max(1)).max(1)).clamp(1, BATCH_MAX as u64);
         let offsets: Vec<_> = head.stored.from(next).take(count as usize).collect();
         let read =
             |offset| async move { Ok::<_, Error>((offset, topic.read(&partition.message(offset), None).await?)) };
-        let (mut entries, mut items) = (stream::iter(offsets).map(read).buffered(READS_AT_ONCE), Vec::new());
+        let mut entries = stream::iter(offsets).map(read).buffered(READS_AT_ONCE);
+        let mut items = Vec::new();
+
         let dropped = |from: u64, next: u64| {
             (from < next).then(|| {
                 (Received::Dropped { partition: number as u32, count: next - from }, Cursor { next, last_hash: 0 })
             })
         };
-        let (mut bytes, mut unread) = (0, next);
+
+        let mut bytes = 0;
+        let mut unread = next;
         while bytes < 2 * BATCH_BYTES
             && let Some((offset, entry)) = entries.try_next().await?
         {
@@ -197,16 +207,19 @@ impl Reads {
             let Some(entry) = entry else { continue };
             items.extend(dropped(next, offset));
             items.push((Received::Message(Message::of(partition, offset, &entry)), Cursor::behind(offset, &entry)));
-            (next, bytes) = (unread, bytes + entry.value.as_bytes().len() as u64);
+            next = unread;
+            bytes += entry.value.as_bytes().len() as u64;
         }
         drop(entries);
+
         items.extend(dropped(next, head.stored.from(unread).next().unwrap_or(head.next)));
         Ok((items, self.checked_head(number).await?.next))
     }
 
     /// The head of a partition, if that still has the history which its cursor is from.
     async fn checked_head(&self, number: usize) -> Result<Head> {
-        let (partition, cursor) = (&self.layout.partitions[number], self.cursors[number]);
+        let partition = &self.layout.partitions[number];
+        let cursor = self.cursors[number];
         let last = async {
             let Some(offset) = cursor.last() else { return Ok(None) };
             self.topic.read(&partition.message(offset), None).await

@@ -63,7 +63,8 @@ impl Turns {
 
     /// Takes a partition back that has nothing now.
     pub(super) fn wait(&mut self, topic: &Topic, layout: &Layout, number: usize, awaited: Awaited, count: u32) {
-        let (backend, partition) = (topic.client().backend.clone(), layout.partitions[number].clone());
+        let backend = topic.client().backend.clone();
+        let partition = layout.partitions[number].clone();
         let wait = Wait { partition, topic_id: layout.id, awaited, count, millis: WAIT.as_millis() as u64 };
         self.planned.push((number, backend, wait));
     }

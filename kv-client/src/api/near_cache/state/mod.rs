@@ -162,7 +162,8 @@ impl State {
         let (first, arc) = self.arcs.range_mut(..=ring::position(key)).next_back()?;
         let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(PACE_MICROS_MAX);
         if pace_micros <= arc.pace_micros || now >= arc.wanted_until {
-            (arc.pace_micros, arc.wanted_until) = (pace_micros, now.plus_micros(LINGER_ROUNDS * pace_micros));
+            arc.pace_micros = pace_micros;
+            arc.wanted_until = now.plus_micros(LINGER_ROUNDS * pace_micros);
         }
         (!std::mem::replace(&mut arc.has_task, true)).then_some(*first)
     }
@@ -238,7 +239,8 @@ impl State {
         let Some(followed) = self.arcs.get_mut(&first) else { return Step::End };
         let arc = Arc { first, last: followed.last };
         if now >= followed.wanted_until {
-            (followed.has_task, followed.round) = (false, None);
+            followed.has_task = false;
+            followed.round = None;
             return Step::End;
         }
         if followed.round.is_some() {
@@ -258,6 +260,7 @@ impl State {
     pub(super) fn answered(&mut self, question: Question, reply: Reply, now: Time) {
         let first = question.arc.first;
         let Some(mut arc) = self.arcs.remove(&first) else { return };
+
         match reply {
             Reply::Changes(changes) => {
                 if let Some(rest) = question.arc.behind(changes.arc) {
@@ -271,15 +274,20 @@ impl State {
             }
             Reply::HistoryLost => self.begin_anew(&mut arc),
             Reply::Failed => {
-                (arc.round, arc.paused_until) = (None, now.plus_micros(PAUSE_MICROS.0));
+                arc.round = None;
+                arc.paused_until = now.plus_micros(PAUSE_MICROS.0);
                 self.statistics.failures += 1;
             }
             Reply::Refused => {
-                (arc.round, arc.fresh_as_of, arc.paused_until) = (None, None, now.plus_micros(PAUSE_MICROS.1));
+                arc.round = None;
+                arc.fresh_as_of = None;
+                arc.paused_until = now.plus_micros(PAUSE_MICROS.1);
                 self.arcs.values_mut().for_each(|other| other.fresh_as_of = None);
                 self.statistics.failures += 1;
             }
         }
+
+        // A round proves freshness only as of its start, and only once the cache has caught up with its revision.
         if let Some((began, _)) = arc.round.take_if(|(_, revision)| arc.place >= Some(*revision)) {
             arc.fresh_as_of = Some(began);
         }
@@ -302,7 +310,9 @@ impl State {
     fn begin_anew(&mut self, arc: &mut Followed) {
         let Some((_, revision)) = arc.round else { return };
         self.statistics.resets += u64::from(arc.place.is_some());
-        (arc.start, arc.changed, arc.place) = (revision, revision, Some(revision));
+        arc.start = revision;
+        arc.changed = revision;
+        arc.place = Some(revision);
     }
 
     fn pass(&mut self, arc: &mut Followed, changes: &Changes) {

@@ -62,7 +62,10 @@ impl World {
     fn step(&mut self) {
         self.now = self.now.plus_micros(self.rng.u64(1..20_000));
         let key = KEYS[self.rng.usize(..KEYS.len())];
-        let (now, position, chance) = (self.now, ring::position(key.as_bytes()), self.rng.u32(..1_000));
+        let now = self.now;
+        let position = ring::position(key.as_bytes());
+        let chance = self.rng.u32(..1_000);
+
         match chance {
             0..3 => {
                 let shard = self.shard(position);
@@ -105,7 +108,8 @@ impl World {
         };
         let age = hit.age.unwrap().as_micros() as u64;
         assert!(age <= bound.min(AGE_MICROS_MAX), "an age of {age} for a bound of {bound}");
-        assert!(hit.revision <= newest && hit.entry == self.entry_at(key, hit.revision), "it held at its revision");
+        assert!(hit.revision <= newest, "it held at its revision");
+        assert!(hit.entry == self.entry_at(key, hit.revision), "it held at its revision");
         let missed = self.versions.iter().find(|one| one.key == key && one.revision > hit.revision);
         assert!(missed.is_none_or(|one| self.now.micros_since(one.at) <= age), "it is older than it says");
     }
@@ -157,7 +161,8 @@ impl World {
 }
 
 fn quiet(arc: Arc, revision: u64) -> Changes {
-    let (shard, revision) = (ShardId(1), Revision(revision));
+    let shard = ShardId(1);
+    let revision = Revision(revision);
     Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None }
 }
 
@@ -179,7 +184,8 @@ fn no_hit_is_older_than_its_bound_in_whatever_order_things_happen() {
         );
         sums.iter_mut().zip([hits, evictions, invalidations, resets, failures]).for_each(|(sum, one)| *sum += one);
     }
-    assert!(sums[0] > 10_000 && sums.iter().all(|sum| *sum > 200), "the runs reach every case: {sums:?}");
+    assert!(sums[0] > 10_000, "the runs reach every case: {sums:?}");
+    assert!(sums.iter().all(|sum| *sum > 200), "the runs reach every case: {sums:?}");
 }
 
 /// Answers the next question of the whole ring, at once.

@@ -55,7 +55,8 @@ impl<'a, T> Count<'a, T> {
         grouping: std::result::Result<Grouping, CoreError>,
         finish: fn(BTreeMap<Bytes, Totals>) -> T,
     ) -> Self {
-        let (consistency, on_progress) = (backend.consistency(), OnProgress::default());
+        let consistency = backend.consistency();
+        let on_progress = OnProgress::default();
         Self { backend, keys, grouping, finish, consistency, deadline: None, on_progress }
     }
 
@@ -78,7 +79,8 @@ impl<'a, T> Count<'a, T> {
     }
 
     async fn run(mut self) -> Result<T> {
-        let (range, grouping) = (self.keys.checked()?, self.grouping?);
+        let range = self.keys.checked()?;
+        let grouping = self.grouping?;
         let mut count = self.backend.with_map(self.deadline, |map| parallel::Count::new(&range, grouping, map)).await?;
         let mut pages = FuturesUnordered::new();
         loop {

@@ -52,10 +52,15 @@ impl<'a> DeletePrefix<'a> {
             let refusal = "the prefix is empty; to delete every key, add .allow_all_keys()";
             return Err(Error::not_applied(ErrorKind::Invalid, refusal));
         }
-        // Whatever the client's default is: a stale scan could miss keys that were written before this call.
+
+        // The scan ignores the client's default consistency: a stale one could miss keys written before this call.
         let scan = Scan::new(self.backend.clone(), Keys::prefix(&self.prefix)).consistency(Consistency::Linearizable);
-        let (mut keys, mut deletes) = (scan.keys_only().stream(), FuturesUnordered::new());
-        let (mut deleted, mut failure, mut is_unknown) = (0, None, false);
+        let mut keys = scan.keys_only().stream();
+        let mut deletes = FuturesUnordered::new();
+        let mut deleted = 0;
+        let mut failure = None;
+        let mut is_unknown = false;
+
         // After a failure the deletes under way still end, since they decide the outcome.
         loop {
             let step = tokio::select! {
@@ -76,6 +81,8 @@ impl<'a> DeletePrefix<'a> {
                 failure.get_or_insert(error);
             }
         }
+
+        // The call may report `NotApplied` only if it is certain that no key was deleted.
         match failure {
             None => Ok(deleted),
             Some(error) if is_unknown || deleted > 0 => Err(error.with_outcome(Outcome::Unknown)),

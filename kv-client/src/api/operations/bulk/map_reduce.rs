@@ -49,7 +49,8 @@ impl<T: Send + 'static> MapReduce<T> {
         map: Box<dyn Fn(KeyEntry) -> T + Send + Sync>,
         reduce: Box<dyn Fn(T, T) -> T + Send + Sync>,
     ) -> Self {
-        let (consistency, deadline) = (backend.consistency(), backend.deadline());
+        let consistency = backend.consistency();
+        let deadline = backend.deadline();
         Self { backend, keys, map, reduce, parallelism: PARALLELISM_DEFAULT, consistency, deadline }
     }
 
@@ -73,7 +74,8 @@ impl<T: Send + 'static> MapReduce<T> {
 
     async fn run(self: Arc<Self>) -> Result<Option<T>> {
         let mut waiting = partitions(&self.backend, self.keys.clone(), Some(self.deadline)).await?.into_iter();
-        let (mut tasks, mut result) = (JoinSet::new(), None);
+        let mut tasks = JoinSet::new();
+        let mut result = None;
         loop {
             for partition in waiting.by_ref().take(self.parallelism - tasks.len()) {
                 tasks.spawn(Arc::clone(&self).fold(partition));
@@ -90,18 +92,23 @@ impl<T: Send + 'static> MapReduce<T> {
     async fn fold(self: Arc<Self>, partition: Partition) -> Result<Option<T>> {
         let scan = Scan::of_partition(self.backend.clone(), &partition);
         let scan = scan.consistency(self.consistency).deadline(self.deadline);
-        let (mut entries, mut result, mut last, mut attempt) = (scan.clone().stream(), None, Bytes::new(), 1);
+        let mut entries = scan.clone().stream();
+        let mut result = None;
+        let mut last = Bytes::new();
+        let mut attempt = 1;
         while let Some(entry) = entries.next().await {
             match entry {
                 Ok(entry) => {
-                    (last, attempt) = (entry.key.clone(), 1);
+                    last = entry.key.clone();
+                    attempt = 1;
                     result = result.into_iter().chain([(self.map)(entry)]).reduce(&self.reduce);
                     // A page is in memory. Without this, a slow `map` would keep the client's connections from running.
                     tokio::task::coop::consume_budget().await;
                 }
                 Err(error) if error.is_transient() && attempt < ATTEMPTS_MAX => {
                     tokio::time::sleep(PAUSE).await;
-                    (entries, attempt) = (scan.clone().after(&last).stream(), attempt + 1);
+                    entries = scan.clone().after(&last).stream();
+                    attempt += 1;
                 }
                 Err(error) => return Err(error),
             }

@@ -35,7 +35,8 @@ pub struct LockGuard {
 impl LockGuard {
     /// The guard of a lock whose time to live was set by a write that left at `sent`.
     pub(super) fn new(backend: &Backend, claim: Arc<Claim>, sent: Moment) -> Self {
-        let (backend, runtime) = (backend.relying_on(slice::from_ref(&claim)), Handle::current());
+        let backend = backend.relying_on(slice::from_ref(&claim));
+        let runtime = Handle::current();
         let renewals = runtime.spawn(keep(backend.clone(), claim.clone(), sent)).abort_handle();
         Self { backend, claim, runtime, renewals, is_released: false }
     }

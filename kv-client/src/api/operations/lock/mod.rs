@@ -94,7 +94,8 @@ impl Lock {
     /// that can a contender recognize its own put after an unknown outcome; with another value it waits until the put's
     /// time to live has ended.
     pub fn value(mut self, value: impl IntoValue) -> Self {
-        (self.value, self.is_unique) = (value.into(), false);
+        self.value = value.into();
+        self.is_unique = false;
         self
     }
 
@@ -126,9 +127,13 @@ impl Lock {
 
     /// Tries until the wait is over or `stop` completes. Notes when an attempt last ended with an unknown outcome.
     async fn contend(self, unknown_at: &mut Option<Instant>, stop: impl Future<Output = ()>) -> Result<LockGuard> {
-        let (began, lock, mut stop) = (Instant::now(), Arc::new(self), pin!(stop));
+        let began = Instant::now();
+        let lock = Arc::new(self);
+        let mut stop = pin!(stop);
         let left = || lock.wait.saturating_sub(began.elapsed());
-        let (mut watching, mut is_uncertain) = (None, false);
+        let mut watching = None;
+        let mut is_uncertain = false;
+
         loop {
             // In a task of its own: if the caller gives up meanwhile, the guard is dropped and releases the lock.
             let contender = lock.clone();
@@ -143,10 +148,12 @@ impl Lock {
                     return Err(closed.with_outcome(Outcome::Unknown));
                 }
             };
+
             if error.outcome() == Outcome::Unknown {
                 *unknown_at = Some(Instant::now());
             }
             is_uncertain |= error.kind() != ErrorKind::Conflict;
+
             if left().is_zero() {
                 return Err(error);
             }
@@ -175,6 +182,8 @@ impl Lock {
                 .with_outcome(Outcome::Unknown),
             Err(error) => error,
         };
+
+        // An attempt without an answer may have taken the lock. Only a unique value can prove that.
         let may_be_ours = error.outcome() == Outcome::Unknown || (is_uncertain && error.kind() == ErrorKind::Conflict);
         if self.is_unique
             && may_be_ours
@@ -194,7 +203,7 @@ impl Lock {
         let renewed = Renew::new(self.backend.relying_on(slice::from_ref(&claim)), &self.name, Some(self.ttl))
             .if_revision(token)
             .await;
-        // Whatever the renewal did, the put has happened.
+        // The put has happened even if the renewal fails, so only a conflict proves that the lock is not held.
         renewed.map_err(|error| {
             if error.kind() == ErrorKind::Conflict { error } else { error.with_outcome(Outcome::Unknown) }
         })?;

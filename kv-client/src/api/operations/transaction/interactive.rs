@@ -73,12 +73,15 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
     async fn run(self) -> Result<T, E> {
         let Self { backend, mut body, deadline } = self;
         let mut rounds = Rounds::within(deadline.unwrap_or(backend.deadline()));
-        let (deadline, mut conflicts) = (rounds.deadline, 0);
+        let deadline = rounds.deadline;
+        let mut conflicts = 0;
+
         loop {
             let notes = Arc::new(Mutex::new(Notes::default()));
             let result = body(Txn { backend: backend.clone(), deadline, notes: notes.clone() }).await;
             let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
+
             if !commit.is_read_only() && !rounds.has_time_to_write() {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
@@ -89,7 +92,8 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
                 // The closure's own error is not given out either: its reads may have been of different moments.
                 Err(error) => return Err(error.into()),
             }
-            // The first retry waits too: a round is long, and all who lost it would meet again.
+
+            // Even the first retry waits: a round is long, so the writers that lost it would collide again.
             conflicts += 1;
             let pause = pause(conflicts);
             if !rounds.has_time_after(pause) {
@@ -97,6 +101,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
                     format!("other writers changed the transaction's keys {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
+
             drop(result);
             tokio::time::sleep(pause).await;
         }
@@ -232,7 +237,8 @@ impl Txn {
 
     /// The same with the key that chooses the partition.
     pub fn publish_with_key(&self, topic: &Topic, key: impl AsRef<[u8]>, value: impl IntoValue) {
-        let (key, value) = (key.as_ref(), value.into());
+        let key = key.as_ref();
+        let value = value.into();
         self.change(|commit| commit.publish_with_key(topic, key, value));
     }
 

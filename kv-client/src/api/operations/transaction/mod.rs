@@ -172,12 +172,17 @@ impl Transaction {
     }
 
     async fn run(&self, backend: &Backend, rounds: &mut Rounds) -> Result<Committed> {
-        self.invalid.clone().map_or(Ok(()), Err)?;
-        let (is_read_only, mut aborts) = (self.is_read_only(), 0);
+        if let Some(error) = &self.invalid {
+            return Err(error.clone());
+        }
+
+        let is_read_only = self.is_read_only();
+        let mut aborts = 0;
         loop {
             let began = Instant::now();
             let sent = self.send(backend, rounds.deadline).await;
             rounds.wrote(began);
+
             match sent {
                 // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
                 Ok(Some(Committed { reads: None, .. })) if is_read_only => {}
@@ -210,6 +215,7 @@ impl Transaction {
             let command = on_topic.as_ref().map(|(_, command)| command);
             let steps = Box::new(command::Transaction { topic: command.cloned().map(Box::new), ..self.steps.clone() });
             steps.check()?;
+
             let left = deadline.saturating_duration_since(Instant::now());
             return match backend.run(Operation::Transact(steps), Some(left)).await? {
                 Answer::Transacted(Transacted::Committed { revisions, reads, topic }) => {
