@@ -72,6 +72,7 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
         Some(Durability::Async) => v1::Durability::Async,
     }
     .into();
+
     let put = |key, value: &Value| {
         use v1::put_request::Condition as Wire;
         let condition = match write.condition {
@@ -81,6 +82,7 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
         };
         v1::PutRequest { key, value: value.as_bytes().clone(), return_previous, durability, session, condition }
     };
+
     let ttl_ms = write.action.ttl().map_or(0, Ttl::millis);
     match &write.action {
         Action::Put(value) => v1::op::Operation::Put(put(key, value)),
@@ -189,6 +191,7 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             v1::Fate::Lost => Fate::Lost,
             v1::Fate::Unknown | v1::Fate::Unspecified => Fate::Unknown,
         })),
+
         // No wildcard, so that a new kind of result does not compile before it has its arm.
         (
             Wire::Get(_)

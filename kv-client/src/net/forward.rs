@@ -116,7 +116,8 @@ impl Forwarder {
         if let Some(link) = links.get(&node).filter(|link| link.address() == address) {
             return Arc::clone(link);
         }
-        let (dialer, host) = (Arc::clone(&self.dialer.0), Arc::new(Member(cluster)));
+        let dialer = Arc::clone(&self.dialer.0);
+        let host = Arc::new(Member(cluster));
         let link = Link::open(&Handle::current(), node, address.to_owned(), CONNECT_TIMEOUT_DEFAULT, dialer, host);
         let link = Arc::new(link);
         links.insert(node, Arc::clone(&link));

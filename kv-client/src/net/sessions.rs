@@ -244,6 +244,7 @@ mod tests {
         assert!(shard.current(0).is_none());
         shard.opened(2, 0);
         shard.expired(1);
-        assert!(shard.current(0).is_some() && shard.current(1).is_none());
+        assert!(shard.current(0).is_some());
+        assert!(shard.current(1).is_none());
     }
 }

@@ -51,6 +51,7 @@ impl AdminOperation {
             request.set_timeout(until.saturating_duration_since(Instant::now()));
             request
         }
+
         let mut client = ClusterClient::new(channel);
         match self {
             Self::Stand { node, standing } => {
@@ -131,13 +132,15 @@ impl Execution<'_> {
                 self.not_reached(self.cluster.could_not_reach(node, &address, reason));
                 return None;
             }
-            // The time may only have been short.
+            // A timeout does not prove the node unreachable: the attempt may have had too little time.
             Err(_) => {
                 self.last = Some(Failure::NotSent);
                 return None;
             }
         };
-        (self.unreachable, self.leaderless) = (None, None);
+
+        self.unreachable = None;
+        self.leaderless = None;
         match timeout_at(until, operation.send(&self.cluster.dialer, channel, until)).await {
             Ok(Ok(())) => {
                 self.succeeded();
@@ -153,7 +156,7 @@ impl Execution<'_> {
             Ok(Err(status)) if kv_proto::status::from_details(status.details()).is_some() => {
                 self.refused(convert::status(&status));
             }
-            // The transport has made up these. It knows of the deadline too.
+            // These codes come from the transport, which enforces the deadline too, and are no answer of the node.
             Ok(Err(status)) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
                 self.last = Some(Failure::NoAnswer);
             }
@@ -163,12 +166,14 @@ impl Execution<'_> {
             }
             Err(_) => self.last = Some(Failure::NoAnswer),
         }
+
         None
     }
 
     fn not_reached(&mut self, reason: std::sync::Arc<str>) {
         self.cluster.routing.map_wanted.notify_one();
-        (self.unreachable, self.leaderless) = (Some(reason), None);
+        self.unreachable = Some(reason);
+        self.leaderless = None;
         self.last = Some(Failure::NodeDown);
     }
 }

@@ -29,6 +29,7 @@ impl Cluster {
         let mut execution =
             Execution::new(self, OperationKind::Read, Destination::Position(request.arc.first), deadline);
         let mut patience = TOLD_FIRST;
+
         loop {
             let Next::Send(sending) = execution.next().await? else { continue };
             let told = if request.after.is_some() { deadline.min(Instant::now() + patience) } else { deadline };
@@ -36,6 +37,7 @@ impl Cluster {
             let Some(result) = execution.send_telling(&sending, operation, told).await else {
                 continue;
             };
+
             match convert::changes(request, result) {
                 Ok(changes) => {
                     // Any replica tells its changes, so only the answer with the revision shows who leads.

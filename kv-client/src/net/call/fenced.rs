@@ -39,11 +39,14 @@ impl Cluster {
                     })?;
                     execution.streams_max = execution.streams_max.min(streams_max);
                 }
+
                 let sent = execution.send(sending, operation.clone()).await;
                 execution.streams_max = Ordinal::ANY;
                 if execution.last.take_if(|last| matches!(last, Failure::NewStream)).is_none() {
                     return Ok(sent);
                 }
+
+                // The operation was held back from a new stream, since the cluster may have been restored meanwhile.
                 for claim in claims {
                     let checked = self.check(claim, execution.deadline).await;
                     checked.map_err(|error| error.with_outcome(execution.outcome()))?;

@@ -49,6 +49,7 @@ impl Cluster {
         let (kind, destination) = route(operation);
         let mut execution = Execution::new(self, kind, destination, deadline);
         let mut stamped: Option<(ShardId, Stamp)> = None;
+
         loop {
             if let (None, Some(key)) = (&stamped, operation.session_key()) {
                 // Before the node is chosen, because the answer to the opening of a session shows who leads the shard.
@@ -57,7 +58,9 @@ impl Cluster {
                     stamped = Some((shard, self.take_stamp(shard, &execution).await?));
                 }
             }
+
             let mut next = execution.next().await?;
+            // A session from before a restore is of no use in the restored cluster.
             if stamped.as_ref().is_some_and(|(_, stamp)| stamp.is_before(self.routing.restores())) {
                 next = execution.leave_session()?;
             }
@@ -70,12 +73,15 @@ impl Cluster {
                     continue;
                 }
             };
+
             // A write that may have been applied keeps its stamp, even if its key belongs to another shard by now.
             let elsewhere = stamped.as_ref().is_none_or(|(shard, _)| *shard != sending.shard);
             if kind == OperationKind::SessionWrite && elsewhere && !execution.attempt.is_uncertain() {
                 stamped = Some((sending.shard, self.take_stamp(sending.shard, &execution).await?));
             }
             let stamp = stamped.as_ref().map(|(_, stamp)| stamp.to_wire());
+
+            // The token of an async write would say nothing about an earlier attempt with an unknown outcome.
             let safe = match operation {
                 Operation::Write(write) if execution.attempt.must_be_sync() => {
                     Some(Operation::Write(Write { durability: Some(Durability::Sync), ..write.clone() }))
@@ -83,11 +89,13 @@ impl Cluster {
                 _ => None,
             };
             let operation = safe.as_ref().unwrap_or(operation);
+
             let sent = match claims {
                 [] => execution.send(&sending, convert::operation(operation, stamp)).await,
                 _ => self.send_relying(&mut execution, &sending, convert::operation(operation, stamp), claims).await?,
             };
             let Some(result) = sent else { continue };
+
             match convert::answer(operation, result) {
                 Ok(answer) => {
                     execution.succeeded();
@@ -130,11 +138,14 @@ impl Cluster {
             if let Some(window) = session.current(self.routing.restores()) {
                 return Ok(window);
             }
+
             let opening = session.opening(|| {
-                let (cluster, deadline) = (Arc::clone(self), execution.deadline.max(Instant::now() + ANSWER_MIN));
+                let cluster = Arc::clone(self);
+                let deadline = execution.deadline.max(Instant::now() + ANSWER_MIN);
                 let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
                 Opening::begin(&self.runtime, deadline, open)
             });
+
             let has_less_time = opening.deadline < execution.deadline;
             let opened = if opening.deadline > execution.deadline {
                 let opened = timeout_at(execution.deadline, opening.window).await;
@@ -142,6 +153,7 @@ impl Cluster {
             } else {
                 opening.window.await
             };
+
             match opened {
                 Ok(window) => return Ok(window),
                 // The session was being opened for a caller with an earlier deadline: try again.
@@ -280,6 +292,7 @@ impl<'a> Execution<'a> {
                 }
                 decision
             };
+
             self.last = None;
             match decision {
                 Decision::Send { node, shard, epoch, answer_micros_max } => {
@@ -348,7 +361,8 @@ impl<'a> Execution<'a> {
             self.last = Some(Failure::NotSent);
             return None;
         }
-        (self.unreachable, self.leaderless) = (None, None);
+        self.unreachable = None;
+        self.leaderless = None;
         self.last = Some(match failure {
             LinkError::NotSent(reason) => {
                 self.unreachable = Some(match address {
@@ -363,7 +377,8 @@ impl<'a> Execution<'a> {
             }
             // One node may have missed a change of the users, so the operation gets a second attempt.
             LinkError::TurnedAway(reason) if !self.was_turned_away => {
-                (self.was_turned_away, self.unreachable) = (true, Some(reason));
+                self.was_turned_away = true;
+                self.unreachable = Some(reason);
                 Failure::NodeDown
             }
             LinkError::TurnedAway(reason) | LinkError::Denied(reason) => {

@@ -53,7 +53,8 @@ impl Tls {
 
     /// Shows the certificate in this text to the nodes.
     pub fn certificate_pem(mut self, certificate: impl Into<Vec<u8>>, key: impl Into<Vec<u8>>) -> Self {
-        let (certificate, key) = (Pem::new("the certificate", certificate.into()), Pem::new("the key", key.into()));
+        let certificate = Pem::new("the certificate", certificate.into());
+        let key = Pem::new("the key", key.into());
         self.own = Some((Source::Memory(certificate), Source::Memory(key)));
         self
     }

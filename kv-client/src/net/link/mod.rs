@@ -140,7 +140,8 @@ impl Link {
         patience: Patience,
     ) -> Result<Option<v1::result::Result>, LinkError> {
         let (reply, mut result) = oneshot::channel();
-        let (bytes, is_urgent) = (bytes_about(&operation), !is_sync_write(&operation));
+        let bytes = bytes_about(&operation);
+        let is_urgent = !is_sync_write(&operation);
         let pending = Pending { user, shard, epoch, operation, deadline, streams_max, bytes, is_urgent, reply };
         let number = self.shared.push(pending)?;
 

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn a_message_is_held_until_the_node_sends_something_or_little_is_outstanding() {
-        let (now, mut pacing) = (Instant::now(), Pacing::new(RuntimeFlavor::CurrentThread));
+        let now = Instant::now();
+        let mut pacing = Pacing::new(RuntimeFlavor::CurrentThread);
         assert_eq!(pacing.hold(now, MANY), None);
         pacing.sent(false);
         assert!(!pacing.is_holding());
@@ -97,7 +98,8 @@ mod tests {
 
     #[test]
     fn a_message_is_held_for_a_bounded_time_from_when_there_was_one() {
-        let (began, mut pacing) = (Instant::now(), Pacing::new(RuntimeFlavor::CurrentThread));
+        let began = Instant::now();
+        let mut pacing = Pacing::new(RuntimeFlavor::CurrentThread);
         pacing.sent(false);
         let later = began + 5 * HELD_MAX;
         assert_eq!(pacing.hold(later, MANY), Some(later + HELD_MAX));
@@ -109,7 +111,8 @@ mod tests {
 
     #[test]
     fn nothing_is_held_on_a_runtime_of_several_threads() {
-        let (now, mut pacing) = (Instant::now(), Pacing::new(RuntimeFlavor::MultiThread));
+        let now = Instant::now();
+        let mut pacing = Pacing::new(RuntimeFlavor::MultiThread);
         for _ in 0..2 {
             pacing.sent(false);
             assert_eq!((pacing.hold(now, 1_000), pacing.is_holding()), (None, false));
@@ -119,7 +122,8 @@ mod tests {
 
     #[test]
     fn the_message_after_a_full_one_is_not_held() {
-        let (now, mut pacing) = (Instant::now(), Pacing::new(RuntimeFlavor::CurrentThread));
+        let now = Instant::now();
+        let mut pacing = Pacing::new(RuntimeFlavor::CurrentThread);
         pacing.sent(true);
         assert_eq!(pacing.hold(now, MANY), None);
     }

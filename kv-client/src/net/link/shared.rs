@@ -155,7 +155,8 @@ impl Shared {
     /// Records that the node has welcomed the newest stream: operations may be sent on it.
     pub(super) fn opened(&self, ordinal: Ordinal, outstanding_max: usize) {
         let mut state = self.lock();
-        (state.ordinal, state.outstanding_max) = (ordinal, Some(outstanding_max));
+        state.ordinal = ordinal;
+        state.outstanding_max = Some(outstanding_max);
         state.heard_at = Some(Instant::now());
         wake(state);
     }
@@ -166,6 +167,7 @@ impl Shared {
         if state.closed || stream < state.stream {
             return Next::End;
         }
+
         let outstanding = state.outstanding.len();
         if !state.queue.is_empty()
             && let Some(until) = state.pacing.hold(now, outstanding)
@@ -173,16 +175,20 @@ impl Shared {
             state.sender = Some(context.waker().clone());
             return Next::At(until);
         }
+
         let outstanding_max = state.outstanding_max.unwrap_or(0);
         let mut ops = Vec::new();
-        let (mut bytes, mut is_full) = (0, false);
+        let mut bytes = 0;
+        let mut is_full = false;
         while state.outstanding.len() < outstanding_max {
             let Some(next) = state.queue.front() else { break };
+            // The first operation always goes, so that one which exceeds the limit can't block the queue.
             if !ops.is_empty() && bytes + next.bytes > BATCH_BYTES_MAX {
                 is_full = true;
                 break;
             }
             let Some(next) = state.queue.pop_front() else { break };
+
             // The caller has stopped waiting, and relies on the operation not being sent any more.
             if next.reply.is_closed() {
                 continue;
@@ -191,6 +197,7 @@ impl Shared {
                 let _gone = next.reply.send(Err(LinkError::NewStream));
                 continue;
             }
+
             bytes += next.bytes;
             let left_ms = next.deadline.saturating_duration_since(now).as_millis();
             ops.push(v1::Op {
@@ -202,6 +209,7 @@ impl Shared {
                 operation: Some(next.operation),
             });
         }
+
         if ops.is_empty() {
             state.sender = Some(context.waker().clone());
             return Next::Wait;
@@ -238,7 +246,8 @@ impl Shared {
 
     /// Fails the callers that wait, because the node denies the stream.
     pub(super) fn denied(&self, reason: &str) {
-        let (queued, denial) = (std::mem::take(&mut self.lock().queue), LinkError::TurnedAway(reason.into()));
+        let queued = std::mem::take(&mut self.lock().queue);
+        let denial = LinkError::TurnedAway(reason.into());
         for pending in queued {
             let _gone = pending.reply.send(Err(denial.clone()));
         }

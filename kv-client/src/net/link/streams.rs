@@ -75,10 +75,14 @@ mod tests {
 
     #[test]
     fn a_gap_is_told_once_and_only_if_no_stream_bridges_it() {
-        let (streams, [first, second, third, fourth]) = (Streams::default(), [1, 2, 3, 4].map(Ordinal));
-        assert!(!streams.opened(first) && !streams.opened(second));
+        let streams = Streams::default();
+        let [first, second, third, fourth] = [1, 2, 3, 4].map(Ordinal);
+        assert!(!streams.opened(first));
+        assert!(!streams.opened(second));
         assert!(!streams.ended(first, second), "the second was open by then");
-        assert!(!streams.ended(second, second) && streams.opened(third));
-        assert!(!streams.opened(fourth) && streams.ended(third, third), "the third may have been dead for long");
+        assert!(!streams.ended(second, second));
+        assert!(streams.opened(third));
+        assert!(!streams.opened(fourth), "the third may have been dead for long");
+        assert!(streams.ended(third, third), "the third may have been dead for long");
     }
 }

@@ -63,12 +63,14 @@ impl Task {
         let hello = v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true };
         self.shared.begin(stream);
         let outgoing = Outgoing::new(hello, stream, self.shared.clone());
+
         let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let opened = client.batch(Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing)).await;
         if let Some(denial) = opened.as_ref().err().filter(|status| convert::is_denial(status)) {
             self.shared.denied(denial.message());
         }
         let mut incoming = opened.map_err(|status| describe(&status))?.into_inner();
+
         let first = incoming.message().await.map_err(|status| describe(&status))?.and_then(|first| first.message);
         let Some(Message::Welcome(welcome)) = first else {
             return Err("it does not answer as a kv node does".to_owned());
@@ -76,10 +78,12 @@ impl Task {
         if welcome.node != self.node.0 {
             return Err(format!("node {} answers where node {} is expected", welcome.node, self.node));
         }
+
         self.host.heard(self.node);
         if let Some(map) = welcome.map {
             self.host.take_map(map);
         }
+
         let allowed = welcome.limits.map_or(OUTSTANDING_MAX, |limits| limits.outstanding_max as usize);
         let ordinal = Ordinal::draw();
         self.host.stream_opened(ordinal);

@@ -50,12 +50,15 @@ pub(crate) async fn discover(
     let began = Instant::now();
     let all: BTreeSet<&str> = endpoints.iter().map(String::as_str).collect();
     let mut reasons = BTreeMap::new();
+
     loop {
-        let (mut awaited, mut foreigners) = (all.clone(), 0);
+        let mut awaited = all.clone();
+        let mut foreigners = 0;
         let mut asked = FuturesUnordered::new();
         for &endpoint in &all {
             asked.push(async move { (endpoint, ask(endpoint, 0, dialer).await) });
         }
+
         while let Ok(Some((endpoint, found))) = timeout_at(deadline, asked.next()).await {
             awaited.remove(endpoint);
             let routing = found.and_then(|found| {
@@ -75,9 +78,11 @@ pub(crate) async fn discover(
                 Err(reason) => drop(reasons.insert(endpoint, reason)),
             }
         }
+
         if foreigners == all.len() {
             return Err(Error::not_applied(ErrorKind::WrongCluster, told(&reasons).join("; ")));
         }
+
         let is_denied = |endpoint: &String| reasons.get(endpoint.as_str()).is_some_and(is_denial);
         if Instant::now() + PAUSE >= deadline || endpoints.iter().all(is_denied) {
             let lookups = join_all(awaited.iter().map(|endpoint| unresolved(endpoint))).await;
@@ -85,6 +90,7 @@ pub(crate) async fn discover(
             reasons.extend(late.filter_map(|(endpoint, reason)| Some((endpoint, NotConnected::Unreachable(reason?)))));
             return Err(not_found(endpoints, &reasons, deadline.saturating_duration_since(began)));
         }
+
         tokio::time::sleep(PAUSE).await;
     }
 }
@@ -100,7 +106,7 @@ struct Rest<'a> {
 }
 
 impl<'a> Rest<'a> {
-    /// Takes in their answers for as long as these matter, and at most for half of the time that is left.
+    /// Awaits the answers of the other addresses while they matter, and at most for half of the time that is left.
     async fn hear(
         mut self,
         routing: Routing,
@@ -109,8 +115,11 @@ impl<'a> Rest<'a> {
         connect_timeout: Duration,
         deadline: Instant,
     ) -> Result<Routing> {
-        let (began, mut agreeing) = (Instant::now(), 1);
+        let began = Instant::now();
+        let mut agreeing = 1;
         loop {
+            // The first answer may come from a node of another cluster. So the client waits longest for the others
+            // while nothing vouches for that answer and no majority of the addresses agrees with it.
             let is_vouched_for = self.is_expected || self.are_all_in_the_map(&routing);
             let grace = match (is_vouched_for, self.is_elsewhere) {
                 (true, false) => GRACE,
@@ -119,15 +128,19 @@ impl<'a> Rest<'a> {
             };
             let until = began + grace.min(deadline.saturating_duration_since(began) / 2);
             let Ok(Some((endpoint, found))) = timeout_at(until, asked.next()).await else { return Ok(routing) };
+
             self.awaited.remove(endpoint);
             match found {
                 Ok(found) if found.cluster == routing.cluster() => {
                     agreeing += 1;
                     node_answered(&routing, found.node, endpoint);
-                    let _an_older_map_changes_nothing = routing.take(found.map);
+                    // The first answer has given a usable map, so a failure to take this one does no harm.
+                    let _ = routing.take(found.map);
                 }
                 Ok(found) if !self.is_expected => {
-                    let (first, one, other) = (self.first, routing.cluster(), found.cluster);
+                    let first = self.first;
+                    let one = routing.cluster();
+                    let other = found.cluster;
                     let message = format!(
                         "{endpoint} belongs to another cluster ({other}) than {first} ({one}); leave one of them out, or \
                          name the cluster with ?cluster=ID behind the addresses"

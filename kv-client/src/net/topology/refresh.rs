@@ -64,9 +64,11 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     addresses.sort();
     addresses.dedup();
     fastrand::shuffle(&mut addresses);
+
     let since = routing.take_changes_since();
     let mut asked: FuturesUnordered<_> =
         addresses.iter().map(|address| async move { (address, ask(address, since, dialer).await) }).collect();
+
     // A node that is silent must not delay the next round, in which the others may have a newer map.
     let mut until = Instant::now() + dialer.timeout;
     while let Ok(Some((address, found))) = timeout_at(until, asked.next()).await {

@@ -157,7 +157,8 @@ mod tests {
             (pem(ONE).authorities().unwrap_err(), "damaged"),
             (Pem::read(Path::new(&key)).unwrap_err(), "name of its file"),
         ] {
-            assert!(error.contains(cause) && !error.contains("AQID"), "{error}");
+            assert!(error.contains(cause), "{error}");
+            assert!(!error.contains("AQID"), "{error}");
         }
     }
 }

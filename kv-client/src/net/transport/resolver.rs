@@ -156,11 +156,14 @@ impl Resolver {
             !is_fresh && !std::mem::replace(&mut name.is_looked_up, true)
         });
         let answered = {
-            let (name, host) = (name.clone(), host.to_owned());
+            let name = name.clone();
+            let host = host.to_owned();
             move |result| name.send_modify(|name| name.end_lookup(&host, result))
         };
         if is_due {
-            let (lookup, host, tell) = (Arc::clone(&self.lookup), host.to_owned(), answered.clone());
+            let lookup = Arc::clone(&self.lookup);
+            let host = host.to_owned();
+            let tell = answered.clone();
             // A runtime would wait for a blocking task of its own when it ends.
             if let Err(error) = thread::Builder::new().name("resolver".to_owned()).spawn(move || tell(lookup(&host))) {
                 answered(Err(error));

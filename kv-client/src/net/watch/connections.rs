@@ -70,7 +70,8 @@ impl Connections {
         }
         let untried = members.difference(tried).filter_map(|node| Some((*node, cluster.routing.address(*node)?)));
         let (node, address) = fastrand::choice(untried.collect::<Vec<_>>())?;
-        let (dialer, target) = (cluster.dialer.clone(), address.clone());
+        let dialer = cluster.dialer.clone();
+        let target = address.clone();
         let channel = async move { dialer.channel_with(&target, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await };
         let connection = Connection { node, address, channel: channel.boxed().shared(), is_broken: false.into() };
         open.push(Arc::new(connection));

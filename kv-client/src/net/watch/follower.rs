@@ -51,6 +51,7 @@ pub(crate) async fn follow(
     if let Start::After(token) = &subscription.start {
         token.check(cluster.routing.cluster(), &subscription.range)?;
     }
+
     let mut follower =
         Follower { cluster, connections, subscription, call: None, has_started: false, trouble: Trouble::default() };
     let Ok(started) = timeout_at(deadline, follower.next()).await else {
@@ -61,6 +62,7 @@ pub(crate) async fn follow(
         });
     };
     let (_, token) = started?;
+
     follower.trouble = Trouble::default();
     let feed = stream::unfold(Some(follower), |follower| async {
         let mut follower = follower?;
@@ -129,7 +131,8 @@ impl Follower {
             };
             let error = match read {
                 Ok(Ok((news, token))) => {
-                    (self.subscription.start, self.has_started) = (Start::After(token.clone()), true);
+                    self.subscription.start = Start::After(token.clone());
+                    self.has_started = true;
                     return Ok((news, token));
                 }
                 Ok(Err(error)) => error,
