@@ -38,6 +38,7 @@ fn main() -> std::process::ExitCode {
         }
         Err(error) => error.exit(),
     };
+
     if let Err(error) = signals::stand_in_for_the_kernel() {
         return Exit::Failure(format!("signals can't be received: {error}")).report();
     }
@@ -45,6 +46,7 @@ fn main() -> std::process::ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return Exit::Failure(format!("the runtime could not be started: {error}")).report(),
     };
+
     let ended = runtime.block_on(run(&matches));
     // A write to a reader that has stalled must not hold up the end.
     runtime.shutdown_background();
@@ -59,6 +61,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     if !matches!(args.command, Command::Context(_) | Command::Completion { .. } | Command::Man { .. }) {
         context::settle(&mut args.common, matches)?;
     }
+
     let output = Output::new(args.common.output);
     match args.command {
         Command::Get(get) => keys::get(args.common.connect().await?, get, &output).await,
@@ -85,10 +88,12 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         }
         Command::Watch(wanted) => watch::run(args.common.connect().await?, wanted, &output).await,
         Command::Lock(wanted) => lock::run(args.common.connect().await?, wanted).await,
+
         Command::Topic(wanted) => manage::run(args.common.connect().await?, wanted, &output).await,
         Command::Publish(wanted) => publish::run(args.common.connect().await?, wanted, &output).await,
         Command::Subscribe(wanted) => subscribe::run(args.common.connect().await?, wanted, &output).await,
         Command::Consume(wanted) => consume::run(args.common.connect().await?, wanted, &output).await,
+
         Command::Export(range) => export::run(args.common.connect().await?, range, &output).await,
         Command::Import(wanted) => {
             let source = import::open(&wanted)?;
@@ -97,15 +102,18 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Blob(command) => blob::run(&args.common, command, &output).await,
         Command::Backup(command) => commands::backup::run(&args.common, command, &output).await,
         Command::Restore(wanted) => commands::backup::restore::run(&args.common, wanted, &output).await,
+
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,
         Command::Doctor(wanted) => doctor::run(&args.common, wanted, &output).await,
         Command::Config(command) => config::run(&args.common, command, &output).await,
         Command::Node(command) => nodes::run(&args.common, command, &output).await,
         Command::Shard(command) => shards::run(&args.common, command, &output).await,
         Command::Upgrade(command) => maintenance::upgrade(&args.common, command, &output).await,
+
         Command::Auth(command) => users::auth(&args.common, command, &output).await,
         Command::User(command) => users::run(&args.common, command, &output).await,
         Command::Audit => users::audit(&args.common, &output).await,
+
         Command::Context(command) => context::run(command, &args.common, &output).await,
         Command::Bench(bench) => bench::run(&args.common, *bench, &output).await,
         Command::Man { directory } => std::fs::create_dir_all(&directory)

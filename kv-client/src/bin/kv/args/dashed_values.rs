@@ -22,6 +22,7 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
     let mut kv = kv.clone();
     // This copies the global options to the subcommands.
     kv.build();
+
     let arguments: Vec<_> = arguments.into_iter().collect();
     let Some(at) = subcommand(&kv, &arguments) else { return arguments };
     let has_value = ["put", "incr", "publish"].iter().any(|name| arguments[at] == *name);
@@ -29,8 +30,10 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
     let Some(command) = kv.find_subcommand(&arguments[at]).filter(|_| is_on_keys) else {
         return typed::joined(arguments, at);
     };
+
     let (before, words) = arguments.split_at(at + 1);
-    let (mut options, mut positional) = (before.to_vec(), Vec::new());
+    let mut options = before.to_vec();
+    let mut positional = Vec::new();
     let mut words = words.iter().cloned();
     while let Some(word) = words.next() {
         if word == "--" {
@@ -53,6 +56,7 @@ pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>
             None => positional.push(word),
         }
     }
+
     if !positional.is_empty() {
         options.push("--".into());
     }
@@ -140,6 +144,7 @@ mod tests {
             "-only",
             "--file-s",
         ];
+
         for value in dashed {
             for words in [
                 &["put", "k", value][..],

@@ -124,6 +124,7 @@ fn advice(error: &Error) -> &'static str {
     if error.outcome() == Outcome::Unknown {
         return "The write happened once or not at all. Read the key; to be safe against this, write with --if-revision.";
     }
+
     match error.kind() {
         ErrorKind::Unavailable => {
             "Check that the nodes run and that --endpoints (or KV_ENDPOINTS) names them; `kv status` shows which answer. If \

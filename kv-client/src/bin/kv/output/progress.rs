@@ -58,6 +58,7 @@ pub(crate) async fn submit(
         order.await.map_err(Exit::Order)?;
         return report(&format!("{begun}; `{look}` shows how far it is"), false, output);
     };
+
     let mut display = Display::new(&begun);
     let waited = order.waited(time).on_progress(|progress| display.show(progress)).into_future();
     let progress = tokio::select! {
@@ -65,6 +66,7 @@ pub(crate) async fn submit(
         () = crate::signals::ctrl_c() => None,
     };
     display.clear();
+
     match progress {
         Some(Ok(progress)) if progress.is_done() => report(&done, true, output),
         Some(Ok(progress)) => {

@@ -115,6 +115,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
     if !goes_on {
         return Err(Exit::Failure("interrupted before anything was measured".to_owned()));
     }
+
     let mut before = Reading::take(&target.client).await?;
     let mut measured = Vec::new();
     let progress = Progress::of_time(options.duration);
@@ -129,6 +130,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
             break;
         }
     }
+
     progress.clear();
     load.until_stopped().await;
     Ok((measured, before))

@@ -103,11 +103,14 @@ impl Options {
             Choice::Zipf(skew) => format!("zipf={skew}"),
             Choice::New => "new".to_owned(),
         };
+
+        // A shell would take the `?` and `&` of a query for its own syntax.
         let quote = if common.endpoints.contains('?') { "'" } else { "" };
         let cluster = match &common.context {
             Some(name) => format!("--context '{name}'"),
             None => format!("--endpoints {quote}{}{quote}", common.endpoints),
         };
+
         format!(
             "kv {cluster} --timeout {} bench --mix put={put},get={}{} --out {} --connections {} --keys {} --key-bytes {} \
              --prefix {} --distribution {distribution} --value-bytes {} {length} --consistency {} --seed {}{}{}{}",
@@ -139,7 +142,8 @@ impl FromStr for Mix {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (mut put, mut get) = (None, None);
+        let mut put = None;
+        let mut get = None;
         for part in text.split(',') {
             let (kind, percent) = part.split_once('=').unwrap_or((part, "100"));
             let place = match kind.trim() {
@@ -152,7 +156,8 @@ impl FromStr for Mix {
                 return Err(format!("{kind} is given twice"));
             }
         }
-        let (put, get) = (put.unwrap_or(0), get.unwrap_or(0));
+        let put = put.unwrap_or(0);
+        let get = get.unwrap_or(0);
         match put.checked_add(get) {
             Some(100) => Ok(Self { put_percent: put }),
             _ => Err("the percentages of put and get must add up to 100".to_owned()),

@@ -39,6 +39,7 @@ pub(super) fn write(
             });
             output.line(report)
         }
+
         Format::Table | Format::Raw => {
             if measured.len() > 1 {
                 output.line(repetitions(measured, median))?;
@@ -82,7 +83,8 @@ fn repetitions(measured: &[Measured], median: usize) -> String {
 }
 
 fn as_text(measured: &Measured) -> String {
-    let (window, record) = (&measured.window, &measured.window.record);
+    let window = &measured.window;
+    let record = &measured.window.record;
     let mut rows = Vec::new();
     for (name, side) in [("put", &record.puts), ("get", &record.gets)] {
         if !side.latency.is_empty() {
@@ -91,7 +93,8 @@ fn as_text(measured: &Measured) -> String {
     }
     let header = ["", "COUNT", "PER SECOND", "MEAN ms", "P50", "P90", "P99", "P99.9", "MAX"];
     let mut text = table(header, rows);
-    let (total, seconds) = (window.operations(), window.elapsed.as_secs_f64());
+    let total = window.operations();
+    let seconds = window.elapsed.as_secs_f64();
     text += &format!("\n\ntotal {total} in {seconds:.2} s, {:.0} per second\n", window.per_second());
     if window.waiting > 0 {
         text += &format!("{} operations were due and had to wait for others to end\n", window.waiting);
@@ -111,6 +114,7 @@ fn as_text(measured: &Measured) -> String {
 fn cost_text(measured: &Measured) -> String {
     let operations = measured.window.operations();
     let each = |amount: u64, digits: usize| format!("{:.digits$}", amount as f64 / operations.max(1) as f64);
+
     let mut rows = Vec::new();
     let processes = measured.usage.processes.as_deref().unwrap_or_default();
     for process in processes {
@@ -124,6 +128,7 @@ fn cost_text(measured: &Measured) -> String {
             format!("{} MiB", process.resident_bytes >> 20),
         ]);
     }
+
     let mut text = table(["PER OPERATION", "CPU us", "LOG SYNCS", "LOG BYTES", "WAITS", "MEMORY"], rows);
     if processes.is_empty() {
         text = "servers: not every node reported its use of resources".to_owned();
@@ -135,6 +140,7 @@ fn cost_text(measured: &Measured) -> String {
             operations as f64 / cpu.as_secs_f64().max(1e-9)
         );
     }
+
     let cores = client_cores(measured);
     text += &format!("\nclient {} us of CPU per operation", micros_each(measured.usage.client_cpu, operations));
     if cores > CLIENT_CORES_MAX {
@@ -163,7 +169,8 @@ fn row(name: &str, side: &Side, elapsed: Duration) -> [String; 9] {
 }
 
 fn measured_json(measured: &Measured) -> Value {
-    let (window, operations) = (&measured.window, measured.window.operations());
+    let window = &measured.window;
+    let operations = measured.window.operations();
     let servers = measured.usage.processes.as_deref().map(|all| servers_json(all, operations));
     json!({
         "elapsed_seconds": window.elapsed.as_secs_f64(),

@@ -51,6 +51,7 @@ pub(crate) enum ConfigCommand {
 pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output) -> Result<(), Exit> {
     let admin = common.connect().await?.admin();
     let is_replication = |name: &str| name.trim().trim_start_matches(['-', '_']).eq_ignore_ascii_case("replication");
+
     let sentence = match command {
         ConfigCommand::List => return list(&admin.layout().await?, output),
         ConfigCommand::Set { name, value, yes } => {
@@ -58,12 +59,14 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
                 let warning = "with one replica, a lost disk loses data; add --yes to delete all other copies";
                 return Err(Exit::Usage(warning.to_owned()));
             }
+
             admin.set(&name, &value).await.map_err(Exit::Order)?;
             if let Some(shards) = admin.layout().await.ok().as_ref().and_then(oversized) {
                 eprintln!(
                     "kv: {shards} more than split-bytes. Splits begin in a minute and can't be undone; a higher value stops them"
                 );
             }
+
             let next = match name.trim() {
                 name if is_replication(name) => "; `kv status --settled --wait 1h` follows the moves",
                 "leaders" | "leader-zone" => "; `kv status --settled --wait 5m` follows the hand-overs",
@@ -77,6 +80,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
             format!("{} follows each node's flag or default{next}", name.trim())
         }
     };
+
     report(&shown(sentence.as_bytes()), true, output)
 }
 

@@ -51,7 +51,8 @@ fn growth(capacity: &Capacity) -> String {
     let Some(bytes) = capacity.bytes_per_day else {
         return "growth: not known until a node has run for half an hour".to_owned();
     };
-    let (measured, nodes) = (span(capacity.measured_seconds), count(capacity.nodes_to_add, "further node"));
+    let measured = span(capacity.measured_seconds);
+    let nodes = count(capacity.nodes_to_add, "further node");
     format!("growth: {} a day over the last {measured}; the next {HORIZON_DAYS} days need {nodes}", size(bytes as u64))
 }
 

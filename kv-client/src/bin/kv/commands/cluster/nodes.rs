@@ -105,12 +105,14 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
                 Format::Table | Format::Raw => as_table(&layout, members),
             })
         }
+
         NodeCommand::Invite { host: Some(host), standing: false, .. } => invite(&admin, &host, output).await,
         NodeCommand::Invite { host, cancel, .. } => invite_standing(&admin, host.as_deref(), cancel, output).await,
         NodeCommand::CanStop { node, wait } => can_stop(&client, &node, wait.unwrap_or_default(), output).await,
+
         NodeCommand::Drain { node, wait, cancel: false } => {
-            let (begun, done) =
-                (format!("node {node} is being drained"), format!("node {node} holds no replica any more"));
+            let begun = format!("node {node} is being drained");
+            let done = format!("node {node} holds no replica any more");
             submit(admin.drain(node), wait, Sentences { begun, done, look: "kv node list" }, output).await
         }
         NodeCommand::Drain { node, wait, cancel: true } => {
@@ -142,10 +144,12 @@ async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &
     let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
     let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
     let leaving: Vec<_> = members.iter().copied().filter(is_leaving).collect();
+
     // All are taken back before any is waited for, and before the operation for a stranger fails with its reason.
     for node in leaving.iter().chain(&strangers) {
         admin.cancel_drain(*node).await.map_err(Exit::Order)?;
     }
+
     let Some(nodes_stay) = nodes_that(leaving.iter().copied(), "stays, and takes", "stay, and take") else {
         let nodes_are = nodes_that(members.into_iter(), "is", "are").unwrap_or_default();
         return report(&format!("nothing to cancel: {nodes_are} not being removed"), true, output);
@@ -222,16 +226,19 @@ async fn remove(
     if forecast.removed.is_empty() {
         return report("removed already", true, output);
     }
+
     eprintln!("{forecast}");
     if let Some(lost) = lost_majorities(&admin.layout().await?) {
         eprintln!("{lost}");
     }
+
     if forecast.weakened().next().is_some() {
         if !yes {
             ask(&forecast)?;
         }
         removal = removal.allow_fewer_replicas();
     }
+
     let nodes_are = nodes_that(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
     let told = Sentences {
         begun: format!("{nodes_are} being removed"),
@@ -272,6 +279,7 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
         "DISK FREE",
         "VERSION",
     ];
+
     let name = |node: &Node| match &layout.members_of(node.node)[1..] {
         _ if node.host != node.node => format!("{} on {}", node.node, node.host),
         further if by_member || further.is_empty() => node.node.to_string(),
@@ -280,6 +288,7 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
     let mut nodes = if by_member { layout.nodes.clone() } else { layout.hosts() };
     nodes.sort_by_key(|node| node.host);
     let mut text = table(header, nodes.iter().map(|node| row(name(node), node)).collect());
+
     for node in layout.nodes.iter().filter(|node| node.node == node.host || differs_from_host(layout, node)) {
         if let Err(reason) = &node.report {
             let heard = match node.is_heard {
@@ -290,6 +299,7 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
             text += &format!("\n\nnode {} does not answer: {reason}{heard}", node.node);
         }
     }
+
     text + &under_way(layout)
 }
 
@@ -302,6 +312,7 @@ fn row(name: String, node: &Node) -> [String; 12] {
         Ok(_) => "not ready",
     };
     let state = standing.map_or_else(|| contact.to_owned(), |standing| format!("{contact}, {standing}"));
+
     let report = node.report.as_ref().ok();
     let of = |field: Option<String>| field.unwrap_or_else(|| "-".to_owned());
     [
@@ -352,10 +363,12 @@ fn as_json(layout: &Layout) -> Value {
         }
         object
     });
+
     let links = layout.broken_links.iter().map(|link| {
         let from: Vec<_> = link.from.iter().map(|node| node.0).collect();
         json!({ "from": from, "to": link.to.0, "address": link.address, "reason": link.reason })
     });
+
     json!({
         "broken_links": links.collect::<Vec<_>>(),
         "map_version": layout.map_version.0,

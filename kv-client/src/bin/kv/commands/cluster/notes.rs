@@ -91,6 +91,7 @@ fn upgrade(layout: &Layout) -> Option<String> {
     if layout.level >= Level::NEWEST.0 {
         return None;
     }
+
     if layout.level >= Level::MEMBERS.0 {
         let silent = layout.nodes.iter().filter(|node| node.report.is_err()).map(|node| node.node);
         let silent = nodes_that(silent, "does not", "do not").map_or_else(String::new, |silent| format!(" ({silent})"));
@@ -100,6 +101,7 @@ fn upgrade(layout: &Layout) -> Option<String> {
             Level::NEWEST
         ));
     }
+
     let nodes =
         |is_too_old| layout.nodes.iter().filter(move |node| node.is_too_old == is_too_old).map(|node| node.node);
     let old = nodes_that(nodes(Some(true)), "is upgraded", "are upgraded");
@@ -151,6 +153,7 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
     let id = node.node;
     let takers = layout.active_hosts();
     let is_planned = layout.shards.iter().any(|shard| shard.planned_nodes().contains(&id));
+
     Some(match node.standing {
         Standing::Dead if node.is_silent() => {
             format!(
@@ -160,6 +163,7 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
         Standing::Dead => {
             format!("node {id} is back, and gets replicas once it has answered for as long as it was away")
         }
+
         Standing::Leaving if node.replicas == 0 => {
             format!("node {id} holds no replica any more, and leaves the cluster")
         }
@@ -167,6 +171,7 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
         Standing::Draining if node.replicas == 0 => {
             format!("node {id} is drained; `kv node drain {id} --cancel` gives it its share back")
         }
+
         Standing::Active | Standing::Filling if node.is_address_taken() => format!(
             "another node has the address of node {id}. An empty one with `--peers` replaces node {id} by itself, unless \
              repairs are paused"

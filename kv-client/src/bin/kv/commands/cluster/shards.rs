@@ -73,6 +73,7 @@ pub(crate) enum ShardCommand {
 pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output) -> Result<(), Exit> {
     let admin = common.connect().await?.admin();
     let look = "kv shard list";
+
     match command {
         ShardCommand::List => {
             let layout = admin.layout().await?;
@@ -91,18 +92,21 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 let message = format!("nothing to move: node {to} has a replica of {name}, and node {from} has none");
                 return report(&message, true, output);
             }
+
             let before = layout.shard(shard).map(Shard::planned_nodes).unwrap_or_default();
             let after: Vec<_> = before.iter().map(|node| if *node == from { to } else { *node }).collect();
             if !before.contains(&to) && layout.crowding(&after) > layout.crowding(&before) {
                 eprintln!("this puts more replicas into one zone; the cluster will spread them again");
             }
+
             let replica = format!("the replica of {}", sentence_name(shard));
             let begun = format!("{replica} moves from node {from} to node {to}");
             let done = format!("{replica} is on node {to}");
             submit(admin.move_replica(shard, from, to), wait, Sentences { begun, done, look }, output).await
         }
         ShardCommand::Split { shard, again, once, wait } => {
-            let (name, layout) = (sentence_name(shard), admin.layout().await?);
+            let name = sentence_name(shard);
+            let layout = admin.layout().await?;
             let is_over = layout.shard(shard).is_some_and(|known| known.splits_into.is_none());
             let is_last = |half: &ShardId| layout.shards.last().is_some_and(|last| last.shard == *half);
             if let Some(half) = layout.split_off(shard).filter(|half| is_over && !again && (once || is_last(half))) {
@@ -111,12 +115,15 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
                 );
                 return report(&message, true, output);
             }
-            let (begun, done) = (format!("{name} is being split"), format!("{name} is split in two"));
+
+            let begun = format!("{name} is being split");
+            let done = format!("{name} is split in two");
             submit(admin.split(shard), wait, Sentences { begun, done, look }, output).await
         }
         ShardCommand::Transfer { shard, to, wait } => {
             let name = sentence_name(shard);
-            let (begun, done) = (format!("node {to} is to lead {name}"), format!("node {to} leads {name}"));
+            let begun = format!("node {to} is to lead {name}");
+            let done = format!("node {to} leads {name}");
             submit(admin.transfer_leadership(shard, to), wait, Sentences { begun, done, look }, output).await
         }
     }

@@ -37,16 +37,19 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
     let detail = look(common, &wanted, display.as_mut()).await;
     display.iter().for_each(Display::clear);
     let detail = detail?;
+
     let status = &detail.status;
     match output.format {
         Format::Json => output.line(as_json(&detail))?,
         Format::Table | Format::Raw => output.line(as_table(&detail))?,
     }
+
     let leaderless: Vec<_> = status.shards.iter().filter(|shard| shard.leader.is_none()).map(shard_name).collect();
     if !leaderless.is_empty() {
         let message = format!("no leader: shard {}; a majority of its replicas must run", leaderless.join(", "));
         return Err(Exit::NotReady { message, waited: wanted.wait.is_some() });
     }
+
     if let Some(wait) = wanted.wait
         && let Some(awaited) = awaited(&detail, wanted.settled)
     {
@@ -71,6 +74,7 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
             display.tell(percent, awaited);
         }
     };
+
     let mut connecting = std::pin::pin!(common.builder().deadline(wait.max(common.timeout)).connect());
     let client = loop {
         match tokio::time::timeout(LOOK_EVERY, &mut connecting).await {
@@ -78,11 +82,14 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
             Err(_) => tell(0, format!("no node at {} serves yet", common.endpoints)),
         }
     };
+
     let mut most = 1;
     loop {
         let detail = client.detailed_status().await?;
         let awaited = awaited(&detail, wanted.settled).filter(|_| began.elapsed() + LOOK_EVERY <= wait);
         let Some(awaited) = awaited else { return Ok(detail) };
+
+        // The bar measures against the most steps that were ever left, and stays below 100 % while anything is awaited.
         let left = steps_left(&detail, wanted.settled);
         most = most.max(left);
         tell((100 * (most - left) / most).min(99), awaited);
@@ -99,6 +106,7 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
     if detail.is_caught_up() {
         return unjoined(detail).or_else(|| unsettled(layout)).filter(|_| settled);
     }
+
     let nodes = |ready: Option<bool>| {
         let such =
             layout.nodes.iter().filter(move |node| node.report.as_ref().ok().map(|report| report.ready) == ready);
@@ -106,6 +114,7 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
     };
     let is_behind = |node: &NodeId| detail.nodes.get(node).is_some_and(|node| node.caught_up == Some(false));
     let has_to_go = |node: &NodeId| standing(layout, *node).is_some_and(|standing| !standing.takes_replicas());
+
     let parts = [
         nodes_that(nodes(None), "does not answer", "do not answer"),
         nodes_that(nodes(None).filter(has_to_go), "still has", "still have")
@@ -168,11 +177,13 @@ fn unsettled(layout: &Layout) -> Option<String> {
 
 /// An estimate of the work that is left, for the bar: elections, and replicas that are to be loaded or moved.
 fn steps_left(detail: &ClusterDetail, settled: bool) -> usize {
-    let (shards, nodes) = (&detail.status.shards, &detail.layout.nodes);
+    let shards = &detail.status.shards;
+    let nodes = &detail.layout.nodes;
     let replicas = shards.iter().flat_map(|shard| &shard.replicas);
     let loading = replicas.clone().filter(|replica| replica.report.as_ref().is_none_or(|report| !report.verified));
     let takers = nodes.iter().filter(|node| node.standing.takes_replicas());
-    let (total, weights) = (replicas.count(), takers.map(|node| node.weight as usize).sum::<usize>().max(1));
+    let total = replicas.count();
+    let weights = takers.map(|node| node.weight as usize).sum::<usize>().max(1);
     let to_move = nodes.iter().filter(|_| settled).map(|node| match node.standing {
         Standing::Active => 0,
         Standing::Filling => (total * node.weight as usize / weights).saturating_sub(node.replicas),
@@ -229,7 +240,8 @@ fn shard_name(shard: &ShardStatus) -> String {
 fn shard_row(shard: &ShardStatus) -> [String; 6] {
     let node = |node: Option<NodeId>| node.map_or_else(|| "-".to_owned(), |node| node.to_string());
     let replicas: Vec<_> = shard.replicas.iter().map(replica_text).collect();
-    let (term, commit) = (shard.term.to_string(), shard.commit.to_string());
+    let term = shard.term.to_string();
+    let commit = shard.commit.to_string();
     [shard_name(shard), node(shard.owner), node(shard.leader), term, commit, replicas.join("  ")]
 }
 
@@ -238,9 +250,13 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
     let shards = cluster.status.shards.iter().filter(leads);
     let (meta, shards): (Vec<_>, Vec<_>) = shards.partition(|shard| shard.shard == META);
     let leads = if meta.is_empty() { shards.len().to_string() } else { format!("{} + meta", shards.len()) };
-    let (id, address, zone) = (node.node.to_string(), node.address.clone(), node.zone.clone());
+
+    let id = node.node.to_string();
+    let address = node.address.clone();
+    let zone = node.zone.clone();
     let standing = standing(&cluster.layout, node.node).filter(|standing| *standing != Standing::Active);
     let state = |state: &str| standing.map_or_else(|| s(state), |standing| format!("{state}, {}", standing.name()));
+
     match &node.report {
         Err(reason) => [id, address, zone, state(reason), leads, s("-"), s("-"), s("-"), s("-")],
         Ok(report) => {
@@ -252,8 +268,10 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
                 _ if cluster.layout.node(node.node).is_some_and(|node| node.is_slow) => "slow",
                 _ => "ready",
             };
+
             let uptime = humantime::format_duration(Duration::from_secs(report.uptime.as_secs())).to_string();
-            let (log, free) = (bytes(report.log_bytes), bytes(report.disk_free_bytes));
+            let log = bytes(report.log_bytes);
+            let free = bytes(report.disk_free_bytes);
             let version = version(&report.version, detail.and_then(|detail| detail.commit.as_deref()));
             [id, address, zone, state(ready), leads, uptime, log, free, version]
         }
@@ -297,6 +315,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
         object["slow"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_slow));
         object
     });
+
     let shards: Vec<_> = status
         .shards
         .iter()
@@ -312,6 +331,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
             })
         })
         .collect();
+
     json!({
         "cluster": status.cluster.to_string(),
         "map_version": status.map_version.0,
@@ -377,6 +397,7 @@ fn replica_json(replica: &ReplicaStatus) -> Value {
             object["trouble"] = json!(report.trouble);
         }
     }
+
     if let Some(followed) = &replica.followed {
         object["matched"] = json!(followed.matched);
         object["active"] = json!(followed.active);

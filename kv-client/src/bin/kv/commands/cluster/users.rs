@@ -109,16 +109,19 @@ impl Grant {
     fn rights(&self) -> Rights {
         let rights = self.read.iter().fold(Rights::default(), |rights, prefix| rights.read(prefix.as_bytes()));
         let mut rights = self.write.iter().fold(rights, |rights, prefix| rights.write(prefix.as_bytes()));
-        [rights.read_all, rights.write_all] =
-            [KeyRight::Read, KeyRight::Write].map(|right| self.all_keys == Some(right));
-        (rights.monitor, rights.admin, rights.backup) = (self.monitor, self.admin, self.backup);
+        rights.read_all = self.all_keys == Some(KeyRight::Read);
+        rights.write_all = self.all_keys == Some(KeyRight::Write);
+        rights.monitor = self.monitor;
+        rights.admin = self.admin;
+        rights.backup = self.backup;
         rights
     }
 }
 
 /// Runs a subcommand of `auth`.
 pub(crate) async fn auth(common: &Common, command: AuthCommand, output: &Output) -> Result<(), Exit> {
-    let (AuthCommand::Enable { administrator, keep }, admin) = (command, common.connect().await?.admin());
+    let AuthCommand::Enable { administrator, keep } = command;
+    let admin = common.connect().await?.admin();
     let before = admin.users().await.map_err(Exit::Users)?.users;
     let keep: Vec<_> = keep.iter().map(|name| name.trim()).collect();
     if let Some(name) = keep.iter().find(|name| before.iter().all(|user| user.name != **name)) {
@@ -159,6 +162,7 @@ pub(crate) async fn run(common: &Common, command: UserCommand, output: &Output) 
             (admin.limit_user(&name, limits).await, format!("the limits of user {name} are set"))
         }
     };
+
     report(&done, None, &changed.map_err(Exit::Users)?, output)
 }
 

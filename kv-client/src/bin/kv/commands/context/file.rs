@@ -163,7 +163,8 @@ mod tests {
         }
         for wrong in ["[contexts.a]\ntoken = kv_1", "[contexts]\na = 'kv_1'", "\nkv_1 = 1"] {
             let cause = Contexts::parse::<Contexts>(wrong.as_bytes()).err().unwrap();
-            assert!(cause.starts_with("line 2: ") && !cause.contains("kv_1"), "{cause}");
+            assert!(cause.starts_with("line 2: "), "{cause}");
+            assert!(!cause.contains("kv_1"), "{cause}");
         }
     }
 }

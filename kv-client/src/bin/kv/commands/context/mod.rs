@@ -142,15 +142,18 @@ fn has_parameter(address: &str, name: &str) -> bool {
 /// context. Afterwards `common.endpoints` has no token, and may be shown.
 pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
     common.context.take_if(|name| pasted::bare(name).is_empty());
-    let (endpoints, named) =
-        (matches.value_source("endpoints"), common.context.as_ref().and(matches.value_source("context")));
+    let endpoints = matches.value_source("endpoints");
+    let named = common.context.as_ref().and(matches.value_source("context"));
     if endpoints == Some(ValueSource::CommandLine) {
         refuse_token(&common.endpoints)?;
     }
     if named == endpoints {
         return Err(Exit::Usage("both a context and endpoints are given; leave one of them out".to_owned()));
     }
-    let (name, mut token) = (common.context.take(), None);
+
+    let name = common.context.take();
+    let mut token = None;
+    // `ValueSource` orders a default below a variable, and a variable below the command line.
     if named > endpoints || endpoints == Some(ValueSource::DefaultValue) {
         let mut all = Contexts::read()?;
         let name =
@@ -161,6 +164,7 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
             common.endpoints = all.address(name, &common.endpoints);
         }
     }
+
     let builder = Client::builder().url(&common.endpoints)?;
     let variable = std::env::var_os(TOKEN_VARIABLE).map(|token| token.to_string_lossy().into_owned());
     let is_blank = |token: &str| pasted::bare(token).is_empty();
@@ -173,6 +177,7 @@ pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Ex
         (Some(_), Some(given)) => builder.token(given),
         _ => builder,
     });
+
     common.endpoints = without_token(&common.endpoints).to_owned();
     Ok(())
 }
@@ -217,7 +222,8 @@ fn absolute(address: &str) -> String {
 }
 
 fn read_token() -> Result<String, Exit> {
-    let (mut input, mut bytes) = (io::stdin().lock().take(INPUT_BYTES_MAX), Vec::new());
+    let mut input = io::stdin().lock().take(INPUT_BYTES_MAX);
+    let mut bytes = Vec::new();
     let read = if input.get_ref().is_terminal() {
         eprint!("token: ");
         without_echo(|| input.read_until(b'\n', &mut bytes))

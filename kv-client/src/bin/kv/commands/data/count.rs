@@ -27,6 +27,7 @@ pub(crate) struct Count {
 pub(crate) async fn run(client: Client, Count { range, by, consistency }: Count, output: &Output) -> Result<(), Exit> {
     let keys = range.keys().map_err(Exit::Usage)?;
     let prefix = Bytes::from(range.prefix.unwrap_or_default().into_encoded_bytes());
+
     let bar = progress::bar("counting", None);
     let report = |keys| bar.set_position(keys);
     let groups = match &by {
@@ -34,6 +35,7 @@ pub(crate) async fn run(client: Client, Count { range, by, consistency }: Count,
         None => BTreeMap::from([(prefix, client.count(keys).consistency(consistency).on_progress(report).await?)]),
     };
     bar.finish_and_clear();
+
     let mut text = Vec::new();
     match output.format {
         Format::Table if groups.is_empty() => return output.line("no keys"),

@@ -199,6 +199,7 @@ fn report(receipt: &Receipt, output: &Output) -> Result<(), Exit> {
         Durability::Sync => "sync",
         Durability::Async => "async",
     };
+
     match output.format {
         Format::Json => output.line(as_json(receipt, durability)),
         Format::Raw => match (&receipt.previous, receipt.revision) {
@@ -213,6 +214,7 @@ fn report(receipt: &Receipt, output: &Output) -> Result<(), Exit> {
                 Some(Revision(0)) => "OK  the key was absent, nothing changed".to_owned(),
                 Some(revision) => format!("OK  revision {revision} ({durability})"),
             })?;
+
             match &receipt.previous {
                 Previous::NotAsked => Ok(()),
                 Previous::Absent => output.line("before: absent"),

@@ -46,7 +46,8 @@ impl Parts {
 
     /// The next entries; `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<KeyEntry>>, Error> {
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while self.end.is_none() && bytes < PART_BYTES {
             match self.entries.next().await {
                 Some(Ok(entry)) => {
@@ -141,6 +142,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
         let bar = progress::bar("counting", None);
         total = Some(client.count(Keys::prefix(prefix)).on_progress(|keys| bar.set_position(keys)).await?.keys);
     }
+
     if let Some(total @ 1..) = total.filter(|_| !yes) {
         let which = match prefix {
             [] => "every key of the cluster".to_owned(),
@@ -150,6 +152,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
             return Err(Exit::Failure("nothing was deleted".to_owned()));
         }
     }
+
     let bar = progress::bar("deleting", total);
     // Without --yes, keys that have come since a count of 0 were not asked about.
     if yes || total != Some(0) {
@@ -161,6 +164,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
             () = crate::signals::ctrl_c() => return Err(Exit::Failure(format!("interrupted. {}", rest()))),
         }
     }
+
     let deleted = bar.position();
     bar.finish_and_clear();
     match output.format {

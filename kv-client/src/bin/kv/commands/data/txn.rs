@@ -78,6 +78,7 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
         Ok::<_, String>(())
     };
     let no_json = |error: serde_json::Error| format!("line {}: {}", error.line(), record::cause(&error));
+
     match text.trim_start().chars().next() {
         Some('[') => {
             for (number, record) in (1..).zip(serde_json::from_str::<Vec<Record>>(&text).map_err(no_json)?) {
@@ -86,7 +87,8 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
         }
         Some('{') => {
             let mut records = Deserializer::from_str(&text).into_iter();
-            let (mut line, mut counted) = (1, 0);
+            let mut line = 1;
+            let mut counted = 0;
             loop {
                 let begin = text.len() - text[records.byte_offset()..].trim_start().len();
                 line += text[counted..begin].matches('\n').count();
@@ -102,6 +104,7 @@ fn parse(bytes: &[u8]) -> Result<Script, String> {
             }
         }
     }
+
     if script.statements.is_empty() {
         return Err(format!("there is no statement; write lines such as `{}`", FORMS[3]));
     }
@@ -113,6 +116,7 @@ fn of_record(mut record: Record) -> Result<Statement, String> {
     let name = statement::form(&shown(op.as_bytes()))?.split(' ').next().unwrap_or_default();
     let keeps = record.keep_ttl.take() == Some(true);
     let by = record.by.take_if(|_| name == "incr").map(|by| summand(by.to_string().trim_matches('"')));
+
     let verb = match (name, record.value()?, record.ttl()?, record.revision()?) {
         ("put", Some(value), None, None) if keeps => Verb::PutKeepingTtl(value),
         ("put", None, ..) => return Err(NO_VALUE.to_owned()),
@@ -245,13 +249,15 @@ mod tests {
         let why = parse(bytes).err().filter(|why| !why.starts_with("there is no statement"))?;
         let rest = why.strip_prefix("line ").or_else(|| why.strip_prefix("element "));
         let number = rest.and_then(|rest| rest.split_once(": ")?.0.parse().ok());
-        assert!(number > Some(0) && !why.contains(['\x1b', '\0']), "{}: {why:?}", bytes.escape_ascii());
+        assert!(number > Some(0), "{}: {why:?}", bytes.escape_ascii());
+        assert!(!why.contains(['\x1b', '\0']), "{}: {why:?}", bytes.escape_ascii());
         number
     }
 
     #[test]
     fn damaged_input_is_read_or_gets_its_place() {
-        let (objects, array) = (OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n")));
+        let objects = OBJECTS.join("\n");
+        let array = format!("[{}]", OBJECTS.join(",\n"));
         // JSON may go on in the next line, so its mistake may show later.
         for (text, later) in [(LINES, 0), (&objects, OBJECTS.len()), (&array, OBJECTS.len())] {
             let mut refused = 0;

@@ -26,7 +26,8 @@ pub(crate) async fn run(client: Client, watch: Watch, output: &Output) -> Result
     let listen = |kind| {
         crate::signals::listen(kind).map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))
     };
-    let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut terminate = listen(SignalKind::terminate())?;
     let mut written = watching.token();
     let signalled = async {
         tokio::select! {
@@ -53,13 +54,17 @@ async fn follow(
     output: &Output,
     signalled: impl Future<Output = ()>,
 ) -> Result<(), Exit> {
-    let (mut text, mut signalled) = (Vec::new(), pin!(signalled));
+    let mut text = Vec::new();
+    let mut signalled = pin!(signalled);
     match output.format {
         Format::Json => json_line(&mut text, &json!({ "event": "started", "token": written.to_string() })),
         Format::Table => eprintln!("watching; Ctrl-C ends it"),
         Format::Raw => {}
     }
+
     loop {
+        // Events that are at hand share one write. `written` advances only after a write has ended, so that a watch
+        // which resumes from it misses nothing.
         let at_hand = if text.len() < PART_BYTES { watching.next().now_or_never() } else { None };
         if !matches!(at_hand, Some(Some(Ok(_)))) {
             let mut writing = pin!(output.part(std::mem::take(&mut text)));
@@ -74,6 +79,7 @@ async fn follow(
             }
             *written = watching.token();
         }
+
         let next = match at_hand {
             Some(next) => next,
             None => tokio::select! {
@@ -89,6 +95,7 @@ async fn follow(
             Some(event) => event?,
             None => return Ok(()),
         };
+
         let told = Told::of(&event, keys_only);
         match (output.format, told.key) {
             (Format::Json, _) => json_line(&mut text, &as_json(&told, &watching.token())),

@@ -263,6 +263,7 @@ fn as_json(status: &TopicStatus) -> Value {
             "oldest_time_ms": time_ms(partition.oldest),
         })
     };
+
     json!({
         "name": status.name,
         "queue": status.options.is_queue,

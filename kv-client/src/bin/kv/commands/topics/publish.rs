@@ -118,7 +118,9 @@ impl Lines {
     async fn publish_all(&mut self) -> Result<u64, Exit> {
         // A wrong name shows before any input is used up.
         self.target.topic.describe().await?;
-        let ((file, _), first, mut signals) = (input::open(Path::new("-"))?, self.next, signals()?);
+        let (file, _) = input::open(Path::new("-"))?;
+        let first = self.next;
+        let mut signals = signals()?;
         if file.is_terminal() {
             eprintln!("Each line is a message. Ctrl-D ends it.");
         }
@@ -144,7 +146,10 @@ impl Lines {
             let (batch, rest) = lines.split_at(at_once.min(lines.len()));
             let behind = self.next + batch.len() as u64;
             match self.target.publish(batch.to_vec()).await {
-                Ok(_) => (lines, self.next) = (rest, behind),
+                Ok(_) => {
+                    lines = rest;
+                    self.next = behind;
+                }
                 Err(error) if error.outcome() == Outcome::Unknown => {
                     let doubt = format!("That may store lines {} to {} twice.", self.next, behind - 1);
                     return Err(Exit::stopped(error, format!("{} {doubt}", self.resume())));

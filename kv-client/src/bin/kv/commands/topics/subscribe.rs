@@ -33,7 +33,8 @@ pub(crate) struct Subscribe {
 /// Follows the topic until a signal, a refusal, the limit or the end of the reader. It outlasts any outage.
 pub(crate) async fn run(client: Client, wanted: Subscribe, output: &Output) -> Result<(), Exit> {
     let subscriber = client.topic(wanted.options.topic).subscribe().from(wanted.options.from).await?;
-    let (written, left) = (subscriber.position().clone(), wanted.limit.unwrap_or(u64::MAX));
+    let written = subscriber.position().clone();
+    let left = wanted.limit.unwrap_or(u64::MAX);
     let mut follower = Follower { subscriber, written, left, text: Vec::new(), output };
     let ended = follower.follow().await;
     let resume = format!("To go on from here, subscribe with --from {}", follower.written);
@@ -56,12 +57,14 @@ struct Follower<'a> {
 
 impl Follower<'_> {
     async fn follow(&mut self) -> Result<(), Exit> {
-        let (output, mut signals) = (self.output, signals()?);
+        let output = self.output;
+        let mut signals = signals()?;
         match output.format {
             Format::Json => output.line(json!({ "event": "started", "position": self.written.to_string() }))?,
             Format::Table => eprintln!("subscribed; Ctrl-C ends it"),
             Format::Raw => {}
         }
+
         while self.left > 0 {
             let first = tokio::select! {
                 biased;
@@ -69,6 +72,8 @@ impl Follower<'_> {
                 next = self.subscriber.next() => next,
             };
             let Some(first) = first else { break };
+
+            // An error waits until the messages that were gathered before it are written.
             let gathered = first.and_then(|first| self.gather(&first));
             let mut writing = pin!(output.part(std::mem::take(&mut self.text)));
             tokio::select! {
@@ -78,6 +83,7 @@ impl Follower<'_> {
                     _ => break,
                 },
             }
+
             self.written = self.subscriber.position().clone();
             gathered.or_else(outlast)?;
         }

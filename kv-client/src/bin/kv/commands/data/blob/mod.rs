@@ -132,6 +132,7 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
     let open = async |bucket: &str, Grace { grace }| {
         common.connect().await.map(|client| client.blobs(bucket).grace(grace.unwrap_or(GRACE_DEFAULT)))
     };
+
     match command {
         BlobCommand::Put { blob, file, if_absent, if_revision, grace } => {
             let source = Source::open(&file)?;
@@ -278,7 +279,9 @@ async fn collect(bucket: Bucket, is_deep: bool, output: &Output) -> Result<(), E
     let collect = bucket.collect_garbage().on_progress(move |pieces| bar.set_position(pieces));
     let collect = if is_deep { collect.deep() } else { collect };
     let done = collect.await.map_err(|error| Exit::stopped(error, "It is safe to run the command again."))?;
-    let (pieces, uploads, waiting) = (done.pieces, done.uploads, done.waiting);
+    let pieces = done.pieces;
+    let uploads = done.uploads;
+    let waiting = done.waiting;
     let sentence = format!("pieces deleted: {pieces}; uploads removed: {uploads}; not due yet: {waiting}");
     report(output, &sentence, &json!({ "pieces": pieces, "uploads": uploads, "waiting": waiting }), pieces)
 }

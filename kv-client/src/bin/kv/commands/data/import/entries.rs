@@ -57,7 +57,8 @@ fn cause(object: &Object, error: &serde_json::Error) -> String {
 /// The JSON text of an object's `value`, if that is its only value and no string. It is taken as it is written, without the
 /// white space between its parts: a parser would round numbers and sort fields.
 fn json_value(object: &str) -> Option<Vec<u8>> {
-    let (mut at, mut found) = (0, None);
+    let mut at = 0;
+    let mut found = None;
     while let Some((name, place)) = next_part::<String>(object, at) {
         let (IgnoredAny, place) = next_part(object, place.end)?;
         at = place.end;
@@ -76,7 +77,8 @@ fn json_value(object: &str) -> Option<Vec<u8>> {
 fn next_part<T: DeserializeOwned>(object: &str, at: usize) -> Option<(T, Range<usize>)> {
     let rest = object[at..].trim_start().strip_prefix(['{', ':', ','])?.trim_start();
     let mut parts = Deserializer::from_str(rest).into_iter();
-    let (part, begin) = (parts.next()?.ok()?, object.len() - rest.len());
+    let part = parts.next()?.ok()?;
+    let begin = object.len() - rest.len();
     Some((part, begin..begin + parts.byte_offset()))
 }
 
@@ -174,7 +176,8 @@ mod tests {
             (r#"{"op":"del","key":"a","value":"1"}"#, "kv txn"),
         ] {
             let mistake = lines(&format!("{GOOD}\n\n{wrong}\n{GOOD}"), 1).unwrap_err();
-            assert!(mistake.line == 3 && mistake.cause.contains(cause), "{wrong}: {mistake:?}");
+            assert_eq!(mistake.line, 3, "{wrong}: {mistake:?}");
+            assert!(mistake.cause.contains(cause), "{wrong}: {mistake:?}");
         }
     }
 
@@ -198,7 +201,8 @@ mod tests {
         for (bytes, lines) in damaged::anywhere(&text) {
             let Err(Mistake { line, cause }) = read(&bytes[..], 1, |_| true) else { continue };
             let is_plain = !cause.is_empty() && !cause.contains(['\x1b', '\0']);
-            assert!((1..=lines as u64).contains(&line) && is_plain, "{}: {line}: {cause:?}", bytes.escape_ascii());
+            assert!((1..=lines as u64).contains(&line), "{}: {line}: {cause:?}", bytes.escape_ascii());
+            assert!(is_plain, "{}: {line}: {cause:?}", bytes.escape_ascii());
         }
     }
 

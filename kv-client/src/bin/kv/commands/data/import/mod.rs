@@ -105,6 +105,7 @@ pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
 /// Writes the entries.
 pub(crate) async fn run(client: Client, import: Import, source: Source, output: &Output) -> Result<(), Exit> {
     let Source { file, name, total } = source;
+
     // A pipe may stall, and the writes must go on meanwhile. The thread ends with the process.
     let (sender, read) = mpsc::channel(READ_AHEAD);
     let reader = move || {
@@ -116,14 +117,17 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     thread::Builder::new()
         .spawn(reader)
         .map_err(|error| Exit::Failure(format!("no thread can be started: {error}")))?;
+
     let bar = progress::bar("importing", total);
     let mut next_line = import.from_line;
     let written = write(&client, read, import.parallel.into(), &mut next_line, &bar, signals::interrupted()).await;
     let imported = bar.position();
     bar.finish_and_clear();
+
     if written.is_ok() && imported == 0 && import.from_line == 1 {
         eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
     }
+
     let resume = format!("The lines before line {next_line} are written. Go on with --from-line {next_line}");
     match written {
         Err(Stop::Mistake(Mistake { line, cause })) if imported == 0 => {
@@ -256,10 +260,12 @@ mod tests {
     #[tokio::test]
     async fn an_import_goes_on_at_the_line_that_failed() {
         let kv = MemoryKv::new();
-        let (client, keys) = (kv.client(), ["a", "b", "c", "a", "d", "c"]);
+        let client = kv.client();
+        let keys = ["a", "b", "c", "a", "d", "c"];
         kv.fail(Failure::new(ErrorKind::Unavailable).puts().key("c"));
         let (next_line, stopped) = import(&client, &keys, 1).await;
-        assert!(next_line == 5 && matches!(stopped, Err(Stop::Failed(_))), "{next_line} {stopped:?}");
+        assert_eq!(next_line, 5, "{next_line} {stopped:?}");
+        assert!(matches!(stopped, Err(Stop::Failed(_))), "{next_line} {stopped:?}");
         assert_eq!(client.get("c").await.unwrap(), None, "no later line of the key overtakes it");
         assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(_))));
         let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();

@@ -62,7 +62,8 @@ impl<R: Read> Objects<R> {
                 Some(b'\n') => self.pass(1),
                 Some(_) if self.line < self.from_line => {
                     // It may be no object at all, and hide the beginning of one in a line that counts.
-                    let (line, mut skipped) = (self.line, Vec::new());
+                    let line = self.line;
+                    let mut skipped = Vec::new();
                     if let Err(cause) = self.read_object(&mut skipped)?
                         && skipped.split(|byte| *byte == b'\n').skip((self.from_line - line) as usize).any(has_text)
                     {
@@ -76,7 +77,9 @@ impl<R: Read> Objects<R> {
     }
 
     fn object(&mut self) -> Result<Object, Mistake> {
-        let (line, offset, mut bytes) = (self.line, self.offset, Vec::new());
+        let line = self.line;
+        let offset = self.offset;
+        let mut bytes = Vec::new();
         let read = self.read_object(&mut bytes)?;
         let text = read.map_err(str::to_owned).and_then(|()| self.text.checked(&bytes));
         let text = text.map_err(|cause| Mistake { line, cause })?.to_owned();
@@ -110,16 +113,22 @@ impl<R: Read> Objects<R> {
     /// Passes all that may stand between objects, up to an object or the end of the line. Anything else is a mistake of the
     /// object that began in the line `behind`, or of this line.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), Mistake> {
-        let (mut strange, mut column) = (Vec::new(), 0);
+        let mut strange = Vec::new();
+        let mut column = 0;
         while let Some(byte) = self.peek()?.filter(|byte| *byte != b'\n') {
             match (byte, self.is_in_array) {
                 _ if !strange.is_empty() => strange.extend((strange.len() < 4).then_some(byte)),
                 (b'{', _) => break,
                 (b'[', false) | (b']', true) => self.is_in_array = byte == b'[',
                 (b',' | b' ' | b'\t' | 0x0b | 0x0c, _) => {}
-                _ => (strange, column) = (vec![byte], self.offset + 1),
+                _ => {
+                    strange = vec![byte];
+                    column = self.offset + 1;
+                }
             }
             self.pass(1);
+
+            // A blank outside ASCII has several bytes, so it can only be recognized once all of them are read.
             match std::str::from_utf8(&strange).map(|text| text.chars().next()) {
                 Ok(Some(blank)) if blank == BYTE_ORDER_MARK || blank.is_whitespace() => strange.clear(),
                 // A file without line ends is not read to its end.
@@ -127,9 +136,11 @@ impl<R: Read> Objects<R> {
                 _ => {}
             }
         }
+
         if strange.is_empty() || self.line < self.from_line {
             return Ok(());
         }
+
         let first = strange.utf8_chunks().next().filter(|chunk| chunk.valid().is_empty());
         let cause = match (self.text.checked(first.map_or(&[][..], |chunk| chunk.invalid())), behind) {
             (Err(cause), _) => cause,

@@ -100,9 +100,11 @@ async fn take(
     options: &options::Lock,
     signals: &mut (impl Stream<Item = Signal> + Unpin),
 ) -> Result<LockGuard, Exit> {
-    let (stop, mut code) = (Notify::new(), None);
+    let stop = Notify::new();
+    let mut code = None;
     let contender = client.lock(options.name.as_encoded_bytes()).ttl(options.ttl).wait(options.wait);
     let mut taking = pin!(contender.value(processes::own_name()).unless(stop.notified()));
+
     loop {
         tokio::select! {
             biased;
@@ -131,17 +133,21 @@ async fn supervise(
     let failure = |error: io::Error| Exit::Failure(format!("the command can't be watched: {error}"));
     let mut children = signal(SignalKind::child()).map_err(failure)?;
     let mut family = start(command, guard)?;
-    let (mut was_stopped, mut is_tidying) = (false, false);
+
+    let mut was_stopped = false;
+    let mut is_tidying = false;
     loop {
         if let Some(fate) = family.fate() {
             // A command that ends by itself may leave a service behind on purpose.
             if !(was_stopped || fate.is_by_signal()) || !family.lives() {
                 return Ok(Some(fate));
             }
-            if !std::mem::replace(&mut is_tidying, true) {
+            if !is_tidying {
+                is_tidying = true;
                 family.send_to_all(Signal::SIGTERM);
             }
         }
+
         tokio::select! {
             biased;
             () = guard.lost() => {

@@ -222,7 +222,8 @@ fn by_ps() -> BTreeMap<u32, Process> {
     let listed = listed.map(|output| output.stdout).unwrap_or_default();
     let parse = |line: &str| {
         let mut fields = line.split_whitespace();
-        let (id, parent) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let id = fields.next()?.parse().ok()?;
+        let parent = fields.next()?.parse().ok()?;
         fields.next().filter(|state| !state.starts_with('Z'))?;
         Some((id, Process { parent, started: fields.collect() }))
     };

@@ -61,7 +61,8 @@ impl Pipe {
 
     /// Waits until the reader has taken all that was written.
     pub(super) async fn drained(&self) -> Result<(), Exit> {
-        let (mut pause, mut is_closed) = (Duration::from_millis(1), false);
+        let mut pause = Duration::from_millis(1);
+        let mut is_closed = false;
         while self.0.as_ref().is_some_and(|pipe| rustix::io::ioctl_fionread(pipe).is_ok_and(|bytes| bytes > 0)) {
             if is_closed {
                 return Err(Exit::OutputClosed);
