@@ -213,7 +213,8 @@ async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result
 
 /// The restore of this backup that is under way, or else a new one.
 async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<Restore> {
-    let (id, mut highest) = (u64::from_str_radix(&backup.id, 16).unwrap_or_default(), 0);
+    let id = u64::from_str_radix(&backup.id, 16).unwrap_or_default();
+    let mut highest = 0;
     if !last_restore(nodes).await?.is_running() {
         // A cluster that is plainly in use is not closed, not even for a moment.
         check_empty(client, nodes, backup).await?;
@@ -245,7 +246,8 @@ async fn close_if_empty(client: &Client, nodes: &Nodes, restore: Restore, backup
 async fn check_empty(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<()> {
     let scan = client.scan_prefix("").consistency(Consistency::Linearizable).keys_only().limit(1);
     let Some(first) = scan.stream().next().await.transpose()? else { return Ok(()) };
-    let (cluster, key) = (nodes.cluster_id(), shown(&first.key[..first.key.len().min(64)]));
+    let cluster = nodes.cluster_id();
+    let key = shown(&first.key[..first.key.len().min(64)]);
     let origin =
         if cluster == backup.cluster { "this cluster".to_owned() } else { format!("cluster {}", backup.cluster) };
     Err(Error::Invalid(format!(

@@ -71,7 +71,8 @@ impl Bucket {
     pub(super) async fn collect_some(&self, written: &Blob) {
         let pieces_max = WRITER_PIECES_MAX + 2 * written.size.div_ceil(PIECE_BYTES as u64);
         let mut collect = Collect { pieces_max, ..self.collect_garbage() };
-        let (all, own) = (Keys::prefix(self.registration_key("")), self.registration_key(written.upload));
+        let all = Keys::prefix(self.registration_key(""));
+        let own = self.registration_key(written.upload);
         let collected = async {
             let mut entries = self.scan(all.clone().from(&own)).limit(WRITER_REGISTRATIONS_MAX).await?;
             if let more @ 1.. = WRITER_REGISTRATIONS_MAX.saturating_sub(entries.len() as u64) {
@@ -118,6 +119,7 @@ impl<'a> Collect<'a> {
 
     async fn run(mut self) -> Result<Collected> {
         self.bucket.check()?;
+
         // An upload has its registration before its first piece, and its manifest as soon as the registration is gone. So the
         // order of these three scans finds one of the two for each upload that is a blob or may become one.
         let mut unowned = if self.is_deep { uploads_with_pieces(&self.bucket).await? } else { BTreeSet::new() };
@@ -132,12 +134,14 @@ impl<'a> Collect<'a> {
                 self.advance(registration).await?;
             }
         }
+
         let mut blobs = self.bucket.list("");
         while !unowned.is_empty()
             && let Some(blob) = blobs.try_next().await?
         {
             unowned.remove(&blob.upload);
         }
+
         for orphan in orphans {
             if !unowned.remove(&orphan.upload) {
                 self.unregister(&orphan).await?;
@@ -307,7 +311,8 @@ fn needs_deep_collection(error: &Error) -> Error {
 
 /// Reads one key of each upload, and leaps over its other pieces.
 async fn uploads_with_pieces(bucket: &Bucket) -> Result<BTreeSet<UploadId>> {
-    let (mut uploads, mut keys) = (BTreeSet::new(), Keys::prefix(bucket.pieces_prefix()));
+    let mut uploads = BTreeSet::new();
+    let mut keys = Keys::prefix(bucket.pieces_prefix());
     while let Some(piece) = bucket.scan(keys.clone()).keys_only().limit(1).await?.pop() {
         let upload = bucket.upload_of(&piece.key)?;
         uploads.insert(upload);

@@ -149,7 +149,8 @@ impl Bucket {
     }
 
     fn list_from(&self, prefix: &str, first: &str) -> BoxStream<'static, Result<Blob>> {
-        let (keys, bucket) = (Keys::prefix(self.manifest_key(prefix)).from(self.manifest_key(first)), self.clone());
+        let keys = Keys::prefix(self.manifest_key(prefix)).from(self.manifest_key(first));
+        let bucket = self.clone();
         let entries = ready(self.check().map(|()| self.scan(keys).stream())).try_flatten_stream();
         entries
             .map(move |entry| entry.and_then(|entry| bucket.blob_of(&entry.key, entry.value, entry.revision)))

@@ -81,8 +81,11 @@ impl ObjectStore for Bucket {
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
-        let (mut common_prefixes, mut objects) = (Vec::new(), Vec::new());
-        let (parent, mut listing, mut passed) = (directory(prefix), self.objects(prefix, ""), 0);
+        let mut common_prefixes = Vec::new();
+        let mut objects = Vec::new();
+        let parent = directory(prefix);
+        let mut listing = self.objects(prefix, "");
+        let mut passed = 0;
         while let Some(object) = listing.try_next().await? {
             let Some((child, _)) = object.location.as_ref()[parent.len()..].split_once('/') else {
                 objects.push(object);

@@ -84,14 +84,18 @@ impl<'a> PutBlob<'a> {
     }
 
     async fn store(&mut self, upload: &mut Upload) -> Result<()> {
-        let (mut writes, mut chunk) = (FuturesUnordered::new(), Bytes::new());
-        let (mut has_more, mut stored_bytes) = (true, 0);
+        let mut writes = FuturesUnordered::new();
+        let mut chunk = Bytes::new();
+        let mut has_more = true;
+        let mut stored_bytes = 0;
+
         loop {
             while writes.len() < PIECES_AT_ONCE
                 && let Some(write) = upload.cut(&mut chunk)
             {
                 writes.push(write);
             }
+
             // With room for a write, the chunk is used up. The writes go on while the source is silent.
             let wants_chunk = has_more && writes.len() < PIECES_AT_ONCE;
             tokio::select! {

@@ -84,11 +84,13 @@ impl Upload {
     }
 
     fn write(&mut self, piece: Bytes) -> PieceWrite {
-        let (key, size) = (self.bucket.piece_key(self.id, self.cut_bytes / PIECE_BYTES as u64), piece.len() as u64);
+        let key = self.bucket.piece_key(self.id, self.cut_bytes / PIECE_BYTES as u64);
+        let size = piece.len() as u64;
         self.digest.update(&piece);
         self.cut_bytes += size;
         let put = self.bucket.client.put(key, piece).durability(Durability::Sync).deadline(self.bucket.deadline());
-        let (renewals, stored_bytes) = (self.renewals.abort_handle(), self.stored_bytes.clone());
+        let renewals = self.renewals.abort_handle();
+        let stored_bytes = self.stored_bytes.clone();
         Box::pin(async move {
             if renewals.is_finished() {
                 return Err(taken());
@@ -119,6 +121,7 @@ impl Upload {
                 "a part of the upload has failed or was not awaited; upload the blob again".to_owned(),
             ));
         }
+
         let blob = Blob {
             name: self.name.clone(),
             size: self.cut_bytes,
@@ -127,8 +130,11 @@ impl Upload {
             revision: Revision(0),
             upload: self.id,
         };
-        let (bucket, key, manifest) =
-            (&self.bucket, self.bucket.manifest_key(&self.name), Bytes::from(blob.manifest()));
+
+        // One transaction writes the manifest and removes the registration, so a collector always finds one of them.
+        let bucket = &self.bucket;
+        let key = self.bucket.manifest_key(&self.name);
+        let manifest = Bytes::from(blob.manifest());
         let change = bucket.unregister(Transaction::new().put(&key, manifest.clone()), self.id, self.registered);
         match bucket.replace(&self.name, condition, change).await {
             Ok(revision) => bucket.blob_of(key.as_bytes(), manifest, revision),

@@ -227,11 +227,13 @@ impl From<kv_core::error::Error> for Error {
             kv_core::error::Outcome::NotApplied => Outcome::NotApplied,
             kv_core::error::Outcome::Unknown => Outcome::Unknown,
         };
+
         // Release 0.1.0 has no kind of error for this.
         if kind == ErrorKind::Invalid && error.message().starts_with("an unknown operation") {
             let message = "a node runs an older version, which can't do this; upgrade all nodes first";
             return Self::not_applied(ErrorKind::Unsupported, message).with_outcome(outcome);
         }
+
         Self::not_applied(kind, error.message().to_owned())
             .with_outcome(outcome)
             .with_retry_after(error.retry_after_ms().map(Duration::from_millis))

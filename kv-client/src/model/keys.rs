@@ -17,7 +17,8 @@ use super::error::Result;
 ///
 /// let december = Keys::prefix("order/").from("order/2026-12").to("order/2027");
 /// assert_eq!(december, Keys::range("order/2026-12".."order/2027"));
-/// assert!(december.contains("order/2026-12-24") && !december.contains("order/2027"));
+/// assert!(december.contains("order/2026-12-24"));
+/// assert!(!december.contains("order/2027"));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]

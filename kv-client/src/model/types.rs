@@ -39,7 +39,8 @@ pub struct KeyEntry {
 
 impl From<Found> for KeyEntry {
     fn from(Found { key, entry, ttl_millis }: Found) -> Self {
-        let (key, value) = (key.as_bytes().clone(), entry.value.as_bytes().clone());
+        let key = key.as_bytes().clone();
+        let value = entry.value.as_bytes().clone();
         Self { key, value, revision: entry.revision, ttl: ttl_millis.map(Duration::from_millis) }
     }
 }

@@ -176,7 +176,9 @@ impl LocalStore for MemoryKv {
             None => state.store.apply(operation),
             Some((error, happens)) => {
                 // The caller never sees this answer, not even an error.
-                let _answer = happens.then(|| state.store.apply(operation));
+                if happens {
+                    let _answer = state.store.apply(operation);
+                }
                 Err(error)
             }
         }
@@ -271,7 +273,8 @@ mod tests {
         let both = client.put("a", "1").if_absent().durability(Durability::Async).await;
         assert_eq!(both.map_err(kind), Err(ErrorKind::Invalid));
         let many = client.get_many(["a", ""]).await;
-        assert!(many[0].is_ok() && many[1].is_err());
+        assert!(many[0].is_ok());
+        assert!(many[1].is_err());
     }
 
     #[tokio::test]

@@ -123,15 +123,14 @@ impl Store {
     }
 
     pub(super) fn forget_history(&mut self) {
-        (self.history, self.history_bytes) = (VecDeque::new(), 0);
+        self.history = VecDeque::new();
+        self.history_bytes = 0;
     }
 
     /// A page of entries, also for a count: the client adds them up, as it does for an older node.
     pub(super) fn page(&self, request: &PageRequest) -> Page {
-        let (scan, mut page) = (
-            &request.scan,
-            Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() },
-        );
+        let scan = &request.scan;
+        let mut page = Page { arc: request.arc, entries: Vec::new(), next: None, left_out: None, groups: Vec::new() };
         if scan.range.is_empty() {
             return page;
         }
@@ -164,6 +163,7 @@ impl Store {
         if !holds || (held.is_none() && matches!(action, Action::Renew(_) | Action::Persist)) {
             return Err(Error::from(CoreError::conflict(current)).with_current_entry(held.filter(|_| return_previous)));
         }
+
         let deadline = self.deadline(action.ttl());
         let revision = match action {
             Action::Put(value) | Action::PutWithTtl(value, _) => self.put(key, value, deadline),
@@ -182,6 +182,7 @@ impl Store {
                 return Ok(Answer::Counted(number));
             }
         };
+
         let previous = match (return_previous, held) {
             (false, _) => Previous::NotAsked,
             (true, None) => Previous::Absent,
@@ -198,11 +199,14 @@ impl Store {
                 return Ok(Transacted::Unmet { requirement, current });
             }
         }
+
         let reads: Vec<_> = transaction.reads.iter().map(|key| self.stored(key)).collect();
         let read_bytes: usize = reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum();
         if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {
             return Err(Transaction::too_large().into());
         }
+
+        // Every step that can be refused comes before the writes of keys, so that a refusal leaves them unchanged.
         let sum =
             |(key, by): (Key, i64)| Ok((counter::add(self.entry(&key).map(|entry| entry.value).as_deref(), by)?, key));
         let sums: std::result::Result<Vec<_>, Refusal> = transaction.increments.into_iter().map(sum).collect();
@@ -212,6 +216,7 @@ impl Store {
             Ok(computed) => computed,
             Err(refusal) => return Ok(Transacted::Refused(refusal)),
         };
+
         let counted: Vec<_> =
             sums.into_iter().map(|(sum, key)| self.put_keeping_ttl(key, counter::value_of(sum))).collect();
         let revisions = transaction.mutations.into_iter().map(|mutation| match mutation.put {

@@ -49,7 +49,8 @@ pub(super) fn follow(kv: MemoryKv, store: &mut Store, subscription: Subscription
 
 impl Watcher {
     async fn next(&mut self, kv: &MemoryKv) -> (News, WatchToken) {
-        let (began, changed) = (Instant::now(), kv.lock().store.changed.clone());
+        let began = Instant::now();
+        let changed = kv.lock().store.changed.clone();
         loop {
             // From now on a change wakes this watch, even while it reads the store.
             let changed = changed.notified();
@@ -74,7 +75,8 @@ impl Watcher {
     fn news(&mut self, store: &Store) -> Option<News> {
         let behind = store.revision.0.checked_sub(self.after.0).and_then(|behind| usize::try_from(behind).ok());
         let Some(first) = behind.and_then(|behind| store.history.len().checked_sub(behind)) else {
-            (self.after, self.unlisted) = (store.revision, Some(self.range.from.clone()));
+            self.after = store.revision;
+            self.unlisted = Some(self.range.from.clone());
             return Some(News::HistoryLost);
         };
         let known = self.range.clone().and(KeyRange { from: Bytes::new(), to: self.unlisted.clone() });

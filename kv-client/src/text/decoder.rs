@@ -176,7 +176,8 @@ impl<R: Read> Decoder<R> {
                 self.rest.extend(character.encode_utf8(&mut [0; 4]).bytes().rev());
             } else {
                 self.first_wrong.get_or_insert(first);
-                (self.ahead, self.rest) = (second, vec![NO_TEXT]);
+                self.ahead = second;
+                self.rest = vec![NO_TEXT];
             }
         }
         Ok(self.rest.pop())

@@ -67,7 +67,8 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
     if text.contains(',') {
         return Err("a time has no comma, and a fraction follows a point".to_owned());
     }
-    let (mut rest, mut sum) = (text, 0_u128);
+    let mut rest = text;
+    let mut sum = 0_u128;
     while !rest.is_empty() {
         let (number, tail) = split(rest, is_of_number);
         let (unit, tail) = split(tail, |character| !is_of_number(character) && !character.is_whitespace());

@@ -207,7 +207,8 @@ impl Read for Cursor<'_, '_> {
             })?,
         };
         let count = bytes.get(within as usize..).unwrap_or_default().read(buffer)?;
-        (self.position, self.range) = (self.position + count as u64, Some((start, bytes)));
+        self.position += count as u64;
+        self.range = Some((start, bytes));
         Ok(count)
     }
 }

@@ -164,7 +164,8 @@ impl<'a> Uploads<'a> {
         };
         let writer =
             BufWriter::with_capacity(Arc::clone(self.store.objects()), path(BACKUP_DIRECTORY, &name), part_bytes);
-        let (encrypted, recipients) = (Encrypted::default(), self.recipients.values().map(|key| &**key as _));
+        let encrypted = Encrypted::default();
+        let recipients = self.recipients.values().map(|key| &**key as _);
         let encryptor = (!self.recipients.is_empty()).then(|| Encryptor::with_recipients(recipients)).transpose();
         let encryptor = encryptor.map_err(|error| Error::Invalid(format!("can't encrypt: {error}")))?;
         Ok(Upload {

@@ -162,7 +162,8 @@ mod tests {
         }
         let left = [None, Some(0), Some(29_001)].map(|millis| time_left(millis.map(Duration::from_millis)));
         assert_eq!(left, ["none", "0s", "30s"]);
-        assert!(ttl("0").is_err() && ttl("40000d").is_err());
+        assert!(ttl("0").is_err());
+        assert!(ttl("40000d").is_err());
     }
 
     #[tokio::test]

@@ -78,15 +78,18 @@ impl Statement {
         if words.last().and_then(Word::bare).is_some_and(|last| last.ends_with(';')) {
             return Err("the line ends with ; so remove that, or put the last word in quotes".to_owned());
         }
+
         let Some(first) = words.first() else { return Ok(None) };
         let name = shown(&first.bytes[..first.bytes.len().min(32)]);
         let form = form(&name)?;
+
         let ttl = if form.starts_with("put") { take_ttl(&mut words)? } else { None };
         let is_keep = |word: &mut Word| form.starts_with("put") && word.bare() == Some("--keep-ttl");
         let keeps = words.extract_if(.., is_keep).count() > 0;
         if keeps && ttl.is_some() {
             return Err("there are both --ttl and --keep-ttl; remove one".to_owned());
         }
+
         let wanted = form.split(' ').take_while(|word| !word.starts_with('[')).count();
         if let Some(option) = words.iter().filter_map(Word::bare).find(|word| word.starts_with("--")) {
             return Err(format!("{option} is no option here; write `{form}`, or put the word in quotes"));
@@ -101,8 +104,10 @@ impl Statement {
         if !form.ends_with("REVISION") {
             words.last().map_or(Ok(()), Word::check_end)?;
         }
+
         let mut words = words.into_iter().skip(1).map(|word| word.bytes);
-        let (key, last) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
+        let key = words.next().unwrap_or_default();
+        let last = words.next().unwrap_or_default();
         let verb = match form.split(' ').next() {
             Some("require") => Verb::Require(revision(&last)?),
             Some("require-absent") => Verb::Require(Revision(0)),
@@ -216,7 +221,8 @@ impl Done<'_> {
 /// The results of a transaction, in the order of its statements.
 #[must_use]
 pub fn results<'a>(statements: &'a [Statement], committed: &'a Committed) -> Vec<Done<'a>> {
-    let (mut revisions, mut reads) = (committed.revisions.iter().copied(), committed.reads.iter().flatten());
+    let mut revisions = committed.revisions.iter().copied();
+    let mut reads = committed.reads.iter().flatten();
     let is_increment = |statement: &&Statement| matches!(statement.verb, Verb::Increment(_));
     // The revisions of increments come last.
     let mut counted = revisions.clone().rev().take(statements.iter().filter(is_increment).count()).rev();

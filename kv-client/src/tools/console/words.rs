@@ -110,6 +110,7 @@ fn escape(characters: &mut Chars, bytes: &mut Vec<u8>) -> Result<(), String> {
         Some('0') if !characters.as_str().starts_with(|next: char| next.is_digit(8)) => bytes.push(0),
         Some('0'..='7') => return Err("there are no octal escapes; write a byte as in \\x1b".to_owned()),
         Some(same @ ('\\' | '"' | '\'')) => push(same, bytes),
+
         Some('x') => {
             let rest = characters.as_str();
             let byte = rest.get(..2).filter(is_hex).and_then(|digits| u8::from_str_radix(digits, 16).ok());
@@ -124,6 +125,7 @@ fn escape(characters: &mut Chars, bytes: &mut Vec<u8>) -> Result<(), String> {
             push(code.and_then(char::from_u32).ok_or(wrong)?, bytes);
             *characters = rest.chars();
         }
+
         other => {
             let other = shown(other.map(String::from).unwrap_or_default().as_bytes());
             return Err(format!("\\{other} is no escape; write a backslash as \\\\, or use single quotes"));

@@ -114,7 +114,8 @@ pub(super) struct Zipf {
 impl Zipf {
     fn new(count: u64, skew: f64) -> Self {
         let zeta = |count: u64| (1..=count).map(|rank| (rank as f64).powf(-skew)).sum::<f64>();
-        let (all, two) = (zeta(count), zeta(2));
+        let all = zeta(count);
+        let two = zeta(2);
         Self {
             count: count as f64,
             zeta: all,
@@ -170,7 +171,8 @@ mod tests {
             assert!((share(rank) / exact(rank) - 1.0).abs() < 0.02, "rank {rank}: {} {}", share(rank), exact(rank));
         }
         let tail = |from: usize| (from..1_000).map(share).sum::<f64>() / (from..1_000).map(exact).sum::<f64>();
-        assert!((tail(10) - 1.0).abs() < 0.05 && (tail(500) - 1.0).abs() < 0.05, "{} {}", tail(10), tail(500));
+        assert!((tail(10) - 1.0).abs() < 0.05, "{} {}", tail(10), tail(500));
+        assert!((tail(500) - 1.0).abs() < 0.05, "{} {}", tail(10), tail(500));
     }
 
     #[test]

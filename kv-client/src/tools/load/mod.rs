@@ -17,7 +17,8 @@
 //! let load = Load::start(vec![Kv::from(MemoryKv::new().client())], plan)?;
 //! let window = load.window(Duration::from_millis(20)).await;
 //! load.stop().await;
-//! assert!(window.operations() > 0 && window.record.errors.is_empty());
+//! assert!(window.operations() > 0);
+//! assert!(window.record.errors.is_empty());
 //! # Ok(()) }
 //! ```
 
@@ -171,6 +172,7 @@ impl Load {
         if targets.is_empty() || plan.out == 0 {
             return Err("there is no target, or no operation may be outstanding".to_owned());
         }
+
         let schedule = match plan.pace {
             Pace::Closed => None,
             Pace::Open { per_second } if per_second > 0.0 && per_second.is_finite() => Some(
@@ -179,6 +181,7 @@ impl Load {
             ),
             Pace::Open { per_second } => return Err(format!("{per_second} operations a second is not a valid rate")),
         };
+
         let shared = Arc::new(Shared {
             values: Values::new(plan.seed, plan.value_bytes),
             chooser: Chooser::new(&plan.keys),
@@ -187,6 +190,7 @@ impl Load {
             seen: Mutex::new(Seen { record: Record::default(), left: plan.count }),
             plan,
         });
+
         let mut callers = JoinSet::new();
         for (caller, target) in (0..shared.plan.out).zip(targets.iter().cycle()) {
             callers.spawn(shared.clone().call(target.clone(), u64::from(caller)));
