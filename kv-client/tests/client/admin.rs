@@ -40,7 +40,8 @@ async fn a_drain_is_followed_until_the_node_holds_nothing() {
         told.extend(of_one.map(ToString::to_string).filter(|text| told.last() != Some(text)));
     });
     let progress = drain.await.unwrap();
-    assert!(progress.is_done() && progress.percent() == 100, "{progress:?}");
+    assert!(progress.is_done(), "{progress:?}");
+    assert_eq!(progress.percent(), 100, "{progress:?}");
     assert_eq!((progress.done, progress.total), (4, 4));
     let expected = [
         "shard 1: a snapshot is being sent to node 4",
@@ -134,8 +135,13 @@ async fn each_order_splits_a_shard_once() {
 async fn a_mistake_is_told_with_what_there_is() {
     let cluster = four();
     let admin = cluster.client().await.admin();
-    let (one, two, four, nine) = (NodeId(1), NodeId(2), NodeId(4), NodeId(9));
-    let (first, last) = (ShardId(1), ShardId(9));
+    let one = NodeId(1);
+    let two = NodeId(2);
+    let four = NodeId(4);
+    let nine = NodeId(9);
+    let first = ShardId(1);
+    let last = ShardId(9);
+
     let cases = [
         (admin.drain(nine), "node 9 is not there; the cluster has nodes 1, 2, 3 and 4"),
         (admin.move_replica(last, one, four), "there is no shard 9"),
@@ -149,13 +155,16 @@ async fn a_mistake_is_told_with_what_there_is() {
         (admin.set_replicas(first, []), "one node at least"),
         (admin.set_replicas(first, [one, two, one]), "node 1 is named twice"),
     ];
+
     for (order, expected) in cases {
         let error = order.await.unwrap_err();
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Invalid, Outcome::NotApplied), "{error}");
         assert!(error.to_string().contains(expected), "{error}");
     }
+
     assert_eq!(admin.remove([]).await.unwrap_err().kind(), ErrorKind::Invalid);
     assert_eq!(orders(&cluster), [], "no node was bothered");
+
     let memory = kv_client::testing::MemoryKv::new().client().admin();
     assert_eq!(memory.drain(one).await.unwrap_err().kind(), ErrorKind::Invalid);
 }
@@ -220,7 +229,9 @@ async fn a_wait_ends_when_its_time_is_up_or_another_order_comes() {
     store.lock().members.stage_max = Some(Stage::Entries);
     let admin = cluster.client().await.admin();
     let progress = admin.drain(NodeId(2)).wait(Duration::from_secs(4)).await.unwrap();
-    assert!(!progress.is_done() && progress.percent() > 0 && progress.percent() < 100, "{progress}");
+    assert!(!progress.is_done(), "{progress}");
+    assert!(progress.percent() > 0, "{progress}");
+    assert!(progress.percent() < 100, "{progress}");
     assert!(
         progress.to_string().starts_with("0 of 4 shards done; shards 1, 2, 3 and meta: 62 % sent to node 4"),
         "{progress}"

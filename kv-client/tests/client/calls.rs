@@ -253,7 +253,8 @@ async fn an_async_write_whose_answer_was_lost_is_sent_again_as_sync() {
     assert!(client.put("a", "2").durability(Durability::Async).await.unwrap().token.is_some(), "else it is as asked");
 
     let store = cluster.store.lock();
-    let (sync, asynchronous) = (v1::Durability::Sync, v1::Durability::Async);
+    let sync = v1::Durability::Sync;
+    let asynchronous = v1::Durability::Async;
     assert_eq!(store.durabilities(), [asynchronous, asynchronous, sync, asynchronous]);
     assert_eq!(store.stamps()[..3], [(1, 1, 1); 3], "one place in the session for all sendings");
     assert_eq!(store.revision(), 2);
@@ -282,7 +283,8 @@ async fn status_finds_a_node_whose_address_became_known_after_the_client_had_con
     let first = format!("kv://{},{}", cluster.nodes[0].address, cluster.nodes[1].address);
     let client = Client::connect(first).await.unwrap();
     let early = client.status().await.unwrap();
-    assert!(!early.is_whole() && early.nodes[2].address.is_empty(), "it has not announced an address for clients yet");
+    assert!(!early.is_whole(), "it has not announced an address for clients yet");
+    assert!(early.nodes[2].address.is_empty(), "it has not announced an address for clients yet");
 
     cluster.store.lock().map = v1::ShardMap { version: whole.version + 1, ..whole };
     assert!(client.status().await.unwrap().is_whole());
@@ -321,7 +323,8 @@ async fn nodes_with_unreachable_announced_addresses_are_asked_where_they_answere
     let error = client.connect().await.unwrap().put("a", "2").await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     let told = error.to_string();
-    assert!(told.contains("--client-address") && told.contains(&refusing[1].1), "{told}");
+    assert!(told.contains("--client-address"), "{told}");
+    assert!(told.contains(&refusing[1].1), "{told}");
 }
 
 #[tokio::test]
@@ -373,7 +376,8 @@ async fn status_shows_builds_and_nodes_that_have_not_caught_up() {
         cluster.store.lock().caught_up = told;
         let detail = client.detailed_status().await.unwrap();
         assert_eq!((detail.is_caught_up(), detail.status.is_whole()), (expected, true));
-        assert!(detail.nodes.len() == 2 && detail.nodes.values().all(|node| node.caught_up == told));
+        assert_eq!(detail.nodes.len(), 2);
+        assert!(detail.nodes.values().all(|node| node.caught_up == told));
         assert!(detail.nodes.values().all(|node| node.commit.as_deref() == Some("0123456789abcdef")));
     }
 }

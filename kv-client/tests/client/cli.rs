@@ -100,7 +100,8 @@ fn a_time_that_was_too_short_is_told_as_such() {
     let short = kv(&cluster, &["--endpoints", &address, "--timeout", "1ms", "put", "a", "1"]);
     assert_eq!(code(&short), 5, "{short:?}");
     let told = text(&short.stderr);
-    assert!(told.contains("no node answered within 1ms") && told.contains("--timeout"), "{told}");
+    assert!(told.contains("no node answered within 1ms"), "{told}");
+    assert!(told.contains("--timeout"), "{told}");
 }
 
 #[test]
@@ -111,7 +112,8 @@ fn a_value_may_begin_with_a_dash() {
         assert_eq!((code(&put), kv(&cluster, &["get", "a"]).stdout.as_slice()), (0, value.as_bytes()), "{put:?}");
     }
     let help = kv(&cluster, &["put", "-h"]);
-    assert!(code(&help) == 0 && text(&help.stdout).contains("kv put key -- --file"), "{help:?}");
+    assert_eq!(code(&help), 0, "{help:?}");
+    assert!(text(&help.stdout).contains("kv put key -- --file"), "{help:?}");
 }
 
 #[test]
@@ -120,14 +122,18 @@ fn status_shows_nodes_and_shards_and_can_wait() {
     let status = kv(&cluster, &["status", "--wait", "5s"]);
     assert_eq!(code(&status), 0, "{status:?}");
     let shown = text(&status.stdout);
-    assert!(shown.contains("3 nodes  3 shards") && shown.contains("1: 0  2: 1  3: 2"), "{shown}");
-    assert!(shown.contains("3 + meta") && shown.contains("\nmeta ") && shown.contains("1.2.3 (0123456789)"), "{shown}");
+    assert!(shown.contains("3 nodes  3 shards"), "{shown}");
+    assert!(shown.contains("1: 0  2: 1  3: 2"), "{shown}");
+    assert!(shown.contains("3 + meta"), "{shown}");
+    assert!(shown.contains("\nmeta "), "{shown}");
+    assert!(shown.contains("1.2.3 (0123456789)"), "{shown}");
     let status = json(&kv(&cluster, &["status", "-o", "json"]));
     assert_eq!((&status["whole"], &status["shards"][3]["leader"]), (&true.into(), &1.into()));
 
     cluster.store.lock().caught_up = Some(false);
     let behind = kv(&cluster, &["status", "--wait", "300ms"]);
-    assert!(code(&behind) == 6 && text(&behind.stderr).contains("not every node had caught up"), "{behind:?}");
+    assert_eq!(code(&behind), 6, "{behind:?}");
+    assert!(text(&behind.stderr).contains("not every node had caught up"), "{behind:?}");
 
     cluster.store.lock().leaders.insert(2, 0);
     let waited = kv(&cluster, &["status", "--wait", "300ms"]);
@@ -141,7 +147,8 @@ fn a_benchmark_reports_its_results_and_its_command() {
     let bench = kv(&cluster, &["bench", "--count", "2000", "--keys", "50", "--out", "20", "--fill", "-o", "json"]);
     assert_eq!(code(&bench), 0, "{bench:?}");
     let report = json(&bench);
-    let (puts, gets) = (report["put"]["count"].as_u64().unwrap(), report["get"]["count"].as_u64().unwrap());
+    let puts = report["put"]["count"].as_u64().unwrap();
+    let gets = report["get"]["count"].as_u64().unwrap();
     assert_eq!((puts + gets, report["get"]["found"].as_u64()), (2_000, Some(gets)));
     assert_eq!(report["errors"], serde_json::json!({}));
     assert!(report["command"].as_str().unwrap().contains("--out 20"));
@@ -155,7 +162,8 @@ fn a_benchmark_reports_its_results_and_its_command() {
 #[test]
 fn a_shell_gets_its_completion_without_a_cluster() {
     let output = Command::new(env!("CARGO_BIN_EXE_kv")).args(["completion", "bash"]).output().unwrap();
-    assert!(output.status.success() && text(&output.stdout).contains("_kv()"));
+    assert!(output.status.success());
+    assert!(text(&output.stdout).contains("_kv()"));
 }
 
 /// The output with an address like host1:7101 for each fake node, and with two spaces between columns.
@@ -205,7 +213,8 @@ fn the_page_on_the_command_line_shows_real_output() {
     documented(&cluster, &["node", "list"]);
     documented(&cluster, &["shard", "list"]);
     let status = told(&cluster, &kv(&cluster, &["status"]).stdout);
-    assert!(status.contains("b  ready, draining") && status.contains("shards 1, 2, 3 and meta: 62 %"), "{status}");
+    assert!(status.contains("b  ready, draining"), "{status}");
+    assert!(status.contains("shards 1, 2, 3 and meta: 62 %"), "{status}");
     let status = json(&kv(&cluster, &["status", "-o", "json"]));
     assert_eq!(status["nodes"][1]["standing"], "draining");
     assert_eq!(status["shards"][1]["under_way"], "shard 1: 62 % sent to node 4");
@@ -278,10 +287,12 @@ fn status_waits_for_moves_only_if_it_is_asked_to() {
     assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
     assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m"])), 0);
     let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert!(code(&vain) == 6 && text(&vain.stderr).contains("had not settled"), "{vain:?}");
+    assert_eq!(code(&vain), 6, "{vain:?}");
+    assert!(text(&vain.stderr).contains("had not settled"), "{vain:?}");
     cluster.store.lock().members.stage_max = None;
     let settled = kv(&cluster, &["status", "--wait", "1m", "--settled"]);
-    assert!(code(&settled) == 0 && text(&settled.stdout).contains("node 2 is drained"), "{settled:?}");
+    assert_eq!(code(&settled), 0, "{settled:?}");
+    assert!(text(&settled.stdout).contains("node 2 is drained"), "{settled:?}");
 }
 
 #[test]
@@ -311,7 +322,8 @@ fn a_single_host_has_not_settled_between_two_splits() {
     cluster.store.lock().map.standings = vec![v1::NodeStanding { node: 1, standing: v1::Standing::Filling.into() }];
     cluster.store.lock().members.outlook = Some(v1::Outlook { shards_min: 24, ..Default::default() });
     let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert!(code(&vain) != 0 && text(&vain.stderr).contains("shards into 24"), "{vain:?}");
+    assert!(code(&vain) != 0, "{vain:?}");
+    assert!(text(&vain.stderr).contains("shards into 24"), "{vain:?}");
 }
 
 #[test]
@@ -324,10 +336,8 @@ fn status_says_what_the_cluster_can_lose() {
     assert!(status(&cluster).ends_with("can lose now: 1 node, 1 zone\n"), "{}", status(&cluster));
     cluster.store.lock().map.nodes[0].zone = "b".into();
     let crowded = status(&cluster);
-    assert!(
-        crowded.contains("1 node, 0 zones") && crowded.contains("half of the replicas or more in one zone"),
-        "{crowded}"
-    );
+    assert!(crowded.contains("1 node, 0 zones"), "{crowded}");
+    assert!(crowded.contains("half of the replicas or more in one zone"), "{crowded}");
     cluster.kill(3);
     let told = json(&kv(&cluster, &["status", "-o", "json"]));
     assert_eq!((&told["node_failures_tolerated"], &told["shards_missing_replicas"]), (&0.into(), &4.into()));
@@ -340,12 +350,14 @@ fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_
     assert_eq!(code(&kv(&cluster, &["node", "drain", "2"])), 0);
     cluster.kill(2);
     let vain = kv(&cluster, &["status", "--wait", "300ms"]);
-    assert!(code(&vain) == 6 && text(&vain.stderr).contains("node 2 still has replicas"), "{vain:?}");
+    assert_eq!(code(&vain), 6, "{vain:?}");
+    assert!(text(&vain.stderr).contains("node 2 still has replicas"), "{vain:?}");
     cluster.store.lock().members.stage_max = None;
     assert_eq!(code(&kv(&cluster, &["status", "--wait", "1m", "--settled"])), 0);
     cluster.store.lock().leaders.insert(1, 3);
     let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
-    assert!(code(&vain) == 6 && text(&vain.stderr).contains("shard 1 has another leader"), "{vain:?}");
+    assert_eq!(code(&vain), 6, "{vain:?}");
+    assert!(text(&vain.stderr).contains("shard 1 has another leader"), "{vain:?}");
 }
 
 #[test]
@@ -380,7 +392,8 @@ fn a_node_that_its_peers_can_not_reach_is_named_with_address_and_reason() {
     cluster.store.lock().members.unreached.push(peer);
     let sentence = "nodes 1, 2 and 3 can't reach node 4 at wrong:1: refused\\x1b[2J";
     let listed = text(&kv(&cluster, &["node", "list"]).stdout);
-    assert!(listed.contains(sentence) && listed.matches("unreachable").count() == 1, "{listed}");
+    assert!(listed.contains(sentence), "{listed}");
+    assert_eq!(listed.matches("unreachable").count(), 1, "{listed}");
 }
 
 #[test]
@@ -396,18 +409,22 @@ fn mistakes_about_members_are_told_with_their_cause() {
         (&["node", "drain", "2", "--wait", "10M"], "M stands for months"),
     ] {
         let output = kv(&cluster, args);
-        assert!(code(&output) == 2 && text(&output.stderr).contains(cause), "{output:?}");
+        assert_eq!(code(&output), 2, "{output:?}");
+        assert!(text(&output.stderr).contains(cause), "{output:?}");
     }
     cluster.store.lock().map.level = 1;
     cluster.store.lock().members.released = [3].into();
     let old = kv(&cluster, &["node", "drain", "2"]);
-    assert!(code(&old) == 1 && text(&old.stderr).contains("node 3 runs an older version"), "{old:?}");
+    assert_eq!(code(&old), 1, "{old:?}");
+    assert!(text(&old.stderr).contains("node 3 runs an older version"), "{old:?}");
 }
 
 #[test]
 fn a_context_keeps_its_token_out_of_arguments_and_output() {
-    let (cluster, directory) = (Cluster::start(1), tempfile::tempdir().expect("a directory"));
-    let (path, url) = (directory.path().join(".config/kv/contexts.toml"), cluster.url());
+    let cluster = Cluster::start(1);
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join(".config/kv/contexts.toml");
+    let url = cluster.url();
     let with_token = format!("app:kv_hidden@{}", url.trim_start_matches("kv://"));
     let ran = |variable, line: &str| {
         let output = run(&[variable], &line.split(' ').collect::<Vec<_>>(), b"\xef\xbb\xbfkv_hidden\r\n\r\n");
@@ -415,6 +432,7 @@ fn a_context_keeps_its_token_out_of_arguments_and_output() {
         code(&output)
     };
     assert_eq!(["--help", "get a"].map(|line| ran(("KV_ENDPOINTS", &with_token), line)), [0, 3]);
+
     let home = ("HOME", directory.path().to_str().expect("text"));
     for (line, expected) in [
         (&*format!("context add one {url} --token-stdin"), 0),
@@ -431,9 +449,11 @@ fn a_context_keeps_its_token_out_of_arguments_and_output() {
     ] {
         assert_eq!(ran(home, line), expected, "{line}");
     }
+
     for wrong in ["", "\u{fffd}kv_1"] {
         assert_eq!(code(&run(&[home, ("KV_TOKEN", wrong)], &["get", "a"], b"")), 2);
     }
+
     assert_eq!(fs::metadata(&path).expect("the file").permissions().mode() & 0o777, 0o600);
     fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("its owner");
     assert_eq!([ran(home, "get a"), ran(home, &format!("get a --endpoints {url}"))], [2, 0]);

@@ -10,7 +10,8 @@ fn the_client_links_no_consensus_and_no_store() {
         .output()
         .expect("cargo runs");
     let tree = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && tree.contains("tonic v"), "{output:?}");
+    assert!(output.status.success(), "{output:?}");
+    assert!(tree.contains("tonic v"), "{output:?}");
     let unwanted = ["raft", "raft-proto", "protobuf", "sled", "slog", "kv-server"];
     for name in tree.lines().filter_map(|line| line.split(' ').next()) {
         assert!(!unwanted.contains(&name), "the client depends on {name}");

@@ -118,7 +118,8 @@ async fn slow_way_to(address: String) -> String {
 
 #[tokio::test]
 async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
-    let (ours, other) = (Cluster::start(1), Cluster::with_id(1, 9));
+    let ours = Cluster::start(1);
+    let other = Cluster::with_id(1, 9);
     let addresses = format!("{},{}", other.url(), slow_way_to(ours.nodes[0].address.clone()).await);
     let connect = |url: String| {
         let patience = Duration::from_secs(60);
@@ -133,7 +134,8 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
 
 #[tokio::test]
 async fn a_node_of_another_cluster_at_a_members_address_gets_no_order_and_no_watch() {
-    let (ours, other) = (Cluster::start(1), Cluster::with_id(1, 9));
+    let ours = Cluster::start(1);
+    let other = Cluster::with_id(1, 9);
     ours.raise();
     let node = v1::Node { node: 2, client_address: other.nodes[0].address.clone(), weight: 1, ..Default::default() };
     ours.store.lock().map.nodes.push(node);
@@ -165,20 +167,23 @@ async fn a_client_opens_new_sessions_when_most_nodes_keep_telling_an_older_map()
 #[test]
 #[cfg(feature = "cli")]
 fn a_context_remembers_its_cluster() {
-    let (cluster, home) = (Cluster::start(1), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start(1);
+    let home = tempfile::tempdir().unwrap();
     let ran = |line: &str| {
         let mut kv = std::process::Command::new(env!("CARGO_BIN_EXE_kv"));
         let output =
             kv.env_clear().env("HOME", home.path()).env("KV_CONNECT_TIMEOUT", "60s").args(line.split(' ')).output();
         output.map(|output| (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())).unwrap()
     };
-    let (url, id) = (cluster.url(), "07".repeat(16));
+    let url = cluster.url();
+    let id = "07".repeat(16);
     assert_eq!(ran(&format!("context add found {url}")).0, 0);
     assert_eq!(ran(&format!("context add named {url}?cluster={id}")).0, 0);
     assert_eq!(ran("put a 1").0, 0);
     cluster.store.lock().id = 9;
     for name in ["found", "named"] {
         let (code, err) = ran(&format!("put a 2 --context {name}"));
-        assert!(code == 1 && err.contains(&id), "{err}");
+        assert_eq!(code, 1, "{err}");
+        assert!(err.contains(&id), "{err}");
     }
 }

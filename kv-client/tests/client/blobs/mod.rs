@@ -93,7 +93,8 @@ async fn conditions_hold_and_wrong_names_write_nothing() {
     }
     assert_eq!(bucket.list("").try_collect::<Vec<_>>().await.unwrap(), [second]);
     assert_eq!(bucket.list("y").count().await, 0);
-    assert!(bucket.delete("x").await.unwrap() && !bucket.delete("x").await.unwrap());
+    assert!(bucket.delete("x").await.unwrap());
+    assert!(!bucket.delete("x").await.unwrap());
     let long = "n".repeat(1_025);
     for (bucket, name) in [("", "x"), ("b/o", "x"), ("{b}", "x"), (&long[..129], "x"), ("b", ""), ("b", &long)] {
         assert_eq!(kv.client().blobs(bucket).put(name, "1").await.unwrap_err().kind(), ErrorKind::Invalid);
@@ -107,7 +108,8 @@ async fn a_source_that_fails_commits_nothing() {
     let (kv, bucket) = start();
     let error =
         bucket.put_stream("x", stream::iter([Ok(content(1, PIECE_BYTES)), Err("unplugged")])).await.unwrap_err();
-    assert!(error.outcome() == Outcome::NotApplied && error.to_string().contains("unplugged"), "{error}");
+    assert_eq!(error.outcome(), Outcome::NotApplied, "{error}");
+    assert!(error.to_string().contains("unplugged"), "{error}");
     assert_only(&kv, None).await;
 }
 
@@ -131,7 +133,8 @@ async fn a_reader_has_the_grace_time_and_then_an_error() {
     let (kv, bucket) = start();
     let old = content(1, 20 * PIECE_BYTES);
     bucket.put("x", old.clone()).await.unwrap();
-    let (quick, mut slow) = (bucket.get("x").await.unwrap().unwrap(), bucket.get("x").await.unwrap().unwrap());
+    let quick = bucket.get("x").await.unwrap().unwrap();
+    let mut slow = bucket.get("x").await.unwrap().unwrap();
     slow.next().await.unwrap().unwrap();
     bucket.put("x", content(2, old.len())).await.unwrap();
     sleep(GRACE_DEFAULT - Duration::from_secs(1)).await;
@@ -148,7 +151,8 @@ async fn a_reader_has_the_grace_time_and_then_an_error() {
 #[tokio::test(start_paused = true)]
 async fn later_writers_collect_a_bounded_share() {
     let (kv, bucket) = start();
-    let (client, upload) = (kv.client(), "7".repeat(32));
+    let client = kv.client();
+    let upload = "7".repeat(32);
     client.put(format!("blobs/b/u/{upload}"), "\x01\x01x").await.unwrap();
     for number in 0..300 {
         client.put(format!("blobs/b/c/{upload}/{number}"), "").await.unwrap();
@@ -162,7 +166,8 @@ async fn later_writers_collect_a_bounded_share() {
 #[tokio::test(start_paused = true)]
 async fn the_stored_format_stays_and_damage_is_an_error() {
     let (kv, bucket) = start();
-    let (client, piece) = (kv.client(), "blobs/b/c/000000000000000000000000000000ab/0");
+    let client = kv.client();
+    let piece = "blobs/b/c/000000000000000000000000000000ab/0";
     let sha256 = ring::digest::digest(&ring::digest::SHA256, b"abc");
     let manifest = [&[1, 0xab][..], &[0; 15], &[3], &[0; 7], &[0xe8, 3], &[0; 6], sha256.as_ref()].concat();
     client.put_copy("blobs/b/o/x", &manifest).await.unwrap();

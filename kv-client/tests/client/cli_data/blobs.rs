@@ -33,7 +33,8 @@ fn files_and_pipes_go_in_and_out() {
     fs::write(&copy, "private").unwrap();
     fs::set_permissions(&copy, fs::Permissions::from_mode(0o600)).unwrap();
     cluster.ok(&format!("blob get b/dir/x {copy}"));
-    assert!(fs::read(&copy).unwrap() == bytes && cluster.kv("blob get b/dir/x").bytes == bytes);
+    assert!(fs::read(&copy).unwrap() == bytes);
+    assert!(cluster.kv("blob get b/dir/x").bytes == bytes);
     assert_eq!(fs::metadata(&copy).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(cluster.kv("blob get b/dir/x --range 524287-524289").bytes, bytes[524_287..=524_289]);
     assert_eq!(cluster.kv("blob get b/dir/x --range 1KiB-2KiB").bytes, bytes[1_024..=2_048]);

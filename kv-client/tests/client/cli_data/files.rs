@@ -95,14 +95,16 @@ fn an_import_that_is_stopped_names_its_next_line() {
     let import = begin(&cluster, "a");
     import.signal(Signal::SIGTERM);
     let (code, err) = import.end();
-    assert!(code == 1 && err.ends_with("--from-line 4\n"), "{code} {err}");
+    assert_eq!(code, 1, "{code} {err}");
+    assert!(err.ends_with("--from-line 4\n"), "{code} {err}");
 
     let mut import = begin(&cluster, "b");
     cluster.nodes.kill(1).unwrap();
     import.child.stdin.as_mut().unwrap().write_all(line("c", 1).as_bytes()).unwrap();
     // The answer to line 3 may have been lost with the node.
     let (code, err) = import.end();
-    assert!([5, 6, 8].contains(&code) && ["line 3\n", "line 4\n"].iter().any(|end| err.ends_with(end)), "{code} {err}");
+    assert!([5, 6, 8].contains(&code), "{code} {err}");
+    assert!(["line 3\n", "line 4\n"].iter().any(|end| err.ends_with(end)), "{code} {err}");
 }
 
 #[test]

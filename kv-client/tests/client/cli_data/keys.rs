@@ -17,14 +17,17 @@ fn a_scan_lists_a_range_in_every_format() {
         ["", "", "no keys\n"]
     );
     let entry = json(&cluster.ok("scan a/3 -o json"));
-    assert!(entry["value"] == "three" && entry["ttl_ms"].as_u64().unwrap() <= 3_600_000, "{entry}");
+    assert_eq!(entry["value"], "three", "{entry}");
+    assert!(entry["ttl_ms"].as_u64().unwrap() <= 3_600_000, "{entry}");
     cluster.kv("scan --reverse --from b --to a").fails(2, "swap them");
 
     cluster.run(&[b"put", b"z\xff", b"\x1b[2J\n"], b"").ok();
     let raw = cluster.run(&[b"scan", b"z\xff"], b"");
-    assert!(raw.bytes == b"z\xff\t\x1b[2J\n\n" && raw.err.contains("-o json"), "{raw:?}");
+    assert!(raw.bytes == b"z\xff\t\x1b[2J\n\n", "{raw:?}");
+    assert!(raw.err.contains("-o json"), "{raw:?}");
     let table = cluster.ok("scan z -o table");
-    assert!(table.contains("\nz\\xff  ") && table.ends_with("  \\x1b[2J\\n\n"), "{table}");
+    assert!(table.contains("\nz\\xff  "), "{table}");
+    assert!(table.ends_with("  \\x1b[2J\\n\n"), "{table}");
     assert_eq!(json(&cluster.ok("scan z -o json"))["key_hex"], "7aff");
 }
 
@@ -78,7 +81,8 @@ fn keys_expire_and_counters_count() {
     let revision = cluster.ok("put k v --ttl 1.5h");
     assert!((5_000..=5_400).contains(&seconds("k")));
     let renewed = json(&cluster.ok("ttl k --set 7d -o json"));
-    assert!(seconds("k") > 600_000 && renewed["revision"] == json(&revision), "{renewed}");
+    assert!(seconds("k") > 600_000, "{renewed}");
+    assert_eq!(renewed["revision"], json(&revision), "{renewed}");
     assert_eq!(cluster.kv("ttl k --set 1s --if-revision 999").code, 4);
     cluster.ok("put k kept --keep-ttl");
     cluster.run(&words("txn"), b"put k kept --keep-ttl").ok();

@@ -119,7 +119,8 @@ impl Ran {
 
     #[track_caller]
     fn fails(&self, code: i32, cause: &str) {
-        assert!(self.code == code && self.err.contains(cause), "not {code} with {cause:?}: {self:?}");
+        assert_eq!(self.code, code, "not {code} with {cause:?}: {self:?}");
+        assert!(self.err.contains(cause), "not {code} with {cause:?}: {self:?}");
     }
 }
 

@@ -15,13 +15,18 @@ fn a_setting_is_set_listed_and_unset_and_a_mistake_changes_nothing() {
     assert_eq!(listed(), before);
     cluster.ok("config unset split-bytes");
     assert_eq!(listed()["split-bytes"], json(r#"{"value": null, "nodes": {"1": "4GiB"}}"#));
-    let (help, table) = (cluster.ok("config set --help"), cluster.ok("config list"));
-    assert!(before.as_object().unwrap().keys().all(|name| help.contains(name) && table.contains(name)));
+    let help = cluster.ok("config set --help");
+    let table = cluster.ok("config list");
+    for name in before.as_object().unwrap().keys() {
+        assert!(help.contains(name), "{name}");
+        assert!(table.contains(name), "{name}");
+    }
 }
 
 #[test]
 fn the_doctor_ends_by_its_worst_finding() {
-    let (cluster, store) = (Cluster::start(), tempfile::tempdir().unwrap());
+    let cluster = Cluster::start();
+    let store = tempfile::tempdir().unwrap();
     let doctor = || cluster.kv("doctor --ignore no-failure-tolerated,file-limit,slow-syncs -o json");
     until(|| doctor().code == 0);
     assert!(cluster.kv("doctor").out.contains("Add 2 nodes"));

@@ -72,7 +72,8 @@ fn a_lost_lock_ends_the_command_and_its_children() {
     assert_eq!(holder.line(), "held");
     cluster.ok("put job another");
     let (code, err) = holder.end();
-    assert!(code == 8 && err.contains("was lost"), "{code} {err}");
+    assert_eq!(code, 8, "{code} {err}");
+    assert!(err.contains("was lost"), "{code} {err}");
     assert_eq!(cluster.ok("get job"), "another");
 }
 

@@ -11,8 +11,11 @@ use crate::cli_data::{Cluster, json, until, words};
 /// A cluster with the topic `t`.
 pub(super) fn with_topic(options: &str) -> Cluster {
     let cluster = Cluster::of(async {
-        let nodes =
-            TestCluster::start_with(1, None, |config| (config.shards, config.settings.raise_ticks) = (3, 4)).await?;
+        let nodes = TestCluster::start_with(1, None, |config| {
+            config.shards = 3;
+            config.settings.raise_ticks = 4;
+        })
+        .await?;
         let admin = nodes.client().await.unwrap().admin();
         testing::until(async || admin.layout().await.is_ok_and(|it| it.level == kv_core::level::Level::NEWEST.0)).await;
         Ok(nodes)
@@ -53,6 +56,7 @@ fn topics_are_created_changed_and_deleted() {
 #[test]
 fn a_mistake_gets_its_cause_and_stores_nothing() {
     let cluster = with_topic("--max-bytes 100");
+
     for line in [
         "publish x v",
         "publish x",
@@ -64,6 +68,7 @@ fn a_mistake_gets_its_cause_and_stores_nothing() {
     ] {
         cluster.kv(line).fails(3, "there is no topic x");
     }
+
     for (line, code, cause) in [
         ("topic create a/\x1b", 2, "\"a/\\x1b\" is no name"),
         ("topic create u --partitions 65", 2, "1 to 64"),
@@ -80,16 +85,19 @@ fn a_mistake_gets_its_cause_and_stores_nothing() {
     ] {
         cluster.kv(line).fails(code, cause);
     }
+
     for (bytes, cause) in [(101, "lower limits"), (VALUE_BYTES_MAX, "1 MiB"), (VALUE_BYTES_MAX + 1, "longer")] {
         cluster.run(&words("publish t -"), &vec![b'x'; bytes]).fails(2, cause);
     }
     cluster.run(&words("publish t"), b"\xff\xfe\0\0a\0\0\0").fails(2, "UTF-16");
+
     assert_eq!([cluster.ok("topic list"), cluster.ok("publish t v")], ["t\n", "0\t0\n"]);
 }
 
 #[test]
 fn lines_keep_their_order_and_go_on_where_a_failure_says() {
-    let (cluster, lines) = (with_topic("--partitions 3 --max-messages 201"), numbers(1..=300));
+    let cluster = with_topic("--partitions 3 --max-messages 201");
+    let lines = numbers(1..=300);
     cluster.run(&words("publish t --key k"), lines.as_bytes()).fails(5, "--from-line 202 ");
     cluster.ok("topic change t --max-messages none");
     assert_eq!(cluster.run(&words("publish t --key k --from-line 202"), lines.as_bytes()).ok(), "99\n");
@@ -106,22 +114,26 @@ fn lines_keep_their_order_and_go_on_where_a_failure_says() {
 fn a_subscriber_goes_on_from_its_position_and_hears_of_gaps() {
     let cluster = with_topic("--max-messages 2 --when-full drop-oldest");
     cluster.ok("publish t before");
-    let (subscriber, mut publisher) =
-        (cluster.spawn("subscribe t -o json", None), cluster.spawn("publish t --key k", None));
+    let subscriber = cluster.spawn("subscribe t -o json", None);
+    let mut publisher = cluster.spawn("publish t --key k", None);
     assert_eq!(json(&subscriber.line())["event"], "started");
     publisher.child.stdin.as_mut().unwrap().write_all(b"\xff\nhalf a li").unwrap();
     let event = json(&subscriber.line());
-    assert!(event["value_hex"] == "ff" && event["key"] == "k" && event["offset"] == 1, "{event}");
+    assert_eq!(event["value_hex"], "ff", "{event}");
+    assert_eq!(event["key"], "k", "{event}");
+    assert_eq!(event["offset"], 1, "{event}");
     let position = event["position"].as_str().unwrap();
     for (running, code, says) in [(publisher, 1, "--from-line 2 "), (subscriber, 0, position)] {
         running.signal(Signal::SIGTERM);
         let ended = running.end();
-        assert!(ended.0 == code && ended.1.contains(says), "{ended:?}");
+        assert_eq!(ended.0, code, "{ended:?}");
+        assert!(ended.1.contains(says), "{ended:?}");
     }
     cluster.run(&words("publish t"), numbers(1..=5).as_bytes()).ok();
     let resume = format!("subscribe t --from {position} --limit 2");
     let resumed = cluster.kv(&resume);
-    assert!(resumed.out == "4\n5\n" && resumed.err.contains("the next 3 messages"), "{resumed:?}");
+    assert_eq!(resumed.out, "4\n5\n", "{resumed:?}");
+    assert!(resumed.err.contains("the next 3 messages"), "{resumed:?}");
     cluster.ok("topic delete t --yes");
     cluster.ok("topic create t");
     cluster.kv(&resume).fails(4, "created anew");
@@ -136,7 +148,8 @@ fn a_failing_command_gets_its_attempts_and_its_message_stays_as_dead() {
     let consumer = cluster.spawn("consume t --group g --retry-after 0 --limit 3 -- sh -c", Some(script));
     assert_eq!([(); 3].map(|()| consumer.line()), ["good k 0 1", "bad k 1 1", "bad k 1 2"]);
     let (code, err) = consumer.end();
-    assert!(code == 1 && err.contains("offset 1, attempt 2: the command ended with status 1"), "{code} {err}");
+    assert_eq!(code, 1, "{code} {err}");
+    assert!(err.contains("offset 1, attempt 2: the command ended with status 1"), "{code} {err}");
     assert_eq!([cluster.ok("topic dead t"), cluster.ok("topic retry t")], ["bad\n", "1\n"]);
     cluster.kv("consume t --group g --retry-after 0 --limit 2 -- false").fails(1, "2 attempts failed");
     assert_eq!((cluster.ok("topic discard t --yes").as_str(), progress(&cluster)), ("1\n", [0, 0, 0]));
@@ -155,14 +168,16 @@ fn a_hanging_command_ends_with_its_children() {
     // The child holds the output open, and ignores SIGTERM.
     let line = "consume t --group g --command-timeout 300ms --retry-after 0 --limit 1 -- sh -c";
     let (code, err) = cluster.spawn(line, Some("(trap '' TERM; exec sleep 100); echo late")).end();
-    assert!(code == 1 && err.contains("--command-timeout"), "{code} {err}");
+    assert_eq!(code, 1, "{code} {err}");
+    assert!(err.contains("--command-timeout"), "{code} {err}");
     assert_eq!(cluster.spawn("consume t --group g", None).line(), "job");
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn a_consumer_that_stops_gives_its_message_back_and_costs_it_no_attempt() {
-    let (cluster, consume) = (with_topic("--queue --max-attempts 1"), "consume t --group g --visibility 1h");
+    let cluster = with_topic("--queue --max-attempts 1");
+    let consume = "consume t --group g --visibility 1h";
     cluster.run(&words("publish t"), b"a\nb\n").ok();
     cluster.kv(&format!("{consume} -- /no/such/program")).fails(127, "/no/such/program");
     let stopped = cluster.spawn(&format!("{consume} --drain 10ms -- sh -c"), Some("cat; echo; exec sleep 100"));
@@ -171,11 +186,13 @@ fn a_consumer_that_stops_gives_its_message_back_and_costs_it_no_attempt() {
     assert_eq!(stopped.end(), (0, String::new()));
 
     // The reader leaves in the middle of the second line.
-    let (mut piped, mut read) = (cluster.command(&words(consume)).spawn().unwrap(), [0; 3]);
+    let mut piped = cluster.command(&words(consume)).spawn().unwrap();
+    let mut read = [0; 3];
     std::io::Read::read_exact(&mut piped.stdout.take().unwrap(), &mut read).unwrap();
     assert_eq!((&read, piped.wait().unwrap().code()), (b"a\nb", Some(1)));
     let last = json(&cluster.ok(&format!("{consume} --wait 0 -o json")));
-    assert!(last["value"] == "b" && last["attempts"] == 1, "{last}");
+    assert_eq!(last["value"], "b", "{last}");
+    assert_eq!(last["attempts"], 1, "{last}");
     assert_eq!(progress(&cluster), [0, 0, 0]);
 }
 
@@ -194,7 +211,8 @@ fn a_running_command_extends_its_time_and_a_deleted_topic_ends_all_readers() {
     until(|| record() != before);
     cluster.ok("topic delete t --yes");
     for (code, err) in readers.map(|reader| reader.end()) {
-        assert!(code == 3 && err.contains("the topic t was deleted"), "{code} {err}");
+        assert_eq!(code, 3, "{code} {err}");
+        assert!(err.contains("the topic t was deleted"), "{code} {err}");
     }
 }
 

@@ -18,6 +18,7 @@ async fn failures_choose_their_operations() {
     let kv = MemoryKv::new();
     let client = kv.client();
     client.put("a", "1").await.unwrap();
+
     let failed = async || {
         [
             client.renew("a", HOUR).await.is_err(),
@@ -28,6 +29,7 @@ async fn failures_choose_their_operations() {
             client.ttl("a").await.is_err(),
         ]
     };
+
     let choices = [
         Failure::renewals,
         Failure::increments,
@@ -41,6 +43,7 @@ async fn failures_choose_their_operations() {
         assert_eq!(failed().await, std::array::from_fn(|at| at == chosen));
         kv.heal();
     }
+
     kv.fail(Failure::new(ErrorKind::Unavailable).writes().always());
     assert_eq!(failed().await, [true, true, true, false, false, false]);
 }
@@ -62,13 +65,15 @@ async fn a_scan_fetches_a_page_when_it_is_needed_and_ends_with_its_error() {
         entries.next().await.unwrap().unwrap();
     }
     assert_eq!(entries.next().await.unwrap().unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(entries.next().await.is_none() && entries.next().await.is_none());
+    assert!(entries.next().await.is_none());
+    assert!(entries.next().await.is_none(), "it stays ended");
 }
 
 #[tokio::test]
 async fn a_transaction_runs_again_only_after_a_conflict() {
     let kv = MemoryKv::new();
-    let (client, runs) = (kv.client(), AtomicU32::new(0));
+    let client = kv.client();
+    let runs = AtomicU32::new(0);
     let write = || {
         client.transaction(async |txn| {
             runs.fetch_add(1, Ordering::Relaxed);
@@ -221,7 +226,8 @@ async fn a_lock_is_renewed_until_renewals_fail_or_conflict() {
     soon(broken.lost()).await;
     assert_eq!(client.ttl("broken").await.unwrap().unwrap().ttl, None);
     let next = soon(client.lock("cut off")).await.unwrap();
-    assert!(cut_off.is_lost() && next.token() > cut_off.token());
+    assert!(cut_off.is_lost());
+    assert!(next.token() > cut_off.token());
     assert!(!renewed.is_lost());
     renewed.release().await.unwrap();
 }

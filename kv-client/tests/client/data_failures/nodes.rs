@@ -71,7 +71,8 @@ async fn a_watch_resumes_behind_its_last_response_until_it_is_denied() {
         assert_eq!(watching.token().as_bytes(), token(revision));
     }
     assert_eq!(soon(watching.next()).await.unwrap().unwrap_err().kind(), ErrorKind::Denied);
-    assert!(watching.next().await.is_none() && watching.next().await.is_none());
+    assert!(watching.next().await.is_none());
+    assert!(watching.next().await.is_none(), "it stays ended");
     let store = cluster.store.lock();
     let places: Vec<_> = store.watched.iter().map(|(_, request)| request.after.clone()).collect();
     assert_eq!(places, [Bytes::new(), Bytes::new(), token(3), token(4), token(4), token(6)]);

@@ -62,6 +62,7 @@ impl Store {
     /// The refusal that was planned; that of another node than the leader; that of a plan for another epoch.
     pub fn order(&mut self, node: u64, order: Order) -> Result<(), Box<v1::ErrorDetail>> {
         self.members.orders.push((node, order.clone()));
+
         if let Order::Lead { shard, .. } = order {
             let leader = *self.leaders.get(&shard).unwrap_or(&1);
             if leader != node {
@@ -72,6 +73,7 @@ impl Store {
         if let Some(refusal) = self.members.refusals.pop_front() {
             return Err(refusal.into());
         }
+
         match order {
             Order::Stand { node, standing } => {
                 self.map.standings.retain(|known| known.node != node);
@@ -96,6 +98,7 @@ impl Store {
                 if row.epoch != epoch {
                     return Err(refusal(v1::ErrorKind::Invalid, "the shard's replicas have changed").into());
                 }
+
                 let arc = row.arc.expect("the client splits no shard without an arc");
                 let cut = arc.first + (arc.last - arc.first) / 2 + 1;
                 let replicas = row.replicas.iter().map(|place| {
@@ -113,6 +116,7 @@ impl Store {
                 });
             }
         }
+
         self.map.version += 1;
         Ok(())
     }
@@ -129,7 +133,8 @@ impl Store {
         };
         let replicas: Vec<_> = nodes.iter().map(&mut place).collect();
         if replicas.len() == row.replicas.len() && replicas.iter().all(|place| row.replicas.contains(place)) {
-            (row.replicas, row.epoch) = (replicas, row.epoch + 1);
+            row.replicas = replicas;
+            row.epoch += 1;
             self.map.plans.retain(|plan| plan.shard != shard);
             return;
         }
@@ -149,7 +154,8 @@ impl Store {
             }
             let row = rows.iter_mut().find(|row| row.shard == split.shard).expect("a known shard");
             let arc = row.arc.expect("it has an arc");
-            (row.arc, row.epoch) = (Some(v1::Arc { last: split.cut - 1, ..arc }), split.epoch);
+            row.arc = Some(v1::Arc { last: split.cut - 1, ..arc });
+            row.epoch = split.epoch;
             let new = v1::ShardRow {
                 shard: split.new_shard,
                 arc: Some(v1::Arc { first: split.cut, ..arc }),
@@ -166,6 +172,7 @@ impl Store {
         if self.map.level < 2 {
             return;
         }
+
         let before = (self.map.clone(), self.members.stages.clone());
         self.divide();
         for plan in std::mem::take(&mut self.map.plans) {
@@ -178,6 +185,7 @@ impl Store {
             };
             let is_done = *stage == Stage::Moved;
             *stage = self.members.stage_max.map_or(next, |stage_max| stage_max.min(next));
+
             if *stage == Stage::Moved {
                 let row = self.map.shards.iter_mut().find(|row| row.shard == plan.shard).expect("a known shard");
                 let leader = self.leaders.entry(plan.shard).or_insert(1);
@@ -185,13 +193,16 @@ impl Store {
                     *leader = plan.replicas[0].node;
                 }
                 if row.replicas != plan.replicas {
-                    (row.replicas, row.epoch) = (plan.replicas.clone(), row.epoch + 1);
+                    row.replicas = plan.replicas.clone();
+                    row.epoch += 1;
                 }
             }
+
             if !is_done {
                 self.map.plans.push(plan);
             }
         }
+
         self.plan_moves();
         let named = |node: u64| self.map.shards.iter().any(|row| row.replicas.iter().any(|place| place.node == node));
         let leaving: Vec<_> =
@@ -202,6 +213,7 @@ impl Store {
                 standing.standing = v1::Standing::Removed.into();
             }
         }
+
         if before != (self.map.clone(), self.members.stages.clone()) {
             self.map.version += 1;
         }
@@ -245,8 +257,10 @@ impl Store {
         let is_new = |place: &&v1::ReplicaPlace| !row.replicas.contains(place);
         let new: Vec<_> = plan.iter().flat_map(|plan| &plan.replicas).filter(is_new).collect();
         let place = row.replicas.iter().chain(new.iter().copied()).find(|place| place.node == node)?;
+
         let leader = *self.leaders.get(&row.shard).unwrap_or(&1);
         let (commit, applied) = if plan.is_some() { (COMMIT, COMMIT) } else { (9, 10 - node.min(9)) };
+
         let follower = |place: &v1::ReplicaPlace, matched, snapshot| v1::FollowerStatus {
             replica: place.replica,
             node: place.node,
@@ -261,6 +275,7 @@ impl Store {
             Stage::Entries => follower(place, commit * 62 / 100, false),
             _ => follower(place, commit, false),
         });
+
         let leads = leader == node;
         let role = if leads { v1::ReplicaRole::Leader } else { v1::ReplicaRole::Follower };
         Some(v1::ShardStatus {

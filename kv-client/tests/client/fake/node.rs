@@ -83,7 +83,8 @@ impl Kv for Service {
         let (answers, stream) = mpsc::channel(16);
         let service = self.clone();
         tokio::spawn(async move {
-            let (id, store) = (service.id, service.store.clone());
+            let id = service.id;
+            let store = service.store.clone();
             *store.lock().streams.entry(id).or_default() += 1;
             service.converse(request.into_inner(), answers).await;
             *store.lock().streams.entry(id).or_default() -= 1;
@@ -171,6 +172,7 @@ impl Service {
                     let mut store = self.store.lock();
                     assert!(batch.ops.len() <= 1_024, "{} operations in one message", batch.ops.len());
                     store.messages.push(batch.ops.len());
+
                     let mut results = Vec::new();
                     let mut breaks = false;
                     for op in batch.ops {
@@ -186,11 +188,13 @@ impl Service {
                     if breaks {
                         return;
                     }
+
                     let map = (store.map.version > told && store.pushes_map).then(|| store.map.clone());
                     told = if map.is_some() { store.map.version } else { told };
                     Said::Batch(v1::BatchResponse { results, map })
                 }
             };
+
             if answers.send(Ok(v1::BatchResponseMessage { message: Some(said) })).await.is_err() {
                 return;
             }
@@ -284,7 +288,8 @@ impl Cluster for Service {
 
     async fn accept_plan(&self, _: Request<v1::AcceptPlanRequest>) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         let map = &mut self.store.lock().map;
-        (map.version, map.awaits_acceptance) = (map.version + 1, false);
+        map.version += 1;
+        map.awaits_acceptance = false;
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
@@ -305,7 +310,8 @@ impl Service {
             return Err(Status::unimplemented(""));
         }
         store.order(self.id, order).map_err(|detail| {
-            let (code, message) = (Code::FailedPrecondition, detail.message.clone());
+            let code = Code::FailedPrecondition;
+            let message = detail.message.clone();
             let details = kv_proto::status::to_details(code.into(), &message, &detail);
             Status::with_details(code, message, details)
         })

@@ -206,7 +206,8 @@ impl Store {
         let Some(session) = self.sessions.get_mut(&stamp.session) else {
             return Answer::Error(refusal(v1::ErrorKind::SessionExpired, "no such session"));
         };
-        assert!(stamp.floor <= stamp.sequence && stamp.sequence - stamp.floor < 1_024, "{stamp:?}");
+        assert!(stamp.floor <= stamp.sequence, "{stamp:?}");
+        assert!(stamp.sequence - stamp.floor < 1_024, "{stamp:?}");
         session.retain(|sequence, _| *sequence >= stamp.floor);
         if let Some(remembered) = session.get(&stamp.sequence) {
             return remembered.clone();

@@ -17,10 +17,12 @@ fn cart(items: u32) -> Cart {
 
 #[tokio::test(start_paused = true)]
 async fn each_operation_takes_and_gives_the_type() -> kv_client::Result<()> {
-    let (client, hour) = (MemoryKv::new().client(), Duration::from_secs(3_600));
+    let client = MemoryKv::new().client();
+    let hour = Duration::from_secs(3_600);
     let carts = client.json::<Cart>();
     let written = carts.put("c/1", &cart(1)).if_absent().await?;
-    let (plain, typed) = (client.get("c/1").await?.unwrap(), carts.get("c/1").await?.unwrap());
+    let plain = client.get("c/1").await?.unwrap();
+    let typed = carts.get("c/1").await?.unwrap();
     assert_eq!((plain.text()?, plain.json()?), (r#"{"items":1,"seen":7}"#, cart(1)));
     assert_eq!((typed.value, Some(typed.revision), carts.get("c/0").await?), (cart(1), written.revision, None));
     let mut watching = carts.watch_prefix("c/").initial().await?;
@@ -43,9 +45,11 @@ async fn each_operation_takes_and_gives_the_type() -> kv_client::Result<()> {
 async fn an_error_names_the_key_and_nothing_is_written() -> kv_client::Result<()> {
     let client = MemoryKv::new().client();
     let carts = client.json::<Cart>();
-    let (mut watching, mut entries) = (carts.watch(..).await?, carts.scan(..).stream());
+    let mut watching = carts.watch(..).await?;
+    let mut entries = carts.scan(..).stream();
     let written = client.put("bad", format!(r#"{{"\u001b{}":1}}"#, "x".repeat(10_000))).await?;
     carts.put("good", &cart(1)).await?;
+
     let errors = [
         carts.get("bad").await.unwrap_err(),
         carts.update("bad", |_| cart(1)).await.unwrap_err(),
@@ -55,17 +59,22 @@ async fn an_error_names_the_key_and_nothing_is_written() -> kv_client::Result<()
         client.transaction(async |txn| txn.get_json::<Cart>("bad").await).await.unwrap_err(),
         client.json().put("bad", &BTreeMap::from([((1, 2), 3)])).await.unwrap_err(),
     ];
+
     for error in errors {
         assert_eq!(
             (error.kind(), error.outcome(), error.key()),
             (ErrorKind::Invalid, Outcome::NotApplied, Some(&b"bad"[..]))
         );
         let text = error.to_string();
-        assert!(text.contains("\"bad\"") && text.len() < 400 && !text.contains('\u{1b}'), "{text}");
+        assert!(text.contains("\"bad\""), "{text}");
+        assert!(text.len() < 400, "{text}");
+        assert!(!text.contains('\u{1b}'), "{text}");
     }
+
     assert_eq!(client.get("bad").await?.map(|entry| entry.revision), written.revision);
     assert_eq!(entries.next().await.unwrap()?.key, "good");
     assert!(matches!(watching.next().await.unwrap()?, Event::Put(entry) if entry.key == "good"));
+
     client.json().update("nan", |_| f64::NAN).await.unwrap_err();
     assert_eq!(client.get("nan").await?, None);
     Ok(())

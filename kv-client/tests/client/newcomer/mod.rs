@@ -14,7 +14,8 @@ type Failed = Box<dyn std::error::Error + Send + Sync>;
 
 /// The compiler's errors for a source that uses the library.
 fn errors_of(source: &str) -> Vec<String> {
-    let (program, directory) = (std::env::current_exe().unwrap(), tempfile::tempdir().unwrap());
+    let program = std::env::current_exe().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let built = program.parent().unwrap();
     let is_library = |name: &str| name.starts_with("libkv_client-") && name.ends_with(".rlib");
     let files = fs::read_dir(built).unwrap().map(Result::unwrap);
@@ -85,10 +86,12 @@ async fn entries_read_as_text_and_as_the_numbers_that_counters_take() {
 async fn the_closure_of_a_transaction_moves_values_counts_its_runs_and_has_its_own_errors() {
     let client = MemoryKv::new().client();
     client.put("price", "1.5").await.unwrap();
-    let (key, mut runs) = ("price".to_owned(), 0);
+    let key = "price".to_owned();
+    let mut runs = 0;
     let doubled = client.try_transaction(|txn| {
         runs += 1;
-        let (key, rival) = (key.clone(), client.clone());
+        let key = key.clone();
+        let rival = client.clone();
         async move {
             let price: f64 = txn.get(&key).await?.ok_or("no price")?.text()?.parse()?;
             rival.put(&key, "free").await?;
@@ -102,7 +105,8 @@ async fn the_closure_of_a_transaction_moves_values_counts_its_runs_and_has_its_o
 
 #[tokio::test]
 async fn a_call_is_spawned_and_a_text_watches_one_key() {
-    let (client, key) = (MemoryKv::new().client(), "a".to_owned());
+    let client = MemoryKv::new().client();
+    let key = "a".to_owned();
     let watches = [client.watch("a").await, client.watch(&key).await, client.watch(key).await];
     for key in ["ab", "b", "a"] {
         tokio::spawn(client.put(key, "1").into_future()).await.unwrap().unwrap();

@@ -28,7 +28,8 @@ async fn it_follows_expiry_and_a_loss_of_history_and_ends_with_its_last_clone() 
     map.changed().await?;
     assert_eq!(keys(&map), ["c/3"]);
     assert_eq!((map.get("c/3"), first.len()), (client.get("c/3").await?, 2));
-    assert!(tokio::time::timeout(MINUTE, map.changed()).await.is_err() && map.error().is_none());
+    assert!(tokio::time::timeout(MINUTE, map.changed()).await.is_err());
+    assert!(map.error().is_none());
     drop(map);
     tokio::time::sleep(MINUTE).await;
     assert_eq!(tokio::runtime::Handle::current().metrics().num_alive_tasks(), 0);

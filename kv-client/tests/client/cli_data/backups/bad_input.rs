@@ -9,7 +9,8 @@ use super::{
 
 #[test]
 fn a_missing_cut_or_altered_file_is_named_and_nothing_is_restored() {
-    let ((cluster, url), new) = (backed_up(), Cluster::start());
+    let (cluster, url) = backed_up();
+    let new = Cluster::start();
     let refused = |file: &Path, cause| {
         for line in [format!("backup verify {url}"), format!("restore {url}")] {
             let ran = new.kv(&line);
@@ -40,7 +41,8 @@ fn a_missing_cut_or_altered_file_is_named_and_nothing_is_restored() {
 
 #[test]
 fn a_restore_into_the_wrong_cluster_changes_nothing() {
-    let ((_cluster, url), wrong) = (backed_up(), Cluster::start());
+    let (_cluster, url) = backed_up();
+    let wrong = Cluster::start();
     wrong.ok("put precious data");
     wrong.kv(&format!("restore {url}")).fails(2, "is not empty");
     wrong.kv(&format!("restore {url} --prefix key")).fails(2, "another cluster");
@@ -69,7 +71,8 @@ fn a_full_disk_leaves_the_earlier_backup_whole() {
     let mut limited = Command::new("sh");
     limited.args(["-c", "trap '' XFSZ; ulimit -f 8; exec \"$@\"", "sh", env!("CARGO_BIN_EXE_kv")]).env_clear();
     let ran = limited.args(["backup", &url, "--keep", "1", "--endpoints", &cluster.nodes.url()]).output().unwrap();
-    assert!(ran.status.code() == Some(5) && String::from_utf8_lossy(&ran.stderr).contains("File too large"), "{ran:?}");
+    assert_eq!(ran.status.code(), Some(5), "{ran:?}");
+    assert!(String::from_utf8_lossy(&ran.stderr).contains("File too large"), "{ran:?}");
     assert_eq!(cluster.ok(&format!("backup verify {url}")).lines().count(), 1);
     cluster.ok(&format!("backup {url} --keep 1"));
     assert_eq!(files(&url, "files").len(), files(&url, "hashes").len());
@@ -108,7 +111,9 @@ fn a_store_that_refuses_or_hangs_gets_no_backup() {
 
 #[test]
 fn of_several_clusters_in_one_store_only_an_id_chooses_another_one() {
-    let ((first, url), second, new) = (backed_up(), Cluster::start(), Cluster::start());
+    let (first, url) = backed_up();
+    let second = Cluster::start();
+    let new = Cluster::start();
     second.ok("put other data");
     let id = json(&second.ok(&format!("backup {url} -o json")))["id"].as_str().unwrap().to_owned();
     new.kv(&format!("restore {url}")).fails(2, "several clusters");
@@ -122,5 +127,7 @@ fn a_whole_backup_whose_keep_fails_has_an_exit_code_of_its_own() {
     let (cluster, url) = backed_up();
     fs::write(files(&url, "backups").pop().unwrap(), "").unwrap();
     let ran = cluster.kv(&format!("backup {url} --keep 1"));
-    assert!(ran.code == 9 && ran.out.starts_with("OK") && ran.err.contains("The backup is whole"), "{ran:?}");
+    assert_eq!(ran.code, 9, "{ran:?}");
+    assert!(ran.out.starts_with("OK"), "{ran:?}");
+    assert!(ran.err.contains("The backup is whole"), "{ran:?}");
 }

@@ -18,7 +18,8 @@ pub(super) fn hanging(s3: &S3, cluster: &Cluster, command: &str, request: &str, 
 #[track_caller]
 pub(super) fn ends(running: Running, code: i32, cause: &str) {
     let end = running.end();
-    assert!(end.0 == code && end.1.contains(cause), "{end:?}");
+    assert_eq!(end.0, code, "{end:?}");
+    assert!(end.1.contains(cause), "{end:?}");
 }
 
 #[test]
@@ -61,7 +62,8 @@ fn lookup_of_shard(s3: &S3, shard: usize) -> String {
 
 /// The content of a backup, and a cluster whose restore of it was interrupted before the last shard.
 fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
-    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    let old = s3.serve(Cluster::start());
+    let new = s3.serve(Cluster::start());
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
     let restore = hanging(s3, &new, "restore --jobs 1", &lookup_of_shard(s3, 3), 1);
@@ -96,7 +98,8 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
 #[test]
 fn a_restore_goes_on_with_a_shard_that_later_ones_have_overtaken() {
     let s3 = S3::start();
-    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    let old = s3.serve(Cluster::start());
+    let new = s3.serve(Cluster::start());
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
 
@@ -163,7 +166,8 @@ fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
 #[test]
 fn an_interrupted_restore_takes_no_other_backup_and_can_be_cancelled() {
     let s3 = S3::start();
-    let ((content, new), (_other, url)) = (half_restored(&s3), super::backed_up());
+    let (content, new) = half_restored(&s3);
+    let (_other, url) = super::backed_up();
     new.kv(&format!("restore {url}")).fails(2, "restoring another backup");
     assert!(new.ok("restore --cancel").contains("is cancelled"));
     assert!(new.ok("restore --cancel").contains("no restore"));
@@ -176,7 +180,8 @@ fn an_interrupted_restore_takes_no_other_backup_and_can_be_cancelled() {
 #[test]
 fn a_write_between_the_first_look_and_the_closing_is_kept_and_ends_the_restore() {
     let s3 = S3::start();
-    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    let old = s3.serve(Cluster::start());
+    let new = s3.serve(Cluster::start());
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
     let id = json(&old.ok(&format!("backup list {URL} -o json")))["backups"][0]["id"].as_str().unwrap().to_owned();
@@ -202,10 +207,8 @@ fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
 /// Gives one shard of a single node a note, and no other.
 fn note_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (address, request) = (
-        cluster.nodes.url().replace("kv://", "http://"),
-        NoteRestoreRequest { shard, restore: Some(restore), floor: 0 },
-    );
+    let address = cluster.nodes.url().replace("kv://", "http://");
+    let request = NoteRestoreRequest { shard, restore: Some(restore), floor: 0 };
     let channel = runtime.block_on(Endpoint::from_shared(address).unwrap().connect()).unwrap();
     until(|| runtime.block_on(BackupClient::new(channel.clone()).note_restore(request)).is_ok());
 }
@@ -213,7 +216,8 @@ fn note_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
 #[test]
 fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
     let s3 = S3::start();
-    let (old, new) = (s3.serve(Cluster::start()), s3.serve(Cluster::start()));
+    let old = s3.serve(Cluster::start());
+    let new = s3.serve(Cluster::start());
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
     drop(hanging(&s3, &new, "restore", "HEAD files/", 0));
@@ -227,7 +231,8 @@ fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
 
     s3.trouble("PUT ", 0, Trouble::Refuses);
     let read_only = new.kv(&format!("restore {URL}"));
-    assert!(read_only.code == 0 && read_only.err.contains("could remove this backup"), "{read_only:?}");
+    assert_eq!(read_only.code, 0, "{read_only:?}");
+    assert!(read_only.err.contains("could remove this backup"), "{read_only:?}");
 }
 
 #[test]

@@ -146,7 +146,8 @@ fn a_second_backup_sends_the_changes_and_keep_removes_only_what_no_backup_needs(
     assert!(20 * second["sent_bytes"].as_u64().unwrap() < second["stored_bytes"].as_u64().unwrap(), "{second}");
 
     // Encrypted files are others, so that no old one is needed.
-    let (old, foreign) = (files(&url, "files"), Path::new(&url).join("files/notes.txt"));
+    let old = files(&url, "files");
+    let foreign = Path::new(&url).join("files/notes.txt");
     fs::write(&foreign, "").unwrap();
     Cluster::start().ok(&format!("backup {url} --keep 1"));
     assert_eq!(cluster.backups(&url), 3, "another cluster removes none");
@@ -179,13 +180,16 @@ fn a_prefix_is_restored_after_a_word_on_what_it_overwrites() {
 
 #[test]
 fn an_encrypted_backup_with_a_large_file_needs_its_key() {
-    let (cluster, new) = (Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1)), Cluster::start());
-    let (url, (identity, recipient)) = (cluster.path("store"), cluster.identity("identity"));
+    let cluster = Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1));
+    let new = Cluster::start();
+    let url = cluster.path("store");
+    let (identity, recipient) = cluster.identity("identity");
     cluster.fill(2, 1 << 20);
     cluster.ok(&format!("backup {url} --encrypt-to {recipient}"));
     for file in files(&url, "files") {
         let bytes = fs::read(file).unwrap();
-        assert!(bytes.starts_with(b"age-encryption.org/v1") && !String::from_utf8_lossy(&bytes).contains("key-0"));
+        assert!(bytes.starts_with(b"age-encryption.org/v1"));
+        assert!(!String::from_utf8_lossy(&bytes).contains("key-0"));
     }
     assert!(new.ok(&format!("backup verify {url}")).contains("hashes only"));
     new.kv(&format!("restore {url}")).fails(2, "--identity");

@@ -139,7 +139,8 @@ impl S3 {
     }
 
     fn answer(&self, mut stream: &TcpStream) -> io::Result<()> {
-        let (mut reader, mut head) = (BufReader::new(stream), String::new());
+        let mut reader = BufReader::new(stream);
+        let mut head = String::new();
         while reader.read_line(&mut head)? > 2 {}
         let head = head.replace("%2F", "/").replacen("/bucket/kv/", "", 1);
         let mut body = vec![0; between(&head, "content-length: ", '\r').map_or(0, |bytes| bytes.parse().unwrap())];
@@ -230,6 +231,7 @@ impl State {
             let status = format!("206 Partial Content\r\ncontent-range: bytes {range}/{}", bytes.len());
             return (status, bytes[first.parse().unwrap()..=last.parse().unwrap()].into());
         };
+
         ("200 OK".to_owned(), text.into())
     }
 }

@@ -16,7 +16,8 @@ use crate::cli_data::{Cluster, Running, json, until};
 #[ignore = "needs `weed` of SeaweedFS on the PATH"]
 fn a_backup_goes_to_seaweedfs_in_parts_and_comes_back() {
     let mut old = Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1));
-    let (mut new, directory) = (Cluster::start(), old.path("weed"));
+    let mut new = Cluster::start();
+    let directory = old.path("weed");
     fs::create_dir(&directory).unwrap();
     let ports =
         [(); 8].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()).map(|port| port.local_addr().unwrap().port());
@@ -33,7 +34,8 @@ fn a_backup_goes_to_seaweedfs_in_parts_and_comes_back() {
     // It takes its administrator from the same variables, and makes the bucket with the first write.
     let child = weed.envs(variables(ports[0])).current_dir(directory).stderr(Stdio::null()).spawn().unwrap();
     let _weed = Running { child, lines: mpsc::channel().1 };
-    (old.variables, new.variables) = (variables(ports[0]), variables(ports[0]));
+    old.variables = variables(ports[0]);
+    new.variables = variables(ports[0]);
     until(|| old.kv(&format!("backup {URL}")).code == 0);
 
     old.fill(24, 1 << 20);

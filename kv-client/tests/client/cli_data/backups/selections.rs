@@ -32,7 +32,8 @@ fn a_single_key_comes_back_without_those_that_begin_like_it() {
 
 #[test]
 fn a_dry_run_changes_neither_the_cluster_nor_the_store() {
-    let ((cluster, url), new) = (backed_up(), Cluster::start());
+    let (cluster, url) = backed_up();
+    let new = Cluster::start();
     cluster.ok("put key-1 new");
     cluster.ok("del key-2");
     let content = cluster.content();

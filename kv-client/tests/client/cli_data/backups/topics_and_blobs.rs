@@ -242,7 +242,8 @@ fn a_cluster_below_level_4_refuses_the_timers_that_it_would_lose() {
     let older = Cluster::of(TestCluster::start_with(1, None, |config| config.settings.level = Level::TOPICS));
     until(|| older.kv("upgrade hold").code == 0);
     let imported = older.import(cluster.ok("export").lines());
-    assert!(imported.code != 0 && imported.err.contains("needs level 4"), "{imported:?}");
+    assert!(imported.code != 0, "{imported:?}");
+    assert!(imported.err.contains("needs level 4"), "{imported:?}");
     assert_eq!(older.ok("topic list"), "");
 
     older.ok("del --prefix topics/ --yes");
