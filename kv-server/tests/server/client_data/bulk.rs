@@ -18,7 +18,8 @@ async fn fill(client: &Client) -> Vec<String> {
 }
 
 async fn counts_equal_a_scan(client: &Client) {
-    let (all, scan) = (client.count(Keys::prefix("k/")).await.unwrap(), client.scan_prefix("k/").await.unwrap());
+    let all = client.count(Keys::prefix("k/")).await.unwrap();
+    let scan = client.scan_prefix("k/").await.unwrap();
     assert_eq!(all.keys, scan.len() as u64);
     assert_eq!(all.key_bytes, scan.iter().map(|entry| entry.key.len() as u64).sum::<u64>());
     assert_eq!(all.value_bytes, scan.iter().map(|entry| entry.value.len() as u64).sum::<u64>());
@@ -43,13 +44,15 @@ async fn partitions_and_counts_meet_each_key_once_through_a_split() {
     counts_equal_a_scan(&client).await;
     let partitions = client.partitions(Keys::prefix("k/")).await.unwrap();
     assert_eq!((partitions.len(), client.partitions(Keys::prefix("{tag}")).await.unwrap().len()), (3, 1));
-    let (mut begun, mut jobs) = (Vec::new(), Vec::new());
+    let mut begun = Vec::new();
+    let mut jobs = Vec::new();
     for partition in partitions {
         let first = client.scan_partition(&partition).limit(30).await.unwrap();
         jobs.push(partition.after(&first[29].key).to_string());
         begun.extend(keys(&first));
     }
-    let (early_worker, early_counter) = (connect(&cluster).await, connect(&cluster).await);
+    let early_worker = connect(&cluster).await;
+    let early_counter = connect(&cluster).await;
     let shard = client.admin().layout().await.unwrap().shards.last().unwrap().shard;
     client.admin().split(shard).wait(PATIENCE).await.unwrap();
     counts_equal_a_scan(&early_counter).await;

@@ -15,6 +15,7 @@ async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
     let waiter = tokio::spawn(client.lock("{held}.lock").into_future());
     let mut watching = client.watch_prefix("count/").await.unwrap();
     let mut seen = BTreeMap::<String, i64>::new();
+
     let mut read = async |events| {
         for _ in 0..events {
             let entry = put(&mut watching).await;
@@ -28,6 +29,7 @@ async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
             client.increment(format!("count/{}", number % 6), 1).await.unwrap();
         }
     };
+
     for node in 1..=3 {
         write().await;
         read(5).await;
@@ -38,7 +40,9 @@ async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
         cluster.restart(node).unwrap();
         cluster.ready().await.unwrap();
     }
-    assert!(!guard.is_lost() && !waiter.is_finished());
+
+    assert!(!guard.is_lost());
+    assert!(!waiter.is_finished());
     guard.release().await.unwrap();
     soon(waiter).await.unwrap().unwrap().release().await.unwrap();
 }
@@ -51,7 +55,8 @@ async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_
     soon(guard.lost()).await;
     (1..=2).for_each(|node| cluster.restart(node).unwrap());
     let next = soon(client.lock("{cut}.lock")).await.unwrap();
-    assert!(guard.is_lost() && next.token() > guard.token());
+    assert!(guard.is_lost());
+    assert!(next.token() > guard.token());
     let late = client.transact(Transaction::new().fence(&guard).put("{cut}.data", "v")).await;
     assert_eq!(late.unwrap_err().kind(), ErrorKind::Conflict);
 }
@@ -65,6 +70,7 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
     let mut scans = [client.scan_prefix("key/").stream(), client.scan_prefix("key/").reverse().stream()];
     let mut found = [vec![scans[0].next().await.unwrap().unwrap()], vec![scans[1].next().await.unwrap().unwrap()]];
     let mut watching = client.watch_prefix("key/").await.unwrap();
+
     let writer = client.clone();
     let writer = tokio::spawn(async move {
         for number in 0_u64.. {
@@ -72,10 +78,12 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
+
     let shards = async || client.admin().layout().await.unwrap().shards;
     let before = shards().await;
     client.admin().split(before.last().unwrap().shard).wait(PATIENCE).await.unwrap();
     assert_eq!(shards().await.len(), before.len() + 1);
+
     for (scan, found) in scans.iter_mut().zip(&mut found) {
         while let Some(entry) = scan.next().await {
             found.push(entry.unwrap());
@@ -87,7 +95,9 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
         found.retain(|key| !key.ends_with('+'));
         assert_eq!(found, stable);
     }
+
     writer.abort();
+    // The watch must deliver each put up to the last one that the scan finds, and none of them twice.
     let written = client.scan_prefix("key/").await.unwrap().into_iter().filter(|entry| entry.key.ends_with(b"+"));
     let last: usize = written.map(|entry| text(&entry.value).parse().unwrap()).max().unwrap();
     let mut seen = BTreeMap::new();
@@ -126,14 +136,18 @@ async fn watches_that_are_not_read_stall_no_other() {
 #[tokio::test]
 async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
     let start = TestCluster::start_with(1, None, |config| {
-        (config.shards, config.settings.raise_ticks, config.settings.watch_history_bytes) = (2, 20, 100_000);
+        config.shards = 2;
+        config.settings.raise_ticks = 20;
+        config.settings.watch_history_bytes = 100_000;
     });
     let cluster = start.await.unwrap();
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+
     let all: Vec<_> = (0..20).map(|number| format!("key/{number:02}")).collect();
     let token = client.watch_prefix("key/").await.unwrap().token();
     put_all(&client, &all, vec![0; 50_000]).await;
     client.delete(&all[0]).await.unwrap();
+
     // A node cuts its history down at ticks. Until then the changes still come.
     let lost = async {
         loop {
@@ -144,6 +158,7 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
         }
     };
     let mut watching = soon(lost).await;
+
     let mut listed = Vec::new();
     loop {
         watching = client.watch_prefix("key/").after(watching.token()).await.unwrap();

@@ -7,7 +7,8 @@ use crate::client_data::{PATIENCE, connect, one_node, put};
 #[tokio::test]
 async fn clients_that_only_watch_or_are_idle_outlive_all_their_nodes() {
     let (mut cluster, _) = one_node().await;
-    let (watcher, idle) = (connect(&cluster).await, connect(&cluster).await);
+    let watcher = connect(&cluster).await;
+    let idle = connect(&cluster).await;
     let mut watching = watcher.watch_prefix("config/").await.unwrap();
     let new = cluster.join().await.unwrap();
     // A client shows its nodes when it prints itself, and asks nobody for that.

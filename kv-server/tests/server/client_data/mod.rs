@@ -29,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(90);
 /// Three nodes with three shards.
 async fn cluster() -> (TestCluster, Client) {
     let cluster = start_cluster(3, 3, |config| {
-        (config.settings.raise_ticks, config.settings.checkpoint_ticks) = (20, 20);
+        config.settings.raise_ticks = 20;
+        config.settings.checkpoint_ticks = 20;
     })
     .await;
     let client = connect(&cluster).await;
@@ -38,7 +39,10 @@ async fn cluster() -> (TestCluster, Client) {
 
 /// One node with one shard.
 async fn one_node() -> (TestCluster, Client) {
-    let start = TestCluster::start_with(1, None, |config| (config.shards, config.settings.raise_ticks) = (1, 20));
+    let start = TestCluster::start_with(1, None, |config| {
+        config.shards = 1;
+        config.settings.raise_ticks = 20;
+    });
     let cluster = start.await.unwrap();
     let client = connect(&cluster).await;
     (cluster, client)

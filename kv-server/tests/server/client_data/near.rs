@@ -58,12 +58,14 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
             sleep(PAUSE).await;
         }
     });
+
     hit(&client, "near/absent", None).await;
     // A hit needs a proof within the bound, so the second one has a newer proof for the same entry.
     let first = hit(&client, "near/{a}", Some("1")).await;
     sleep(2 * BOUND).await;
     assert_eq!(hit(&client, "near/{a}", Some("1")).await.entry, first.entry);
     busy.abort();
+
     let before = client.near_cache_statistics();
     assert_eq!((before.entries, before.bytes, before.invalidations), (2, 2 * 192 + 11 + 8 + 1, 0));
     client.get("far/{a}").await.unwrap();
@@ -72,9 +74,11 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
     }
     let after = client.near_cache_statistics();
     assert_eq!((after.hits, after.misses, after.entries), (before.hits, before.misses, 2));
+
     client.put("near/absent", "own").await.unwrap();
     client.transact(Transaction::new().delete("near/{a}")).await.unwrap();
     assert_eq!(client.near_cache_statistics().entries, 0);
+
     assert_eq!(cached(&cluster).near_cache("near/", 64).connect_lazy().unwrap_err().kind(), ErrorKind::Invalid);
 }
 
@@ -101,6 +105,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
     let (cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();
     let keys: Vec<_> = (0..24).map(|number| format!("near/{number}")).collect();
+
     let mut held = None;
     for value in ["before the split", "after the split"] {
         for key in &keys {
@@ -114,6 +119,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
         held = Some(value);
         all_become(&client, &keys, held).await;
     }
+
     for key in &keys {
         hit(&client, key, held).await;
     }
@@ -125,6 +131,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
     })
     .await;
     all_become(&client, &keys[..1], None).await;
+
     assert!(client.near_cache_statistics().invalidations > 0, "the shards have named the keys that changed");
 }
 
@@ -133,14 +140,16 @@ async fn nodes_that_are_cut_off_or_killed_give_no_hit_past_the_bound() {
     let (mut cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();
     let falls_silent = async || {
-        let (since, get) = (Instant::now(), || client.get("near/a").deadline(Duration::from_millis(100)));
+        let since = Instant::now();
+        let get = || client.get("near/a").deadline(Duration::from_millis(100));
         // The second bound is for messages that were under way.
         while since.elapsed() <= 2 * BOUND {
             let _either_way = get().await;
             sleep(PAUSE).await;
         }
         let hits = client.near_cache_statistics().hits;
-        assert!(get().await.is_err() && client.near_cache_statistics().hits == hits);
+        assert!(get().await.is_err());
+        assert_eq!(client.near_cache_statistics().hits, hits);
     };
     writer.put("near/a", "1").await.unwrap();
     hit(&client, "near/a", Some("1")).await;

@@ -158,7 +158,8 @@ async fn no_error_advises_to_delete_a_topic_that_is_in_order(client: &Client) {
     mails.publish("job").await.unwrap();
     let id = delivery(&mut consumer(&mails, "g").await).await.id();
     let error = orders.group("g").settle([id], Verdict::Done).await.unwrap_err().to_string();
-    assert!(error.contains("is of another topic") && !error.contains("delete it"), "{error}");
+    assert!(error.contains("is of another topic"), "{error}");
+    assert!(!error.contains("delete it"), "{error}");
 }
 
 async fn all(client: &Client) {
@@ -209,7 +210,12 @@ async fn a_cluster_held_at_level_3_keeps_its_topics_and_refuses_the_rest() {
     let topic = create(&client, "old", TopicOptions::queue().max_attempts(2)).await;
     for node in 1..=3 {
         cluster.kill(node).unwrap();
-        cluster.configure(node, |config| (config.settings.level, config.hold_level) = (Level::NEWEST, true)).unwrap();
+        cluster
+            .configure(node, |config| {
+                config.settings.level = Level::NEWEST;
+                config.hold_level = true;
+            })
+            .unwrap();
         cluster.restart(node).unwrap();
     }
 

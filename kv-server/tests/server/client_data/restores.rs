@@ -51,7 +51,8 @@ async fn a_client_with_a_newer_map_writes_again() {
     }
     put_all(&client, &keys, "new").await;
     let found = connect(&cluster).await.scan_prefix("key/").await.unwrap();
-    assert!(found.len() == keys.len() && found.iter().all(|entry| entry.value == "new"));
+    assert_eq!(found.len(), keys.len());
+    assert!(found.iter().all(|entry| entry.value == "new"));
 }
 
 #[tokio::test]

@@ -41,7 +41,8 @@ async fn scans(client: &Client) {
     assert!(found.iter().all(|entry| entry.value == "v" && entry.ttl.is_none()));
     assert_eq!(found[7].revision, client.get(&all[7]).await.unwrap().unwrap().revision);
     let reversed = scan().reverse().keys_only().await.unwrap();
-    assert!(keys(&reversed).iter().eq(all.iter().rev()) && reversed.iter().all(|entry| entry.value.is_empty()));
+    assert!(keys(&reversed).iter().eq(all.iter().rev()));
+    assert!(reversed.iter().all(|entry| entry.value.is_empty()));
     assert_eq!(keys(&scan().after(&all[9]).limit(1_001).await.unwrap()), all[10..1_011]);
     assert_eq!(keys(&scan().after(&all[2]).reverse().await.unwrap()), ["scan/0001", "scan/0000"]);
     assert_eq!(keys(&client.scan(&all[3]..&all[5]).await.unwrap()), all[3..5]);
@@ -102,7 +103,8 @@ async fn transactions(client: &Client) {
     assert_eq!(reads, [Some("old".into()), None]);
     let now = client.scan_prefix("{txn}").await.unwrap();
     assert_eq!(committed.revisions, [now[0].revision, Revision(0), now[1].revision]);
-    assert_eq!((now[0].ttl.is_some(), now[1].ttl.is_some()), (false, true));
+    assert!(now[0].ttl.is_none());
+    assert!(now[1].ttl.is_some());
 
     let stale = Transaction::new().require_absent("{txn}c").require("{txn}a", old).delete("{txn}b");
     let error = client.transact(stale).await.unwrap_err();
@@ -136,6 +138,7 @@ async fn transfers_keep_their_sum(client: &Client) {
         tokio::task::yield_now().await;
         Ok(entry.map_or(0, |entry| text(&entry.value).parse().unwrap()))
     }
+
     const ACCOUNTS: [&str; 3] = ["{bank}0", "{bank}1", "{bank}2"];
     let teller = |teller: usize| {
         let client = client.clone();
@@ -151,12 +154,14 @@ async fn transfers_keep_their_sum(client: &Client) {
             }
         })
     };
+
     let balances = || {
         let [a, b, c] = ACCOUNTS;
         let read =
             move |txn| async move { Ok([balance(&txn, a).await?, balance(&txn, b).await?, balance(&txn, c).await?]) };
         client.transaction(read).deadline(PATIENCE)
     };
+
     let tellers: Vec<_> = (0..4).map(teller).collect();
     for teller in tellers {
         assert_eq!(balances().await.unwrap().iter().sum::<i64>(), 0);
@@ -190,16 +195,23 @@ async fn a_listing_resumes_behind_every_event(client: &Client) {
     let all: Vec<_> = (0..10).map(|number| format!("list/{number}")).collect();
     put_all(client, &all, "old").await;
     let mut watching = client.watch_prefix("list/").initial().await.unwrap();
-    let (mut copy, mut unchanged, mut is_synced) = (BTreeMap::new(), all.iter().rev(), false);
+    let mut copy = BTreeMap::new();
+    let mut unchanged = all.iter().rev();
+    let mut is_synced = false;
+
     while !(is_synced && copy.values().all(|(_, value)| value == "new")) {
         match event(&mut watching).await {
             Event::Exists(entry) => {
-                assert!(!is_synced && copy.insert(entry.key, (entry.revision, entry.value)).is_none())
+                assert!(!is_synced);
+                assert!(copy.insert(entry.key, (entry.revision, entry.value)).is_none());
             }
             Event::Put(entry) => {
                 assert!(copy.insert(entry.key, (entry.revision, entry.value)).unwrap().0 < entry.revision)
             }
-            Event::Synced => assert!(!std::mem::replace(&mut is_synced, true) && copy.len() == all.len()),
+            Event::Synced => {
+                assert!(!std::mem::replace(&mut is_synced, true));
+                assert_eq!(copy.len(), all.len());
+            }
             other => panic!("{other:?}"),
         }
         if let Some(key) = unchanged.next() {
@@ -246,7 +258,8 @@ async fn locks(client: &Client) {
 async fn contenders_hold_a_lock_one_at_a_time(client: &Client) {
     let holders = Arc::new(AtomicU32::new(0));
     let contender = |_| {
-        let (client, holders) = (client.clone(), holders.clone());
+        let client = client.clone();
+        let holders = holders.clone();
         tokio::spawn(async move {
             let guard = client.lock("mutex").ttl(HOUR).await.unwrap();
             assert_eq!(holders.fetch_add(1, Ordering::SeqCst), 0);
@@ -285,6 +298,7 @@ pub(crate) async fn refusals(client: &Client) -> Vec<String> {
     let _guard = client.lock("no/lock").ttl(HOUR).await.unwrap();
     let token = client.watch_prefix("no/").await.unwrap().token();
     let foreign = kv_client::testing::MemoryKv::new().client().watch_prefix("no/").await.unwrap().token();
+
     let transact = async |transaction| client.transact(transaction).await.err();
     let new = Transaction::new;
     let refused = [
@@ -311,6 +325,7 @@ pub(crate) async fn refusals(client: &Client) -> Vec<String> {
         (client.watch_prefix("no/").after(foreign).await.err(), Invalid, "of another cluster"),
         (token.to_string()[1..].parse::<WatchToken>().err(), Invalid, "copy it whole"),
     ];
+
     let words = refused.into_iter().map(|(error, kind, cause)| {
         let error = error.unwrap_or_else(|| panic!("not refused: {cause}"));
         assert!(error.to_string().contains(cause), "{error}");

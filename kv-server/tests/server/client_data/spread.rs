@@ -19,6 +19,7 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
     };
     client.transact(putting(0)).await.unwrap();
     let rivals: Vec<_> = (1..6).map(|first| tokio::spawn(client.transact(putting(first)).into_future())).collect();
+
     // A caller without a session never hears of an abort: the node begins again by itself.
     let mut unary = KvClient::connect(format!("http://{}", cluster.addresses(2).unwrap().client)).await.unwrap();
     let put = |key: String| v1::Mutation { key: key.into(), value: "bare".into(), ..Default::default() };
@@ -28,11 +29,13 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
     });
     request.set_timeout(PATIENCE);
     let bare = tokio::spawn(async move { unary.transact(request).await });
+
     for _ in 0..5 {
         let reads = client.transact(names().iter().fold(Transaction::new(), Transaction::get)).await.unwrap().reads;
         let values: Vec<_> = reads.unwrap().into_iter().map(|entry| entry.unwrap().value).collect();
         assert!(values.iter().all(|value| *value == values[0]), "{values:?}");
     }
+
     for rival in rivals {
         assert_eq!(rival.await.unwrap().unwrap().revisions.len(), 12);
     }

@@ -51,16 +51,15 @@ async fn value(client: &Client, key: &str) -> String {
 #[track_caller]
 pub(super) fn refused<T: std::fmt::Debug>(result: kv_client::Result<T>, kind: ErrorKind, words: &str) {
     let error = result.unwrap_err();
-    assert!(
-        (error.kind(), error.outcome()) == (kind, Outcome::NotApplied) && error.to_string().contains(words),
-        "{error:?}"
-    );
+    assert_eq!((error.kind(), error.outcome()), (kind, Outcome::NotApplied), "{error:?}");
+    assert!(error.to_string().contains(words), "{error:?}");
 }
 
 async fn subscribers_get_each_message_once_and_in_order(client: &Client) {
     let topic = create(client, "news", TopicOptions::default().partitions(4)).await;
     topic.publish("early").await.unwrap();
     let mut subscriber = topic.subscribe().await.unwrap();
+
     let publishing = async {
         for number in 0..30 {
             topic.publish(number.to_string()).key((number % 3).to_string()).await.unwrap();
@@ -82,6 +81,7 @@ async fn subscribers_get_each_message_once_and_in_order(client: &Client) {
         }
     };
     tokio::join!(publishing, reading);
+
     let unkeyed = try_join_all((0..4).map(|_| topic.publish("").into_future())).await.unwrap();
     assert_eq!(unkeyed.iter().map(|published| published.partition).collect::<BTreeSet<_>>().len(), 4);
 }
@@ -111,7 +111,8 @@ async fn limits_refuse_or_drop(client: &Client) {
 
 async fn a_message_comes_again_until_it_is_dead(client: &Client) {
     let topic = create(client, "poison", TopicOptions::queue().max_attempts(2)).await;
-    let (group, mut consumer) = (topic.group("g"), consumer(&topic, "g").await);
+    let group = topic.group("g");
+    let mut consumer = consumer(&topic, "g").await;
     let (first, _) = tokio::join!(delivery(&mut consumer), async { topic.publish("bad").await.unwrap() });
     assert!(topic.consume("g").claim(Duration::ZERO).await.unwrap().is_empty());
     first.extend(MOMENT).await.unwrap();
@@ -131,6 +132,7 @@ async fn a_message_comes_again_until_it_is_dead(client: &Client) {
 async fn a_transaction_publishes_or_acknowledges_with_its_writes(client: &Client) {
     let topic = create(client, "outbox", TopicOptions::queue().max_messages(2)).await;
     let writing = |value| (0..8).fold(Transaction::new(), |all, key| all.put(format!("order/{key}"), value));
+
     refused(
         client.transact(writing("no").publish(&topic, "no").require_absent("topics/outbox/settings")).await,
         ErrorKind::Conflict,
@@ -139,6 +141,7 @@ async fn a_transaction_publishes_or_acknowledges_with_its_writes(client: &Client
     let committed = client.transact(writing("placed").publish(&topic, "a").publish(&topic, "b")).await.unwrap();
     assert_eq!(committed.published.unwrap().offset, 0);
     refused(client.transact(writing("no").publish(&topic, "c")).await, ErrorKind::Full, "no group");
+
     let slow = topic.consume("g").visibility(MOMENT).claim(PATIENCE).await.unwrap().remove(0);
     let mut consumer = consumer(&topic, "g").await;
     let both = [delivery(&mut consumer).await, delivery(&mut consumer).await];
@@ -148,19 +151,23 @@ async fn a_transaction_publishes_or_acknowledges_with_its_writes(client: &Client
         Ok(())
     });
     refused(late.await, ErrorKind::Conflict, "taken it back");
+
     refused(
         client.transact(writing("no").ack(&both[0]).publish(&topic, "no")).await,
         ErrorKind::Invalid,
         "one partition",
     );
     assert!(client.scan_prefix("order/").await.unwrap().iter().all(|order| order.value == "placed"));
+
     client.transact(writing("done").ack(&both[0]).ack(&both[1])).await.unwrap();
     assert_eq!((value(client, "order/7").await.as_str(), depth(&topic).await), ("done", 0));
 }
 
 async fn increments_commit_with_their_transaction(client: &Client) {
     client.put("total/0", "0").ttl(HOUR).await.unwrap();
-    let (mut watching, runs) = (client.watch_prefix("total/0").await.unwrap(), &AtomicU32::new(0));
+    let mut watching = client.watch_prefix("total/0").await.unwrap();
+    let runs = &AtomicU32::new(0);
+
     let add = |order: i64| {
         client.transaction(move |txn| async move {
             runs.fetch_add(1, Ordering::Relaxed);
@@ -171,9 +178,11 @@ async fn increments_commit_with_their_transaction(client: &Client) {
     };
     try_join_all((1..=20).map(|order| add(order).into_future())).await.unwrap();
     assert_eq!((value(client, "total/0").await.as_str(), runs.load(Ordering::Relaxed)), ("210", 20));
+
     // In one entry, the renewal has the revision of the increment. It is no change.
     tokio::try_join!(client.transact(Transaction::new().increment("total/0", 0)), client.renew("total/0", HOUR))
         .unwrap();
+
     let all = (0..8).rev().fold(Transaction::new(), |all, key| all.increment(format!("total/{key}"), 1));
     for key in 0..8 {
         refused(
@@ -182,11 +191,15 @@ async fn increments_commit_with_their_transaction(client: &Client) {
             "no counter",
         );
     }
+
     let revisions = client.transact(all).await.unwrap().revisions;
     while put(&mut watching).await.value != "211" {}
     let totals = client.scan_prefix("total/").reverse().await.unwrap();
     assert_eq!(Vec::from_iter(totals.iter().map(|total| total.revision)), revisions);
-    assert!(totals[..7].iter().all(|total| total.value == "1") && totals[7].value == "211" && totals[7].ttl.is_some());
+    assert!(totals[..7].iter().all(|total| total.value == "1"));
+    assert_eq!(totals[7].value, "211");
+    assert!(totals[7].ttl.is_some());
+
     let own = client.transaction(async |txn| {
         txn.increment("total/1", 2);
         txn.increment("total/1", 3);
@@ -202,7 +215,8 @@ async fn increments_commit_with_their_transaction(client: &Client) {
 
 async fn a_deleted_topic_ends_its_readers_and_leaves_nothing(client: &Client) {
     let topic = create(client, "gone", TopicOptions::queue().partitions(2)).await;
-    let (mut consumer, mut subscriber) = (consumer(&topic, "g").await, topic.subscribe().await.unwrap());
+    let mut consumer = consumer(&topic, "g").await;
+    let mut subscriber = topic.subscribe().await.unwrap();
     let publisher = client.topic("gone");
     try_join_all((0..4).map(|_| publisher.publish_batch(["m"; 100]).into_future())).await.unwrap();
     let held = delivery(&mut consumer).await;
@@ -214,14 +228,16 @@ async fn a_deleted_topic_ends_its_readers_and_leaves_nothing(client: &Client) {
     refused(held.ack().await, ErrorKind::NotFound, "was deleted");
     refused(soon(consumer.next()).await.unwrap(), ErrorKind::NotFound, "was deleted");
     refused(soon(subscriber.next()).await.unwrap(), ErrorKind::NotFound, "was deleted");
-    assert!(consumer.next().await.is_none() && subscriber.next().await.is_none());
+    assert!(consumer.next().await.is_none());
+    assert!(subscriber.next().await.is_none());
     refused(topic.subscribe().from(subscriber.position().clone()).await, ErrorKind::HistoryLost, "created anew");
 }
 
 async fn a_restored_topic_voids_deliveries_and_positions(client: &Client) {
     let topic = create(client, "copy", TopicOptions::queue()).await;
     topic.publish("kept").await.unwrap();
-    let (held, mut subscriber) = (delivery(&mut consumer(&topic, "g").await).await, topic.subscribe().await.unwrap());
+    let held = delivery(&mut consumer(&topic, "g").await).await;
+    let mut subscriber = topic.subscribe().await.unwrap();
     let backup = client.scan_prefix("topics/copy/").await.unwrap();
     topic.publish("lost").await.unwrap();
     message(&mut subscriber).await;
@@ -306,7 +322,8 @@ async fn a_claim_whose_answer_is_lost_comes_again_after_its_time() {
 async fn waiting_readers_outlive_each_node() {
     let (mut cluster, client) = cluster().await;
     let topic = create(&client, "jobs", TopicOptions::default()).await;
-    let (mut consumer, mut subscriber) = (consumer(&topic, "g").await, topic.subscribe().await.unwrap());
+    let mut consumer = consumer(&topic, "g").await;
+    let mut subscriber = topic.subscribe().await.unwrap();
     for node in 1..=3 {
         cluster.kill(node).unwrap();
         let offset = topic.publish("job").await.unwrap().offset;

@@ -18,7 +18,8 @@ fn get(key: &Bytes) -> tonic::Request<v1::GetRequest> {
 async fn a_key_is_put_for_a_time_and_renewed_through_every_node() {
     let (cluster, _) = cluster(3, 2, |_| {}).await;
     for id in cluster.nodes() {
-        let (mut kv, key) = (node(&cluster, id).await, Bytes::from(format!("ttl-{id}")));
+        let mut kv = node(&cluster, id).await;
+        let key = Bytes::from(format!("ttl-{id}"));
         let renew = |ttl_ms, if_revision| {
             patient(v1::RenewRequest { key: key.clone(), ttl_ms, if_revision, ..Default::default() })
         };
@@ -44,6 +45,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     let key = Bytes::from("{a}count");
     let open = patient(v1::OpenSessionRequest { key: key.clone() });
     let session = node(&cluster, 1).await.open_session(open).await.unwrap().into_inner().session;
+
     let stamp = |sequence| Some(v1::SessionStamp { session, sequence, floor: 1 });
     let mutation = |key: &'static str| v1::Mutation { key: key.into(), value: "v".into(), ..Default::default() };
     let transaction = |session| v1::TransactRequest {
@@ -52,6 +54,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
         mutations: vec![mutation("{a}1"), mutation("{a}2")],
         session,
     };
+
     let mut outcomes = Vec::new();
     for id in cluster.nodes() {
         let mut kv = node(&cluster, id).await;
@@ -71,6 +74,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
         assert_eq!(kv.transact(patient(transaction(None))).await.unwrap().into_inner().outcome, Some(unmet));
         outcomes.push((counted, committed, written.into_inner().revision));
     }
+
     outcomes.dedup();
     let [(counted, committed, _)] = &outcomes[..] else { panic!("{outcomes:?}") };
     let reads: Vec<_> = committed.reads.iter().map(|read| read.entry.clone()).collect();
@@ -78,9 +82,11 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
         (counted.value, reads),
         (-5, vec![Some(v1::Entry { revision: counted.revision, value: "-5".into() }), None])
     );
+
     let add = v1::IncrementRequest { key: "{a}1".into(), by: 1, ..Default::default() };
     let refusal = node(&cluster, 2).await.increment(patient(add)).await.unwrap_err();
-    assert!(refusal.code() == Code::InvalidArgument && refusal.message().contains("no counter"), "{refusal}");
+    assert_eq!(refusal.code(), Code::InvalidArgument, "{refusal}");
+    assert!(refusal.message().contains("no counter"), "{refusal}");
 }
 
 #[tokio::test]
@@ -90,7 +96,8 @@ async fn a_node_that_is_cut_off_from_the_leader_passes_calls_on_through_a_third(
     for (one, other) in [(1, 2), (2, 3)] {
         cluster.partition(&[one], &[other]).unwrap();
         for id in cluster.nodes() {
-            let (mut kv, key) = (node(&cluster, id).await, Bytes::from(format!("{one}-{id}")));
+            let mut kv = node(&cluster, id).await;
+            let key = Bytes::from(format!("{one}-{id}"));
             let put = v1::PutRequest { key: key.clone(), value: "v".into(), ..Default::default() };
             until(async || kv.put(patient(put.clone())).await.is_ok()).await;
             assert_eq!(kv.get(get(&key)).await.unwrap().into_inner().entry.unwrap().value, "v");

@@ -14,7 +14,8 @@ use crate::{
 };
 
 async fn scan(kv: &mut KvClient<Channel>, request: v1::ScanRequest) -> Result<Vec<v1::KeyEntry>, Status> {
-    let (mut pages, mut entries) = (kv.scan(request).await?.into_inner(), Vec::new());
+    let mut pages = kv.scan(request).await?.into_inner();
+    let mut entries = Vec::new();
     while let Some(page) = pages.message().await? {
         assert!((1..=1_000).contains(&page.entries.len()));
         entries.extend(page.entries);
@@ -31,18 +32,21 @@ async fn every_node_scans_all_shards_in_order_also_those_that_it_lacks() {
     let (cluster, client) = cluster(5, 6, |config| config.settings.checkpoint_ticks = 10).await;
     let mut all = fill(&client, "k/", 1_300, 600).await;
     fill(&client, "l/", 3, 1).await;
+
     // Some keys are in the key index by now, and later changes lie over them.
     until(async || {
         client.admin().layout().await.unwrap().shards[1..].iter().all(|shard| shard.data_bytes > Some(60_000))
     })
     .await;
     client.delete(all.remove(7)).await.unwrap();
+
     let whole = v1::ScanRequest { range: prefix("k/"), ..Default::default() };
     for id in cluster.nodes() {
         let kv = &mut node(&cluster, id).await;
         let entries = scan(kv, whole.clone()).await;
         assert!(entries.iter().flatten().all(|entry| entry.value == vec![7; 600] && entry.ttl_ms.is_none()));
         assert_eq!(keys(entries), all);
+
         let back = v1::ScanRequest {
             reverse: true,
             keys_only: true,
@@ -54,6 +58,7 @@ async fn every_node_scans_all_shards_in_order_also_those_that_it_lacks() {
         assert!(entries.iter().flatten().all(|entry| entry.value.is_empty()));
         assert!(keys(entries).iter().eq(all[100..1_200].iter().rev()));
     }
+
     let kv = &mut node(&cluster, 1).await;
     let range = Some(v1::KeyRange { prefix: "k".into(), from: all[5].clone(), to: all[9].clone() });
     assert_eq!(keys(scan(kv, v1::ScanRequest { range, ..whole.clone() }).await), all[5..9]);

@@ -93,7 +93,8 @@ impl Watches {
 
     /// At least so many events, and the token behind them.
     pub(crate) async fn events(&mut self, count: usize) -> (Vec<v1::Event>, Bytes) {
-        let (mut events, mut token) = (Vec::new(), Bytes::new());
+        let mut events = Vec::new();
+        let mut token = Bytes::new();
         while events.len() < count {
             let response = self.next().await;
             assert_eq!(response.news(), WatchNews::Events, "{response:?}");

@@ -34,7 +34,8 @@ async fn claim(mut node: TopicsClient<Channel>, wait_ms: u64) -> tonic::Result<V
 async fn a_topic_lives_through_any_node() {
     let (cluster, client) = cluster(2, 3, |_| {}).await;
     for (one, other) in [(1, 2), (2, 1)] {
-        let (mut one, mut other) = (topics(&cluster, one).await, topics(&cluster, other).await);
+        let mut one = topics(&cluster, one).await;
+        let mut other = topics(&cluster, other).await;
         let settings = Some(v1::TopicSettings { partitions: 4, messages_max: 2, ..Default::default() });
         let create = || patient(v1::CreateTopicRequest { topic: "t".into(), settings: settings.clone() });
         assert_eq!(one.publish(publish(vec!["a".into()])).await.unwrap_err().code(), Code::NotFound);
@@ -92,7 +93,8 @@ async fn a_topic_lives_through_any_node() {
 #[tokio::test]
 async fn long_messages_come_in_several_claims_and_an_empty_wait_is_no_failure() {
     let (cluster, client) = cluster(1, 1, |_| {}).await;
-    let (topic, node) = (client.topic("t"), topics(&cluster, 1).await);
+    let topic = client.topic("t");
+    let node = topics(&cluster, 1).await;
     topic.create(TopicOptions::queue().max_attempts(1)).await.unwrap();
     assert_eq!(claim(node.clone(), 200).await.unwrap(), []);
     for _ in 0..5 {
@@ -156,7 +158,8 @@ async fn an_append_with_a_session_is_stored_once_whichever_node_gets_it() {
 async fn the_metrics_show_depth_age_and_dead_messages_without_any_request() {
     let (cluster, client) = cluster(1, 1, |_| {}).await;
     assert!(!scrape(&cluster, 1).await.contains("kv_topic"));
-    let (log, queue) = (client.topic("log"), client.topic("queue"));
+    let log = client.topic("log");
+    let queue = client.topic("queue");
     log.create(TopicOptions::default().partitions(2)).await.unwrap();
     queue.create(TopicOptions::queue().max_messages(200).max_attempts(1)).await.unwrap();
     for topic in [&log, &log, &queue] {
@@ -173,7 +176,8 @@ async fn the_metrics_show_depth_age_and_dead_messages_without_any_request() {
         assert_eq!(of("queue", name).await, value, "{name}");
     }
     assert_eq!([of("log", "messages").await, of("log", "backlog_age_seconds").await], [200.0, 0.0]);
-    assert!(of("log", "oldest_age_seconds").await > 0.0 && of("queue", "backlog_age_seconds").await > 0.0);
+    assert!(of("log", "oldest_age_seconds").await > 0.0);
+    assert!(of("queue", "backlog_age_seconds").await > 0.0);
     assert_eq!(metric(&cluster, 1, "kv_requests_total").await, requests);
 
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md")).unwrap();
@@ -195,7 +199,8 @@ async fn the_playground_publishes_subscribes_and_consumes() {
     let text = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
     let parts =
         ["created\nt\nOK partition 0", "subscribed", "key k  two words\nqueue t  0 messages", "there is no topic t"];
-    assert!(ran.status.code() == Some(3) && parts.iter().all(|part| text.contains(part)), "{text}");
+    assert_eq!(ran.status.code(), Some(3), "{text}");
+    assert!(parts.iter().all(|part| text.contains(part)), "{text}");
 }
 
 #[tokio::test]

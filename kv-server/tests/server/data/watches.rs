@@ -18,6 +18,7 @@ use crate::{
 async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others() {
     let (cluster, client) = cluster(5, 6, |_| {}).await;
     let old = fill(&client, "k/old", 30, 1).await;
+
     let mut streams = Vec::new();
     for id in cluster.nodes() {
         let mut watches = Watches::open(node(&cluster, id).await).await;
@@ -27,14 +28,17 @@ async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others(
         assert_eq!((sorted_keys(&listed), watches.next().await.news()), (old.clone(), WatchNews::Synced));
         streams.push(watches);
     }
+
     fill(&client, "other", 5, 1).await;
-    let (new, mut token) = (fill(&client, "k/new", 30, 1).await, Default::default());
+    let new = fill(&client, "k/new", 30, 1).await;
+    let mut token = Default::default();
     for watches in &mut streams {
         let events;
         (events, token) = watches.events(new.len()).await;
         assert_eq!(sorted_keys(&events), new);
     }
     drop(streams);
+
     let put = Some(v1::PutRequest { key: "k/1".into(), value: "v".into(), ..Default::default() });
     client.put("k/1", "v").await.unwrap();
     client.delete("k/1").await.unwrap();
@@ -43,6 +47,7 @@ async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others(
         .put_with_ttl(patient(v1::PutWithTtlRequest { put, ttl_ms: 1, keep_ttl: false }))
         .await
         .unwrap();
+
     for id in cluster.nodes() {
         let mut watches = Watches::open(node(&cluster, id).await).await;
         watches.start(v1::WatchRequest { after: token.clone(), keys_only: true, ..watch(0, "k/") }).await;
@@ -61,6 +66,7 @@ async fn watches_of_one_stream_are_cancelled_and_refused_one_by_one() {
     watches.start(watch(2, "k/")).await;
     watches.start(watch(3, "k/")).await;
     watches.send(v1::WatchRequest { id: 1, cancel: true, ..Default::default() });
+
     let backwards = Some(v1::KeyRange { from: "b".into(), to: "a".into(), ..Default::default() });
     for (request, cause) in [
         (watch(2, "k/"), "two watches"),
@@ -74,12 +80,14 @@ async fn watches_of_one_stream_are_cancelled_and_refused_one_by_one() {
         assert_eq!((refusal.id, refusal.news()), (id, WatchNews::Failed));
         assert!(refusal.error.unwrap().message.contains(cause), "{cause}");
     }
+
     watches.start(watch(1, "l/")).await;
     until(async || metric(&cluster, 1, "kv_watches").await == 2.0).await;
     for (key, id) in [("k/1", 3), ("l/1", 1)] {
         client.put(key, "v").await.unwrap();
         assert_eq!(watches.next().await.id, id);
     }
+
     drop(watches);
     until(async || metric(&cluster, 1, "kv_watches").await == 0.0).await;
 }
@@ -111,7 +119,8 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
     let holders = client.admin().layout().await.unwrap().shard(ShardId(1)).unwrap().nodes();
     let other = cluster.nodes().find(|node| holders.iter().all(|holder| holder.0 != *node)).unwrap();
     // More than one stream between two nodes takes.
-    let (count, stopped) = (1_100, holders[0].0);
+    let count = 1_100;
+    let stopped = holders[0].0;
     let mut remote = Watches::open(node(&cluster, other).await).await;
     (0..count).for_each(|id| remote.send(watch(id, "k/")));
     for _ in 0..count {
@@ -129,7 +138,8 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
             break status;
         }
     };
-    assert!(end.code() == Code::Unavailable && end.message().contains("the node stops"), "{end}");
+    assert_eq!(end.code(), Code::Unavailable, "{end}");
+    assert!(end.message().contains("the node stops"), "{end}");
     cluster.server(stopped).unwrap().ended().await;
     client.put("k/1", "v").await.unwrap();
     assert_eq!(remote.events(count as usize).await.0.len(), count as usize);
@@ -163,8 +173,8 @@ async fn a_stream_that_is_not_read_holds_little_and_misses_nothing() {
     let (cluster, client) = cluster(1, 1, |_| {}).await;
     let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
     let slow = endpoint.initial_stream_window_size(65_535).connect().await.unwrap();
-    let (mut stalled, mut other) =
-        (Watches::open(KvClient::new(slow)).await, Watches::open(node(&cluster, 1).await).await);
+    let mut stalled = Watches::open(KvClient::new(slow)).await;
+    let mut other = Watches::open(node(&cluster, 1).await).await;
     for id in 0..60 {
         stalled.start(watch(id, "k/")).await;
     }
