@@ -28,6 +28,7 @@ async fn only_known_names_and_origins_are_served() {
     })
     .await;
     caller.put("k", "<script>").await;
+
     let refusals = [
         ("host: other.example.com", "--http-hosts"),
         ("host: other.example.com\r\norigin: http://other.example.com", "--http-hosts"),
@@ -46,11 +47,13 @@ async fn only_known_names_and_origins_are_served() {
         page.ask("GET /health").await.expect(200);
     }
     assert_eq!(caller.metric("kv_calls_denied_total{port=\"http\"}").await, 5.0 * refusals.len() as f64);
+
     for headers in
         ["host: kv.example.com", "host: localhost:7301\r\norigin: http://localhost:7301", "sec-fetch-site: none"]
     {
         assert_eq!(shared_with(&caller.with(headers).ask("GET /v1/keys/k").await.expect(200)), None);
     }
+
     let app = caller.with(&format!("origin: {APP}")).with("sec-fetch-site: cross-site");
     let preflight = app.with("access-control-request-method: PUT").ask("OPTIONS /v1/keys/k").await.expect(204);
     for header in ["if-match", "traceparent", "tracestate"] {

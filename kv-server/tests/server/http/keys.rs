@@ -9,27 +9,35 @@ use crate::http::support::{Caller, MIB, start, start_with};
 #[tokio::test]
 async fn any_node_serves_any_key_and_value_and_grpc_sees_the_same() {
     let (cluster, one) = start(3).await;
-    let (other, client) = (Caller::of(&cluster, 2), cluster.client().await.unwrap());
+    let other = Caller::of(&cluster, 2);
+    let client = cluster.client().await.unwrap();
+
     let value: Vec<u8> = (0..=255).cycle().take(MIB).collect();
     let revision =
         one.send("PUT /v1/keys/a%2F%FB%FF+%20?timeout=60", &value).await.expect(200).json()["revision"].clone();
     assert_eq!(client.get(&b"a/\xfb\xff+ "[..]).await.unwrap().unwrap().value, value);
+
     for target in ["/a%2f%fb%ff+%20", "/a/%fb%ff+%20", "?key=a/%FB%FF%2B+", "?key64=YS/7/ysg", "?key64=YS_7_ysg"] {
         let reply = other.ask(&format!("GET /v1/keys{target}")).await.expect(200);
-        assert!(reply.body == value && reply.header("etag") == Some(&format!("\"{revision}\"")), "{target}");
+        assert!(reply.body == value, "{target}");
+        assert!(reply.header("etag") == Some(&format!("\"{revision}\"")), "{target}");
         assert_eq!(reply.header("content-type"), Some("application/octet-stream"));
         assert_eq!(reply.header("kv-age-ms"), None);
     }
+
     let bounded = other.ask("GET /v1/keys/absent?consistency=bounded=1m&timeout=60").await.expect(404);
     assert!(bounded.header("kv-age-ms").unwrap().parse::<u64>().unwrap() <= 60_000);
+
     let mut head = other.with("connection: close").begin("HEAD /v1/keys?key64=YS_7_ysg", "").await;
     assert_eq!(head.head().await.expect(200).header("content-length"), Some("1048576"));
     assert!(head.rest().await.is_empty());
+
     assert!(
         other.ask("DELETE /v1/keys?key64=YS_7_ysg").await.expect(200).json()["revision"].as_u64() > revision.as_u64()
     );
     assert_eq!(other.ask("DELETE /v1/keys?key64=YS_7_ysg").await.expect(200).json(), json!({"revision": 0}));
     assert_eq!(one.ask("GET /v1/keys?key64=YS_7_ysg").await.expect(404).json()["current"], 0);
+
     let longest = "%00".repeat(4_096);
     one.put(&longest, "").await;
     assert!(other.ask(&format!("GET /v1/keys/{longest}")).await.expect(200).body.is_empty());
@@ -95,18 +103,23 @@ async fn a_write_happens_only_if_its_condition_holds() {
     let (_cluster, caller) = start_with(1, |config| config.durability = Durability::Async).await;
     let create = caller.with("if-none-match: *");
     let first = create.send("PUT /v1/keys/k", "1").await.expect(200);
-    let (tag, revision) = (first.header("etag").unwrap(), first.json()["revision"].clone());
+    let tag = first.header("etag").unwrap();
+    let revision = first.json()["revision"].clone();
+
     let conflict = create.send("PUT /v1/keys/k", "2").await.refused(412, "did not hold").json();
     assert_eq!((&conflict["kind"], &conflict["current"]), (&json!("ERROR_KIND_CONFLICT"), &revision));
+
     for known in ["*".to_owned(), tag.to_owned(), format!("\"99\", W/{tag}")] {
         let reply = caller.with(&format!("if-none-match: {known}")).ask("GET /v1/keys/k").await.expect(304);
         assert_eq!(reply.header("etag"), Some(tag));
     }
+
     let at_first = caller.with(&format!("if-match: {tag}"));
     let second = at_first.send("PUT /v1/keys/k", "3").await.expect(200);
     for request in ["PUT /v1/keys/k", "PUT /v1/keys/k?ttl=1h", "DELETE /v1/keys/k", "GET /v1/keys/k"] {
         at_first.ask(request).await.refused(412, "did not hold");
     }
+
     let now = second.header("etag").unwrap();
     caller.with(&format!("if-match: W/{tag}")).ask("DELETE /v1/keys/k").await.refused(412, "did not hold");
     let many = [format!("{now}, {now}"), format!("{now}\r\nif-match: {now}")];
@@ -115,6 +128,7 @@ async fn a_write_happens_only_if_its_condition_holds() {
     }
     caller.with("if-none-match: \"99\"").ask("PUT /v1/keys/k").await.refused(400, "only with *");
     create.with(&format!("if-match: {now}")).ask("PUT /v1/keys/k").await.refused(400, "both");
+
     assert_eq!(caller.with(&format!("if-none-match: {tag}")).ask("GET /v1/keys/k").await.expect(200).text(), "3");
     caller.with(&format!("if-match: W/{now}")).ask("DELETE /v1/keys/k").await.expect(200);
     caller.with("if-match: \"0\"").ask("PUT /v1/keys/k").await.expect(200);
@@ -135,6 +149,7 @@ async fn a_key_with_a_time_to_live_is_listed_with_it_and_goes() {
 async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
     let (_cluster, caller) = start(1).await;
     caller.put("k", "before").await;
+
     for (request, status, says) in [
         ("PUT /v1/keys/k?ttls=1s", 400, "did you mean `ttl`?"),
         ("PUT /v1/keys/k?ttl=soon", 400, "the parameter `ttl` is wrong"),
@@ -171,17 +186,20 @@ async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
     ] {
         assert_eq!(caller.ask(request).await.refused(status, says).json()["kind"], "ERROR_KIND_INVALID", "{request}");
     }
+
     caller.ask(&format!("PUT /v1/keys/{}", "k".repeat(4_097))).await.refused(400, "4096");
     caller.send("DELETE /v1/keys/k", "if=1").await.refused(400, "no body");
     caller.with("content-range: bytes 0-0/9").send("PUT /v1/keys/k", "a").await.refused(400, "whole");
     caller.with("content-encoding: gzip").send("PUT /v1/keys/k", "a").await.refused(415, "Content-Encoding");
+
     let listed = caller.ask("GET /v1/keys").await.json();
     assert_eq!(listed, json!({"entries": [{"key": "k", "value": "before", "revision": 1}], "next": null}));
 }
 
 /// Follows `next` to the end, and returns the entries of each page.
 async fn pages(caller: &Caller, query: &str) -> Vec<Vec<Value>> {
-    let (mut pages, mut next) = (Vec::new(), Some(format!("/v1/keys?{query}")));
+    let mut pages = Vec::new();
+    let mut next = Some(format!("/v1/keys?{query}"));
     while let Some(target) = next {
         let page = caller.ask(&format!("GET {target}")).await.expect(200).json();
         pages.push(page["entries"].as_array().unwrap().clone());
@@ -231,12 +249,17 @@ async fn behind_a_proxy_the_next_page_is_relative_and_can_still_be_appended_to_t
 
 #[tokio::test]
 async fn long_values_are_listed_in_the_least_memory() {
-    let (_cluster, caller) = start_with(1, |config| (config.shards, config.unread_bytes_max) = (24, 8 * MIB)).await;
+    let (_cluster, caller) = start_with(1, |config| {
+        config.shards = 24;
+        config.unread_bytes_max = 8 * MIB;
+    })
+    .await;
     for number in 10..34 {
         caller.put(&number.to_string(), "v".repeat(1_000_000)).await;
     }
     let page = caller.ask("GET /v1/keys?limit=1").await.expect(200).json();
-    assert!(page["entries"][0]["key"] == "10" && page["next"] == "/v1/keys?limit=1&after=10");
+    assert_eq!(page["entries"][0]["key"], "10");
+    assert_eq!(page["next"], "/v1/keys?limit=1&after=10");
 }
 
 #[tokio::test]
@@ -245,7 +268,8 @@ async fn a_write_with_an_unknown_outcome_has_a_status_that_nobody_retries() {
     caller.put("k", "before").await;
     cluster.faults(1).unwrap().stall_log();
     let reply = caller.send("PUT /v1/keys/k?timeout=1s", "perhaps").await.expect(424);
-    assert!(reply.json()["outcome"] == "OUTCOME_UNKNOWN" && reply.header("retry-after").is_none(), "{}", reply.text());
+    assert_eq!(reply.json()["outcome"], "OUTCOME_UNKNOWN", "{}", reply.text());
+    assert!(reply.header("retry-after").is_none(), "{}", reply.text());
 }
 
 #[tokio::test]
@@ -257,6 +281,7 @@ async fn without_a_majority_only_stale_reads_are_served() {
         cluster.kill(node).unwrap();
     }
     let reply = caller.ask("GET /v1/keys/k?timeout=300ms").await;
-    assert!([503, 504].contains(&reply.status) && reply.json()["outcome"] == "OUTCOME_NOT_APPLIED", "{}", reply.text());
+    assert!([503, 504].contains(&reply.status), "{}", reply.text());
+    assert_eq!(reply.json()["outcome"], "OUTCOME_NOT_APPLIED", "{}", reply.text());
     assert_eq!(caller.ask("GET /v1/keys/k?consistency=stale").await.expect(200).text(), "v");
 }

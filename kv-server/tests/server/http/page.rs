@@ -39,14 +39,19 @@ async fn it_is_off_by_default_and_opens_neither_keys_nor_other_sites() {
     assert!(caller.ask("GET /").await.expect(404).text().contains("--ui"));
     caller.ask("GET /ui/events").await.refused(403, "--ui");
 
-    let (cluster, caller) = start_with(1, |config| (config.ui, config.http_data) = (true, false)).await;
+    let (cluster, caller) = start_with(1, |config| {
+        config.ui = true;
+        config.http_data = false;
+    })
+    .await;
     let frame = caller.ask("GET /").await.expect(200);
     assert!(frame.header("content-security-policy").unwrap().starts_with("default-src 'none'; script-src 'self';"));
     caller.ask("GET /v1/keys").await.refused(403, "--http-data");
     caller.with("host: other.example").ask("GET /ui/events").await.refused(403, "--http-hosts");
     caller.with("origin: http://other.example").ask("GET /ui/events").await.refused(403, "--http-origins");
     caller.ask("GET /ui/events?screen=all").await.refused(400, "overview");
-    let (mut hot, client) = (open(&caller, "hot").await, cluster.client().await.unwrap());
+    let mut hot = open(&caller, "hot").await;
+    let client = cluster.client().await.unwrap();
     tokio::spawn(keep_reading(client));
     assert!(!shows(&mut hot, "<meter").await.contains("secret"));
     // An open page does not hold the node's stop up.
@@ -57,7 +62,9 @@ async fn it_is_off_by_default_and_opens_neither_keys_nor_other_sites() {
 #[tokio::test]
 async fn it_works_without_any_leader_and_shows_markup_as_text() {
     let (mut cluster, caller) = start_with(3, |config| {
-        (config.ui, config.zone, config.settings.election_ticks) = (true, format!("<script>{}", config.node), 10);
+        config.ui = true;
+        config.zone = format!("<script>{}", config.node);
+        config.settings.election_ticks = 10;
     })
     .await;
     (2..=3).for_each(|node| cluster.kill(node).unwrap());
@@ -73,14 +80,16 @@ async fn a_user_sees_the_cluster_with_the_right_to_monitor_and_only_its_own_pref
         config.ui = true;
     });
     let cluster = cluster.await.unwrap();
-    let (nobody, client) = (Caller::of(&cluster, 1), cluster.client().await.unwrap());
+    let nobody = Caller::of(&cluster, 1);
+    let client = cluster.client().await.unwrap();
     nobody.ask("GET /").await.expect(200);
     nobody.ask("GET /ui/events").await.expect(401);
     added(&cluster, "reader", Rights::default().read("own/")).await.ask("GET /ui/events").await.expect(403);
     let monitor = added(&cluster, "monitor", Rights::default().read("own/").monitor()).await;
     until(async || !shows(&mut open(&monitor, "overview").await, "").await.contains("node-silent")).await;
 
-    let (mut hot, admin) = (open(&monitor, "hot").await, client.admin());
+    let mut hot = open(&monitor, "hot").await;
+    let admin = client.admin();
     tokio::spawn(keep_reading(client));
     assert!(!shows(&mut hot, "own/").await.contains("secret"));
     admin.revoke_user("monitor").await.unwrap();

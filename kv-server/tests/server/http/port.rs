@@ -29,6 +29,7 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
     let (_cluster, caller) = start(1).await;
     let mut idle = caller.begin("GET /v1/keys/k", "").await;
     idle.reply().await.expect(404);
+
     let mut watches = Vec::new();
     let refusal = loop {
         let mut watch = caller.begin("GET /v1/watch?key=k", "").await;
@@ -37,14 +38,17 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
             reply => break reply.refused(429, "at a time"),
         }
     };
+
     let files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
     let port = (files_max as usize / 16).min(256);
     assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
+
     // A browser gives up for good at any other status.
     let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch?key=k", "").await;
     assert_eq!(page.reply().await.expect(200).header("content-type"), Some("text/event-stream"));
     assert_eq!(page.event().await.data["kind"], "ERROR_KIND_OVERLOADED");
     assert!(idle.rest().await.is_empty());
+
     let mut silent = Vec::new();
     for _ in 0..port / 2 {
         silent.push(TcpStream::connect(caller.address).await.unwrap());
@@ -52,6 +56,7 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
     for probe in ["GET /health", "GET /ready", "GET /metrics"] {
         assert_eq!(caller.ask(probe).await.expect(200).header("connection"), Some("close"));
     }
+
     watches.pop();
     until(async || caller.send("PUT /v1/keys/k", "v").await.status == 200).await;
     for watch in &mut watches {
@@ -62,7 +67,8 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
 #[tokio::test]
 async fn a_body_that_is_too_long_or_cut_short_writes_nothing() {
     let (_cluster, caller) = start(1).await;
-    let (chunked, long) = (caller.with("transfer-encoding: chunked"), "v".repeat(MIB + 1));
+    let chunked = caller.with("transfer-encoding: chunked");
+    let long = "v".repeat(MIB + 1);
     caller.send("PUT /v1/keys/k", &long).await.refused(413, "1048576");
     chunked.send("PUT /v1/keys/k", format!("100001\r\n{long}\r\n0\r\n\r\n")).await.refused(413, "1048576");
     for announced in ["content-length: 1048577\r\nexpect: 100-continue", "content-length: 99999999999"] {
@@ -114,7 +120,8 @@ async fn a_node_that_stops_answers_what_it_has_begun_and_ends_what_only_waits() 
     slow.write(b"v").await;
     // The only node takes no more writes, but its caller learns that nothing happened.
     let reply = slow.reply().await;
-    assert!(reply.json()["outcome"] == "OUTCOME_NOT_APPLIED" && reply.header("connection") == Some("close"));
+    assert_eq!(reply.json()["outcome"], "OUTCOME_NOT_APPLIED");
+    assert_eq!(reply.header("connection"), Some("close"));
     assert_eq!(cluster.server(1).unwrap().ended().await, Ending::Shutdown);
 }
 

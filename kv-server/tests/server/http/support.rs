@@ -240,7 +240,8 @@ impl Reply {
         );
         let problem = self.json();
         assert!(problem["detail"].as_str().unwrap().contains(says), "{says} is not in {problem}");
-        assert!(problem["status"] == status && problem["outcome"] == "OUTCOME_NOT_APPLIED", "{problem}");
+        assert_eq!(problem["status"], status, "{problem}");
+        assert_eq!(problem["outcome"], "OUTCOME_NOT_APPLIED", "{problem}");
         self
     }
 

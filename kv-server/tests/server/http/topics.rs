@@ -81,12 +81,15 @@ async fn messages_are_published_followed_claimed_and_acknowledged() {
     client_of(&cluster).await;
     caller.ask("PUT /v1/topics/t?queue&groups=g&max_messages=2&timeout=60").await.expect(201);
     assert_eq!(caller.ask("GET /v1/topics?timeout=60").await.json(), json!({ "topics": ["t"] }));
-    let (mut events, text) = (subscribe(&caller, "now").await, "a\n\nid: b");
+    let mut events = subscribe(&caller, "now").await;
+    let text = "a\n\nid: b";
     assert_eq!(post(&caller, "?key=k", text).await, json!({ "partition": 0, "offset": 0 }));
     post(&caller, "?", "\0").await;
     caller.ask("POST /v1/topics/t?timeout=60").await.refused(429, "slowest group is g");
     let first = events.event().await;
-    assert!(first.name == "message" && first.data["value"] == text && first.data["key"] == "k", "{first:?}");
+    assert_eq!(first.name, "message", "{first:?}");
+    assert_eq!(first.data["value"], text, "{first:?}");
+    assert_eq!(first.data["key"], "k", "{first:?}");
     let back = caller.with(&format!("last-event-id: {}", first.id.unwrap()));
     assert_eq!(subscribe(&back, "start").await.event().await.data["value64"], "AA==");
 
@@ -96,7 +99,8 @@ async fn messages_are_published_followed_claimed_and_acknowledged() {
     assert_eq!(post(&caller, "/ack?group=g", &json!(ids).to_string()).await, json!({ "late": [ids[1]] }));
     assert_eq!(post(&caller, "/claim?group=g&wait=1m", "").await["deliveries"][0]["attempts"], 2);
     let state = caller.ask("GET /v1/topics/t?timeout=60").await.json();
-    assert!(state["messages"] == 1 && state["groups"][0]["pending"] == 1, "{state}");
+    assert_eq!(state["messages"], 1, "{state}");
+    assert_eq!(state["groups"][0]["pending"], 1, "{state}");
     let mut late = subscribe(&caller, "start").await;
     assert_eq!([late.event().await.name, late.event().await.name], ["dropped", "message"]);
 
@@ -112,6 +116,7 @@ async fn mistakes_and_foreign_pages_change_nothing() {
     let topic = client_of(&cluster).await.topic("t");
     topic.create(TopicOptions::default()).await.unwrap();
     let before = topic.describe().await.unwrap();
+
     for (method, rest, body, status, says) in [
         ("POST", "x?", "", 404, "there is no topic x"),
         ("GET", "x/events?", "", 404, "there is no topic x"),
@@ -132,12 +137,14 @@ async fn mistakes_and_foreign_pages_change_nothing() {
     ] {
         caller.send(&format!("{method} /v1/topics/{rest}&timeout=60"), body).await.refused(status, says);
     }
+
     caller.with("content-encoding: gzip").ask("POST /v1/topics/t").await.refused(415, "Content-Encoding");
     for header in ["origin: https://other.example.com", "origin: null", "sec-fetch-site: cross-site"] {
         for request in ["POST /v1/topics/t", "POST /v1/topics/t/claim?group=g", "GET /v1/topics/t/events"] {
             caller.with(header).ask(request).await.refused(403, "--http-origins");
         }
     }
+
     assert_eq!(topic.describe().await.unwrap(), before);
 }
 
@@ -150,10 +157,12 @@ async fn a_reader_may_only_subscribe_and_the_page_shows_it_no_other_topic() {
         added(&cluster, "reader", Rights::default().read("topics/t/").monitor()).await,
         added(&cluster, "writer", Rights::default().write("topics/t/")).await,
     ];
+
     let mut events = subscribe(&callers[1], "now").await;
     post(&callers[2], "?", "news").await;
     assert_eq!(events.event().await.data["value"], "news");
     assert!(!shows(&mut open(&callers[1], "topics").await, "<code>t</code>").await.contains("secret"));
+
     let claimed = post(&callers[2], "/claim?group=g", "").await;
     for (request, body, statuses) in [
         ("GET /v1/topics?", "", [403, 403, 403]),

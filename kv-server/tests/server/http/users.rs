@@ -17,6 +17,7 @@ async fn each_caller_has_exactly_its_rights() {
         config.http_origins = vec!["https://app.example.com".to_owned()];
     });
     let cluster = cluster.await.unwrap();
+
     let nobody = Caller::of(&cluster, 1);
     let callers = [
         nobody.clone(),
@@ -25,6 +26,7 @@ async fn each_caller_has_exactly_its_rights() {
         added(&cluster, "other", Rights::default().write("b/")).await,
         added(&cluster, "writer", Rights::default().write("a/")).await,
     ];
+
     for (request, statuses) in [
         ("PUT /v1/keys/a%2Fk?timeout=60", [401, 401, 403, 403, 200]),
         ("PUT /v1/keys?key=a/k&ttl=1h&timeout=60", [401, 401, 403, 403, 200]),
@@ -48,12 +50,14 @@ async fn each_caller_has_exactly_its_rights() {
             }
         }
     }
+
     let [.., reader, other, writer] = callers;
     other.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10m").await.refused(403, "other may not");
     reader.with("if-none-match: \"0\"").ask("GET /v1/keys/a%2Fk?wait=10ms").await.expect(404);
     writer.ask("GET /metrics").await.expect(403);
     writer.without_tls().ask("PUT /v1/keys/a%2Fk").await.refused(401, "requires TLS");
     writer.with(&format!("origin: https://{}", writer.address)).ask("GET /v1/keys/a%2Fk").await.expect(404);
+
     // A preflight has no token, and the page must be able to read why it is refused.
     let page = nobody.with("origin: https://app.example.com");
     page.with("access-control-request-method: GET").ask("OPTIONS /v1/keys/a%2Fk").await.expect(204);
@@ -81,8 +85,8 @@ async fn a_revoked_user_loses_its_watch_its_wait_and_its_open_connection() {
 #[tokio::test]
 async fn the_ids_of_events_count_for_a_users_bytes() {
     let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
-    let (reader, client) =
-        (added(&cluster, "reader", Rights::default().read("a")).await, cluster.client().await.unwrap());
+    let reader = added(&cluster, "reader", Rights::default().read("a")).await;
+    let client = cluster.client().await.unwrap();
     let (_, begin) = reader.watch("key=a").await;
     futures_util::future::try_join_all((0..900).map(|_| client.put("a", "").into_future())).await.unwrap();
     // The keys and values fit into the allowance, and their ids take most of a minute.

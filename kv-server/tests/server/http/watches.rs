@@ -14,7 +14,8 @@ fn knowing(caller: &Caller, revision: u64) -> Caller {
 #[tokio::test]
 async fn a_wait_misses_no_change_however_close_it_comes() {
     let (cluster, writer) = start(3).await;
-    let (reader, mut revision) = (Caller::of(&cluster, 2), 0);
+    let reader = Caller::of(&cluster, 2);
+    let mut revision = 0;
     // Each write races with the beginning of a wait that is longer than the test's patience.
     for round in 0..30_u64 {
         let waits = async {
@@ -76,9 +77,12 @@ async fn a_watch_tells_each_kind_of_event_and_values_stay_data() {
     let deleted = all.event().await;
     assert_eq!((&*deleted.name, deleted.data), ("delete", json!({"key": "a/k", "revision": revision})));
     caller.put("a/%FF&ttl=50ms", b"\xff").await;
-    let (put, expired) = (all.event().await, all.event().await);
-    assert!(put.name == "put" && put.data["value64"] == "/w==", "{put:?}");
-    assert!(expired.name == "expired" && expired.data["key64"] == "YS//", "{expired:?}");
+    let put = all.event().await;
+    let expired = all.event().await;
+    assert_eq!(put.name, "put", "{put:?}");
+    assert_eq!(put.data["value64"], "/w==", "{put:?}");
+    assert_eq!(expired.name, "expired", "{expired:?}");
+    assert_eq!(expired.data["key64"], "YS//", "{expired:?}");
 }
 
 #[tokio::test]
@@ -91,7 +95,8 @@ async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
         one.put(&format!("a/{}", number % 8), format!("{number}{}", " ".repeat(30_000))).await;
     }
     for (query, count) in [(format!("prefix=a/&after={begin}"), 12), ("prefix=a/&initial".to_owned(), 8)] {
-        let ((mut watch, _), mut events) = (one.watch(&query).await, Vec::new());
+        let (mut watch, _) = one.watch(&query).await;
+        let mut events = Vec::new();
         for _ in 0..count {
             events.push(watch.event().await);
         }
@@ -135,7 +140,8 @@ async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
     }
     let mut longest = Vec::new();
     for query in ["initial", "initial&ids=full"] {
-        let ((mut watch, _), mut ids) = (caller.watch(query).await, Vec::new());
+        let (mut watch, _) = caller.watch(query).await;
+        let mut ids = Vec::new();
         for _ in 0..30 {
             ids.push(watch.event().await.id.unwrap());
         }

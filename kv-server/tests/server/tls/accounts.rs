@@ -20,7 +20,8 @@ async fn the_audit_names_callers_and_keys_and_no_secret() {
     let log = AuditLog::new(Some(path.clone()), Audited::Writes);
     let cluster = TestCluster::start_secure_with(1, None, |config| config.audit_log = Some(log.clone())).await.unwrap();
     let token = admin(&cluster).add_user("app", Rights::default().write("a/").admin()).await.unwrap().token;
-    let (app, caller) = (client(&cluster, token.reveal()), Caller::with_token(&cluster, token.reveal()));
+    let app = client(&cluster, token.reveal());
+    let caller = Caller::with_token(&cluster, token.reveal());
     app.put("a/\"1", "precious").await.unwrap();
     app.put("a/\"1", "precious").if_absent().await.unwrap_err();
     app.get("a/unaudited").await.unwrap();
@@ -67,7 +68,8 @@ async fn the_audit_names_callers_and_keys_and_no_secret() {
 #[tokio::test]
 async fn a_user_past_its_limit_is_told_to_wait_and_others_are_not() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
-    let (admin, other) = (admin(&cluster), client(&cluster, ""));
+    let admin = admin(&cluster);
+    let other = client(&cluster, "");
     let app = Caller::added(&cluster, "app", Rights::default().read_all()).await;
     let get = || app.request(v1::GetRequest { key: "k".into(), ..Default::default() });
     other.put("k", vec![0; 100_000]).await.unwrap();
@@ -75,10 +77,8 @@ async fn a_user_past_its_limit_is_told_to_wait_and_others_are_not() {
     let mut first = app.kv(&cluster, 1).await;
     first.get(get()).await.unwrap();
     let refusal = first.get(get()).await.unwrap_err();
-    assert!(
-        refusal.code() == Code::ResourceExhausted && refusal.metadata().contains_key("grpc-retry-pushback-ms"),
-        "{refusal}"
-    );
+    assert_eq!(refusal.code(), Code::ResourceExhausted, "{refusal}");
+    assert!(refusal.metadata().contains_key("grpc-retry-pushback-ms"), "{refusal}");
     other.get("k").await.unwrap();
     let monitor = Caller::added(&cluster, "monitor", Rights::default().monitor()).await;
     let metrics = monitor.get(cluster.addresses(1).unwrap().http.unwrap(), "/metrics").await;

@@ -32,16 +32,16 @@ struct Load {
 impl Load {
     async fn begin(url: &str) -> Self {
         let client = Client::builder().url(url).unwrap().deadline(PATIENCE).connect().await.unwrap();
-        let (rounds, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
-        let (counted, stopped) = (Arc::clone(&rounds), stop.clone());
+        let rounds = Arc::new(AtomicU64::new(0));
+        let stop = CancellationToken::new();
+        let counted = Arc::clone(&rounds);
+        let stopped = stop.clone();
         let task = tokio::spawn(async move {
             while !stopped.is_cancelled() {
                 let round = counted.fetch_add(1, Ordering::Relaxed);
                 // Some values take many records of TLS.
-                let (key, value) = (
-                    format!("key-{}", round % 50),
-                    round.to_le_bytes().repeat(if round % 50 == 0 { 20_000 } else { 1 }),
-                );
+                let key = format!("key-{}", round % 50);
+                let value = round.to_le_bytes().repeat(if round.is_multiple_of(50) { 20_000 } else { 1 });
                 client.put(&key, value.clone()).await.unwrap();
                 assert_eq!(client.get(&key).await.unwrap().unwrap().value, value);
             }
@@ -85,13 +85,16 @@ async fn single_calls(cluster: &TestCluster, caller: &Caller) {
 
 #[tokio::test]
 async fn a_cluster_goes_from_plain_to_required_node_by_node() {
-    let (directory, mut cluster) = (tempfile::tempdir().unwrap(), TestCluster::start(3).await.unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::start(3).await.unwrap();
     let authority = Authority::open(directory.path()).unwrap();
-    let (own, user) = (authority.node(&["localhost"]).unwrap(), authority.user("app").unwrap());
+    let own = authority.node(&["localhost"]).unwrap();
+    let user = authority.user("app").unwrap();
     let mut tls = TlsConfig::new(own.certificate, own.key, authority.files().certificate);
     let query =
         format!("?tls={}&cert={}&key={}", tls.authorities.display(), user.certificate.display(), user.key.display());
     let secure = Caller::named(directory.path(), &[]);
+
     for (mode, query, caller) in [(TlsMode::Accept, "", &Caller::PLAIN), (TlsMode::Require, &query, &secure)] {
         let load = Load::begin(&(cluster.url() + query)).await;
         tls.mode = mode;
@@ -101,23 +104,26 @@ async fn a_cluster_goes_from_plain_to_required_node_by_node() {
             load.goes_on().await;
             single_calls(&cluster, caller).await;
         }
+
         assert_eq!(secure.metric(&cluster, 3, "kv_connections_plain_total").await > 0.0, mode == TlsMode::Accept);
         load.end().await;
         for node in 1..=3 {
             until(async || secure.metric(&cluster, node, "kv_connections_plain_open").await == 0.0).await;
         }
     }
+
     let plain = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
     assert_eq!(plain.connect().await.unwrap_err().kind(), ErrorKind::Denied);
 }
 
 #[tokio::test]
 async fn certificates_and_their_authority_are_replaced_under_load() {
-    let (new, mut cluster) =
-        (tempfile::tempdir().unwrap(), TestCluster::start_encrypted_with(3, None, |_| {}).await.unwrap());
-    let (used, load) = (cluster.certificates().unwrap().to_owned(), Load::begin(&cluster.url()).await);
-    let (watcher, old_user) =
-        (Caller::named(&used, &[]), text_of(&Authority::open(&used).unwrap().user("old").unwrap()));
+    let new = tempfile::tempdir().unwrap();
+    let mut cluster = TestCluster::start_encrypted_with(3, None, |_| {}).await.unwrap();
+    let used = cluster.certificates().unwrap().to_owned();
+    let load = Load::begin(&cluster.url()).await;
+    let watcher = Caller::named(&used, &[]);
+    let old_user = text_of(&Authority::open(&used).unwrap().user("old").unwrap());
     // This channel can't connect again.
     let mut kept = ClusterClient::new(watcher.channel(cluster.addresses(1).unwrap().client).await);
     kept.topology(v1::TopologyRequest::default()).await.unwrap();
@@ -161,7 +167,10 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
 #[tokio::test]
 async fn a_new_node_waits_for_its_invitation() {
     let mut tls = None;
-    let start = TestCluster::start_encrypted_with(3, None, |config| (tls, config.shards) = (config.tls.clone(), 2));
+    let start = TestCluster::start_encrypted_with(3, None, |config| {
+        tls = config.tls.clone();
+        config.shards = 2;
+    });
     let mut cluster = start.await.unwrap();
     let [peer, client] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let join = vec![cluster.addresses(3).unwrap().peer.to_string()];
@@ -202,13 +211,14 @@ async fn a_node_that_is_removed_loses_its_open_stream() {
         config.peer_address = config.peer_address.take().map(|own| own.replace("127.0.0.1", "localhost"))
     };
     let node = timeout(PATIENCE, cluster.join_with(by_name, |_| {})).await.unwrap().unwrap();
-    let (caller, port) =
-        (Caller::named(cluster.certificates().unwrap(), &[NODE_NAME, "localhost"]), cluster.addresses(1).unwrap().peer);
+    let caller = Caller::named(cluster.certificates().unwrap(), &[NODE_NAME, "localhost"]);
+    let port = cluster.addresses(1).unwrap().peer;
     until(async || caller.call(port, "/kv.v1.Kv/Batch").await.is_none()).await;
     let hello = Message::Hello(v1::Hello { protocol: kv_proto::PROTOCOL, ..Default::default() });
     let requests = tokio_stream::once(v1::BatchRequestMessage { message: Some(hello) }).chain(tokio_stream::pending());
     let answers = KvClient::new(caller.channel(port).await).batch(requests).await.unwrap().into_inner();
     cluster.remove(node).await.unwrap();
     let end = timeout(PATIENCE, answers.filter_map(Result::err).next()).await.unwrap().unwrap();
-    assert!(end.code() == tonic::Code::Unknown && end.message().contains("no member"), "{end}");
+    assert_eq!(end.code(), tonic::Code::Unknown, "{end}");
+    assert!(end.message().contains("no member"), "{end}");
 }

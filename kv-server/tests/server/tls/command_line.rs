@@ -20,7 +20,8 @@ fn certificates_are_made_as_the_manual_shows() {
         run(directory.path(), &format!("certificates certs {more}").split_whitespace().collect::<Vec<_>>())
     };
     for wrong in ["", "--host a --host b:7201", "--host a,", "--user ../a", "--user kv-node"] {
-        assert!(certificates(wrong).0 == 2 && !made.exists(), "{wrong}");
+        assert_eq!(certificates(wrong).0, 2, "{wrong}");
+        assert!(!made.exists(), "{wrong}");
     }
     let (code, output) = certificates("--host host1 --host host2 --host host3");
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/security.md")).unwrap();
@@ -34,9 +35,11 @@ fn certificates_are_made_as_the_manual_shows() {
     let read = || ["ca.pem", "user-admin.pem", "node-host1.pem"].map(|name| fs::read(made.join(name)).unwrap());
     let before = read();
     assert_eq!(certificates("--host host1,10.0.0.1").0, 0);
-    assert!(read()[..2] == before[..2] && read()[2] != before[2]);
+    assert!(read()[..2] == before[..2]);
+    assert!(read()[2] != before[2]);
     fs::remove_file(made.join("ca.key")).unwrap();
-    assert!(certificates("--host host4").1.contains("ca.key can't be read") && read()[0] == before[0]);
+    assert!(certificates("--host host4").1.contains("ca.key can't be read"));
+    assert!(read()[0] == before[0]);
 }
 
 #[test]
@@ -44,7 +47,8 @@ fn the_playground_runs_with_tls_and_no_authority_goes_among_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let (code, output) =
         run(directory.path(), &["playground", "--secure", "--data", "data", "--execute", "put a secret; get a"]);
-    assert!(code == 0 && output.contains("secret"), "{output}");
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("secret"), "{output}");
     assert_eq!(mode(&directory.path().join("data/1")), 0o700);
     assert!(run(directory.path(), &["certificates", "data/1/certs", "--host", "a"]).1.contains("data directory"));
 }

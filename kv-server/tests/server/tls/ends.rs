@@ -25,15 +25,20 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
         config.shards = 1;
         if let (NodeId(3), Some(tls)) = (config.node, &mut config.tls) {
             fs::write(&file, [fs::read(&tls.certificate).unwrap(), fs::read(&tls.key).unwrap()].concat()).unwrap();
-            (tls.certificate, tls.key) = (file.clone(), file.clone());
+            tls.certificate = file.clone();
+            tls.key = file.clone();
         }
     });
     let cluster = start.await.unwrap();
-    let (server, lasting, admin) = (cluster.server(3).unwrap(), fs::read(&file).unwrap(), admin(&cluster));
+    let server = cluster.server(3).unwrap();
+    let lasting = fs::read(&file).unwrap();
+    let admin = admin(&cluster);
+
     until(async || {
         admin.transfer_leadership(ShardId(1), NodeId(3)).wait(PATIENCE).await.is_ok_and(|progress| progress.is_done())
     })
     .await;
+
     until(async || {
         let end = SystemTime::now() + Duration::from_secs(2);
         let brief = made(cluster.certificates(), &[NODE_NAME, "127.0.0.1"], |params| params.not_after = end.into());
@@ -42,8 +47,10 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
     })
     .await;
     until(async || server.unready().is_some_and(|reason| reason.contains("certificate has expired"))).await;
+
     // A new client can't connect to node 3.
     client(&cluster, "").put("key", "value").await.unwrap();
+
     fs::write(&file, lasting).unwrap();
     until(async || server.unready().is_none()).await;
 }
@@ -55,8 +62,8 @@ fn write_authority(directory: &Path, days: u32, key: &KeyPair) {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     types.into_iter().zip(["example", "com"]).for_each(|(kind, text)| params.distinguished_name.push(kind, text));
-    (params.is_ca, params.not_after) =
-        (IsCa::Ca(BasicConstraints::Unconstrained), (SystemTime::now() + days * DAY).into());
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.not_after = (SystemTime::now() + days * DAY).into();
     let mut der = params.self_signed(key).unwrap().der().to_vec();
     while let Some(at) = der.windows(4).position(|bytes| bytes == [0x2c, 100, 1, 26]) {
         der[at + 3] = 25;
@@ -79,11 +86,15 @@ async fn an_authority_with_a_repeated_part_in_its_name_signs_and_the_ends_of_all
         directory
     });
     let authority = Authority::open(own.path()).unwrap();
-    let (node, user) = (authority.node(&["localhost"]).unwrap(), authority.user("admin").unwrap());
+    let node = authority.node(&["localhost"]).unwrap();
+    let user = authority.user("admin").unwrap();
     let trusted = own.path().join("trusted.pem");
     fs::write(&trusted, [&own, &other].map(|one| fs::read(one.path().join("ca.pem")).unwrap()).concat()).unwrap();
     let tls = TlsConfig::new(node.certificate, node.key, &trusted);
-    let start = TestCluster::start_with(1, None, |config| (config.shards, config.tls) = (1, Some(tls.clone())));
+    let start = TestCluster::start_with(1, None, |config| {
+        config.shards = 1;
+        config.tls = Some(tls.clone());
+    });
     let cluster = start.await.unwrap();
     let caller = Caller::new(own.path(), Some(certified(&text_of(&user))));
     let days = async |name| caller.metric(&cluster, 1, name).await.round();

@@ -49,8 +49,12 @@ async fn next(news: &mut Streaming<v1::WatchResponse>) -> Result<v1::WatchRespon
 
 #[tokio::test]
 async fn watches_end_with_a_right_at_nodes_with_and_without_the_shard() {
-    let cluster =
-        TestCluster::start_secure_with(2, None, |config| (config.shards, config.replication) = (1, 1)).await.unwrap();
+    let cluster = TestCluster::start_secure_with(2, None, |config| {
+        config.shards = 1;
+        config.replication = 1;
+    })
+    .await
+    .unwrap();
     let app = Caller::added(&cluster, "app", Rights::default().read("a/").read("b/")).await;
     let mut streams = [watch(&app, &cluster, 1, &["a/", "b/"]).await, watch(&app, &cluster, 2, &["a/", "b/"]).await];
     client(&cluster, "").put("a/1", "v").await.unwrap();
@@ -80,7 +84,9 @@ async fn a_watch_from_before_authentication_needs_its_right_afterwards() {
     admin(&cluster).enable_authentication("admin", &["app"]).await.unwrap();
     client(&cluster, "").put("b/1", "secret").await.unwrap();
     let end = next(&mut news).await.unwrap();
-    assert!(end.denied && end.events.is_empty() && end.error.unwrap().message.contains("user app"));
+    assert!(end.denied);
+    assert!(end.events.is_empty());
+    assert!(end.error.unwrap().message.contains("user app"));
 }
 
 #[tokio::test]
@@ -91,8 +97,8 @@ async fn a_scan_waits_for_its_users_limit_and_ends_with_its_right() {
         client(&cluster, "").put(key, vec![0; 600_000]).await.unwrap();
     }
     admin(&cluster).limit_user("app", Limits { bytes: Some(100), ..Limits::default() }).await.unwrap();
-    let (mut kv, scan) =
-        (app.kv(&cluster, 1).await, || app.request(v1::ScanRequest { range: prefix("a/"), ..Default::default() }));
+    let mut kv = app.kv(&cluster, 1).await;
+    let scan = || app.request(v1::ScanRequest { range: prefix("a/"), ..Default::default() });
     let mut pages = kv.scan(scan()).await.unwrap().into_inner();
     assert_eq!(pages.message().await.unwrap().unwrap().entries.len(), 1);
     assert_eq!(kv.scan(scan()).await.unwrap_err().code(), Code::ResourceExhausted);
@@ -108,6 +114,7 @@ async fn the_audit_names_ranges_and_each_key_of_a_transaction() {
     let cluster = TestCluster::start_secure_with(1, None, |config| config.audit_log = Some(log.clone())).await.unwrap();
     let app = Caller::added(&cluster, "app", Rights::default().write("a/")).await;
     let mut kv = app.kv(&cluster, 1).await;
+
     let transact = |read: &'static str, revision| {
         let put = v1::Mutation { key: "a/{t}1".into(), value: "precious".into(), ..Default::default() };
         let delete = v1::Mutation { key: "a/{t}2".into(), delete: true, ..Default::default() };
@@ -117,10 +124,12 @@ async fn the_audit_names_ranges_and_each_key_of_a_transaction() {
     kv.transact(transact("a/{t}3", 0)).await.unwrap();
     kv.transact(transact("a/{t}4", 9)).await.unwrap();
     kv.transact(transact("b/{t}", 0)).await.unwrap_err();
+
     let pages = kv.scan(app.request(v1::ScanRequest { range: prefix("a/x"), ..Default::default() })).await;
     assert_eq!(pages.unwrap().into_inner().message().await.unwrap(), None);
     let _open = watch(&app, &cluster, 1, &["a/"]).await;
     drop(cluster);
+
     let text = fs::read_to_string(path).unwrap();
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     for expected in [

@@ -87,7 +87,8 @@ fn callers(cluster: &TestCluster) -> [Caller; 6] {
 /// Nobody; a token with one character changed; a certificate of no user; a reader and a writer of `a/` and the
 /// topic `t`; a monitor; an administrator who writes `b/`.
 async fn users(cluster: &TestCluster) -> [Caller; 7] {
-    let (directory, none) = (cluster.certificates().unwrap(), Rights::default);
+    let directory = cluster.certificates().unwrap();
+    let none = Rights::default;
     let boss = admin(cluster).add_user("boss", none().admin().write("b/")).await.unwrap().token;
     let (most, last) = boss.reveal().split_at(66);
     [
@@ -137,7 +138,8 @@ fn the_table_has_every_method() {
 #[tokio::test]
 async fn every_method_answers_as_the_table_says() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
-    let (callers, ports) = (callers(&cluster), cluster.addresses(1).unwrap());
+    let callers = callers(&cluster);
+    let ports = cluster.addresses(1).unwrap();
     for (path, for_clients, for_peers, _) in
         TABLE.iter().chain(&[("/grpc.health.v1.Health/../kv.v1.Kv/Get", "uuu-dd", "uuud--", "uuuddd-")])
     {
@@ -165,7 +167,8 @@ async fn peers_need_certificates_even_if_clients_do_not() {
             config.tls.as_mut().unwrap().client_certificates = setting
         });
         let cluster = start.await.unwrap();
-        let (callers, ports) = (callers(&cluster), cluster.addresses(1).unwrap());
+        let callers = callers(&cluster);
+        let ports = cluster.addresses(1).unwrap();
         assert_eq!(answers(&callers, ports.client, "/kv.v1.Kv/Batch").await, expected);
         assert_eq!(answers(&callers, ports.peer, "/kv.v1.Kv/Batch").await, "uuudd+");
     }
@@ -174,7 +177,8 @@ async fn peers_need_certificates_even_if_clients_do_not() {
 #[tokio::test]
 async fn a_node_speaks_only_for_its_own_host() {
     let cluster = TestCluster::start_encrypted_with(2, None, |_| {}).await.unwrap();
-    let ([.., client, stranger, member], ports) = (callers(&cluster), cluster.addresses(1).unwrap());
+    let [.., client, stranger, member] = callers(&cluster);
+    let ports = cluster.addresses(1).unwrap();
     let mut asker = ClusterClient::new(client.channel(ports.client).await);
     let topology = asker.topology(v1::TopologyRequest::default()).await.unwrap().into_inner();
     let incarnation = topology.map.unwrap().nodes[1].incarnation.clone();
@@ -211,7 +215,8 @@ async fn a_node_speaks_only_for_its_own_host() {
         (v1::JoinRequest { peer_address: "127.0.0.3:1".to_owned(), ..own.clone() }, "does not name"),
     ] {
         let refusal = join(request).await;
-        assert!(refusal.code() == Code::PermissionDenied && refusal.message().contains(cause), "{refusal}");
+        assert_eq!(refusal.code(), Code::PermissionDenied, "{refusal}");
+        assert!(refusal.message().contains(cause), "{refusal}");
     }
     until(async || admin.invite("127.0.0.2").await.unwrap().missed.is_empty()).await;
     assert_ne!(join(own).await.code(), Code::PermissionDenied);
@@ -220,7 +225,9 @@ async fn a_node_speaks_only_for_its_own_host() {
 #[tokio::test]
 async fn every_method_answers_each_user_as_the_table_says() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
-    let (users, callers, ports) = (users(&cluster).await, callers(&cluster), cluster.addresses(1).unwrap());
+    let users = users(&cluster).await;
+    let callers = callers(&cluster);
+    let ports = cluster.addresses(1).unwrap();
     for (path, _, for_peers, for_users) in TABLE {
         assert_eq!(answers(&users, ports.client, path).await, *for_users, "{path}");
         assert_eq!(answers(&users, ports.peer, path).await, "uuduuuu", "{path}: no token opens the port for peers");
@@ -271,8 +278,10 @@ fn execute(topic: Option<(&'static str, v1::topic_command::Action)>, counter: Op
 
 /// Each operation on the key `a/1` or on keys around it, with the answers to the last four of [`users`].
 fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
-    let (key, token) = (|| "a/1".into(), Some(v1::Token { shard: 1, term: 1, index: 1 }));
+    let key = || "a/1".into();
+    let token = Some(v1::Token { shard: 1, term: 1, index: 1 });
     let arc = Some(v1::Arc { first: 0, last: u64::MAX });
+
     let range = |from: &'static str, to: &'static str| {
         Some(v1::KeyRange { from: from.into(), to: to.into(), ..Default::default() })
     };
@@ -280,6 +289,7 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
         |range| Operation::Page(v1::PageRequest { range, arc, count_max: 1, bytes_max: 1, ..Default::default() });
     let changes = |range| Operation::Changes(v1::ChangesRequest { range, arc, ..Default::default() });
     let put = Some(v1::PutRequest { key: key(), ..Default::default() });
+
     let transact = |required: &'static str, read: &'static str, written: &[&'static str]| {
         Operation::Transact(v1::TransactRequest {
             requirements: vec![v1::Requirement { key: required.into(), revision: 0 }],
@@ -288,6 +298,7 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
             session: None,
         })
     };
+
     let append = || v1::topic_command::Action::Append(v1::TopicMessages { messages: vec![Default::default()] });
     let claim = v1::topic_command::Action::Claim(v1::TopicClaim { count: 1, visibility_ms: 1 });
     let wait = |topic| {
@@ -298,6 +309,7 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
             ..Default::default()
         })
     };
+
     [
         ("get", Operation::Get(v1::GetRequest { key: key(), ..Default::default() }), "++dd"),
         ("put", Operation::Put(v1::PutRequest { key: key(), ..Default::default() }), "d+dd"),
@@ -346,7 +358,8 @@ async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [
     let sent = [hello, Sent::Batch(v1::BatchRequest { ops: ops.collect() })]
         .map(|message| v1::BatchRequestMessage { message: Some(message) });
     let stream = KvClient::new(caller.channel(address).await).batch(caller.request(tokio_stream::iter(sent))).await;
-    let (mut stream, mut denied) = (stream.unwrap().into_inner(), [None; OPERATIONS]);
+    let mut stream = stream.unwrap().into_inner();
+    let mut denied = [None; OPERATIONS];
     while let Some(received) = stream.message().await.unwrap() {
         if let Some(Received::Batch(batch)) = received.message {
             batch.results.iter().for_each(|result| denied[result.id as usize] = Some(result.denied));
@@ -368,7 +381,9 @@ async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node()
     let data = tempfile::tempdir().unwrap();
     let cluster =
         TestCluster::start_secure_with(2, Some(data.path().into()), |config| config.shards = 1).await.unwrap();
-    let (users, [.., member], ports) = (users(&cluster).await, callers(&cluster), cluster.addresses(1).unwrap());
+    let users = users(&cluster).await;
+    let [.., member] = callers(&cluster);
+    let ports = cluster.addresses(1).unwrap();
     until(async || admin(&cluster).layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     let file = std::fs::read(data.path().join("1/users")).unwrap();
     let table = kv_core::users::Users::decode(file[..file.len() - 8].to_vec().into()).unwrap();

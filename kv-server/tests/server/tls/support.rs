@@ -139,7 +139,8 @@ impl Caller {
     /// All that comes back for a greeting in a frame.
     pub(crate) async fn greet_by_frames(&self, address: SocketAddr, hello: v1::PeerHello) -> Vec<u8> {
         let hello = v1::Envelope { content: Some(v1::envelope::Content::Hello(hello)) }.encode_to_vec();
-        let (mut stream, mut response) = (self.stream(address, "h2").await, Vec::new());
+        let mut stream = self.stream(address, "h2").await;
+        let mut response = Vec::new();
         let sent = [&b"kv frames 1\n"[..], &(hello.len() as u32).to_be_bytes(), &hello].concat();
         if stream.write_all(&sent).await.is_ok() {
             let _may_break = stream.read_to_end(&mut response).await;
@@ -149,7 +150,8 @@ impl Caller {
 
     /// All that comes back for an HTTP request.
     pub(crate) async fn get(&self, address: SocketAddr, path: &str) -> String {
-        let (mut stream, mut response) = (self.stream(address, "http/1.1").await, Vec::new());
+        let mut stream = self.stream(address, "http/1.1").await;
+        let mut response = Vec::new();
         let token = self.1.as_ref().map(|header| format!("authorization: {header}\r\n")).unwrap_or_default();
         if stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: kv\r\n{token}\r\n").as_bytes()).await.is_ok() {
             let _may_break = stream.read_to_end(&mut response).await;

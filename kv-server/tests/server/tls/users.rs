@@ -32,14 +32,16 @@ async fn the_switch_needs_tls_at_every_member() {
     });
     for (cluster, node) in [(plain, "node 1"), (mixed.await.unwrap(), "node 3")] {
         let error = admin(&cluster).enable_authentication("admin", &[]).await.unwrap_err().to_string();
-        assert!(error.contains("--tls-mode require") && error.contains(node), "{error}");
+        assert!(error.contains("--tls-mode require"), "{error}");
+        assert!(error.contains(node), "{error}");
     }
 }
 
 #[tokio::test]
 async fn a_user_that_is_kept_goes_on_over_the_switch_and_no_other() {
     let cluster = TestCluster::start_encrypted_with(1, None, |config| config.shards = 1).await.unwrap();
-    let (admin, mut clients) = (admin(&cluster), Vec::new());
+    let admin = admin(&cluster);
+    let mut clients = Vec::new();
     for name in ["app", "intruder"] {
         let client = client(&cluster, admin.add_user(name, writes("a/")).await.unwrap().token.reveal());
         client.put("b/1", "before").await.unwrap();
@@ -91,13 +93,14 @@ async fn rights_that_are_taken_away_end_open_streams() {
 #[tokio::test]
 async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_until_it_hears_another() {
     let mut cluster = start(3).await;
-    let (app, nobody) =
-        (Caller::added(&cluster, "app", writes("a/")).await, Caller::named(cluster.certificates().unwrap(), &[]));
+    let app = Caller::added(&cluster, "app", writes("a/")).await;
+    let nobody = Caller::named(cluster.certificates().unwrap(), &[]);
     cluster.kill(3).unwrap();
     assert_eq!(admin(&cluster).revoke_user("app").await.unwrap().unconfirmed, [NodeId(3)]);
     [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
     cluster.restart(3).unwrap();
-    assert!(app.is_known(&cluster, 3).await && !nobody.is_known(&cluster, 3).await);
+    assert!(app.is_known(&cluster, 3).await);
+    assert!(!nobody.is_known(&cluster, 3).await);
     cluster.restart(1).unwrap();
     assert!(!app.is_known(&cluster, 1).await);
     until(async || !app.is_known(&cluster, 3).await).await;
@@ -112,7 +115,8 @@ async fn a_damaged_file_of_users_opens_nothing_and_a_new_administrator_comes_thr
     let token = admin(&start().await.unwrap()).add_user("app", writes("a/")).await.unwrap().token;
     fs::write(data.join("1/users"), "").unwrap();
     let refused = TestCluster::start_with(1, Some(data.clone()), |_| {}).await.unwrap_err();
-    assert!(refused.trouble == Trouble::Configuration && refused.message.contains("must require TLS"), "{refused}");
+    assert_eq!(refused.trouble, Trouble::Configuration, "{refused}");
+    assert!(refused.message.contains("must require TLS"), "{refused}");
     let cluster = start().await.unwrap();
     client(&cluster, token.reveal()).put("a/1", "1").await.unwrap();
 
@@ -125,8 +129,8 @@ async fn a_damaged_file_of_users_opens_nothing_and_a_new_administrator_comes_thr
 #[tokio::test]
 async fn a_node_that_joins_has_the_users_and_a_session_stays_its_owners_through_it() {
     let mut cluster = start(1).await;
-    let (owner, other) =
-        (Caller::added(&cluster, "a", writes("k")).await, Caller::added(&cluster, "b", writes("k")).await);
+    let owner = Caller::added(&cluster, "a", writes("k")).await;
+    let other = Caller::added(&cluster, "b", writes("k")).await;
     let node = cluster.join().await.unwrap();
     assert!(!Caller::named(cluster.certificates().unwrap(), &[]).is_known(&cluster, node).await);
     let mut kv = owner.kv(&cluster, node).await;

@@ -20,7 +20,8 @@ use crate::tls::support::{Caller, PATIENCE, certified, made};
 
 /// Certificates with these names that the authority in a directory does not vouch for, each with the cause.
 fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {
-    let (foreign, own) = (tempfile::tempdir().unwrap(), Some(directory));
+    let foreign = tempfile::tempdir().unwrap();
+    let own = Some(directory);
     Authority::open(foreign.path()).unwrap();
     vec![
         (made(own, names, |params| params.not_after = date_time_ymd(1980, 1, 1)), "days ago; renew it"),
@@ -47,7 +48,8 @@ async fn impostor(text: &str) -> String {
     let config =
         ServerConfig::builder_with_provider(transport::provider()).with_safe_default_protocol_versions().unwrap();
     let config = config.with_no_client_auth().with_cert_resolver(Arc::new(SingleCertAndKey::from(certified(text))));
-    let (acceptor, listener) = (TlsAcceptor::from(Arc::new(config)), TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let acceptor = TlsAcceptor::from(Arc::new(config));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
@@ -60,7 +62,8 @@ async fn impostor(text: &str) -> String {
 #[tokio::test]
 async fn a_node_refuses_a_wrong_client() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
-    let (directory, ports) = (cluster.certificates().unwrap(), cluster.addresses(1).unwrap());
+    let directory = cluster.certificates().unwrap();
+    let ports = cluster.addresses(1).unwrap();
     let tls = Tls::new(directory.join("ca.pem"));
     let with = |text: &str| Some(tls.clone().certificate_pem(text, text));
     for (text, cause) in invalid(directory, &[]) {
@@ -77,7 +80,8 @@ async fn a_node_refuses_a_wrong_client() {
 #[tokio::test]
 async fn a_certificate_is_worth_nothing_without_its_key() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
-    let (directory, http) = (cluster.certificates().unwrap(), cluster.addresses(1).unwrap().http.unwrap());
+    let directory = cluster.certificates().unwrap();
+    let http = cluster.addresses(1).unwrap().http.unwrap();
     let [valid, own] = [Some(directory), None].map(|signer| certified(&made(signer, &[], |_| {})));
     // A copy of a valid certificate with another key, and a self-made one with the valid one behind it.
     for (chain, begins) in [(valid.cert.clone(), ""), ([own.cert.clone(), valid.cert.clone()].concat(), "HTTP/1.1 403")]
@@ -104,10 +108,11 @@ async fn a_client_refuses_a_wrong_node() {
 
 #[tokio::test]
 async fn a_node_refuses_a_wrong_peer_and_does_not_fall_back() {
-    let (directory, plain) = (tempfile::tempdir().unwrap(), TestCluster::start(1).await.unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let plain = TestCluster::start(1).await.unwrap();
     let authority = Authority::open(directory.path()).unwrap();
-    let (own, no_node) =
-        (authority.node(&["localhost"]).unwrap(), made(Some(directory.path()), &["127.0.0.1"], |_| {}));
+    let own = authority.node(&["localhost"]).unwrap();
+    let no_node = made(Some(directory.path()), &["127.0.0.1"], |_| {});
     let join = vec![impostor(&no_node).await, plain.addresses(1).unwrap().peer.to_string()];
     let mut config = Config::joining(join, "127.0.0.1:1", directory.path().join("data"));
     config.peer_listen = Some("127.0.0.1:0".to_owned());
@@ -122,7 +127,8 @@ async fn a_node_refuses_a_wrong_peer_and_does_not_fall_back() {
 #[tokio::test]
 async fn frames_are_for_the_certificates_of_nodes_alone() {
     let cluster = TestCluster::start_secure(3).await.unwrap();
-    let (directory, peer) = (cluster.certificates().unwrap(), cluster.addresses(1).unwrap().peer);
+    let directory = cluster.certificates().unwrap();
+    let peer = cluster.addresses(1).unwrap().peer;
     let watcher = Caller::added(&cluster, "watcher", Rights::default().monitor()).await;
     assert!(watcher.metric(&cluster, 1, "kv_peer_framed_connections_total").await > 0.0);
     for stranger in [Caller::PLAIN, Caller::new(directory, None), Caller::named(directory, &["127.0.0.1"])] {
@@ -135,8 +141,10 @@ async fn frames_are_for_the_certificates_of_nodes_alone() {
 #[test]
 fn a_node_does_not_start_with_a_certificate_that_peers_would_refuse() {
     let directory = tempfile::tempdir().unwrap();
-    let (directory, names) = (directory.path(), [NODE_NAME, "127.0.0.1"]);
-    let (authority, file) = (Authority::open(directory).unwrap().files(), directory.join("own.pem"));
+    let directory = directory.path();
+    let names = [NODE_NAME, "127.0.0.1"];
+    let authority = Authority::open(directory).unwrap().files();
+    let file = directory.join("own.pem");
     let mut config =
         Config::new(NodeId(1), BTreeMap::from([(NodeId(1), "127.0.0.1:1".to_owned())]), directory.join("data"));
     config.peer_listen = Some("127.0.0.1:0".to_owned());
@@ -150,7 +158,9 @@ fn a_node_does_not_start_with_a_certificate_that_peers_would_refuse() {
     for (text, cause) in invalid(directory, &names).into_iter().chain(others) {
         fs::write(&file, text).unwrap();
         let failure = Server::start(config.clone()).unwrap_err();
-        assert!(failure.trouble == Trouble::Configuration && failure.message.contains(cause), "{cause}: {failure}");
-        assert!(failure.message.contains("own.pem") && !config.data.exists(), "{failure}");
+        assert_eq!(failure.trouble, Trouble::Configuration, "{cause}: {failure}");
+        assert!(failure.message.contains(cause), "{cause}: {failure}");
+        assert!(failure.message.contains("own.pem"), "{failure}");
+        assert!(!config.data.exists(), "{failure}");
     }
 }
