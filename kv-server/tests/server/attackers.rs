@@ -136,7 +136,8 @@ async fn unfinished_frames_at_the_port_for_peers_are_slowed_down() {
     for frame in std::iter::repeat_n(frame, 40) {
         speakers.spawn(async move {
             while let Ok(mut stream) = TcpStream::connect(address).await {
-                let _closed = (stream.write_all(&frame).await, stream.read_to_end(&mut Vec::new()).await);
+                let _sent = stream.write_all(&frame).await;
+                let _closed = stream.read_to_end(&mut Vec::new()).await;
             }
         });
     }

@@ -41,7 +41,8 @@ async fn three_nodes_found_a_cluster_that_any_of_them_serves() {
         let key = format!("unary-{node}");
         let put = v1::PutRequest { key: key.clone().into(), value: "u".into(), ..Default::default() };
         let written = unary.put(put).await.unwrap().into_inner();
-        assert!(written.revision.unwrap() > 0 && written.token.is_some());
+        assert!(written.revision.unwrap() > 0);
+        assert!(written.token.is_some());
         assert_eq!(client.get(&key).await.unwrap().unwrap().value, "u");
         unary.delete(v1::DeleteRequest { key: key.clone().into(), ..Default::default() }).await.unwrap();
         assert_eq!(client.get(&key).await.unwrap(), None);
@@ -244,6 +245,7 @@ async fn a_shutdown_is_orderly() {
 async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_errors() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
+
     // These writes are acknowledged before any disk or follower has them, so some are undecided at any moment.
     let acknowledged = RefCell::new(Vec::new());
     let is_over = Cell::new(false);
@@ -262,14 +264,17 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
             }
         }
     };
+
     let more = |count: usize| {
-        let (acknowledged, goal) = (&acknowledged, acknowledged.borrow().len() + count);
+        let acknowledged = &acknowledged;
+        let goal = acknowledged.borrow().len() + count;
         async move {
             while acknowledged.borrow().len() < goal {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
     };
+
     let stops = async {
         for node in 1..=3 {
             more(300).await;
@@ -289,6 +294,7 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
         is_over.set(true);
     };
     tokio::join!(futures_util::future::join_all((0..16).map(write)), stops);
+
     let acknowledged = acknowledged.into_inner();
     for part in acknowledged.chunks(256) {
         for (key, entry) in part.iter().zip(client.get_many(part).await) {
@@ -331,7 +337,8 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    assert!(trouble.contains("out of service") && trouble.contains("by request"), "{trouble}");
+    assert!(trouble.contains("out of service"), "{trouble}");
+    assert!(trouble.contains("by request"), "{trouble}");
     let mut unary = unary(&cluster, 2).await;
     let get = v1::GetRequest { key: "key".into(), ..Default::default() };
     assert_eq!(unary.get(get).await.unwrap().into_inner().entry.unwrap().value, "1");

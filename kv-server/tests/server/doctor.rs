@@ -53,7 +53,8 @@ async fn until_healthy(client: &Client) {
 async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
     let mut cluster = start_cluster(3, 2, |_| {}).await;
     let client = cluster.client().await.unwrap();
-    let (admin, faults) = (client.admin(), cluster.faults(2).unwrap().clone());
+    let admin = client.admin();
+    let faults = cluster.faults(2).unwrap().clone();
     until_healthy(&client).await;
 
     faults.advance_clock(Duration::from_secs(630));
@@ -107,7 +108,8 @@ async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
 #[tokio::test]
 async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found() {
     let cluster = start_cluster(1, 4, |config| {
-        (config.settings.silence_ticks, config.settings.checkpoint_ticks) = (2, 4);
+        config.settings.silence_ticks = 2;
+        config.settings.checkpoint_ticks = 4;
         config.faults.limit_disk(1 << 30);
     });
     let cluster = cluster.await;
@@ -198,8 +200,12 @@ async fn the_vitals_have_the_memory_of_the_key_index_and_its_limit() {
 #[tokio::test]
 async fn a_certificate_is_a_warning_two_weeks_before_its_end_and_then_critical() {
     let mut files = None;
-    let cluster = TestCluster::start_encrypted_with(1, None, |config| (config.shards, files) = (1, config.tls.clone()));
-    let (cluster, files) = (cluster.await.unwrap(), files.unwrap());
+    let cluster = TestCluster::start_encrypted_with(1, None, |config| {
+        config.shards = 1;
+        files = config.tls.clone();
+    });
+    let cluster = cluster.await.unwrap();
+    let files = files.unwrap();
     let client = cluster.client().await.unwrap();
     look(&client, "certificates", "").await.unwrap_err();
     for (days, severity) in [(10, Severity::Warning), (2, Severity::Critical)] {

@@ -45,12 +45,14 @@ async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut bod
     let stream = TcpStream::connect(cluster.addresses(1).unwrap().client).await.unwrap();
     let (client, connection) = h2::client::handshake(stream).await.unwrap();
     let connection = tokio::spawn(connection);
+
     let mut request = Request::post(format!("http://kv/{method}"));
     for (name, value) in [("content-type", "application/grpc"), ("te", "trailers"), header] {
         request = request.header(name, value);
     }
     let mut client = client.ready().await.unwrap();
     let (answer, mut sender) = client.send_request(request.body(()).unwrap(), false).unwrap();
+
     let ends = async {
         while !body.is_empty() {
             let piece = body.split_to(body.len().min(16 * 1024));
@@ -59,6 +61,7 @@ async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut bod
                 break;
             }
         }
+
         let answer = answer.await.unwrap();
         if answer.headers().contains_key("grpc-status") {
             return answer.headers().clone();
@@ -70,6 +73,7 @@ async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut bod
         }
         body.trailers().await.unwrap().unwrap()
     };
+
     let headers: HeaderMap = timeout(PATIENCE, ends).await.expect("the call ends");
     connection.abort();
     Status::from_header_map(&headers).unwrap()

@@ -22,7 +22,9 @@ fn value(key: u8) -> Vec<u8> {
 /// Three nodes with a megabyte in two shards.
 async fn cluster(mut change: impl FnMut(&mut Config)) -> (TestCluster, Client) {
     let cluster = start_cluster(3, 2, |config| {
-        (config.settings.raise_ticks, config.settings.checkpoint_ticks, config.settings.silence_ticks) = (20, 20, 40);
+        config.settings.raise_ticks = 20;
+        config.settings.checkpoint_ticks = 20;
+        config.settings.silence_ticks = 40;
         change(config);
     })
     .await;
@@ -41,8 +43,11 @@ async fn read_all(client: &Client) {
 
 #[tokio::test]
 async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
-    let (mut cluster, client) =
-        cluster(|config| (config.settings.level, config.settings.split_bytes) = (Level::FIRST, 380_000)).await;
+    let (mut cluster, client) = cluster(|config| {
+        config.settings.level = Level::FIRST;
+        config.settings.split_bytes = 380_000;
+    })
+    .await;
     for node in 1..=3 {
         cluster.kill(node).unwrap();
         cluster.configure(node, |config| config.settings.level = Level::NEWEST).unwrap();
@@ -63,8 +68,11 @@ async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
 
 #[tokio::test]
 async fn a_new_node_gets_files_at_the_rate_and_the_cluster_splits_for_it() {
-    let (mut cluster, client) =
-        cluster(|config| (config.settings.shards_per_node, config.settings.move_bytes_per_second) = (1, 65_536)).await;
+    let (mut cluster, client) = cluster(|config| {
+        config.settings.shards_per_node = 1;
+        config.settings.move_bytes_per_second = 65_536;
+    })
+    .await;
     let is_halfway = |layout: &Layout| {
         let mut reasons = layout.shards.iter().filter_map(|shard| shard.reason.as_ref());
         reasons.any(|reason| matches!(reason, Reason::SendingFiles { sent_bytes, bytes, .. } if (1..*bytes).contains(sent_bytes)))

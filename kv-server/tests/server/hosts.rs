@@ -21,7 +21,8 @@ const HOST: NodeId = NodeId(3);
 async fn cluster() -> (TestCluster, Client, Config) {
     let mut last = None;
     let start = TestCluster::start_secure_with(3, None, |config| {
-        (config.shards, config.settings.shards_per_node) = (6, 0);
+        config.shards = 6;
+        config.settings.shards_per_node = 0;
         last = Some(config.clone());
     });
     let mut cluster = start.await.unwrap();
@@ -51,7 +52,8 @@ async fn until_filled(client: &Client, host: NodeId, members: usize) -> Layout {
 #[tokio::test]
 async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
     let (mut cluster, client, config) = cluster().await;
-    let (admin, host) = (client.admin(), Host::start(config.clone(), 3).unwrap());
+    let admin = client.admin();
+    let host = Host::start(config.clone(), 3).unwrap();
     let layout = until_filled(&client, HOST, 3).await;
     assert_eq!(Vec::from_iter(layout.hosts().iter().map(|host| host.replicas)), [7; 3]);
     let further = layout.members_of(HOST)[1];
@@ -93,7 +95,8 @@ async fn members_share_the_http_port_and_the_directory_and_end_together() {
         Client::builder().endpoints(endpoints).deadline(PATIENCE).connect().await.unwrap()
     };
     let host = Host::start(config.clone(), 2).unwrap();
-    let (client, http) = (connect(&host).await, host.first().addresses());
+    let client = connect(&host).await;
+    let http = host.first().addresses();
     write_all(&client, 0..30).await;
     until_filled(&client, NodeId(1), 2).await;
     until(async || {
@@ -123,6 +126,7 @@ async fn members_share_the_http_port_and_the_directory_and_end_together() {
     let by_itself = on_any_ports(Config::joining(vec!["127.0.0.1:1".to_owned()], "127.0.0.1:2", moved));
     for config in [by_itself, Config { data: other.path().to_owned(), ..config }] {
         let failure = Host::start(config, 1).unwrap_err();
-        assert!(failure.trouble == Trouble::DataDirectory && failure.message.contains("on host 1"), "{failure}");
+        assert_eq!(failure.trouble, Trouble::DataDirectory, "{failure}");
+        assert!(failure.message.contains("on host 1"), "{failure}");
     }
 }

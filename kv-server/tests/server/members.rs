@@ -248,15 +248,18 @@ async fn a_removed_node_never_comes_back() {
     write_all(&client, 0..20).await;
     let members = cluster.nodes().map(|id| (NodeId(id), cluster.addresses(id).unwrap().peer.to_string()));
     let config = Config { shards: 4, ..Config::new(NodeId(2), members.collect(), cluster.data(2)) };
+
     // A dead node can be removed too.
     cluster.kill(2).unwrap();
     timeout(PATIENCE, cluster.remove(2)).await.expect("node 2 is removed in time").unwrap();
     read_all(&client, 0..20).await;
+
     let removed = kv_server::Server::start(config.clone()).unwrap();
     let Ending::Failed(refused) = timeout(PATIENCE, removed.ended()).await.unwrap() else { panic!("it is refused") };
     assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
     assert!(refused.message.contains("node 2 was removed from the cluster"), "{refused}");
     drop(removed);
+
     // Its address is free for a new node, which gets an id of its own.
     fs::remove_dir_all(&config.data).unwrap();
     let peers = vec![cluster.addresses(1).unwrap().peer.to_string()];
@@ -264,6 +267,7 @@ async fn a_removed_node_never_comes_back() {
         kv_server::Server::start(Config::joining(peers, config.members[&NodeId(2)].clone(), &config.data)).unwrap();
     timeout(PATIENCE, anew.ready()).await.unwrap();
     assert_eq!((anew.node(), anew.ending()), (Some(NodeId(5)), None));
+
     // One that runs ends by itself.
     admin(&cluster, 1).await.change_node(change(3, v1::Standing::Leaving)).await.unwrap();
     let refused = failure(&cluster, 3).await;
@@ -277,8 +281,8 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     assert_eq!(join(&mut cluster).await, 4);
-    // A founding member that is started alone knows the fourth node from its own disk.
-    // Waits until each node has stored the map.
+
+    // A founding member that is started alone knows the fourth node from its own disk, once it has stored the map.
     until(|| async {
         let has_stored = |node: u64| {
             let bytes = fs::read(cluster.data(node).join("map")).unwrap_or_default();
@@ -288,6 +292,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
         (1..=4).all(has_stored).then_some(())
     })
     .await;
+
     (1..=4).for_each(|node| cluster.kill(node).unwrap());
     cluster.restart(1).unwrap();
     // Waits until node 1 serves its map.
@@ -298,7 +303,8 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     })
     .await;
     cluster.kill(1).unwrap();
-    // Damaged and missing ones count as none.
+
+    // A damaged map file counts as a missing one.
     fs::write(cluster.data(1).join("map"), "damaged").unwrap();
     fs::remove_file(cluster.data(2).join("map")).unwrap();
     fs::remove_file(cluster.data(4).join("map")).unwrap();
@@ -322,16 +328,15 @@ async fn a_wiped_node_hears_what_to_do_and_does_not_come_back_as_another() {
     cluster.restart(4).unwrap();
     let refused = failure(&cluster, 4).await;
     assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
-    assert!(
-        refused.message.contains("is its disk mounted?") && refused.message.contains("kv node remove 4"),
-        "{refused}"
-    );
+    assert!(refused.message.contains("is its disk mounted?"), "{refused}");
+    assert!(refused.message.contains("kv node remove 4"), "{refused}");
     // A founding member that is started as before hears it too.
     cluster.kill(3).unwrap();
     fs::remove_dir_all(cluster.data(3)).unwrap();
     cluster.restart(3).unwrap();
     let refused = failure(&cluster, 3).await;
-    assert!(refused.message.contains("wiped") && refused.message.contains("kv node remove 3"), "{refused}");
+    assert!(refused.message.contains("wiped"), "{refused}");
+    assert!(refused.message.contains("kv node remove 3"), "{refused}");
     assert!(refused.message.contains("--join"), "{refused}");
     read_all(&client, 0..10).await;
 }
@@ -348,30 +353,38 @@ async fn directories_and_ways_to_start_that_do_not_go_together_are_refused() {
         let failure = kv_server::Server::start(config).unwrap_err();
         (failure.trouble.exit_code(), failure.message)
     };
+
     let peer = cluster.addresses(1).unwrap().peer.to_string();
     let (code, message) = refused(Config { node: NodeId(7), ..to(peer.clone(), "numbered") });
-    assert!(code == 2 && message.contains("leave --node out"), "{message}");
+    assert_eq!(code, 2, "{message}");
+    assert!(message.contains("leave --node out"), "{message}");
+
     // It asks at a port for clients, which does not know the call, and waits.
     let waiting = kv_server::Server::start(to(cluster.addresses(1).unwrap().client.to_string(), "waiting")).unwrap();
     // Waits until it says why it waits.
     let reason = until(|| async { waiting.unready().filter(|reason| reason.contains("another of its ports")) }).await;
     assert!(reason.contains("waiting to join the cluster"), "{reason}");
     drop(waiting);
+
     let members = [(NodeId(1), "127.0.0.1:1".to_owned())];
     let founding = Config {
         peer_listen: Some("127.0.0.1:0".to_owned()),
         ..Config::new(NodeId(1), members.into(), directory.path().join("waiting"))
     };
     let (code, message) = refused(founding);
-    assert!(code == 3 && message.contains("has asked to join"), "{message}");
+    assert_eq!(code, 3, "{message}");
+    assert!(message.contains("has asked to join"), "{message}");
+
     // A member that joined may be started in either way.
     let node = join(&mut cluster).await;
     cluster.kill(node).unwrap();
     let peers = [1, node].map(|node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string()));
     cluster
         .configure(node, |config| {
-            (config.join, config.peer_address) = (Vec::new(), None);
-            (config.node, config.members) = (NodeId(node), peers.into());
+            config.join = Vec::new();
+            config.peer_address = None;
+            config.node = NodeId(node);
+            config.members = peers.into();
         })
         .unwrap();
     cluster.restart(node).unwrap();
@@ -405,23 +418,29 @@ async fn a_node_finds_the_others_after_they_have_moved() {
     write_all(&client, 0..10).await;
     assert_eq!(join(&mut cluster).await, 4);
     drop(cluster);
+
     // All ports are new now. The node that joined is started too.
     let mut cluster = timeout(PATIENCE, start()).await.unwrap().unwrap();
     assert_eq!(cluster.nodes().collect::<Vec<_>>(), [1, 2, 3, 4]);
     let client = cluster.client().await.unwrap();
     read_all(&client, 0..10).await;
+
     // Now it begins with the map that admitted it, and a person tells it a single address.
     cluster.kill(4).unwrap();
     fs::remove_file(cluster.data(4).join("map")).unwrap();
-    let (contact, own) = (cluster.addresses(1).unwrap().peer, cluster.addresses(4).unwrap().peer);
+    let contact = cluster.addresses(1).unwrap().peer;
+    let own = cluster.addresses(4).unwrap().peer;
     cluster
         .configure(4, |config| {
-            (config.node, config.members) = (NodeId(0), Default::default());
-            (config.join, config.peer_address) = (vec![contact.to_string()], Some(own.to_string()));
+            config.node = NodeId(0);
+            config.members = Default::default();
+            config.join = vec![contact.to_string()];
+            config.peer_address = Some(own.to_string());
         })
         .unwrap();
     cluster.restart(4).unwrap();
     ready(&cluster).await;
+
     let own = cluster.addresses(2).unwrap().peer.to_string();
     // Waits until it knows the new addresses.
     until(|| async { map(&cluster, 4).await.nodes.iter().any(|node| node.peer_address == own).then_some(()) }).await;
@@ -437,7 +456,8 @@ async fn shards_are_split_while_clients_write() {
     let writes = async {
         // Each write must succeed, and each read give the last write.
         for round in 0..u32::MAX {
-            let (key, value) = (format!("key-{}", round % 300), format!("value-{}", round % 300));
+            let key = format!("key-{}", round % 300);
+            let value = format!("value-{}", round % 300);
             client.put(key.clone(), value.clone()).await.unwrap();
             assert_eq!(client.get(key).await.unwrap().unwrap().value, value);
         }

@@ -34,6 +34,7 @@ async fn sums<const N: usize>(cluster: &TestCluster, samples: [&str; N]) -> [f64
 async fn each_request_counts_once_whichever_node_is_asked() {
     let cluster = TestCluster::start(3).await.unwrap();
     cluster.ready().await.unwrap();
+
     let samples = [
         "kv_requests_total ",
         "kv_requests_failed_total{kind=\"Conflict\"}",
@@ -45,6 +46,7 @@ async fn each_request_counts_once_whichever_node_is_asked() {
         "kv_request_seconds_count",
     ];
     let before = sums(&cluster, samples).await;
+
     let put = |key: &str| v1::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() };
     for node in cluster.nodes() {
         let address = cluster.addresses(node).unwrap().client;
@@ -58,6 +60,7 @@ async fn each_request_counts_once_whichever_node_is_asked() {
             Code::InvalidArgument
         );
     }
+
     let after = sums(&cluster, samples).await;
     let more: Vec<_> = after.iter().zip(before).map(|(after, before)| after - before).collect();
     assert_eq!(more, [12.0, 3.0, 6.0, 9.0, 3.0, 3.0, 3.0, 12.0], "of {samples:?}");
@@ -73,6 +76,7 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
     };
     let cluster = TestCluster::start_with(3, None, with_leases).await.unwrap();
     let client = cluster.client().await.unwrap();
+
     for node in cluster.nodes() {
         let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;
         let leased = async {
@@ -81,9 +85,11 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
             }
         };
         tokio::time::timeout(PATIENCE, leased).await.unwrap();
+
         let others: Vec<u64> = cluster.nodes().filter(|other| *other != node).collect();
         cluster.partition(&[node], &others).unwrap();
         client.put("k", node.to_string()).deadline(PATIENCE).await.unwrap();
+
         let mut cut_off =
             KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap();
         let mut get = tonic::Request::new(v1::GetRequest { key: "k".into(), ..Default::default() });
@@ -92,6 +98,7 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
         if let Ok(got) = cut_off.get(get).await {
             assert_eq!(got.into_inner().entry.unwrap().value, node.to_string());
         }
+
         cluster.heal();
     }
 }
@@ -99,7 +106,8 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
 /// Passes on only the connections that speak HTTP/2.
 async fn proxy_for_http2(port: TcpListener, to: watch::Receiver<String>) {
     loop {
-        let (mut caller, to) = (port.accept().await.unwrap().0, to.borrow().clone());
+        let mut caller = port.accept().await.unwrap().0;
+        let to = to.borrow().clone();
         tokio::spawn(async move {
             let mut first = [0];
             if caller.peek(&mut first).await? == 1 && first == *b"P" {
@@ -112,7 +120,8 @@ async fn proxy_for_http2(port: TcpListener, to: watch::Receiver<String>) {
 
 #[tokio::test]
 async fn peers_send_frames_where_they_can_and_grpc_through_a_proxy_for_http2() {
-    let (port, (target, to)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), watch::channel(String::new()));
+    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (target, to) = watch::channel(String::new());
     let proxy = port.local_addr().unwrap().to_string();
     tokio::spawn(proxy_for_http2(port, to));
     let behind_proxy = |config: &mut Config| {
@@ -148,12 +157,14 @@ async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart()
     for number in 0..20 {
         client.put(format!("present/{number}"), "v").await.unwrap();
     }
+
     let in_the_index = async {
         while sums(&cluster, ["kv_shard_table_bytes{"]).await != [0.0] {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
     tokio::time::timeout(Duration::from_secs(120), in_the_index).await.unwrap();
+
     for restarts in [false, true] {
         if restarts {
             cluster.kill(1).unwrap();
@@ -163,6 +174,7 @@ async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart()
         for number in 0..20 {
             assert!(client.get(format!("present/{number}")).await.unwrap().is_some());
         }
+
         let samples = ["kv_index_filter_skipped_total ", "kv_index_filter_bytes ", "kv_memory_index_filter_max_bytes "];
         let [before, ..] = sums(&cluster, samples).await;
         // A scrape may repeat the one before it.
@@ -172,6 +184,7 @@ async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart()
             }
         };
         tokio::time::timeout(Duration::from_secs(120), skipping).await.unwrap();
+
         let [_, bytes, bytes_max] = sums(&cluster, samples).await;
         assert!((20.0..bytes_max).contains(&bytes), "{bytes} of {bytes_max}");
     }

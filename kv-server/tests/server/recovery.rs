@@ -114,7 +114,8 @@ async fn a_damaged_checkpoint_is_reported_and_deleted_and_the_log_replaces_it() 
     cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
     until(async || !data_files(&cluster, 1).is_empty()).await;
     cluster.kill(1).unwrap();
-    let (left, damaged) = (cluster.data(1), data_files(&cluster, 1));
+    let left = cluster.data(1);
+    let damaged = data_files(&cluster, 1);
     for path in &damaged {
         let mut bytes = fs::read(path).unwrap();
         bytes[10_000] ^= 1;

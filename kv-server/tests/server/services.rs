@@ -234,7 +234,8 @@ async fn a_leadership_is_transferred_to_the_requested_node() {
 
 #[tokio::test]
 async fn the_data_of_another_cluster_is_refused_by_the_members() {
-    let (mut one, mut other) = (start_cluster(3, 4, |_| {}).await, start_cluster(3, 4, |_| {}).await);
+    let mut one = start_cluster(3, 4, |_| {}).await;
+    let mut other = start_cluster(3, 4, |_| {}).await;
     one.kill(3).unwrap();
     other.kill(3).unwrap();
     let stranger = start(in_place_of(&one, 3, other.data(3))).await;
@@ -257,7 +258,8 @@ async fn a_member_with_another_configuration_fails_with_a_configuration_error() 
         let client = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         Server::start_with(config, Listeners { peer, client, http: None }).unwrap()
     });
-    let (_first, second) = (servers.next().unwrap(), servers.next().unwrap());
+    let _first = servers.next().unwrap();
+    let second = servers.next().unwrap();
     let ending = timeout(PATIENCE, second.ended()).await.unwrap();
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::Configuration, 2), "{failure}");

@@ -47,12 +47,16 @@ async fn elections(cluster: &TestCluster) -> u64 {
 async fn a_rolling_restart_causes_no_errors() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
-    let (is_over, written, longest) = (Cell::new(false), RefCell::new(Vec::new()), Cell::new(Duration::ZERO));
+
+    let is_over = Cell::new(false);
+    let written = RefCell::new(Vec::new());
+    let longest = Cell::new(Duration::ZERO);
     let call = |task: u64| {
         let (client, is_over, written, longest) = (&client, &is_over, &written, &longest);
         async move {
             for number in (0..).take_while(|_| !is_over.get()) {
-                let (key, began) = (format!("{task}-{number}"), Instant::now());
+                let key = format!("{task}-{number}");
+                let began = Instant::now();
                 client.put(&key, "v").deadline(PATIENCE).await.unwrap_or_else(|error| panic!("{key}: {error}"));
                 let read = client.get(&key).deadline(PATIENCE).await;
                 assert!(read.unwrap_or_else(|error| panic!("{key}: {error}")).is_some(), "{key} is lost");
@@ -61,16 +65,19 @@ async fn a_rolling_restart_causes_no_errors() {
             }
         }
     };
+
     let restart_all = async {
         all_have_caught_up(&cluster).await;
         for node in 1..=3 {
-            let (before, goal) = (elections(&cluster).await, written.borrow().len() + 200);
+            let before = elections(&cluster).await;
+            let goal = written.borrow().len() + 200;
             let server = cluster.server(node).unwrap();
             server.shutdown();
             assert_eq!(server.ended().await, Ending::Shutdown);
             while written.borrow().len() < goal {
                 sleep(Duration::from_millis(1)).await;
             }
+
             cluster.kill(node).unwrap();
             cluster.restart(node).unwrap();
             all_have_caught_up(&cluster).await;
@@ -82,6 +89,7 @@ async fn a_rolling_restart_causes_no_errors() {
     };
     tokio::join!(futures_util::future::join_all((0..8).map(call)), restart_all);
     println!("{} writes and reads, the longest pair took {:?}", written.borrow().len(), longest.get());
+
     let written = written.into_inner();
     for part in written.chunks(256) {
         for (key, entry) in part.iter().zip(client.get_many(part).await) {
@@ -127,9 +135,11 @@ async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
     let others: Vec<u64> = cluster.nodes().filter(|node| *node != leader).collect();
     let address = cluster.addresses(others[0]).unwrap();
     let mut caller: KvClient<Channel> = KvClient::connect(format!("http://{}", address.client)).await.unwrap();
+
     // Nothing can be decided until the logs of a majority answer.
     others.iter().for_each(|node| cluster.faults(*node).unwrap().stall_log());
     let put = v1::PutRequest { key: "key".into(), value: "2".into(), ..Default::default() };
+
     let stop = async {
         while status(&cluster, leader).await.unwrap().requests_outstanding == 0 {
             sleep(Duration::from_millis(1)).await;
@@ -146,6 +156,7 @@ async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
         others.iter().for_each(|node| cluster.faults(*node).unwrap().resume_log());
         server.ended().await
     };
+
     let (put, ended) = tokio::join!(caller.put(put), stop);
     assert!(put.unwrap().into_inner().revision.is_some());
     assert_eq!(ended, Ending::Shutdown);

@@ -1,4 +1,4 @@
-//! What the tests of all topics need: a cluster, its metrics and layout, and some keys.
+//! Helpers for all tests of the server: a cluster, its metrics and layout, and some keys.
 
 use std::{
     fs,

@@ -86,6 +86,7 @@ async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on()
     let (cluster, client) = cluster().await;
     let channel = channel(&cluster).await;
     let path = PathAndQuery::from_static("/kv.v1.Kv/Get");
+
     // Each response is a stream, so that the test decides when it is read.
     let mut unread = Vec::new();
     let mut refused: Option<Status> = None;
@@ -102,6 +103,7 @@ async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on()
             break;
         }
     }
+
     until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed >= 1).await;
     assert!(unread.len() >= BOUND_BYTES / VALUE_BYTES - 2, "{} answers began", unread.len());
     let mut broken = 0;
@@ -109,6 +111,7 @@ async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on()
         broken += usize::from(answer.message().await.is_err());
     }
     assert!(broken >= BOUND_BYTES / VALUE_BYTES - 2, "{broken} answers ended with an error");
+
     until_metric(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), VALUE_BYTES);
 }

@@ -17,7 +17,9 @@ use crate::support::until_layout;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 fn small(config: &mut Config) {
-    (config.shards, config.settings.shards_per_node, config.settings.raise_ticks) = (4, 0, 20);
+    config.shards = 4;
+    config.settings.shards_per_node = 0;
+    config.settings.raise_ticks = 20;
 }
 
 fn in_zone(zones: &str, config: &mut Config) {
@@ -44,7 +46,8 @@ fn audited(path: &Path) -> Vec<String> {
 #[tokio::test]
 async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     let mut cluster = TestCluster::start_with(5, None, |config| in_zone("aabbc", config)).await.unwrap();
-    let (client, admin) = (cluster.client().await.unwrap(), admin_at_level_3(&cluster).await);
+    let client = cluster.client().await.unwrap();
+    let admin = admin_at_level_3(&cluster).await;
     assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8], 3, "release 0.1.1 refuses this format");
     // Waits until all nodes answer.
     let layout = until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 0).await;
@@ -79,23 +82,27 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
     };
     let mut cluster = TestCluster::start_with(3, None, with_audit).await.unwrap();
     let admin = admin_at_level_3(&cluster).await;
+
     cluster.kill(3).unwrap();
     // Waits until node 3 is silent.
     let before = until_layout(&admin, |layout| layout.nodes[2].is_silent()).await;
+
     let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(PATIENCE);
     let forecast = removal.forecast().await.unwrap().to_string();
     assert!(forecast.contains("node 3 is silent or dead, and not being removed: the removal waits"), "{forecast}");
     removal.await.unwrap();
     admin.cancel_drain(NodeId(2)).deadline(PATIENCE).await.unwrap();
+
     cluster.restart(3).unwrap();
     // Waits until node 2 is active.
     let after = until_layout(&admin, |layout| layout.nodes[1].standing == Standing::Active).await;
     for (shard, before) in after.shards.iter().zip(&before.shards) {
         assert!(before.replicas.iter().all(|replica| shard.replicas.contains(replica)), "{before:?} is {shard:?}");
     }
+
     drop(cluster);
     let mut acts: Vec<_> = (1..=3).flat_map(|node| audited(&path(node))).collect();
-    // An order that meets an election is given again.
+    // An operation that meets an election is sent again, so it may be audited twice.
     acts.sort();
     acts.dedup();
     assert_eq!(acts, ["make node 2 active", "make node 2 leaving"]);
@@ -113,6 +120,7 @@ async fn joins_deaths_and_recoveries_are_audited() {
     };
     let mut cluster = TestCluster::start_secure_with(1, None, with_audit).await.unwrap();
     let admin = admin_at_level_3(&cluster).await;
+
     let until_audited = async |count: usize| {
         let events = async {
             loop {
@@ -125,19 +133,23 @@ async fn joins_deaths_and_recoveries_are_audited() {
         };
         timeout(PATIENCE, events).await.expect("the event is audited")
     };
+
     let joined = cluster.join_with(|config| config.audit_log = None, |_| {}).await.unwrap();
     assert_eq!(fs::read(cluster.data(joined).join("identity")).unwrap()[8], 3);
     cluster.kill(joined).unwrap();
     until_audited(2).await;
+
     cluster.kill(1).unwrap();
     let mut recover = std::process::Command::new(env!("CARGO_BIN_EXE_kv-server"));
     let recovered =
         recover.arg("recover").arg(cluster.data(1)).args(["--apply", "--lost-nodes", "2"]).output().unwrap();
     assert!(recovered.status.success(), "{recovered:?}");
     cluster.restart(1).unwrap();
+
     let events = until_audited(3).await;
     let expected = ["node 2 joins at", "node 2 is declared dead", "the cluster goes on after recovery 1"];
-    assert!(events.len() == 3 && events.iter().zip(expected).all(|(is, start)| is.starts_with(start)), "{events:?}");
+    assert_eq!(events.len(), 3, "{events:?}");
+    assert!(events.iter().zip(expected).all(|(is, start)| is.starts_with(start)), "{events:?}");
     drop(cluster);
     assert!(events.iter().all(|event| audited(&path).contains(event)), "{:?}", audited(&path));
 }

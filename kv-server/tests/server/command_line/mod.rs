@@ -96,7 +96,8 @@ fn configuration_errors_are_reported() {
 fn no_error_shows_a_token() {
     let directory = tempfile::tempdir().unwrap();
     let digits = "0123456789abcdef".repeat(4);
-    let (token, file) = (format!("kv_{digits}"), directory.path().join("kv.toml"));
+    let token = format!("kv_{digits}");
+    let file = directory.path().join("kv.toml");
     fs::write(&file, format!("node = {token}\n")).unwrap();
     let from_variable = |argument| Command::new(SERVER).args(["serve", argument]).env("KV_NODE", &token).output();
     for ran in [
@@ -112,10 +113,9 @@ fn no_error_shows_a_token() {
         from_variable("--help").unwrap(),
     ] {
         let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
-        assert!(
-            ran.status.code() == Some(2) && said.contains("kv_<hidden>") && !said.contains(&digits[..16]),
-            "{said}"
-        );
+        assert_eq!(ran.status.code(), Some(2), "{said}");
+        assert!(said.contains("kv_<hidden>"), "{said}");
+        assert!(!said.contains(&digits[..16]), "{said}");
     }
 }
 
@@ -218,10 +218,12 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
     let serve = |client: &str| Running::serve(&arguments(client).iter().map(String::as_str).collect::<Vec<_>>());
     let (mut running, address, _errors) = serve("127.0.0.1:0");
     let client = connect(&address).await;
+
     // These writes are acknowledged before any disk has them, so some are undecided at any moment.
     let acknowledged = RefCell::new(Vec::new());
     let write = |task: u64| {
-        let (client, acknowledged) = (client.clone(), &acknowledged);
+        let client = client.clone();
+        let acknowledged = &acknowledged;
         async move {
             for number in 0.. {
                 let key = format!("{task}-{number}");
@@ -230,6 +232,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
             }
         }
     };
+
     let stop = async {
         while acknowledged.borrow().len() < 500 {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -242,6 +245,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
         code = tokio::time::timeout(PATIENCE, stop) => code.unwrap(),
     };
     assert_eq!(code, Some(0));
+
     let (_running, address, _errors) = serve("127.0.0.1:0");
     let client = connect(&address).await;
     for part in acknowledged.into_inner().chunks(256) {
@@ -280,15 +284,18 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     let (reader, writer) = io::pipe().unwrap();
     let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
     let client = connect(&addresses[0]).await;
+
     // Everything is logged, and nobody reads it.
     while lines_lost(&addresses[2]) == 0 {
         client.put("hello", "v".repeat(1_000)).await.unwrap();
     }
+
     let (read, mut lines) = tokio::sync::mpsc::unbounded_channel();
     std::thread::spawn(move || BufReader::new(reader).lines().try_for_each(|line| read.send(line.unwrap())));
     let mut until = async |text: &str| {
         while let Some(line) = tokio::time::timeout(PATIENCE, lines.recv()).await.expect(text) {
-            assert!(line.starts_with('{') && line.ends_with('}'), "it is not whole: {line}");
+            assert!(line.starts_with('{'), "it is not whole: {line}");
+            assert!(line.ends_with('}'), "it is not whole: {line}");
             if line.contains(text) {
                 return true;
             }
@@ -296,6 +303,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
         false
     };
     assert!(until("lines were lost here").await);
+
     client.put("hello", "world").await.unwrap();
     running.terminate();
     assert!(until("hands its leaderships over").await, "the last of it gets out");
@@ -337,7 +345,8 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = two_addresses();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
-    let (one, lost) = (path("one"), path("lost"));
+    let one = path("one");
+    let lost = path("lost");
     let cluster = format!("1={first}");
     let founds = ["--node", "1", "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2", "--data", &one];
     let (_first, _) = Running::serve_into(&founds, Stdio::null());
@@ -371,9 +380,12 @@ async fn a_second_signal_ends_it_at_once() {
         let rest = ["--election-ticks", "10000", "--data", data.to_str().unwrap()];
         Running::serve(&[&fixed[..], &rest].concat())
     };
-    let ((one, address, errors), (two, _, other_errors)) = (serve("1"), serve("2"));
+
+    let (one, address, errors) = serve("1");
+    let (two, _, other_errors) = serve("2");
     let client = connect(&address).await;
     client.put("hello", "world").await.unwrap();
+
     let leader = loop {
         let status = client.status().await.unwrap();
         if let Some(leader) = status.shards[0].leader {
@@ -385,6 +397,7 @@ async fn a_second_signal_ends_it_at_once() {
         1 => (one, Box::new(errors), two),
         _ => (two, Box::new(other_errors), one),
     };
+
     drop(other);
     leading.terminate();
     assert!(errors.any(|line| line.contains("hands its leaderships over")), "it says what it does");

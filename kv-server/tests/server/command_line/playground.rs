@@ -57,10 +57,13 @@ fn the_playground_does_ranges_expiry_transactions_and_locks() {
         "{t}b  absent",
         "released",
     ];
-    assert!(code == 4 && parts.iter().all(|part| text.contains(part)) && text.matches("none").count() == 1, "{text}");
+    assert_eq!(code, 4, "{text}");
+    assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+    assert_eq!(text.matches("none").count(), 1, "{text}");
     for (wrong, cause) in [("put a 1; del --prefix a", "would delete 1 key"), ("txn; put a 1", "lacks its `commit`")] {
         let (code, text) = script(wrong);
-        assert!(code == 2 && text.contains(cause), "{text}");
+        assert_eq!(code, 2, "{text}");
+        assert!(text.contains(cause), "{text}");
     }
 }
 
@@ -74,7 +77,8 @@ fn the_prompt_shows_events_and_commits_no_transaction_with_a_wrong_line() {
     running.0.stdin.as_mut().unwrap().write_all(typed.as_bytes()).unwrap();
     let lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     let events: Vec<_> = lines.filter(|line| line.contains("watch: ")).take(2).collect();
-    assert!(events[0].ends_with("right") && events[1].contains("watch: expired  a"), "{events:?}");
+    assert!(events[0].ends_with("right"), "{events:?}");
+    assert!(events[1].contains("watch: expired  a"), "{events:?}");
     running.terminate();
     running.0.wait().unwrap();
 }
@@ -114,7 +118,8 @@ fn the_prompt_greets_as_the_manual_shows() {
     // Without input the prompt ends at once, after its greeting.
     let ran = run(&["playground"]);
     let greeting = String::from_utf8(ran.stdout).unwrap();
-    assert!(ran.status.success() && greeting.lines().count() > 3, "{greeting}");
+    assert!(ran.status.success(), "{greeting}");
+    assert!(greeting.lines().count() > 3, "{greeting}");
     let shown: Vec<_> = shape(&sample("kv-server ")).into_iter().take_while(|line| !line.starts_with("kv>")).collect();
     assert_eq!(shape(greeting.trim_end_matches("kv> ").trim_end()), shown);
 }

@@ -27,9 +27,11 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
     before.put("key", "value").await.unwrap();
     // Waits until each node has all replicas.
     until(async || member(&before, 3).await.is_some_and(|node| node.replicas >= 2)).await;
+
     // The ports of the first run stay taken, so that no node gets one of them again.
     let moved = [listeners(), listeners(), listeners()];
     (1..=3).for_each(|node| cluster.kill(node).unwrap());
+
     // The founder names nobody else, and each other node only the one before it.
     let addresses = moved.each_ref().map(|(address, _)| address.clone());
     let servers = (1..).zip(moved).map(|(node, (own, listeners))| {
@@ -40,6 +42,7 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
         Server::start_with(config, listeners).unwrap()
     });
     let servers: Vec<_> = servers.collect();
+
     let endpoint = servers[2].addresses().client.to_string();
     let after = Client::builder().endpoints([endpoint]).deadline(PATIENCE).connect().await.unwrap();
     for (node, address) in (1..).zip(&addresses) {
@@ -69,8 +72,9 @@ async fn a_new_node_that_no_peer_reaches_is_not_ready_and_names_its_address() {
 #[tokio::test]
 async fn a_node_that_joins_at_the_port_for_clients_is_told_the_one_for_peers() {
     let cluster = TestCluster::start_encrypted_with(1, None, |config| config.shards = 1).await.unwrap();
-    let (ports, files, (own, listeners)) =
-        (cluster.addresses(1).unwrap(), cluster.certificates().unwrap(), listeners());
+    let ports = cluster.addresses(1).unwrap();
+    let files = cluster.certificates().unwrap();
+    let (own, listeners) = listeners();
     let tls = TlsConfig::new(files.join("node-localhost.pem"), files.join("node-localhost.key"), files.join("ca.pem"));
     let config = Config { tls: Some(tls), ..Config::joining(vec![ports.client.to_string()], own, cluster.data(2)) };
     let waiting = Server::start_with(config, listeners).unwrap();
@@ -80,7 +84,8 @@ async fn a_node_that_joins_at_the_port_for_clients_is_told_the_one_for_peers() {
 #[tokio::test]
 async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
     let cluster = start(1, |_| {}).await;
-    let (founder, data) = (cluster.addresses(1).unwrap().peer.to_string(), cluster.data(2));
+    let founder = cluster.addresses(1).unwrap().peer.to_string();
+    let data = cluster.data(2);
     // Nor does the first id hinder a second attempt under another.
     for node in [NodeId(7), NodeId(8)] {
         let (own, listeners) = listeners();

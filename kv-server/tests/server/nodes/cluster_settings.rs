@@ -20,7 +20,8 @@ fn all_have(layout: &Layout, name: &str, value: &str) -> bool {
 async fn three_replicas_become_five_and_three_again_under_load() {
     let cluster = start(5, |_| {}).await;
     let client = client(&cluster).await;
-    let (admin, written) = (client.admin(), Cell::new(0));
+    let admin = client.admin();
+    let written = Cell::new(0);
     let load = async {
         loop {
             write_all(&client, written.get()..written.get() + 1).await;
@@ -61,13 +62,18 @@ async fn a_change_is_audited_and_needs_enough_nodes_and_level_3() {
     let admin = client(&cluster).await.admin();
     until(async || admin.set("Repair_Minutes", "30").await).await;
     let refused = admin.set("replication", "3").await.unwrap_err();
-    assert!(refused.kind() == ErrorKind::Invalid && refused.to_string().contains("add nodes"), "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Invalid, "{refused}");
+    assert!(refused.to_string().contains("add nodes"), "{refused}");
     assert_eq!(admin.acts().await.unwrap().last().unwrap().what, "set repair-minutes to 30");
 
     let mut held = start(1, |config| config.settings.level = Level::MEMBERS).await;
     let admin = client(&held).await.admin();
     until_layout(&admin, |layout| layout.level == 2).await;
-    held.configure(1, |config| (config.settings.level, config.hold_level) = (Level::NEWEST, true)).unwrap();
+    held.configure(1, |config| {
+        config.settings.level = Level::NEWEST;
+        config.hold_level = true;
+    })
+    .unwrap();
     restart(&mut held, 1).await;
     let refused = admin.set("log-level", "warn").await.unwrap_err();
     assert!(refused.to_string().contains("level"), "{refused}");

@@ -55,6 +55,7 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
         for key in 0..20 {
             client.put(key.to_string(), "value").await.unwrap();
         }
+
         assert_eq!(cluster.join().await.unwrap(), 4);
         until_logged("ordinary", "a node has its share of the replicas node=4").await;
         assert!(client.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
@@ -63,6 +64,7 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
         let removal = client.admin().remove([kv_client::NodeId(2)]).allow_fewer_replicas();
         assert!(removal.wait(PATIENCE).await.unwrap().is_done());
         timeout(PATIENCE, cluster.server(2).unwrap().ended()).await.unwrap();
+
         for words in [
             "a node has joined the cluster node=4",
             "a split has made a new shard shard=3",
@@ -71,10 +73,12 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
         ] {
             until_logged("ordinary", words).await;
         }
+
         for node in [1, 3, 4] {
             stop(&mut cluster, node).await;
         }
     };
+
     work.instrument(tracing::info_span!("ordinary")).await;
     let mut warnings = lines("ordinary", Level::WARN);
     warnings.retain(|line| !OF_SLOWNESS.iter().any(|words| line.contains(words)));

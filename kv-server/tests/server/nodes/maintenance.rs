@@ -25,8 +25,11 @@ async fn a_node_can_stop_unless_another_is_down_or_about_to_stop() {
 
 #[tokio::test]
 async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_finished() {
-    let mut cluster =
-        start(3, |config| (config.settings.level, config.settings.raise_ticks) = (Level::MEMBERS, 1)).await;
+    let mut cluster = start(3, |config| {
+        config.settings.level = Level::MEMBERS;
+        config.settings.raise_ticks = 1;
+    })
+    .await;
     let client = client(&cluster).await;
     let admin = client.admin();
     until_layout(&admin, |layout| layout.level == 2).await;
@@ -35,7 +38,12 @@ async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_
     // A restart moves the leadership of the meta shard, so the node with the flag both leads and follows.
     let (old, new) = (Level::MEMBERS, Level::NEWEST);
     for (node, level) in [(1, new), (2, new), (3, new), (1, new), (2, new), (3, old), (3, new)] {
-        cluster.configure(node, |config| (config.settings.level, config.hold_level) = (level, node == 1)).unwrap();
+        cluster
+            .configure(node, |config| {
+                config.settings.level = level;
+                config.hold_level = node == 1;
+            })
+            .unwrap();
         restart(&mut cluster, node).await;
         write_all(&client, 0..20).await;
         let has_run = |known: Node| known.report.is_ok_and(|report| report.uptime > Duration::from_secs(2));

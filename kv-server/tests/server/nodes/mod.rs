@@ -18,7 +18,9 @@ const PATIENCE: Duration = Duration::from_secs(120);
 
 async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
     let start = TestCluster::start_with(nodes, None, |config| {
-        (config.shards, config.settings.shards_per_node, config.settings.hand_over_ticks) = (2, 0, 20);
+        config.shards = 2;
+        config.settings.shards_per_node = 0;
+        config.settings.hand_over_ticks = 20;
         change(config);
     });
     timeout(PATIENCE, start).await.unwrap().unwrap()

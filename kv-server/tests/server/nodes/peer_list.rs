@@ -42,7 +42,9 @@ impl Hosts {
         let mut config = Config::joining(Vec::new(), address(peer), self.directory.path().join(host.to_string()));
         // The order of the list does not matter.
         config.peers = (host..host + 3).map(|listed| address(listed % 3)).collect();
-        (config.cluster_id, config.shards, config.settings.shards_per_node) = (self.cluster_id, 2, 0);
+        config.cluster_id = self.cluster_id;
+        config.shards = 2;
+        config.settings.shards_per_node = 0;
         let [peer, client] = self.ports[host].each_ref().map(|port| port.try_clone().unwrap());
         self.servers[host] = Some(Server::start_with(config, Listeners { peer, client, http: None })?);
         Ok(())
@@ -126,7 +128,8 @@ async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() 
     tokio::time::sleep(Duration::from_secs(10)).await;
     hosts.start(2).unwrap();
     let nodes = client.admin().nodes().await.unwrap();
-    assert!(nodes.len() == 3 && nodes.iter().all(|node| node.standing.takes_replicas()), "{nodes:?}");
+    assert_eq!(nodes.len(), 3, "{nodes:?}");
+    assert!(nodes.iter().all(|node| node.standing.takes_replicas()), "{nodes:?}");
 }
 
 #[tokio::test]
@@ -147,7 +150,10 @@ async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_c
 #[tokio::test]
 async fn a_standing_invitation_outlasts_a_restart_and_ends_when_it_is_withdrawn() {
     let mut tls = None;
-    let start = TestCluster::start_encrypted_with(3, None, |config| (tls, config.shards) = (config.tls.clone(), 2));
+    let start = TestCluster::start_encrypted_with(3, None, |config| {
+        tls = config.tls.clone();
+        config.shards = 2;
+    });
     let mut cluster = start.await.unwrap();
     let admin = client(&cluster).await.admin();
     assert_eq!(until(async || admin.invite_standing("127.0.0.*").await.ok()).await, ["127.0.0.*"]);

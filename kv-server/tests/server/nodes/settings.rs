@@ -6,7 +6,11 @@ use super::*;
 
 #[tokio::test]
 async fn a_restart_changes_the_zone_and_the_weight_only_if_they_are_given() {
-    let mut cluster = start(1, |config| (config.zone, config.weight) = ("a".to_owned(), 3)).await;
+    let mut cluster = start(1, |config| {
+        config.zone = "a".to_owned();
+        config.weight = 3;
+    })
+    .await;
     let client = client(&cluster).await;
     let steps = [(("", 1, false), ("a", 3)), (("b", 1, false), ("b", 3)), (("", 1, true), ("b", 1))];
     for (step, ((zone, weight, sets_weight), expected)) in steps.into_iter().enumerate() {
@@ -14,7 +18,9 @@ async fn a_restart_changes_the_zone_and_the_weight_only_if_they_are_given() {
         let port = cluster.addresses(1).unwrap().client.port();
         let address = format!("{}:{port}", ["localhost", "127.0.0.1"][step % 2]);
         let change = |config: &mut Config| {
-            (config.zone, config.weight, config.sets_weight) = (zone.to_owned(), weight, sets_weight);
+            config.zone = zone.to_owned();
+            config.weight = weight;
+            config.sets_weight = sets_weight;
             config.client_address = Some(address.clone());
         };
         cluster.configure(1, change).unwrap();
