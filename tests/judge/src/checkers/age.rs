@@ -17,6 +17,7 @@ use crate::{
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> Status {
     let group = |place: usize| index.key_of[place].map(|key| index.group_of[key]);
+
     // For each group the times at which the highest known revision grew, with the revision and the operation. Both
     // ascend.
     let mut told: Vec<Vec<(u64, Revision, usize)>> = vec![Vec::new(); index.groups];
@@ -35,7 +36,9 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
             told[group].push((micros, revision, place));
         }
     }
-    let (mut judged, mut oldest_micros) = (0, 0);
+
+    let mut judged = 0;
+    let mut oldest_micros = 0;
     for (place, operation) in operations.iter().enumerate() {
         let (Call::Get { consistency, .. }, Some(Answer::Read { at, age_micros, .. })) =
             (&operation.call, operation.answer())
@@ -52,10 +55,14 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
             }
             Consistency::Bounded(_) | Consistency::Stale => {}
         }
+
         judged += 1;
         if *age_micros != u64::MAX {
             oldest_micros = oldest_micros.max(*age_micros);
         }
+
+        // The state is no older than `since`, so it must hold each revision of the shard that a client knew before
+        // then.
         let since = operation.invoked.micros.saturating_sub(settings.age_micros(*age_micros));
         let (Some(at), Some(group)) = (at, group(place)) else { continue };
         let before = told[group].partition_point(|(micros, ..)| *micros < since);
@@ -67,6 +74,7 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
             return Status::violated(why, &[&operations[*by], operation], operations.len());
         }
     }
+
     match judged {
         0 => Status::NotAsked("no read allowed an old state"),
         _ => Status::Held(format!("{judged} reads, the oldest of {:.1} ms", oldest_micros as f64 / 1e3)),

@@ -80,6 +80,7 @@ fn said(operations: &[Operation]) -> Said {
 fn reigns(operations: &[Operation], said: &HashMap<Token, (Durability, usize)>) -> BTreeMap<(ShardId, Term), Reign> {
     let mut reigns: BTreeMap<(ShardId, Term), Reign> = BTreeMap::new();
     let mut by_value: HashMap<&Name, Token> = HashMap::new();
+
     for (place, operation) in operations.iter().enumerate() {
         let Some(token) = token_of(operation) else { continue };
         let reign = reigns.entry((token.shard, token.term)).or_default();
@@ -92,6 +93,7 @@ fn reigns(operations: &[Operation], said: &HashMap<Token, (Durability, usize)>) 
             reign.kept.push((token.index, place));
         }
     }
+
     for (token, (told, place)) in said {
         let reign = reigns.entry((token.shard, token.term)).or_default();
         match told {
@@ -102,6 +104,8 @@ fn reigns(operations: &[Operation], said: &HashMap<Token, (Durability, usize)>) 
             _ => {}
         }
     }
+
+    // An early write whose value somebody saw was kept, whether or not its client asked.
     for (place, operation) in operations.iter().enumerate() {
         let seen = match operation.answer() {
             Some(Answer::Read { entry: Some(seen), .. } | Answer::Written { previous: Previous::Entry(seen), .. }) => {
@@ -113,6 +117,7 @@ fn reigns(operations: &[Operation], said: &HashMap<Token, (Durability, usize)>) 
             reigns.entry((token.shard, token.term)).or_default().kept.push((token.index, place));
         }
     }
+
     reigns
 }
 
@@ -158,12 +163,14 @@ fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, se
     if let Some(broken) = two_logs(operations, &reigns) {
         return broken;
     }
+
     let mut accepted = 0;
     let mut lost_most = 0;
     for ((shard, term), reign) in reigns {
         accepted += reign.accepted.len();
         let Some((first, lost)) = reign.first_lost else { continue };
-        // The operation that was told first shows it.
+
+        // Of the operations that show the highest kept index, the report names the earliest.
         let last_kept = reign.kept.iter().copied().max_by_key(|(kept, by)| (*kept, Reverse(*by)));
         if let Some((kept, by)) = last_kept.filter(|(kept, _)| *kept > first) {
             let why = format!(
@@ -172,6 +179,7 @@ fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, se
             );
             return Status::violated(why, &[&operations[lost], &operations[by]], operations.len());
         }
+
         let after: Vec<_> =
             reign.accepted.iter().filter(|(index, _)| *index >= first).map(|(_, place)| *place).collect();
         if after.len() as u64 > settings.async_commands_max {
@@ -187,6 +195,7 @@ fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, se
         }
         lost_most = lost_most.max(after.len());
     }
+
     match accepted {
         0 => Status::NotAsked("no write was acknowledged before it was committed"),
         _ => Status::Held(format!("{accepted} writes acknowledged early, {lost_most} lost at most with one leader")),

@@ -71,12 +71,14 @@ pub fn run(shape: Shape) -> Run {
         indexes: vec![0; SHARDS as usize],
     };
     let keys: Vec<Name> = (0..shape.keys.max(1)).map(|key| Name::of(format!("k{key}").as_bytes())).collect();
+
     let mut history = History::default();
     let mut queue: BinaryHeap<Reverse<(u64, Due)>> = BinaryHeap::new();
     queue.extend((0..shape.clients.max(1)).map(|client| Reverse((client * 7, Due::Call(client)))));
     let mut opens: Vec<Open> = Vec::new();
     let mut event = 0;
     let mut last_micros = 0;
+
     while let Some(Reverse((micros, due))) = queue.pop() {
         last_micros = micros;
         match due {
@@ -86,6 +88,7 @@ pub fn run(shape: Shape) -> Run {
                 let key = store.rng.usize(0..keys.len());
                 let call = store.call(opens.len(), &keys[key], key);
                 let id = history.invoke(client, call.clone(), Moment { event, micros });
+
                 let is_unknown = matches!(call, Call::Write { .. }) && store.rng.u64(0..100) < shape.unknown_percent;
                 let takes_effect = !is_unknown || store.rng.bool();
                 let until = if is_unknown { DEADLINE_MICROS } else { store.rng.u64(LATENCY_MICROS) };
@@ -93,6 +96,7 @@ pub fn run(shape: Shape) -> Run {
                 let effect = if is_unknown { store.rng.u64(0..2 * until) } else { store.rng.u64(0..until) };
                 queue.push(Reverse((micros + effect, Due::Effect(opens.len()))));
                 queue.push(Reverse((micros + until, Due::Answer(opens.len()))));
+
                 let shard = key as u64 % SHARDS;
                 opens.push(Open { id, client, call, shard, answer: None, takes_effect, is_unknown });
             }
@@ -108,7 +112,8 @@ pub fn run(shape: Shape) -> Run {
                 let answer = if open.is_unknown { unknown } else { open.answer.take().unwrap_or(unknown) };
                 event += 1;
                 if let Call::Write { .. } = open.call {
-                    let (session, sequence) = (SessionId(open.client), Sequence(open.id));
+                    let session = SessionId(open.client);
+                    let sequence = Sequence(open.id);
                     history.stamp(open.id, Stamp { shard: ShardId(open.shard + 1), session, sequence });
                 }
                 history.complete(open.id, answer, Moment { event, micros });
@@ -116,6 +121,7 @@ pub fn run(shape: Shape) -> Run {
             }
         }
     }
+
     let about = About {
         program: "check --generate".into(),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -136,7 +142,8 @@ fn key_number(call: &Call) -> usize {
 fn events(until_micros: u64, rng: &mut fastrand::Rng) -> Vec<RunEvent> {
     let mut events = Vec::new();
     for shard in 1..=SHARDS {
-        let (mut at, mut term) = (0, 2);
+        let mut at = 0;
+        let mut term = 2;
         while at < until_micros {
             let what = What::Leader { shard, node: rng.u64(1..=3), term };
             events.push(RunEvent { from_micros: at, until_micros: None, what });
@@ -156,7 +163,8 @@ fn events(until_micros: u64, rng: &mut fastrand::Rng) -> Vec<RunEvent> {
 impl Store {
     fn call(&mut self, number: usize, key: &Name, place: usize) -> Call {
         let key = key.clone();
-        let (condition, mode) = (Condition::Always, Mode::Sync);
+        let condition = Condition::Always;
+        let mode = Mode::Sync;
         let value = || Some(Name::of(format!("v{number}").as_bytes()));
         match self.rng.u8(0..20) {
             0..9 => Call::Get { key, consistency: Consistency::Linearizable },
@@ -179,6 +187,7 @@ impl Store {
         let held = self.held[key].clone();
         let last = &mut self.revisions[open.shard as usize];
         let current = held.as_ref().map_or(Revision(0), |seen| seen.revision);
+
         match &open.call {
             Call::Get { consistency, .. } => {
                 let age_micros = if *consistency == Consistency::Linearizable { 0 } else { 500 };
@@ -191,9 +200,13 @@ impl Store {
                     Condition::RevisionIs(revision) => *revision == current,
                 };
                 if !holds {
-                    let (kind, outcome) = (ErrorKind::Conflict, Outcome::NotApplied);
-                    return Answer::Failed { kind, outcome, current: Some(current) };
+                    return Answer::Failed {
+                        kind: ErrorKind::Conflict,
+                        outcome: Outcome::NotApplied,
+                        current: Some(current),
+                    };
                 }
+
                 let previous = match held {
                     _ if !return_previous => Previous::Untold,
                     None => Previous::Absent,
@@ -203,6 +216,7 @@ impl Store {
                 *last += u64::from(changes);
                 let revision = if changes { Revision(*last) } else { Revision(0) };
                 self.held[key] = value.clone().map(|value| Seen { revision, value });
+
                 let index = &mut self.indexes[open.shard as usize];
                 *index += 1;
                 let token = Token { shard: ShardId(open.shard + 1), term: Term(2), index: LogIndex(*index) };

@@ -139,6 +139,7 @@ pub fn judge_by(run: &Run, index: &Index) -> Judged {
     let (revisions, forward) = revisions::judge(operations, index);
     let settings = &run.about.settings;
     let (suffix, durable) = durable::judge(operations, settings);
+
     let (order, once, suffix) = match once::Puts::of(operations) {
         Ok(puts) => (order::judge(operations, index, settings), once::judge(operations, puts), suffix),
         // Without unique values the judges that identify a write by its value can't work.
@@ -148,6 +149,7 @@ pub fn judge_by(run: &Run, index: &Index) -> Judged {
             (undecided(), undecided(), suffix)
         }
     };
+
     let findings = [
         (Promise::Order, order),
         (Promise::Revisions, revisions),

@@ -51,6 +51,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
     if let Some(broken) = session_number_twice(operations) {
         return broken;
     }
+
     let lost: HashMap<_, _> =
         operations.iter().filter_map(|operation| Some((lost_token(operation)?, operation))).collect();
     let mut judged = 0;
@@ -60,6 +61,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
         let Some(put) = puts.get_mut(&seen.value) else {
             return Status::violated("it saw a value that nobody wrote".into(), &[operation], operations.len());
         };
+
         let writer = &operations[put.place];
         if writer.call.key() != operation.call.key() {
             let why = "a value was seen at another key than it was written to".into();
@@ -73,6 +75,8 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
             let why = "wait_durable called the write lost, and its value was seen".into();
             return Status::violated(why, &[writer, asked, operation], operations.len());
         }
+
+        // Each put has a value of its own, so one value at two revisions means that the put was applied twice.
         let (first, by) = *put.seen.get_or_insert((seen.revision, place));
         if first != seen.revision {
             let why =
@@ -80,6 +84,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
             return Status::violated(why, &[writer, &operations[by], operation], operations.len());
         }
     }
+
     match judged {
         0 => Status::NotAsked("no value was seen"),
         _ => Status::Held(format!("{} puts, {judged} sights of their values", puts.len())),

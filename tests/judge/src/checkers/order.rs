@@ -34,6 +34,7 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
     if !operations.iter().any(|operation| operation.call.key().is_some() && tells(operation)) {
         return Status::NotAsked("nobody was told anything of a key");
     }
+
     let kept_early = durable::kept_early(operations);
     let mut given_up: Vec<usize> = Vec::new();
     for (key, places) in index.by_key.iter().enumerate() {
@@ -46,6 +47,7 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
             verdict => return explain(own, &verdict, operations),
         }
     }
+
     let Some(first) = given_up.first() else {
         let reads = operations.iter().filter(|operation| matches!(operation.call, Call::Get { .. })).count();
         return Status::Held(format!("{} keys, {reads} reads", index.keys.len()));
@@ -65,7 +67,9 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
 /// are left out.
 fn judged(operation: &Operation, settings: &Settings) -> Operation {
     let Operation { id, client, call, invoked, completed, .. } = operation;
-    let (call, invoked, mut completed) = (call.clone(), *invoked, completed.clone());
+    let call = call.clone();
+    let invoked = *invoked;
+    let mut completed = completed.clone();
     if let (Call::Get { consistency: Consistency::Bounded(_) | Consistency::Stale, .. }, Some((_, answer))) =
         (&call, &mut completed)
         && let Answer::Read { age_micros, .. } = answer
@@ -89,7 +93,8 @@ fn kept(place: usize, by: &Operation, operations: &[Operation]) -> Option<Operat
     let call = Call::WaitDurable { token: token_of(&operations[place])? };
     let (at, _) = by.completed.as_ref()?;
     // No operation of a history has this number. The event of its call leads back to the other operation.
-    let (id, completed) = (u64::MAX - place as u64, Some((*at, Answer::Durability(Durability::Durable))));
+    let id = u64::MAX - place as u64;
+    let completed = Some((*at, Answer::Durability(Durability::Durable)));
     Some(Operation { id, client: by.client, call, invoked: by.invoked, stamps: Vec::new(), completed })
 }
 
@@ -98,6 +103,7 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
     let key = own.iter().find_map(|operation| operation.call.key().cloned());
     let shrink::Core { operations: mut core, is_cut_short, .. } = shrink::shrink(own, verdict);
     let kept_by_another = core.iter().any(|operation| operations.iter().all(|told| told.id != operation.id));
+
     let mut why = match judge_key(&core, STEPS_LATER_MAX) {
         Verdict::Impossible(why) => why,
         Verdict::NotLinearizable(_) => "whatever order is tried, one of these answers is wrong".to_owned(),
@@ -109,6 +115,7 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
     if is_cut_short {
         why = format!("{why}; {}", shrink::CUT_SHORT);
     }
+
     // Operations are shown with the ages that the nodes told, and with the fields that the shrinker removed.
     for operation in &mut core {
         let told = operations.binary_search_by_key(&operation.invoked, |told| told.invoked).ok();
@@ -118,6 +125,7 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
             *operation = told.clone();
         }
     }
+
     core.sort_by_key(|operation| operation.invoked);
     core.dedup_by_key(|operation| operation.id);
     Status::Violated(Violated { why, key, operations: core, among })

@@ -25,6 +25,7 @@ struct Known {
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u64>) -> Status {
     let Some(from) = final_reads_from else { return Status::NotAsked("the run has no final reads") };
+
     let mut keys = vec![Known::default(); index.keys.len()];
     for (place, operation) in operations.iter().enumerate() {
         let is_answered = matches!(operation.answer(), Some(Answer::Read { .. }));
@@ -36,13 +37,16 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
             keys[key].final_read = Some(place);
         }
     }
+
     for (place, operation) in operations.iter().enumerate() {
         if let Some(key) = index.key_of[place] {
             let read_from = keys[key].final_read.map_or(u64::MAX, |last| operations[last].invoked.event);
             keys[key].learn(operation, place, read_from);
         }
     }
-    let (mut judged, mut unread) = (0, 0);
+
+    let mut judged = 0;
+    let mut unread = 0;
     for known in keys.iter().filter(|known| known.is_acknowledged) {
         let Some(last) = known.final_read else {
             unread += 1;
@@ -53,6 +57,7 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
             return Status::violated(why, &[&operations[known.by], &operations[last]], operations.len());
         }
     }
+
     match (judged, unread) {
         (0, 0) => Status::NotAsked("no write was acknowledged"),
         (_, 0) => Status::Held(format!("{judged} keys read in the end")),
@@ -67,9 +72,12 @@ impl Known {
         let is_before = operation.completed.as_ref().is_some_and(|(at, _)| at.event < read_from);
         let mut told = |revision: Revision, is_delete| {
             if is_before && revision > self.revision {
-                (self.revision, self.is_delete, self.by) = (revision, is_delete, place);
+                self.revision = revision;
+                self.is_delete = is_delete;
+                self.by = place;
             }
         };
+
         match (&operation.call, operation.answer()) {
             (Call::Get { .. }, Some(Answer::Read { entry: Some(entry), .. })) => told(entry.revision, false),
             (Call::Write { value, .. }, answer) => {
@@ -79,6 +87,7 @@ impl Known {
                     }
                     told(*revision, value.is_none());
                 }
+
                 let is_committed = is_before && !operation.is_open_write();
                 self.may_be_deleted |= value.is_none() && !is_committed;
                 self.is_acknowledged |= match answer {

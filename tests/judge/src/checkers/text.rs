@@ -44,7 +44,8 @@ impl Counts {
             clients.insert(operation.client);
             keys.extend(operation.call.key());
         }
-        (counts.clients, counts.keys) = (clients.len(), keys.len());
+        counts.clients = clients.len();
+        counts.keys = keys.len();
         counts
     }
 }
@@ -88,6 +89,7 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     let about = &run.about;
     let counts = Counts::of(run.history.operations());
     let number = words::number;
+
     let mut what =
         vec![if about.workload.is_empty() { "a history".to_owned() } else { format!("workload {}", about.workload) }];
     if !about.program.is_empty() {
@@ -100,7 +102,10 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     if about.shards > 0 {
         what.push(format!("{} shards", about.shards));
     }
-    what.extend(Some(about.started.clone()).filter(|started| !started.is_empty()));
+    if !about.started.is_empty() {
+        what.push(about.started.clone());
+    }
+
     let mut lines = vec![("run", what.join(", "))];
     lines.push((
         "history",
@@ -115,6 +120,7 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
             number(counts.unknown)
         ),
     ));
+
     let mut faults: std::collections::BTreeMap<&str, usize> = std::collections::BTreeMap::new();
     for event in &run.events {
         if let What::Fault { name, .. } = &event.what {
@@ -159,7 +165,8 @@ pub fn violation(violated: &Violated) -> String {
         let _ = write!(out, "key {key}: ");
     }
     let _ = writeln!(out, "{}.", violated.why);
-    let (few, all) = (words::number(violated.operations.len()), words::number(violated.among));
+    let few = words::number(violated.operations.len());
+    let all = words::number(violated.among);
     let _ = writeln!(out, "These {few} of {all} operations are enough to see it:\n");
     let rows: Vec<_> = violated.operations.iter().map(row).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();

@@ -14,7 +14,8 @@ type Sight<'a> = (Revision, &'a str, usize);
 /// Judges a run of the workload `append` or `counter`.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status {
-    let (mut keys, mut judged) = (0, 0);
+    let mut keys = 0;
+    let mut judged = 0;
     for (key, places) in index.keys.iter().zip(&index.by_key) {
         // In a run of several workloads the key names its workload.
         let judge_key = match key.as_str().split_once('/').map_or(workload, |(own, _)| own) {
@@ -23,18 +24,21 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
             _ => continue,
         };
         keys += 1;
+
         let mut sights: Vec<Sight<'_>> = Vec::new();
         for place in places {
             sights.extend(sights_of(&operations[*place], *place));
         }
         sights.sort_unstable();
         judged += sights.len();
+
         let possible = places.iter().filter(|place| may_have_put(&operations[**place])).count() as u64;
         if let Some((why, shown)) = judge_key(&sights, operations, possible) {
             let shown: Vec<_> = shown.into_iter().map(|place| &operations[place]).collect();
             return Status::violated(why, &shown, operations.len());
         }
     }
+
     match keys {
         0 => Status::NotAsked("values of this workload say nothing"),
         _ => Status::Held(format!("{keys} lists and counters, {judged} sights of their values")),
@@ -87,6 +91,7 @@ fn list(sights: &[Sight<'_>], _: &[Operation], _: u64) -> Broken {
 fn counter(sights: &[Sight<'_>], operations: &[Operation], possible: u64) -> Broken {
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;
+
     for (i, (revision, value, place)) in sights.iter().enumerate() {
         let Some(counted) = count(value) else {
             return Some((format!("{value} is no COUNT/UNIQUE, as values of this workload are"), vec![*place]));
@@ -99,6 +104,7 @@ fn counter(sights: &[Sight<'_>], operations: &[Operation], possible: u64) -> Bro
                 vec![by, *place],
             ));
         }
+
         let operation = &operations[*place];
         let is_increment = matches!(&operation.call, Call::Write { value: Some(own), .. } if own.as_str() == *value);
         increments += u64::from(is_increment && matches!(operation.answer(), Some(Answer::Written { .. })));

@@ -106,17 +106,22 @@ fn stands_for_two(operations: &[Operation], index: &Index) -> Option<Broken> {
             _ => {}
         }
     }
+
+    // Revision 0 means that a key is absent, so it stands for no entry.
     entries.retain(|(_, revision, ..)| *revision != Revision(0));
     entries.sort_unstable_by_key(|(group, revision, _, held, place)| (*group, *revision, *held, *place));
     let is_same = |one: &Entry<'_>, other: &Entry<'_>| (one.0, one.1) == (other.0, other.1);
+
     // The least informative answer sorts last, and is compared with the most informative one.
     let differ = entries.chunk_by(is_same).find_map(|same| {
-        let other = same[1..].iter().find(|other| {
-            let is_other_value = other.3 != same[0].3 && (other.3 != Held::Something || same[0].3 == Held::Nothing);
-            other.2 != same[0].2 || is_other_value
+        let (_, _, key, held, _) = same[0];
+        let other = same[1..].iter().find(|(_, _, other_key, other_held, _)| {
+            let is_other_value = *other_held != held && (*other_held != Held::Something || held == Held::Nothing);
+            *other_key != key || is_other_value
         });
         Some((same[0], *other?))
     });
+
     let ((_, revision, .., one), (.., other)) = differ?;
     let why = format!("revision {revision} stands for two different entries of one shard");
     Some(Broken { why, places: vec![one, other] })
@@ -264,6 +269,7 @@ mod tests {
         let history = "0 c1 1@1 put k a sync => 2@2 written 2\n1 c1 3@3 put j b sync => 4@4 written 1\n";
         let violation = verdict(history).unwrap_err();
         assert_eq!(violation.at, Moment { event: 4, micros: 4 });
-        assert!(violation.what.contains("put k a") && violation.what.contains("put j b"), "{violation}");
+        assert!(violation.what.contains("put k a"), "{violation}");
+        assert!(violation.what.contains("put j b"), "{violation}");
     }
 }

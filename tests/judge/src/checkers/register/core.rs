@@ -112,22 +112,29 @@ impl Trials {
     ) -> Vec<RegisterOperation> {
         self.were_given_up = false;
         let mut piece = kept.len().div_ceil(2).max(1);
+
         loop {
-            let (mut start, mut dropped) = (0, false);
+            let mut start = 0;
+            let mut dropped = false;
             while start < kept.len() {
                 if self.steps >= STEPS_MAX {
                     self.were_given_up = true;
                     return kept;
                 }
+
                 let end = (start + piece).min(kept.len());
                 let left: Vec<_> = kept[..start].iter().chain(&kept[end..]).cloned().collect();
                 self.steps += beginning.len() as u64;
                 if holds_all_needed(&left, self.last, beginning) && self.has_no_order(&left) {
-                    (kept, dropped) = (left, true);
+                    kept = left;
+                    dropped = true;
                 } else {
                     start = end;
                 }
             }
+
+            // A drop can make another operation unnecessary, so passes over single operations repeat until one drops
+            // nothing.
             if piece > 1 {
                 piece = piece.div_ceil(2);
             } else if !dropped {
@@ -232,8 +239,10 @@ mod tests {
         let value = |rng: &mut fastrand::Rng| Some(rng.u8(0..5).to_string());
         let mut held = None;
         let mut log: Vec<RegisterOperation> = Vec::new();
+
         // The open call of each process, and whether it has taken effect.
         let mut open: Vec<Option<(usize, bool)>> = vec![None; processes];
+
         for line in 1.. {
             let process = rng.usize(0..processes);
             let Some((place, is_done)) = open[process] else {
@@ -250,6 +259,7 @@ mod tests {
                 log.push(RegisterOperation { line, process: process as u64, call, end: None });
                 continue;
             };
+
             if is_done {
                 open[process] = None;
                 let end = log[place]
@@ -258,6 +268,7 @@ mod tests {
                 log[place].end = Some((line, end));
                 continue;
             }
+
             let end = match &mut log[place].call {
                 RegisterCall::Read(found) => {
                     found.clone_from(&held);
@@ -273,8 +284,10 @@ mod tests {
                 }
                 RegisterCall::Cas(..) => End::Fail,
             };
-            // The end is not known yet.
-            (log[place].end, open[process]) = (Some((usize::MAX, end)), Some((place, true)));
+
+            // The call has taken effect. The line of its answer is filled in at the next step of this process.
+            log[place].end = Some((usize::MAX, end));
+            open[process] = Some((place, true));
         }
         log
     }
@@ -302,7 +315,8 @@ mod tests {
             let super::super::Judged::Violated(core) = super::super::judge(&log) else {
                 panic!("seed {seed}: it is stale")
             };
-            assert!(core.operations.len() <= 4 && !core.is_cut_short, "seed {seed}: {core:?}");
+            assert!(core.operations.len() <= 4, "seed {seed}: {core:?}");
+            assert!(!core.is_cut_short, "seed {seed}: {core:?}");
             assert!(core.steps < STEPS_MAX, "seed {seed}: {} steps", core.steps);
         }
     }

@@ -84,7 +84,8 @@ pub fn judge(operations: &[RegisterOperation]) -> Judged {
             return Judged::Violated(core);
         }
         if found.verdict != Verdict::Undecided {
-            let (operations, steps) = (operations.to_vec(), found.steps);
+            let operations = operations.to_vec();
+            let steps = found.steps;
             return Judged::Violated(Core { operations, is_cut_short: true, steps });
         }
     }
@@ -102,6 +103,7 @@ pub fn report(operations: &[RegisterOperation], judged: &Judged) -> String {
         ends(Some(End::Fail)),
         ends(Some(End::Info)) + ends(None),
     );
+
     match judged {
         Judged::Ok => out += "verdict  ok: some order of the operations explains every answer\n",
         Judged::Undecided => {
@@ -109,7 +111,8 @@ pub fn report(operations: &[RegisterOperation], judged: &Judged) -> String {
         }
         Judged::Violated(core) => {
             out += "verdict  VIOLATED: no order of the operations explains every answer\n\n";
-            let (few, all) = (core.operations.len(), operations.len());
+            let few = core.operations.len();
+            let all = operations.len();
             out += &format!("These {few} of {all} operations are enough to see it:\n\n");
             core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
             if core.is_cut_short {
@@ -130,7 +133,8 @@ fn steps(operations: &[RegisterOperation]) -> Steps<Plain> {
             RegisterCall::Write(value) => Plain::Write(names.number(value)),
             RegisterCall::Cas(old, new) => Plain::Cas(names.number(old), names.number(new)),
         };
-        let (id, from) = (operation.line as u64, operation.line as u64);
+        let id = operation.line as u64;
+        let from = operation.line as u64;
         match operation.end {
             Some((line, End::Ok)) => steps.must.push(Step { id, from, until: line as u64, effect }),
             Some((_, End::Fail)) => {}

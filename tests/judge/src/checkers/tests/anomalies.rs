@@ -147,6 +147,7 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
     let read = |event: u64, found: &str| {
         format!("9 c2 {event}@900 get k linearizable => {}@990 read {found} age:0\n", event + 1)
     };
+
     // Another key's write stands further on in the same leader's log, and is done. So the first write is known to be
     // kept, even if no client asked about it.
     for kept in [
@@ -166,10 +167,12 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
                 .replace("=> 6@", "=> 17@1")
         ));
     }
+
     // The writes of another leader, and earlier ones of this leader, prove nothing.
     for other in ["written 2 1/3/6", "written 2 1/2/4", "written 2 2/2/6"] {
         assert_good(&format!("{EARLY}1 c1 3@200 put j b sync => 4@300 {other}\n{}", read(10, "absent")));
     }
+
     // The violation shows the early write, the later write that was kept, and the read that did not find the first.
     let lost = run(&format!("{EARLY}1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n{}", read(10, "absent")));
     let judged = judge(&lost);

@@ -135,19 +135,23 @@ fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
         Promise::Once,
         &[0, 1, 2],
     );
+
     assert_broken(
         "0 c1 1@0 put k a sync => 2@100 failed Overloaded NotApplied\n\
                    1 c2 3@200 get k stale => 4@300 read 1:a age:0\n",
         Promise::Once,
         &[0, 1],
     );
+
     assert_broken("0 c2 3@200 get k stale => 4@300 read 1:a age:0\n", Promise::Once, &[0]);
+
     assert_broken(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c2 3@200 get j linearizable => 4@300 read 1:a age:0\n",
         Promise::Once,
         &[0, 1],
     );
+
     assert_broken(
         "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n\
                    1 c1 3@200 wait_durable 1/2/5 => 4@300 lost\n\
@@ -155,6 +159,7 @@ fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
         Promise::Once,
         &[0, 1, 2],
     );
+
     assert_broken(
         "0 c1 1@0 put k a sync 1/7/3 => 2@100 written 1\n\
                    1 c1 3@200 put k b sync 1/7/3 => 4@300 written 2\n",
@@ -241,6 +246,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
             .map(|(_, shown)| shown)
             .collect::<Vec<_>>()
     };
+
     let list = |last: &str| {
         format!(
             "0 c1 1@0 put k a sync => 2@100 written 1\n1 c1 3@200 put k a,b if=rev:1 sync => 4@300 written 2\n\
@@ -251,6 +257,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
     assert_eq!(judged("append", &list("a,c")), [[1, 2]]);
     assert_eq!(judged("append", &list("b,a,c")), [[1, 2]]);
     assert_eq!(judged("append", &list("a,b,a")), [[2]]);
+
     let counter = |last: &str| list(last).replace(" a ", " 1/a ").replace(" a,b ", " 2/b ");
     let third = "3 c3 7@600 put k 3/c sync => never\n";
     assert_eq!(judged("counter", &(counter("3/c") + third)), Vec::<Vec<u64>>::new());

@@ -265,6 +265,7 @@ impl<'a, E: Model> Search<'a, E> {
                 Class { effect, members, used: 0 }
             })
             .collect();
+
         let ranked = |(i, step): (usize, &Step<E>)| Some((step.effect.rank()?, i));
         let mut known: Vec<_> = steps.must.iter().enumerate().filter_map(ranked).collect();
         known.sort_unstable();
@@ -272,6 +273,7 @@ impl<'a, E: Model> Search<'a, E> {
         for (place, (_, i)) in known.into_iter().enumerate() {
             rank[i] = Some(place);
         }
+
         Self {
             must: &steps.must,
             list: List::new(&steps.must),
@@ -293,6 +295,7 @@ impl<'a, E: Model> Search<'a, E> {
             if self.left == 0 {
                 return (Verdict::Linearizable, step);
             }
+
             let next = match after.take() {
                 None => self.forced().or_else(|| self.next_after(None).map(|choice| (choice, false))),
                 Some(tried) => self.next_after(Some(tried)).map(|choice| (choice, false)),
@@ -311,11 +314,15 @@ impl<'a, E: Model> Search<'a, E> {
                 }
                 continue;
             }
+
+            // This is a dead end. The verdict shows the order that came furthest, so the search records it before it
+            // backtracks.
             let here = (self.list.first_answer(self.must), self.path.len());
             if here > reached || furthest.is_empty() {
                 reached = here;
                 *furthest = self.order();
             }
+
             match self.back() {
                 Some(tried) => after = Some(tried),
                 None => return (Verdict::NotLinearizable(furthest.clone()), step),
@@ -355,6 +362,7 @@ impl<'a, E: Model> Search<'a, E> {
                 0
             }
         };
+
         let end = self.list.first_answer(self.must);
         (first_class..self.classes.len()).map(Choice::May).find(|choice| {
             let Choice::May(class) = choice else { return false };
@@ -481,7 +489,8 @@ impl List {
 
     fn lift(&mut self, i: usize) {
         for node in [2 * i + 1, 2 * i + 2] {
-            let (before, next) = (self.before[node], self.next[node]);
+            let before = self.before[node];
+            let next = self.next[node];
             self.next[before] = next;
             self.before[next] = before;
         }
@@ -489,7 +498,8 @@ impl List {
 
     fn put_back(&mut self, i: usize) {
         for node in [2 * i + 2, 2 * i + 1] {
-            let (before, next) = (self.before[node], self.next[node]);
+            let before = self.before[node];
+            let next = self.next[node];
             self.next[before] = node;
             self.before[next] = node;
         }

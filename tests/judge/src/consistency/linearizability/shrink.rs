@@ -140,6 +140,7 @@ impl Trials {
         if may_all_go(&open, &rest, &verdict) {
             operations = rest;
         }
+
         let mut piece = operations.len().div_ceil(2).max(1);
         loop {
             let mut dropped = false;
@@ -149,6 +150,7 @@ impl Trials {
                     self.were_given_up = true;
                     return operations;
                 }
+
                 let end = (start + piece).min(operations.len());
                 let mut left = operations.clone();
                 let gone: Vec<_> = left.drain(start..end).collect();
@@ -160,6 +162,9 @@ impl Trials {
                     start = end;
                 }
             }
+
+            // A drop can make another operation unnecessary, so passes over single operations repeat until one drops
+            // nothing.
             if piece > 1 {
                 piece = piece.div_ceil(2);
             } else if !dropped {

@@ -217,6 +217,7 @@ fn settle_durability(operations: &[Operation], writes: &mut BTreeMap<u64, Write<
             accepted.entry(*token).or_default().push(*id);
         }
     }
+
     for operation in operations {
         let Call::WaitDurable { token: asked } = operation.call else { continue };
         let Some((at, Answer::Durability(told))) = operation.completed.clone() else { continue };
@@ -227,6 +228,7 @@ fn settle_durability(operations: &[Operation], writes: &mut BTreeMap<u64, Write<
                 Durability::Lost => Fate::MustNot,
                 Durability::Unknown => continue,
             };
+
             if write.fate != Fate::May && write.fate != fate {
                 return Err(format!("operation {id} was called both durable and lost"));
             }

@@ -15,11 +15,14 @@ use crate::history::{Answer, Call, Durability, Name, Operation, Previous, Seen};
 pub(super) fn has_order(operations: &[Operation]) -> bool {
     let lost = tokens(operations, Durability::Lost);
     let durable = tokens(operations, Durability::Durable);
+
     let values: Vec<_> = operations.iter().filter_map(value).collect();
     if values.iter().collect::<BTreeSet<_>>().len() != values.len() {
         return false;
     }
-    let (mut must, mut may) = (Vec::new(), Vec::new());
+
+    let mut must = Vec::new();
+    let mut may = Vec::new();
     for operation in operations {
         let mut until = operation.completed.as_ref().map_or(u64::MAX, |(at, _)| at.event);
         match (&operation.call, operation.answer()) {
@@ -40,6 +43,8 @@ pub(super) fn has_order(operations: &[Operation]) -> bool {
             _ => must.push((operation, until)),
         }
     }
+
+    // Each open operation may or may not have taken effect, so every subset of them is tried.
     (0..1_u32 << may.len()).any(|choice| {
         let chosen = may.iter().enumerate().filter(|(i, _)| choice & (1 << i) != 0).map(|(_, step)| *step);
         let mut left: Vec<_> = must.iter().copied().chain(chosen).collect();

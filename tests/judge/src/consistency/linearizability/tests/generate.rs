@@ -33,6 +33,7 @@ struct Draft {
 pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: Shape) -> History {
     let mut drafts: Vec<_> = (0..shape.operations).map(|i| draft(rng, i, shape)).collect();
     drafts.sort_by_key(|draft| draft.effect_time);
+
     let mut registers: BTreeMap<Name, Seen> = BTreeMap::new();
     let mut revision = 0;
     let mut waits = Vec::new();
@@ -54,6 +55,7 @@ pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: Shape) -> History {
             }
         }
     }
+
     for (token, call_time, answer_time) in waits {
         drafts.push(Draft {
             call: Call::WaitDurable { token },
@@ -110,6 +112,7 @@ fn take_effect(
     let Call::Write { value, condition, return_previous, .. } = call else {
         return Answer::Read { entry: held, at: None, age_micros: 0 };
     };
+
     let current = held.as_ref().map_or(Revision(0), |seen| seen.revision);
     let holds = match condition {
         Condition::Always => true,
@@ -117,9 +120,9 @@ fn take_effect(
         Condition::RevisionIs(revision) => *revision == current,
     };
     if !holds {
-        let (kind, outcome) = (ErrorKind::Conflict, Outcome::NotApplied);
-        return Answer::Failed { kind, outcome, current: Some(current) };
+        return Answer::Failed { kind: ErrorKind::Conflict, outcome: Outcome::NotApplied, current: Some(current) };
     }
+
     let mut revision = Revision(0);
     if value.is_some() || held.is_some() {
         // The other keys of the shard use up revisions too.
@@ -134,6 +137,7 @@ fn take_effect(
             registers.remove(key);
         }
     }
+
     let previous = match held {
         _ if !return_previous => Previous::Untold,
         Some(seen) => Previous::Entry(seen),
@@ -154,6 +158,7 @@ fn numbered(drafts: Vec<Draft>) -> History {
     for (event, (micros, side, i)) in times.into_iter().enumerate() {
         moments[i][side] = Moment { event: event as u64, micros };
     }
+
     let mut operations: Vec<_> = drafts
         .into_iter()
         .zip(moments)
@@ -166,6 +171,7 @@ fn numbered(drafts: Vec<Draft>) -> History {
             completed: draft.answer.map(|answer| (answered, answer)),
         })
         .collect();
+
     operations.sort_by_key(|operation| operation.invoked);
     for (id, operation) in operations.iter_mut().enumerate() {
         operation.id = id as u64;

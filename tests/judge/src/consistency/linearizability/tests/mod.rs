@@ -211,7 +211,8 @@ fn random_histories_of_an_atomic_register_pass() {
 
 #[test]
 fn verdicts_equal_those_of_trying_everything() {
-    let (mut good, mut bad) = (0, 0);
+    let mut good = 0;
+    let mut bad = 0;
     for seed in 0..6_000 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let shape = Shape { operations: 2 + seed % 6, keys: 1, concurrency: 1 + seed % 5, open_percent: 25 };
@@ -230,7 +231,8 @@ fn verdicts_equal_those_of_trying_everything() {
             assert!(!brute::has_order(&core), "seed {seed}: shrunk to something possible\n{history}");
         }
     }
-    assert!(good > 1_000 && bad > 1_000, "{good} good, {bad} bad: the comparison is one-sided");
+    assert!(good > 1_000, "{good} good, {bad} bad: the comparison is one-sided");
+    assert!(bad > 1_000, "{good} good, {bad} bad: the comparison is one-sided");
 }
 
 #[test]
@@ -257,6 +259,7 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let shape = Shape { operations: 1_000, keys: 1, concurrency: 20, open_percent: 2 };
         let mut operations = linearizable(&mut rng, shape).operations().to_vec();
+
         let written = operations.iter().find_map(|operation| match (&operation.call, operation.answer()) {
             (Call::Write { value: Some(value), .. }, Some(Answer::Written { revision, .. })) => {
                 Some(Seen { revision: *revision, value: value.clone() })
@@ -271,15 +274,19 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
                 _ => None,
             });
         *latest.expect("there are reads") = written;
+
         let verdict = judge(&operations, 1_000_000);
         if verdict == Verdict::Undecided {
             continue;
         }
         decided += 1;
+
         let core = shrink::shrink(operations, &verdict);
-        assert!(core.operations.len() <= 4 && !core.is_cut_short, "seed {seed}: {core:?}");
+        assert!(core.operations.len() <= 4, "seed {seed}: {core:?}");
+        assert!(!core.is_cut_short, "seed {seed}: {core:?}");
         assert!(core.steps < 100_000, "seed {seed}: {} steps", core.steps);
     }
+
     assert!(decided >= 5, "{decided} of 10 were decided");
 }
 
