@@ -66,6 +66,7 @@ impl Target<'_> {
             let input = fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
             return println!("{}: {}", self.name, test(&input));
         }
+
         let began = cpu_seconds();
         let files = self.corpus();
         let mut kept = self.seeds.clone();
@@ -76,6 +77,7 @@ impl Target<'_> {
             let said = self.check(&test, input, name.unwrap_or("a valid encoding"), 0);
             seen.news(&said, &points::take());
         }
+
         let runs = number_of("KV_FUZZ_RUNS").unwrap_or(self.runs);
         let seed = number_of("KV_FUZZ_SEED").unwrap_or(1);
         let mut random = fastrand::Rng::with_seed(seed ^ xxh3_64(self.name.as_bytes()));
@@ -93,6 +95,7 @@ impl Target<'_> {
                 kept.push(input);
             }
         }
+
         let bytes: usize = files.iter().map(|(_, bytes)| bytes.len()).sum();
         let seconds = cpu_seconds() - began;
         let micros = 1e6 * seconds / (runs as f64 + files.len() as f64 + self.seeds.len() as f64);

@@ -28,6 +28,7 @@ fn change(input: &mut Vec<u8>, kept: &[Vec<u8>], random: &mut Rng) {
     let at = random.usize(..=length);
     let piece_bytes_max = 1 << random.u32(1..7);
     let piece = at..(at + 1 + random.usize(..piece_bytes_max)).min(length).max(at);
+
     match random.u8(..14) {
         0 | 1 if at < length => input[at] ^= 1 << random.u8(..8),
         2 if at < length => input[at] = BYTES[random.usize(..BYTES.len())],

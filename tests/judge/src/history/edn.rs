@@ -25,12 +25,15 @@ use super::{Answer, Call, Consistency, History, Moment, Name, Operation, Previou
 pub fn write(history: &History, key: Option<&Name>, mut out: impl Write) -> io::Result<()> {
     let shown: Vec<_> = history.operations().iter().filter(|operation| is_shown(operation, key)).collect();
     let values = values(history);
+
     let mut lines: Vec<(Moment, bool, usize)> = Vec::with_capacity(2 * shown.len());
     for (place, operation) in shown.iter().enumerate() {
         lines.push((operation.invoked, true, place));
         lines.extend(operation.completed.as_ref().map(|(at, _)| (*at, false, place)));
     }
     lines.sort_unstable();
+
+    // In Jepsen's format a process whose call ended with `:info` never calls again, so only `:ok` and `:fail` free one.
     let mut free: BTreeSet<u64> = BTreeSet::new();
     let mut processes = 0;
     let mut process_of = vec![0; shown.len()];
@@ -46,6 +49,7 @@ pub fn write(history: &History, key: Option<&Name>, mut out: impl Write) -> io::
         if kind == ":ok" || kind == ":fail" {
             free.insert(process_of[place]);
         }
+
         let (f, value) = function(operation, is_call, &values);
         let value = match (key, operation.call.key()) {
             (None, Some(own)) => format!("[{} {value}]", text(own)),

@@ -49,6 +49,7 @@ impl Index {
         let mut numbers: HashMap<&Name, usize> = HashMap::new();
         let mut shards: Vec<Option<ShardId>> = Vec::new();
         let mut keys_of_token: HashMap<Token, Vec<usize>> = HashMap::new();
+
         for (place, operation) in history.operations().iter().enumerate() {
             let Some(name) = operation.call.key() else {
                 index.key_of.push(None);
@@ -60,6 +61,7 @@ impl Index {
                 shards.push(known(name));
                 index.keys.len() - 1
             });
+
             index.key_of.push(Some(key));
             index.by_key[key].push(place);
             shards[key] = shards[key].or_else(|| shard_told(operation));
@@ -70,12 +72,15 @@ impl Index {
                 }
             }
         }
+
+        // A `wait_durable` names no key, so it is listed with each key whose write has its token.
         for (place, operation) in history.operations().iter().enumerate() {
             let Call::WaitDurable { token } = &operation.call else { continue };
             for key in keys_of_token.get(token).into_iter().flatten() {
                 index.by_key[*key].push(place);
             }
         }
+
         index.group(&shards);
         index
     }

@@ -75,10 +75,12 @@ impl fmt::Display for RegisterOperation {
 pub fn read(text: &str) -> Result<Vec<RegisterOperation>, ReadError> {
     let mut operations: Vec<RegisterOperation> = Vec::new();
     let mut open: HashMap<u64, usize> = HashMap::new();
+
     for (line, text) in text.lines().enumerate().map(|(at, text)| (at + 1, text)) {
         let error = |what: &str| ReadError { line, what: what.to_owned() };
         let Some([process, kind, f, value]) = fields(text) else { continue };
         let Ok(process) = process.parse::<u64>() else { continue };
+
         if kind == ":invoke" {
             let call = call(&f, &value).map_err(error)?;
             if open.insert(process, operations.len()).is_some() {
@@ -87,6 +89,7 @@ pub fn read(text: &str) -> Result<Vec<RegisterOperation>, ReadError> {
             operations.push(RegisterOperation { line, process, call, end: None });
             continue;
         }
+
         let end = match kind.as_str() {
             ":ok" => End::Ok,
             ":fail" => End::Fail,
@@ -100,6 +103,7 @@ pub fn read(text: &str) -> Result<Vec<RegisterOperation>, ReadError> {
             }
             return Err(error("expected a call before its end"));
         };
+
         let operation = &mut operations[place];
         if end == End::Ok
             && let RegisterCall::Read(found) = &mut operation.call
@@ -108,6 +112,7 @@ pub fn read(text: &str) -> Result<Vec<RegisterOperation>, ReadError> {
         }
         operation.end = Some((line, end));
     }
+
     if operations.is_empty() {
         return Err(ReadError { line: 0, what: "expected lines such as `0 :invoke :read nil`, found none".into() });
     }
@@ -157,7 +162,9 @@ fn fields(text: &str) -> Option<[String; 4]> {
 /// The words of a text: blanks and commas part them, but not inside brackets or quotes.
 fn words(text: &str) -> Vec<String> {
     let mut words = vec![String::new()];
-    let (mut depth, mut quoted, mut escaped) = (0_usize, false, false);
+    let mut depth = 0_usize;
+    let mut quoted = false;
+    let mut escaped = false;
     for letter in text.chars() {
         let parts = depth == 0 && !quoted && (letter.is_whitespace() || letter == ',');
         if parts {
@@ -215,7 +222,8 @@ mod tests {
             ("0 :invoke :read nil\n0 :invoke :read nil", 2, "expected an end"),
         ] {
             let error = read(text).unwrap_err();
-            assert!(error.line == line && error.what.contains(what), "{error}");
+            assert_eq!(error.line, line, "{error}");
+            assert!(error.what.contains(what), "{error}");
         }
     }
 

@@ -169,7 +169,8 @@ mod tests {
 
     fn call(recorder: &Recorder, client: u64, turn: u64) {
         let value = Some(Name::from(format!("v{client}.{turn}").as_str()));
-        let (condition, mode) = (Condition::Always, Mode::Sync);
+        let condition = Condition::Always;
+        let mode = Mode::Sync;
         let open =
             recorder.invoke(client, &Call::Write { key: "k0".into(), value, condition, return_previous: false, mode });
         if turn.is_multiple_of(4) {

@@ -170,7 +170,8 @@ impl<'a> Words<'a> {
                 Ok(Call::Get { key, consistency })
             }
             "put" => {
-                let (key, value) = (self.name()?, self.name()?);
+                let key = self.name()?;
+                let value = self.name()?;
                 self.write(key, Some(value))
             }
             "delete" => {
@@ -213,6 +214,7 @@ impl<'a> Words<'a> {
                 let age = self.word("an age")?.strip_prefix("age:").ok_or("an age such as age:0")?;
                 Ok(Answer::Read { entry, at, age_micros: number(age)? })
             }
+
             "written" => {
                 let revision = Revision(number(self.word("a revision")?)?);
                 let previous = if self.rest.next_if_eq(&"absent").is_some() {
@@ -225,10 +227,12 @@ impl<'a> Words<'a> {
                 let token = self.rest.next().map(token).transpose()?;
                 Ok(Answer::Written { revision, previous, token })
             }
+
             "accepted" => Ok(Answer::Accepted { token: token(self.word("a token")?)? }),
             "durable" => Ok(Answer::Durability(Durability::Durable)),
             "lost" => Ok(Answer::Durability(Durability::Lost)),
             "unknown" => Ok(Answer::Durability(Durability::Unknown)),
+
             "failed" => {
                 let name = self.word("an error kind")?;
                 let kind = ErrorKind::ALL.into_iter().find(|kind| kind.name() == name).ok_or("an error kind")?;
@@ -322,8 +326,8 @@ pub(super) mod tests {
     #[test]
     fn moments_that_cannot_be_those_of_one_run_are_refused() {
         let in_order = |text: &str| text.parse::<History>().unwrap().in_order();
-        let (call, answer) =
-            ("1 c1 1@5 get k stale => 4@9 read absent age:0\n", "2 c2 2@6 get k stale => 3@8 read absent age:0\n");
+        let call = "1 c1 1@5 get k stale => 4@9 read absent age:0\n";
+        let answer = "2 c2 2@6 get k stale => 3@8 read absent age:0\n";
         let sorted = in_order(&format!("{answer}{call}")).unwrap();
         assert_eq!(sorted.to_string(), format!("{call}{answer}"));
         assert!(in_order(SAMPLE).is_ok());
@@ -357,7 +361,8 @@ pub(super) mod tests {
         other[99] = b'b';
         let names = [&b""[..], b"\0", b"a", b" ", b"\\x20", b"~", b":", b"\\0", &long, &other].map(Name::of);
         for (i, a) in names.iter().enumerate() {
-            assert!(!a.as_str().contains([' ', ':']) && !a.as_str().is_empty());
+            assert!(!a.as_str().contains([' ', ':']));
+            assert!(!a.as_str().is_empty());
             assert!(names[i + 1..].iter().all(|b| a != b), "{a} stands for two different texts");
         }
     }

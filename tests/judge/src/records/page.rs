@@ -62,7 +62,8 @@ pub fn with_parts(page: &str, kind: &str, part: impl Fn(&str) -> Result<String, 
 }
 
 fn simulated_total(sum: &Campaign) -> String {
-    let (days, faults) = (sum.hours / 24.0, number(sum.faults.values().sum::<u64>()));
+    let days = sum.hours / 24.0;
+    let faults = number(sum.faults.values().sum::<u64>());
     format!("- **Simulated**: {days:.1} days with {faults} faults. Seeds that failed: {}.\n", sum.failed.len())
 }
 

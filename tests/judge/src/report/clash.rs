@@ -39,10 +39,12 @@ fn picture(operations: &[Operation]) -> String {
     let mut moments: Vec<_> = operations.iter().map(|operation| operation.invoked).chain(answered).collect();
     moments.sort_unstable();
     moments.dedup();
+
     let height = TOP + ROW * operations.len() as f64 + 34.0;
     let step = (END - LEFT) / moments.len().max(1) as f64;
     let x = |place: usize| LEFT + step * (place as f64 + 0.5);
     let place = |at| moments.binary_search(&at).unwrap_or_default();
+
     let mut svg = format!(r#"<svg viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" role="img">"#);
     for (number, moment) in moments.iter().enumerate() {
         svg += &line("moment", (x(number), TOP - 8.0), (x(number), height - 28.0));
@@ -52,6 +54,7 @@ fn picture(operations: &[Operation]) -> String {
             svg += &text(x(number), height - 12.0, "middle", "tick", &at);
         }
     }
+
     let last =
         operations.iter().max_by_key(|operation| operation.completed.as_ref().map(|(at, _)| *at)).map(|last| last.id);
     for (row, operation) in operations.iter().enumerate() {
@@ -62,6 +65,7 @@ fn picture(operations: &[Operation]) -> String {
         let last = if Some(operation.id) == last { " last" } else { "" };
         let open = if operation.completed.is_none() || operation.is_open_write() { " open" } else { "" };
         svg += &rect(&format!("bar{kind}{last}{open}"), (from, y + 20.0), ((to - from).max(3.0), BAR), "");
+
         let says = format!(
             "client {}: {}  \u{2192} {}",
             operation.client,
@@ -72,5 +76,6 @@ fn picture(operations: &[Operation]) -> String {
         let room = 6.6 * says.chars().count() as f64;
         svg += &text(from.min(END - room).max(LEFT), y + 14.0, "start", "name", &says);
     }
+
     svg + "</svg>\n"
 }

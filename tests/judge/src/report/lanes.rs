@@ -45,10 +45,12 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
     if lanes.is_empty() && notes.is_empty() {
         return String::new();
     }
+
     let count = lanes.len() + usize::from(!notes.is_empty());
     let bottom = TOP + FAULT_LANE * count as f64;
     let mut svg = open("What was done to the cluster", bottom + BOTTOM);
     svg += &axis.ticks(TOP, bottom);
+
     let mut y = TOP;
     for (name, faults) in &lanes {
         svg += &lane(name, y, FAULT_LANE);
@@ -59,12 +61,14 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
         }
         y += FAULT_LANE;
     }
+
     if !notes.is_empty() {
         svg += &lane("notes", y, FAULT_LANE);
         for (from, words) in notes {
             svg += &rect("note", (axis.x(from) - 1.5, y + 7.0), (3.0, FAULT_LANE - 14.0), words);
         }
     }
+
     svg + "</svg>\n"
 }
 
@@ -82,6 +86,7 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
     if shards.is_empty() {
         return String::new();
     }
+
     let hidden = shards.len().saturating_sub(SHARDS_SHOWN_MAX);
     let bottom = TOP + SHARD_LANE * (shards.len() - hidden) as f64;
     let changes: usize = shards.values().map(|reigns| reigns.len() - 1).sum();
@@ -90,6 +95,7 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
     svg += &legend(run, shards.values().flatten().map(|(_, _, node)| *node));
     svg += &axis.ticks(TOP, bottom);
     svg += &axis.bands(run, TOP, bottom);
+
     let mut y = TOP;
     for (shard, reigns) in shards.iter_mut().take(SHARDS_SHOWN_MAX) {
         reigns.sort_unstable();
@@ -103,6 +109,7 @@ pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
         }
         y += SHARD_LANE;
     }
+
     svg + "</svg>\n"
 }
 

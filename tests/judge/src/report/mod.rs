@@ -27,6 +27,7 @@ pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
     let axis = Axis::of(run.until_micros());
     let slices = Slices::of(run.history.operations(), &axis);
     let title = if run.about.workload.is_empty() { "A history".to_owned() } else { run.about.workload.clone() };
+
     let mut body = banner(judged);
     body +=
         &format!("<h1>{}</h1>\n<p class=\"lead\">{}</p>\n", escaped(&heading(run)), escaped(&text::about(run)[0].1));
@@ -34,17 +35,20 @@ pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
     for (promise, violated) in judged.violations() {
         body += &clash::section(promise, violated);
     }
+
     body += "<h2>What happened</h2>\n<p>All on one axis of time. Point at a picture for its figures; shaded is when something was \
              being done to the cluster.</p>\n<div class=\"stack\">\n";
     body += &lanes::faults(run, &axis);
     body += &rates::operations(run, &slices, &axis);
     body += &rates::latency(run, &slices, &axis);
     body += &lanes::leaders(run, &axis);
+
     body += "</div>\n<h2>What was promised</h2>\n";
     body += &promises(judged);
     body += "<h2>The run</h2>\n";
     body += &settings(run);
     body += &format!("<pre>{}</pre>\n", escaped(command));
+
     format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
@@ -120,7 +124,8 @@ fn promises(judged: &Judged) -> String {
             Status::Undecided(why) => ("undecided", "?", why.clone()),
             Status::Violated(violated) => ("violated", "&#10007;", violated.why.clone()),
         };
-        let (words, detail) = (escaped(finding.promise.words()), escaped(&detail));
+        let words = escaped(finding.promise.words());
+        let detail = escaped(&detail);
         rows += &format!("<tr class=\"{class}\"><td>{sign}</td><td>{words}</td><td>{detail}</td></tr>\n");
     }
     format!("<div class=\"wide\"><table>{rows}</table></div>\n")

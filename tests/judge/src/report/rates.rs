@@ -44,7 +44,8 @@ pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
 
 /// The area between two counts of each slice, in steps.
 fn layer(class: &str, slices: &Slices, axis: &Axis, ends: Ends, y: &impl Fn(f64) -> f64) -> String {
-    let (mut there, mut back) = (String::new(), Vec::new());
+    let mut there = String::new();
+    let mut back = Vec::new();
     let mut is_empty = true;
     for slice in &slices.all {
         let (from, to) = (axis.x(slice.from_micros), axis.x(slice.from_micros + slices.slice_micros));
@@ -63,11 +64,13 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
     let ms = |micros: u64| micros.max(1) as f64 / 1e3;
     let all = slices.all.iter().flat_map(|slice| [slice.p50_micros, slice.p99_micros]).flatten();
     let y = Scale::of(all.map(ms), BOTTOM, TOP);
+
     let mut svg = open("Latency in ms");
     svg += &legend(&[("fp50", "median"), ("fp99", "99th percentile")]);
     svg += &axis.ticks(TOP, BOTTOM);
     svg += &along(&y, LEFT, END);
     svg += &axis.bands(run, TOP, BOTTOM);
+
     let curves: [(&str, Latency); 2] = [("lp50", |slice| slice.p50_micros), ("lp99", |slice| slice.p99_micros)];
     for (class, of) in curves {
         let mut path = String::new();
@@ -88,6 +91,7 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
         }
         svg += &format!(r#"<path class="{class}" d="{path}"/>"#);
     }
+
     svg += &points(slices, axis);
     svg + "</svg>\n"
 }

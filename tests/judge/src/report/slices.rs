@@ -37,6 +37,7 @@ impl Slices {
             (0..count).map(|number| Slice { from_micros: number * slice_micros, ..Slice::default() }).collect();
         let mut spans: Vec<Vec<u64>> = vec![Vec::new(); all.len()];
         let mut answered: Vec<u64> = Vec::new();
+
         for operation in operations {
             // An operation without an answer belongs to the slice of its call.
             let at = operation.completed.as_ref().map_or(operation.invoked, |(at, _)| *at);
@@ -51,10 +52,13 @@ impl Slices {
                 How::Unknown => all[place].unknown += 1,
             }
         }
+
         for (slice, spans) in all.iter_mut().zip(&mut spans) {
             spans.sort_unstable();
-            (slice.p50_micros, slice.p99_micros) = (quantile(spans, 0.5), quantile(spans, 0.99));
+            slice.p50_micros = quantile(spans, 0.5);
+            slice.p99_micros = quantile(spans, 0.99);
         }
+
         let mut latencies: Vec<_> = spans.into_iter().flatten().collect();
         latencies.sort_unstable();
         answered.sort_unstable();

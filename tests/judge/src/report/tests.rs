@@ -16,7 +16,9 @@ fn assert_whole(page: &str) {
         assert_eq!(opened, page.matches(&format!("</{tag}>")).count(), "{tag}");
     }
     assert!(!page.contains("http"), "nothing is fetched");
-    assert!(!page.contains("NaN") && !page.contains("inf\"") && !page.contains("=\"-inf"), "every place is a number");
+    assert!(!page.contains("NaN"), "every place is a number");
+    assert!(!page.contains("inf\""), "every place is a number");
+    assert!(!page.contains("=\"-inf"), "every place is a number");
 }
 
 #[test]
@@ -26,9 +28,9 @@ fn a_good_run_has_all_pictures() {
     let page = page(&run);
     assert_whole(&page);
     assert_eq!(page.matches("<svg").count(), 4);
-    assert!(
-        page.contains("Every promise was held") && page.contains("check &lt;run&gt;") && page.contains("power cut")
-    );
+    assert!(page.contains("Every promise was held"));
+    assert!(page.contains("check &lt;run&gt;"));
+    assert!(page.contains("power cut"));
     assert_eq!(
         page.matches("leads shard").count(),
         run.events.iter().filter(|event| matches!(event.what, What::Leader { .. })).count()
@@ -42,7 +44,8 @@ fn a_violation_is_drawn() {
     let run = Run { history: history.parse().unwrap(), ..Run::default() };
     let page = page(&run);
     assert_whole(&page);
-    assert!(page.contains("A promise was broken") && page.contains("put k = a&lt;b"), "{page}");
+    assert!(page.contains("A promise was broken"), "{page}");
+    assert!(page.contains("put k = a&lt;b"), "{page}");
     assert!(page.contains("class=\"bar last\""));
 }
 
@@ -50,10 +53,12 @@ fn a_violation_is_drawn() {
 fn a_page_says_that_there_were_no_faults_only_where_it_knows() {
     let mut run = Run { history: "0 c1 1@0 put k a sync => 2@100 written 1\n".parse().unwrap(), ..Run::default() };
     let foreign = page(&run);
-    assert!(foreign.contains("faults not recorded") && !foreign.contains("without faults"), "{foreign}");
+    assert!(foreign.contains("faults not recorded"), "{foreign}");
+    assert!(!foreign.contains("without faults"), "{foreign}");
     run.about.program = "chaos".into();
     let own = page(&run);
-    assert!(own.contains("without faults") && !own.contains("not recorded"), "{own}");
+    assert!(own.contains("without faults"), "{own}");
+    assert!(!own.contains("not recorded"), "{own}");
 }
 
 #[test]

@@ -98,6 +98,7 @@ impl Reader {
         if f == "wait_durable" {
             return Ok(Call::WaitDurable { token: token_of(needed(line.token, "token")?) });
         }
+
         let key = self.name(needed(line.key.as_deref(), "key")?);
         let value = match f {
             "get" => {
@@ -113,6 +114,7 @@ impl Reader {
             "delete" => None,
             other => return Err(format!("expected `f` to be get, put, delete or wait_durable, found {other:?}")),
         };
+
         let condition = match (line.if_absent, line.if_revision) {
             (Some(true), None) => Condition::Absent,
             (Some(true), Some(_)) => return Err("expected `if_absent` or `if_revision`, found both".into()),
@@ -130,6 +132,7 @@ impl Reader {
             Some("async") => Mode::Async,
             Some(other) => return Err(format!("expected sync or async, found {other:?}")),
         };
+
         Ok(Call::Write { key, value, condition, return_previous, mode })
     }
 
@@ -137,6 +140,7 @@ impl Reader {
         let id = needed(line.id, "id")?;
         let at = moment(line)?;
         let place = *self.places.get(&id).ok_or_else(|| format!("expected the completion of a call, found id {id}"))?;
+
         let answer = match &*line.kind_of_line {
             "ok" => self.answer(place, line)?,
             word => {
@@ -145,6 +149,7 @@ impl Reader {
                 Answer::Failed { kind, outcome, current: line.current.map(Revision) }
             }
         };
+
         let operation = &mut self.operations[place];
         if operation.completed.is_some() {
             return Err(format!("expected one completion for each call: operation {id} has two"));
@@ -155,6 +160,7 @@ impl Reader {
                 operation.invoked
             ));
         }
+
         let stamp = |[shard, session, sequence]: &[u64; 3]| Stamp {
             shard: ShardId(*shard),
             session: SessionId(*session),

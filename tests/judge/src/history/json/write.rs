@@ -37,14 +37,17 @@ impl<W: Write> Writer<W> {
     /// If writing fails.
     pub fn invoke(&mut self, id: u64, client: u64, call: &Call, at: Moment) -> io::Result<()> {
         let mut line = Line { kind_of_line: "invoke".into(), client: Some(client), ..Line::at(id, at) };
+
         match call {
             Call::Get { key, consistency } => {
-                (line.f, line.key) = (Some("get".into()), Some(key.as_str().into()));
+                line.f = Some("get".into());
+                line.key = Some(key.as_str().into());
                 match consistency {
                     Consistency::Linearizable => {}
                     Consistency::Stale => line.consistency = Some("stale".into()),
                     Consistency::Bounded(micros) => {
-                        (line.consistency, line.age_micros_max) = (Some("bounded".into()), Some(*micros));
+                        line.consistency = Some("bounded".into());
+                        line.age_micros_max = Some(*micros);
                     }
                 }
             }
@@ -60,8 +63,12 @@ impl<W: Write> Writer<W> {
                 line.previous = return_previous.then_some(Told::Asked(true));
                 line.mode = Some(if *mode == Mode::Sync { "sync" } else { "async" }.into());
             }
-            Call::WaitDurable { token } => (line.f, line.token) = (Some("wait_durable".into()), Some(numbers(*token))),
+            Call::WaitDurable { token } => {
+                line.f = Some("wait_durable".into());
+                line.token = Some(numbers(*token));
+            }
         }
+
         self.line(&line)
     }
 
@@ -72,6 +79,7 @@ impl<W: Write> Writer<W> {
     pub fn complete(&mut self, id: u64, answer: &Answer, stamps: &[Stamp], at: Moment) -> io::Result<()> {
         let mut line = Line { kind_of_line: "ok".into(), ..Line::at(id, at) };
         line.stamps = stamps.iter().map(|stamp| [stamp.shard.0, stamp.session.0, stamp.sequence.0]).collect();
+
         match answer {
             Answer::Read { entry, at, age_micros } => {
                 line.found = Some(entry.as_ref().map(entry_of));
@@ -91,7 +99,10 @@ impl<W: Write> Writer<W> {
                 };
                 line.token = token.map(numbers);
             }
-            Answer::Accepted { token } => (line.accepted, line.token) = (Some(true), Some(numbers(*token))),
+            Answer::Accepted { token } => {
+                line.accepted = Some(true);
+                line.token = Some(numbers(*token));
+            }
             Answer::Durability(told) => {
                 let word = match told {
                     Durability::Durable => "durable",
@@ -106,6 +117,7 @@ impl<W: Write> Writer<W> {
                 line.current = current.map(|current| current.0);
             }
         }
+
         self.line(&line)
     }
 
@@ -119,17 +131,24 @@ impl<W: Write> Writer<W> {
         match &event.what {
             What::Fault { name, nodes, detail } => {
                 line.kind_of_line = "fault".into();
-                (line.name, line.nodes) = (Some(name.into()), nodes.clone());
+                line.name = Some(name.into());
+                line.nodes = nodes.clone();
                 line.detail = Some(detail).filter(|detail| !detail.is_empty()).map(Into::into);
             }
             What::Leader { shard, node, term } => {
                 line.kind_of_line = "leader".into();
-                (line.shard, line.node, line.term) = (Some(*shard), Some(*node), Some(*term));
+                line.shard = Some(*shard);
+                line.node = Some(*node);
+                line.term = Some(*term);
             }
             What::FinalReads { event } => {
-                (line.kind_of_line, line.event) = ("final_reads".into(), Some(*event));
+                line.kind_of_line = "final_reads".into();
+                line.event = Some(*event);
             }
-            What::Note(text) => (line.kind_of_line, line.text) = ("note".into(), Some(text.into())),
+            What::Note(text) => {
+                line.kind_of_line = "note".into();
+                line.text = Some(text.into());
+            }
         }
         self.line(&line)
     }
