@@ -85,7 +85,8 @@ impl Newcomers {
     /// A newcomer connects, writes, reads its write, and leaves. It knows only the attacked node.
     async fn come(self: Arc<Self>, address: String, number: u64) {
         let began = Instant::now();
-        let (key, value) = (format!("newcomer/{}", number % 100), format!("{number}"));
+        let key = format!("newcomer/{}", number % 100);
+        let value = format!("{number}");
         let served = async {
             let client = Client::builder().endpoints([address]).deadline(DEADLINE).connect().await?;
             client.put(&key, value.clone()).await?;
@@ -112,12 +113,14 @@ impl Honest {
     ) -> Result<Self, String> {
         let client = cluster.client(DEADLINE).await?;
         client.put(LARGE_KEY, vec![7; LARGE_BYTES]).await.map_err(|error| error.to_string())?;
+
         let target = Kv::from(cluster.client(DEADLINE).await?);
         let keys = Keys { prefix: "measured/".to_owned(), bytes: 16, count: KEYS, choice: load::Choice::Uniform };
         let plan = Plan { keys, out: OUT_MAX, seed: options.seed, ..Plan::default() };
         load::fill(std::slice::from_ref(&target), &Plan { out: 64, ..plan.clone() }).await?;
         let pace = Pace::Open { per_second: f64::from(options.rate) };
         let load = load::Load::start(vec![target], Plan { pace, ..plan })?;
+
         let path = directory.join("attack.run.jsonl");
         let about = About {
             program: "attack".to_owned(),
@@ -137,9 +140,11 @@ impl Honest {
             seed: options.seed,
         };
         let judged = workloads::Load::start(&[cluster.client(DEADLINE).await?], &recorder, &shape);
+
         let newcomers = Arc::new(Newcomers::default());
         let coming = tokio::spawn({
-            let (newcomers, address) = (Arc::clone(&newcomers), cluster.addresses(attacked).client.clone());
+            let newcomers = Arc::clone(&newcomers);
+            let address = cluster.addresses(attacked).client.clone();
             async move {
                 for number in 0.. {
                     tokio::spawn(Arc::clone(&newcomers).come(address.clone(), number));
@@ -147,6 +152,7 @@ impl Honest {
                 }
             }
         });
+
         Ok(Self { load, client, judged, recorder, path, newcomers, coming })
     }
 

@@ -49,7 +49,8 @@ impl Sum {
 
     /// The sum as figures.
     pub(crate) fn half(&self) -> Half {
-        let (puts, gets) = (&self.record.puts, &self.record.gets);
+        let puts = &self.record.puts;
+        let gets = &self.record.gets;
         let mut newcomers = self.newcomers.took.clone();
         newcomers.sort_unstable();
         let ms = |took: Option<&Duration>| took.map_or(0.0, |took| took.as_secs_f64() * 1e3);

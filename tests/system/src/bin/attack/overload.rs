@@ -40,9 +40,11 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     let flags: Vec<_> = options.server_flags.split_whitespace().collect();
     let mut cluster = layout.start(&flags).await?;
     on_core(1)?;
+
     let client = cluster.client(DEADLINE).await?;
     load::fill(&[Kv::from(client.clone())], &plan(options, 64)).await?;
     settle(&client).await?;
+
     println!("overload    servers on the first core, clients on the second; half puts, half gets");
     println!("{:>11} {:>10} {:>9} {:>9}  failed", "outstanding", "a second", "p50 ms", "p99 ms");
     let length = Duration::from_secs(options.secs);
@@ -55,10 +57,13 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
         }
         peak = Some((out, window.per_second()));
     }
+
     let (out, goodput) = peak.ok_or("no load was offered")?;
     let status = async || client.status().await.map_err(|error| error.to_string());
-    let (terms_before, resident_before) = (terms(&status().await?), resident(&cluster)?);
+    let terms_before = terms(&status().await?);
+    let resident_before = resident(&cluster)?;
     let window = under(&cluster, options, out * TIMES, length).await?;
+
     let mut broken = Vec::new();
     if window.per_second() < goodput * GOODPUT_LEAST {
         broken.push(format!("goodput fell from {goodput:.0} to {:.0} a second", window.per_second()));
@@ -74,6 +79,7 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     if let Err(ended) = cluster.check_running() {
         broken.push(ended);
     }
+
     println!(
         "overload    {:.0} % of the peak's goodput with {TIMES} times as much outstanding, {elections} elections, {} MiB more memory",
         100.0 * window.per_second() / goodput,

@@ -94,6 +94,7 @@ impl Line {
     pub(crate) fn judge(&mut self, judges_times: bool) {
         let mut broken = Vec::new();
         let attacked = &self.attacked;
+
         if !attacked.errors.is_empty() {
             broken.push(format!("honest calls failed: {:?}", attacked.errors));
         }
@@ -106,12 +107,14 @@ impl Line {
         if attacked.operations == 0 || attacked.newcomers == 0 {
             broken.push("nobody was served".to_owned());
         }
+
         for (name, quiet, under) in [("put", self.quiet.put, attacked.put), ("get", self.quiet.get, attacked.get)] {
             let bound_ms = (quiet.p99_ms * P99_TIMES).max(quiet.p99_ms + P99_FLOOR_MS);
             if judges_times && under.p99_ms > bound_ms {
                 broken.push(format!("{name} p99 {:.1} ms, {:.1} ms without the attack", under.p99_ms, quiet.p99_ms));
             }
         }
+
         let growth = self.resident_peak_bytes.saturating_sub(self.resident_before_bytes);
         if growth > RESIDENT_GROWTH_MAX_BYTES {
             broken.push(format!("the node's memory grew by {} MiB", growth / MIB));
@@ -122,6 +125,7 @@ impl Line {
         if judges_times && self.elections > 0 {
             broken.push(format!("{} elections", self.elections));
         }
+
         self.broken.extend(broken);
     }
 
@@ -135,7 +139,8 @@ impl Line {
 
     /// The result as a line of the table.
     pub(crate) fn print(&self) {
-        let (quiet, attacked) = (&self.quiet, &self.attacked);
+        let quiet = &self.quiet;
+        let attacked = &self.attacked;
         println!(
             "{:<18} {:>5.1} {:>6.1}  {:>5.1} {:>6.1}  {:>5.0} {:>6.0}  {:>6}  {:>4} {:>5}  {:>5} {:>6} {:>5}  {:>4.2} {:>5.2} {:>5.2}  {:>6} {:>7}  {}",
             self.kind,

@@ -88,10 +88,16 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
         Port::Http => addresses.http,
     };
     let status = async || honest.client.status().await.map_err(|error| error.to_string());
-    let (before, terms_before) = (usage::usage(node)?, terms(&status().await?));
-    let (peak, length) = (Peak::default(), Duration::from_secs(options.secs));
-    let (mut quiet, mut attacked, mut tally) = (Sum::default(), Sum::default(), Tally::default());
-    let (mut attacker_cpu, mut back_secs, mut broken) = (Duration::ZERO, 0.0_f64, Vec::new());
+    let before = usage::usage(node)?;
+    let terms_before = terms(&status().await?);
+    let peak = Peak::default();
+    let length = Duration::from_secs(options.secs);
+    let mut quiet = Sum::default();
+    let mut attacked = Sum::default();
+    let mut tally = Tally::default();
+    let mut attacker_cpu = Duration::ZERO;
+    let mut back_secs = 0.0_f64;
+    let mut broken = Vec::new();
     for _ in 0..options.rounds {
         let cpu = usage::usage(node)?.cpu;
         let (window, newcomers) = honest.window(length).await;
@@ -100,7 +106,8 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
         let mut attackers = Attackers::start(kind, &target, options)?;
         peak.during(node, attackers.begun()).await??;
         peak.during(node, sleep(SETTLE_PAUSE)).await?;
-        let (cpu, own) = (peak.look(node)?.cpu, attackers.cpu()?);
+        let cpu = peak.look(node)?.cpu;
+        let own = attackers.cpu()?;
         let (window, newcomers) = peak.during(node, honest.window(length)).await?;
         attacked.add(window, newcomers, peak.look(node)?.cpu.saturating_sub(cpu));
         attacker_cpu += attackers.cpu()?.saturating_sub(own);

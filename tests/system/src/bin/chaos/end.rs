@@ -46,6 +46,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             world.cluster.borrow_mut().spawn(node)?;
         }
     }
+
     // After a violation, or with a node that stays out, changes may never end.
     let can_settle = world.out.borrow().is_empty() && world.violations.borrow().is_empty();
     if can_settle && let Err(why) = changes::settle(world).await {
@@ -54,6 +55,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await {
         world.violated(format!("not whole {} s after all faults were undone: {lacks}", WHOLE_WAIT.as_secs()));
     }
+
     let shards = world.arcs.borrow().shards();
     let probes = join_all(shards.iter().map(|shard| world.probe(*shard))).await;
     for (shard, took) in shards.iter().zip(probes) {
@@ -63,6 +65,8 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             None => world.violated(format!("shard {shard} took no write after all was whole")),
         }
     }
+
+    // The workloads stop before the final reads, so that these see every acknowledged write.
     let load = world.load.borrow_mut().take();
     if let Some(mut load) = load {
         load.stop().await?;
@@ -80,6 +84,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             ));
         }
     }
+
     let data = world.data.borrow_mut().take();
     if let Some(mut data) = data {
         let findings = data.finish().await?;
@@ -89,6 +94,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         }
         *world.findings.borrow_mut() = findings;
     }
+
     // The judges have to know of a split that the cluster made by itself meanwhile.
     world.status().await?;
     keep_metrics(world).await;
@@ -150,6 +156,7 @@ pub(crate) fn judge(
 ) -> Result<Judged, String> {
     let file = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
     let run = Run::read(BufReader::new(file)).map_err(|error| format!("{}: {error}", path.display()))?;
+
     let mut answers: BTreeMap<String, u64> = BTreeMap::new();
     for operation in run.history.operations() {
         let name = match operation.answer() {
@@ -162,10 +169,12 @@ pub(crate) fn judge(
         };
         *answers.entry(name).or_default() += 1;
     }
+
     if run.final_reads_from().is_none() {
         return Err("the run has no final reads".to_owned());
     }
     let silent = workloads.iter().filter(|workload| !is_heard(**workload, run.history.operations())).copied().collect();
+
     // This program knows the shard of each key, so that the promises about a shard are judged over all of its keys.
     let index = Index::with_shards(&run.history, |key| arcs.shard_of(key.as_str()));
     let judged = checkers::judge_by(&run, &index);
@@ -177,6 +186,7 @@ pub(crate) fn judge(
         _ => None,
     }));
     violations.extend(patience.and_then(|time| waits::impatient(run.history.operations(), time)));
+
     let page = path.with_extension("html");
     let command = format!("check {}", path.display());
     fs::write(&page, report::html(&run, &judged, &command)).map_err(|error| format!("{}: {error}", page.display()))?;

@@ -118,7 +118,8 @@ impl Options {
 
     /// The nemeses that were asked for. With `all`, also the reasons for those that can't run here.
     pub(crate) fn nemeses(&self, namespaces: bool) -> Result<(Vec<Nemesis>, Vec<String>), String> {
-        let (mut chosen, mut lacking) = (Vec::new(), Vec::new());
+        let mut chosen = Vec::new();
+        let mut lacking = Vec::new();
         for name in self.nemesis.split(',').map(str::trim).filter(|name| *name != "none" && !name.is_empty()) {
             if name == "all" {
                 for nemesis in Nemesis::ALL {
@@ -129,12 +130,14 @@ impl Options {
                 }
                 continue;
             }
+
             let nemesis = Nemesis::named(name).ok_or_else(|| format!("there is no nemesis {name}; see --list"))?;
             if let Some(lacks) = self.lacks(nemesis, namespaces) {
                 return Err(format!("{nemesis}: {lacks}"));
             }
             chosen.push(nemesis);
         }
+
         // Nodes that join are known under one address everywhere, and proxies give each link one of its own.
         let has_proxies = Self::need(&chosen, Need::Proxies) || (!namespaces && Self::need(&chosen, Need::Links));
         if has_proxies && Self::need(&chosen, Need::Direct) {
@@ -145,6 +148,7 @@ impl Options {
             chosen.retain(|nemesis| !nemesis.needs().contains(&Need::Direct));
             lacking.push("join and replace are left out: proxies are between the nodes".to_owned());
         }
+
         Ok((chosen, lacking))
     }
 

@@ -151,19 +151,23 @@ async fn run_in(
         flags: options.flags_of_servers(nemeses),
     };
     describe(options, nemeses, &setup, namespaces.as_ref().err());
+
     let (mut cluster, links) = Cluster::prepare(setup)?;
     for node in cluster.numbers() {
         cluster.spawn(node)?;
     }
+
     let endpoints: Vec<_> = cluster.machines().map(|node| cluster.client_address(node).to_string()).collect();
     let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
     let builder = || Client::builder().endpoints(endpoints.clone()).connect_timeout(CONNECT_WAIT).deadline(deadline);
     let client = connect(&builder, &mut cluster).await?;
+
     let path = directory.join("run.jsonl");
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
     let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
     let world = World::new(cluster, links, recorder, client);
     world.wait_whole(START_WAIT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
+
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         clients.push(builder().connect().await.map_err(|error| error.to_string())?);
@@ -180,13 +184,16 @@ async fn run_in(
     let data = DataLoad::start(&clients, Chosen { data: options.data, topics: options.topics }, options.seed).await?;
     *world.data.borrow_mut() = data;
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
+
     let injected = tokio::select! {
         _ = watch::watch(&world) => Ok(()),
         injected = inject_faults(&world, options, nemeses) => injected,
     };
+
     end::heal(&world, builder()).await?;
     world.recorder.finish().map_err(|error| format!("{}: {error}", path.display()))?;
     let (violations, silent) = finish(options, nemeses, &world, &path)?;
+
     // A violation counts whatever else failed. Without one, a run that tested less than it was asked to has not passed.
     match injected.and_then(|()| proves_something(options, nemeses, &world, &silent)) {
         Err(error) if violations.is_empty() => Err(error),
@@ -258,10 +265,12 @@ async fn connect(builder: &impl Fn() -> ClientBuilder, cluster: &mut Cluster) ->
 async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<(), String> {
     sleep(CALM).await;
     let every = options.every_ms.max(2);
+
     let runs = nemeses.iter().enumerate().map(|(number, nemesis)| {
         let random = fastrand::Rng::with_seed(options.seed ^ (number as u64 + 1).wrapping_mul(0xd134_2543_de82_ef95));
         nemesis::repeat(*nemesis, world, random, every / 2..every * 2)
     });
+
     let time = async {
         let mut left = options.secs * 10;
         while left > 0
@@ -274,6 +283,7 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
         world.stops.set(true);
         Ok(())
     };
+
     let (ended, _): (Vec<Result<(), String>>, Result<(), String>) = tokio::join!(
         async {
             let ended = join_all(runs).await;
@@ -299,6 +309,7 @@ fn finish(
     let Judged { operations, answers, waits, violations, silent } = judged;
     let mut all = world.violations.borrow().clone();
     all.extend(violations);
+
     let faults = world.faults.borrow().clone();
     let failovers = world.failovers.borrow();
     println!("operations  {operations}: {answers:?}");
@@ -308,6 +319,7 @@ fn finish(
     let resident: Vec<_> = world.resident_bytes_max.borrow().values().map(|bytes| bytes / 1024 / 1024).collect();
     println!("memory      at most {resident:?} MiB");
     failovers.print();
+
     if let Some(campaign) = &options.campaign {
         let now = campaign::now();
         let line = Line {
@@ -332,6 +344,7 @@ fn finish(
         campaign::add(campaign, &line)?;
         println!("campaign    {}", campaign::sum(campaign)?);
     }
+
     for violation in &all {
         println!("VIOLATION   {violation}");
     }

@@ -36,7 +36,8 @@ impl Waits {
 
 impl fmt::Display for Waits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (call, silence) = (self.call.as_secs_f64(), self.silence.as_secs_f64());
+        let call = self.call.as_secs_f64();
+        let silence = self.silence.as_secs_f64();
         write!(f, "{call:.3} s for a call that succeeded, {silence:.3} s without any acknowledged write")
     }
 }

@@ -49,7 +49,8 @@ pub(crate) fn record(arguments: &Arguments) -> Result<Vec<Finding>, String> {
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|fault| format!("no runtime: {fault}"))?;
-    let (deadline, seed) = (DEADLINE, arguments.seed);
+    let deadline = DEADLINE;
+    let seed = arguments.seed;
     let shape = Shape { workloads, tasks: TASKS, keys: KEYS, pause: PAUSE, deadline, key_secs: KEY_SECS, seed };
     runtime.block_on(run(arguments, &shape))
 }
@@ -62,9 +63,11 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
     let status = steady.status().await.map_err(|fault| format!("no status of the cluster: {fault}"))?;
     let shards = status.shards.iter().filter(|shard| shard.shard.0 != 0).count();
     let nodes: Vec<_> = status.nodes.iter().map(|node| format!("n{}", node.node.0)).collect();
+
     let keys = keys(shape, secs);
     crate::say(&format!("check: {} nodes, {shards} shards; clearing {} keys", nodes.len(), keys.len()));
     clear(&steady, &keys).await?;
+
     // Each node may have a clock of its own. Quartz clocks differ by less than this.
     let settings = Settings { clock_drift_ppm: CLOCK_DRIFT_PPM, ..Settings::default() };
     let about = About {
@@ -78,6 +81,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
         ..About::default()
     };
     let recorder = Recorder::start(file, &about).map_err(|fault| format!("{}: {fault}", file.display()))?;
+
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         clients.push(connected(connect(DEADLINE)).await?);
@@ -89,10 +93,12 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
         () = watch(&steady, &recorder) => {}
         () = sleep(Duration::from_secs(secs)) => {}
     }
+
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
     crate::say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
     recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
+
     let mut findings = Vec::new();
     if let Some(mut data) = data {
         crate::say("check: waiting for watchers to catch up and for keys to expire");
@@ -101,6 +107,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
             crate::say(&format!("check: {fault}"));
         }
     }
+
     // The history is complete. Keys that can't be deleted only take up disk space.
     if let Err(fault) = clear(&steady, &keys).await {
         crate::say(&format!("check: {fault}; its keys stay"));

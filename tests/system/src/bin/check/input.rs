@@ -35,14 +35,17 @@ pub(crate) fn read(path: &Path) -> Result<Input, String> {
     if input.fill_buf().map_err(|fault| fault.to_string())?.starts_with(BYTE_ORDER_MARK) {
         input.consume(BYTE_ORDER_MARK.len());
     }
+
     if is_json(input.fill_buf().map_err(|fault| fault.to_string())?) {
         return read_run(BufReader::with_capacity(1 << 20, LineEnds { input, after_return: false }));
     }
+
     let mut bytes = Vec::new();
     input.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(|fault| fault.to_string())?;
     if bytes.len() as u64 > TEXT_BYTES_MAX {
         return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in JSON lines of UTF-8"));
     }
+
     match text::decode(&bytes) {
         Ok(text) => {
             drop(bytes);

@@ -112,8 +112,10 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         let file = File::create(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
         made_up.write(BufWriter::new(file)).map_err(|fault| format!("{shown}: {fault}"))?;
     }
+
     let findings = if arguments.cluster.is_empty() { Vec::new() } else { cluster::record(arguments)? };
     findings.iter().for_each(print_finding);
+
     let began = Instant::now();
     let input = input::read(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
     let read_secs = began.elapsed().as_secs_f64();
@@ -144,6 +146,7 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         }
     };
     say(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
+
     let all = worst(verdict, findings.iter().map(Finding::verdict));
     if all != verdict {
         let word = if all == Verdict::Violated { "VIOLATED" } else { "UNDECIDED, which is no pass" };

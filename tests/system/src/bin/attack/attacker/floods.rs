@@ -41,6 +41,7 @@ pub(super) fn of(attack: Attack, port: Port) -> (Vec<u8>, Again) {
             begin.extend(frame(HEADERS, END_HEADERS, 1, &call_headers(streaming(port))));
             the_same(&frame(DATA, 0, 1, &[]))
         }
+
         Attack::Continuation => {
             begin.extend(frame(HEADERS, 0, 1, &call_headers(streaming(port))));
             // Every second frame is empty. The others begin a header that is never indexed.
@@ -48,6 +49,7 @@ pub(super) fn of(attack: Attack, port: Port) -> (Vec<u8>, Again) {
             literal(&mut field, b"a", b"");
             the_same(&[frame(CONTINUATION, 0, 1, &[]), frame(CONTINUATION, 0, 1, &field)].concat())
         }
+
         Attack::RapidReset => {
             let block = call_headers(streaming(port));
             on_new_streams(move |stream, into| {
@@ -55,6 +57,7 @@ pub(super) fn of(attack: Attack, port: Port) -> (Vec<u8>, Again) {
                 into.extend(frame(RST_STREAM, 0, stream, &[0, 0, 0, 8]));
             })
         }
+
         Attack::BigHeaders => {
             let mut block = call_headers(streaming(port));
             for number in 0..10_000 {
@@ -70,6 +73,7 @@ pub(super) fn of(attack: Attack, port: Port) -> (Vec<u8>, Again) {
                 }
             })
         }
+
         // Frames of 16 MiB less a byte, the maximum of the length field.
         _ => {
             begin.extend(frame(HEADERS, END_HEADERS, 1, &call_headers(streaming(port))));
@@ -77,6 +81,7 @@ pub(super) fn of(attack: Attack, port: Port) -> (Vec<u8>, Again) {
             the_same(&[0; 1024])
         }
     };
+
     (begin, again)
 }
 

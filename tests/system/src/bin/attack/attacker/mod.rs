@@ -89,6 +89,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
     let target = options.target.parse().map_err(|error| format!("{}: {error}", options.target))?;
     nice(19).map_err(|error| error.to_string())?;
     raise_file_limit();
+
     let crowd = Rc::new(Crowd {
         target,
         tally: Cell::default(),
@@ -102,6 +103,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
         let random = fastrand::Rng::with_seed(options.seed ^ (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         tasks.spawn_local(one(crowd, kind.attack, number, random));
     }
+
     tasks
         .run_until(async {
             let all = async {
@@ -116,6 +118,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
             end.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
         })
         .await?;
+
     println!("{}", serde_json::to_string(&crowd.tally.get()).map_err(|error| error.to_string())?);
     Ok(())
 }

@@ -252,6 +252,7 @@ impl Cluster {
     pub(crate) fn spawn(&mut self, node: usize) -> Result<(), String> {
         let older = self.setup.older.as_ref().filter(|_| self.nodes[node - 1].is_older);
         let server = older.unwrap_or(&self.setup.server).clone();
+
         // If this program is killed, the kernel kills its nodes.
         let (program, words) = match Tool::Setpriv.path() {
             Some(setpriv) => (setpriv, ["--pdeathsig", "KILL", "--"].as_slice()),
@@ -265,6 +266,7 @@ impl Cluster {
         if !words.is_empty() {
             command.arg(&server);
         }
+
         let place = &self.nodes[node - 1];
         command.args(["serve", "--insecure"]);
         if place.has_joined {
@@ -286,6 +288,7 @@ impl Cluster {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(open_log(&self.log_file(node))?);
+
         if let Some(library) = Tool::Libfaketime.path().filter(|_| self.setup.clocks) {
             command
                 .env("LD_PRELOAD", library)
@@ -293,14 +296,17 @@ impl Cluster {
                 .env("FAKETIME_NO_CACHE", "1")
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
+
         let process = Process::spawn(&mut command)?;
         let lies = self
             .setup
             .lies
             .then(|| Tampered::new(process.id(), "fdatasync", "retval=0", self.trace_file(node)))
             .transpose();
+        // The node keeps its process even if strace could not attach, so that error is returned last.
         let place = &mut self.nodes[node - 1];
-        (place.process, place.stopped) = (Some(process), false);
+        place.process = Some(process);
+        place.stopped = false;
         place.lies = lies?;
         Ok(())
     }
@@ -336,7 +342,10 @@ impl Cluster {
     /// From its next start on the node is a new one, which joins the cluster.
     pub(crate) fn renew(&mut self, node: usize) {
         let place = &mut self.nodes[node - 1];
-        (place.id, place.has_joined, place.is_older, place.is_spare) = (0, true, false, false);
+        place.id = 0;
+        place.has_joined = true;
+        place.is_older = false;
+        place.is_spare = false;
     }
 
     /// Notes the id that a new node has got.

@@ -159,7 +159,8 @@ mod tests {
             run
         };
         // No process has an id beyond 2^22.
-        let (left, runs) = (run("left", "99999999\n"), run("runs", &std::process::id().to_string()));
+        let left = run("left", "99999999\n");
+        let runs = run("runs", &std::process::id().to_string());
         let mounts = format!(
             "/dev/vda / ext4 rw 0 0\n/dev/loop1 {0}/data/2 ext4 rw 0 0\n/dev/loop2 {1}/data/1 ext4 rw 0 0\n\
              /dev/loop3 {0}/else/1 ext4 rw 0 0\n/dev/loop4 /mnt/data/1 ext4 rw 0 0\n/dev/vdb {0}/data/3 ext4 rw 0 0\n",

@@ -136,17 +136,22 @@ mod tests {
         }
         let files = files_below(directory.path()).unwrap();
         assert_eq!((files.len(), bytes_below(directory.path()).unwrap()), (3, 3 * 5 * SECTOR_BYTES as u64));
+
         let random = &mut fastrand::Rng::with_seed(1);
         let whole = |path: &Path| fs::read(path).unwrap();
         let before: Vec<_> = files.iter().map(|path| whole(path)).collect();
+
         for in_log in [true, false] {
             let made = if in_log { flip_in_the_log(&files) } else { flip_somewhere(&files, random) };
             let flip = made.unwrap().unwrap();
             let place = files.iter().position(|path| *path == flip.path).unwrap();
             assert!(!in_log || (place, flip.offset) == (1, 2 * SECTOR_BYTES + 19), "{flip:?}");
+
             let after = whole(&flip.path);
             let differ: u32 = before[place].iter().zip(&after).map(|(old, new)| (old ^ new).count_ones()).sum();
-            assert_eq!((differ, before[place][flip.offset] == 0), (1, false));
+            assert_eq!(differ, 1);
+            assert_ne!(before[place][flip.offset], 0);
+
             assert!(flip.is_there().unwrap());
             fs::write(&flip.path, &before[place]).unwrap();
             assert!(!flip.is_there().unwrap());
@@ -154,6 +159,7 @@ mod tests {
             flip.undo().unwrap();
             assert_eq!(files.iter().map(|path| whole(path)).collect::<Vec<_>>(), before);
         }
+
         assert!(flip_somewhere(&[], random).unwrap().is_none());
         assert!(flip_in_the_log(&files[2..]).unwrap().is_none());
     }

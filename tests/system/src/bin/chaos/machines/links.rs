@@ -65,6 +65,8 @@ impl Links {
         let (link, seen) = watch::channel(Link::default());
         let (accepted, mut carried) = mpsc::channel(WAITING_MAX);
         let (bound, is_bound) = std::sync::mpsc::channel();
+
+        // A network namespace is entered per thread, so the listener needs a thread of its own.
         thread::spawn(move || {
             let listener = enter(namespace.as_deref()).and_then(|()| TcpListener::bind(listen));
             let address = listener
@@ -77,6 +79,7 @@ impl Links {
                 accept_all(&listener, target, &accepted);
             }
         });
+
         let address = is_bound.recv().map_err(|error| error.to_string())??;
         let touched = Arc::clone(&self.touched);
         tokio::spawn(async move {
@@ -133,7 +136,8 @@ fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sende
         // If the node can't be reached, the dialling node learns it because the connection is dropped.
         let Ok(far) = StdStream::connect_timeout(&target, CONNECT_WAIT) else { continue };
         // Small messages are sent at once. The connection also works if this fails.
-        let _quick = (near.set_nodelay(true), far.set_nodelay(true));
+        let _ = near.set_nodelay(true);
+        let _ = far.set_nodelay(true);
         if accepted.blocking_send((near, far)).is_err() {
             return;
         }
@@ -175,6 +179,7 @@ async fn pass(
         if length == 0 {
             return Ok(());
         }
+
         if holds(&seen.borrow()) {
             touched.fetch_add(1, Ordering::Relaxed);
         }
@@ -182,6 +187,7 @@ async fn pass(
             Ok(link) => *link,
             Err(_) => return Ok(()),
         };
+
         if link.delay > Duration::ZERO {
             touched.fetch_add(1, Ordering::Relaxed);
             sleep(link.delay).await;

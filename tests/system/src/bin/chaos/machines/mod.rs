@@ -1,4 +1,4 @@
-//! What the nodes run on, and the means to harm it: processes, disks, networks and the system's tools.
+//! The machines that the nodes run on, and the means to harm them: processes, disks, networks and the system's tools.
 
 pub(crate) mod cluster;
 pub(crate) mod disks;

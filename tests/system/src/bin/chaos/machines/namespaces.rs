@@ -81,8 +81,10 @@ pub(crate) struct Rule {
 
 impl Network {
     fn add(&self, node: usize) -> Result<(), String> {
-        let (name, bridge) = (self.name(node), bridge(std::process::id()));
-        let (outside, inside) = (format!("{name}o"), format!("{name}i"));
+        let name = self.name(node);
+        let bridge = bridge(std::process::id());
+        let outside = format!("{name}o");
+        let inside = format!("{name}i");
         ip(&["netns", "add", &name])?;
         ip(&["link", "add", &outside, "type", "veth", "peer", "name", &inside])?;
         ip(&["link", "set", &outside, "master", &bridge])?;

@@ -21,9 +21,11 @@ pub(super) async fn drill(world: &World) -> Result<bool, String> {
     if changes::possible(world).await.is_none() {
         return Ok(false);
     }
+
     let store = Store::create(&directory.join("backups").to_string_lossy(), StoreOptions::default()).await;
     let store = store.map_err(|error| error.to_string())?;
-    let (alone, from) = (world.alone().await, world.recorder.micros());
+    let alone = world.alone().await;
+    let from = world.recorder.micros();
     let drill = match Drill::back_up(&world.client, &store, &format!("drill/{from}/")).await {
         Ok(drill) => drill,
         Err(Error::Cluster(error)) => {
@@ -35,12 +37,14 @@ pub(super) async fn drill(world: &World) -> Result<bool, String> {
         }
         Err(error) => return Err(error.to_string()),
     };
+
     let data = tempfile::tempdir_in(&directory).map_err(|error| error.to_string())?;
     let new = LocalCluster::start(&server, data.path(), 5, &["--shards", "5"]).await?;
     match drill.restore(&new.client(Duration::from_secs(60)).await?, &store).await {
         Ok(count) => world.record("backup", from, &[], format!("{count} transactions are restored")),
         Err(error) => world.violated(format!("the drill with backup {} failed: {error}", drill.backup.id)),
     }
+
     drop(new);
     world.hold(PAUSE).await;
     Ok(true)

@@ -49,6 +49,7 @@ struct Victim<'a> {
 /// Flips a bit in the key index, the checkpoints or the log.
 pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
+
     // A node that stays out while another one leaves would be one too many.
     let leaving = world.changes.leaving.try_lock();
     let wants_log = random.u8(0..LOG_FLIPS) == 0 && world.out.borrow().is_empty() && leaving.is_ok();
@@ -61,11 +62,13 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
         };
         flip_somewhere(&files_below(&victim.data)?.into_iter().filter(is_state).collect::<Vec<_>>(), random)?
     };
+
     let is_there = what.as_ref().map_or(Ok(false), Flip::is_there)?;
     let Some(flip) = what.filter(|_| is_there) else {
         victim.comes_back().await?;
         return Ok(false);
     };
+
     let short = flip.path.strip_prefix(&victim.data).unwrap_or(&flip.path).display().to_string();
     if wants_log {
         world.out.borrow_mut().insert(victim.taken.node);
@@ -165,7 +168,8 @@ impl<'a> Victim<'a> {
 
     /// Starts the node, which must end with this exit code and say this word.
     async fn refuses(&self, code: i32, word: &str) -> Result<(), String> {
-        let (world, node) = (self.world, self.taken.node);
+        let world = self.world;
+        let node = self.taken.node;
         world.may_end.borrow_mut().insert(node);
         world.cluster.borrow_mut().spawn(node)?;
         let ended = world.wait_ended(node, REFUSAL_WAIT).await;
@@ -192,9 +196,11 @@ impl<'a> Victim<'a> {
 
     /// Starts the node. It has to be ready in time, and to answer for every key of its shards from its own replicas.
     async fn comes_back(self) -> Result<(), String> {
-        let (world, node) = (self.world, self.taken.node);
+        let world = self.world;
+        let node = self.taken.node;
         world.may_end.borrow_mut().remove(&node);
         world.cluster.borrow_mut().spawn(node)?;
+
         if !self.is_alone() {
             return Ok(());
         }
@@ -204,6 +210,7 @@ impl<'a> Victim<'a> {
             }
             return Ok(());
         }
+
         let keys = self.keys().await;
         let address = world.cluster.borrow().client_address(node).to_string();
         let unanswered = own_reads::read_at(&address, &world.recorder, world.caller().number(), &keys).await;

@@ -23,25 +23,30 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let left = if random.bool() { RESERVE_BYTES / 2 } else { 0 };
     let filler = disk.directory().join("filler");
     let from = world.recorder.micros();
+
     if left == 0 {
         // A node that can't write at all may end with an error.
         world.may_end.borrow_mut().insert(taken.node);
     }
-    let (path, directory) = (filler.clone(), disk.directory().to_owned());
+    let path = filler.clone();
+    let directory = disk.directory().to_owned();
     let free = aside(move || fill(&path, &directory, left)).await?;
     let is_full = free <= left + SLACK_BYTES;
     if is_full {
         world.hold(Duration::from_millis(random.u64(FULL_MS))).await;
     }
+
     let named = |error: std::io::Error| format!("{}: {error}", filler.display());
     fs::remove_file(&filler).map_err(named)?;
     // Without this sync a later power cut brings the file back, and the disk stays full.
     fs::File::open(disk.directory()).and_then(|directory| directory.sync_all()).map_err(named)?;
+
     let ended = world.cluster.borrow_mut().has_ended(taken.node);
     if world.cluster.borrow().process(taken.node).is_none() {
         world.cluster.borrow_mut().spawn(taken.node)?;
     }
     world.may_end.borrow_mut().remove(&taken.node);
+
     let ended = ended.map_or(String::new(), |status| format!("; it ended with {status}"));
     if is_full {
         world.record("disk-full", from, &[taken.node], format!("{free} bytes free{ended}"));

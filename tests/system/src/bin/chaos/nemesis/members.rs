@@ -48,7 +48,8 @@ pub(super) async fn join(world: &World, random: &mut fastrand::Rng) -> Result<bo
 async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let _leaving = world.changes.leaving.lock().await;
     let Some((taken, mut change, _)) = dispensable(world, random).await else { return Ok(false) };
-    let (node, from) = (taken.node, world.recorder.micros());
+    let node = taken.node;
+    let from = world.recorder.micros();
     let left = async {
         let (old, how) = dismiss(world, &mut change, node, random.bool()).await?;
         until_removed(&mut change, old).await?;
@@ -62,7 +63,8 @@ async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String
 pub(super) async fn replace(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let _leaving = world.changes.leaving.lock().await;
     let Some((taken, mut change, layout)) = dispensable(world, random).await else { return Ok(false) };
-    let (node, from) = (taken.node, world.recorder.micros());
+    let node = taken.node;
+    let from = world.recorder.micros();
     let replaced = async {
         let (old, how) = dismiss(world, &mut change, node, random.bool()).await?;
         start_anew(world, node)?;
@@ -79,28 +81,34 @@ pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<b
     let Some(layout) = changes::possible(world).await else { return Ok(false) };
     let Some(node) = random.choice(world.nodes()) else { return Ok(false) };
     let Some(mut change) = Change::of(world, node) else { return Ok(false) };
+
     let id = NodeId(world.cluster.borrow().id(node));
     let held = |layout: &Layout| {
         let preferred = layout.shards.iter().filter(|shard| shard.nodes().first() == Some(&id)).count();
         (layout.node(id).map_or(0, |node| node.replicas), preferred)
     };
-    let (from, before) = (world.recorder.micros(), held(&layout));
+    let from = world.recorder.micros();
+    let before = held(&layout);
+
     let drained = async {
         let aim = format!("node {id} is drained");
         while !change.request(id, v1::Standing::Draining).await {
             change.look(&aim).await?;
         }
+
         let until = Instant::now() + Duration::from_millis(random.u64(DRAINED_MS));
         let mut after = before;
         while after.0 > 0 && Instant::now() < until && !world.stops.get() {
             after = held(&change.look(&aim).await?);
         }
+
         while !change.request(id, v1::Standing::Active).await {
             change.look(&format!("node {id} takes replicas again")).await?;
         }
         let has_lost = after.0 < before.0 || after.1 < before.1;
         Ok(has_lost.then(|| format!("node {id}: replicas and preferred leaderships from {before:?} to {after:?}")))
     };
+
     Ok(drained.await.transpose().is_some_and(|drained| changes::record(world, "drain", from, &[node], drained)))
 }
 

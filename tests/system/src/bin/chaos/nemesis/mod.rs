@@ -125,6 +125,7 @@ impl Nemesis {
             Self::KillAll => "kill-all",
             Self::Pause => "pause",
             Self::Starve => "starve",
+
             Self::Partition => "partition",
             Self::OneWay => "one-way",
             Self::Bridge => "bridge",
@@ -132,18 +133,22 @@ impl Nemesis {
             Self::Loss => "loss",
             Self::Slow => "slow",
             Self::Cut => "cut",
+
             Self::DiskFull => "disk-full",
             Self::SyncFails => "sync-fails",
             Self::SyncSlow => "sync-slow",
             Self::SlowNode => "slow-node",
             Self::Power => "power",
             Self::PowerAll => "power-all",
+
             Self::Clock => "clock",
             Self::Transfer => "transfer",
+
             Self::Flip => "flip",
             Self::LogFlip => "log-flip",
             Self::Wipe => "wipe",
             Self::IndexLost => "index-lost",
+
             Self::Upgrade => "upgrade",
             Self::Replace => "replace",
             Self::Join => "join",
@@ -164,6 +169,7 @@ impl Nemesis {
             Self::KillAll => "kill -9 of all nodes at once",
             Self::Pause => "SIGSTOP of a node for up to 8 s, the busiest one half of the times",
             Self::Starve => "a node runs a tenth of the time, or less",
+
             Self::Partition => "the nodes are split in two, the clients reach all of them or only the larger part",
             Self::OneWay => "one node is not heard by the others, or does not hear them",
             Self::Bridge => "two halves that share one node",
@@ -171,19 +177,23 @@ impl Nemesis {
             Self::Loss => "up to 40 % of all packets to all nodes are dropped",
             Self::Slow => "what goes between two nodes, or to and from one, is up to 400 ms late",
             Self::Cut => "all connections between nodes are cut, several times",
+
             Self::DiskFull => "a node's disk is filled: below the reserve, or to the last byte",
             Self::SyncFails => "a node's next fdatasync fails with EIO",
             Self::SyncSlow => "each fdatasync of a node takes up to 700 ms more",
             Self::SlowNode => "the disk of the node that leads most shards stays slow; it must give them away",
             Self::Power => "a node loses what the kernel had not written to its disk",
             Self::PowerAll => "all nodes do, at once",
+
             Self::Clock => "a node's wall clock jumps by up to a year, forth or back",
             Self::Transfer => "leaderships are handed over, several at once",
+
             Self::Flip => {
                 "bits flip in the key index and the checkpoints of a minority, and once in a log: that node stays out"
             }
             Self::LogFlip => "a bit flips in a log; the node must refuse to start until it is flipped back",
             Self::Wipe => "a data directory is gone; the node must refuse to start until it is put back",
+
             Self::Replace => "a node leaves, or its disk is lost, and a new one joins in its place",
             Self::Join => "up to two more nodes join; then any node leaves, or its disk is lost and it is removed",
             Self::Drain => "a node is drained, until it is empty or for up to 20 s, and then filled again",
@@ -227,6 +237,7 @@ impl Nemesis {
             Self::KillAll => process::kill_all(world, random).await,
             Self::Pause => process::pause(world, random).await,
             Self::Starve => process::starve(world, random).await,
+
             Self::Partition => network::partition(world, random).await,
             Self::OneWay => network::one_way(world, random).await,
             Self::Bridge => network::bridge(world, random).await,
@@ -234,18 +245,22 @@ impl Nemesis {
             Self::Loss => network::loss(world, random).await,
             Self::Slow => slow::slow(world, random).await,
             Self::Cut => slow::cut(world, random).await,
+
             Self::DiskFull => disk::full(world, random).await,
             Self::SyncFails => sync::fails(world, random).await,
             Self::SyncSlow => sync::slow(world, random).await,
             Self::SlowNode => slow_node::slow_disk(world, random).await,
             Self::Power => power::one(world, random).await,
             Self::PowerAll => power::all(world, random).await,
+
             Self::Clock => clock::jump(world, random).await,
             Self::Transfer => transfer::inject_faults(world, random).await,
+
             Self::Flip => damage::flip(world, random).await,
             Self::LogFlip => damage::log_flip(world, random).await,
             Self::Wipe => damage::wipe(world, random).await,
             Self::IndexLost => damage::index_lost(world, random).await,
+
             Self::Upgrade => upgrade::exchange(world, random).await,
             Self::Replace => members::replace(world, random).await,
             Self::Join => members::join(world, random).await,

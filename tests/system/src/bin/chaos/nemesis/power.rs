@@ -37,6 +37,8 @@ pub(super) async fn all(world: &World, random: &mut fastrand::Rng) -> Result<boo
 async fn cut(world: &World, random: &mut fastrand::Rng, name: &str, taken: Vec<Taken<'_>>) -> Result<bool, String> {
     let nodes: Vec<_> = taken.iter().map(|taken| taken.node).collect();
     let from = world.recorder.micros();
+
+    // The nodes stand still while their disks are copied, so that each copy shows a single moment.
     for node in &nodes {
         world.cluster.borrow_mut().stop(*node);
     }
@@ -46,6 +48,7 @@ async fn cut(world: &World, random: &mut fastrand::Rng, name: &str, taken: Vec<T
     disks.iter().try_for_each(Disk::write_unsynced)?;
     let copies = join_all(disks.iter().cloned().map(|disk| aside(move || disk.copy()))).await;
     world.kill(&nodes);
+
     let copies: Vec<_> = copies.into_iter().collect::<Result<_, _>>()?;
     let replaced = disks.into_iter().zip(copies).map(|(disk, copy)| {
         aside(move || {
@@ -55,10 +58,12 @@ async fn cut(world: &World, random: &mut fastrand::Rng, name: &str, taken: Vec<T
     });
     let lost = join_all(replaced).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     let lost = lost.into_iter().filter(|lost| *lost).count();
+
     world.hold(Duration::from_millis(random.u64(DARK_MS))).await;
     for node in &nodes {
         world.cluster.borrow_mut().spawn(*node)?;
     }
+
     if lost > 0 {
         let detail = format!("{lost} of {} disks as they were, without what was not written to them", nodes.len());
         world.record(name, from, &nodes, detail);

@@ -47,12 +47,14 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     if world.stops.get() {
         return Ok(false);
     }
+
     let (victim, led) = busiest(world, &world.status().await?);
     // With other faults active there may be no leader, or the busiest node may be reserved. Then any other node is
     // killed.
     let taken = victim.and_then(|node| world.take(node)).or_else(|| world.take_any(random));
     let Some(taken) = taken else { return Ok(false) };
     let led = if victim == Some(taken.node) { led } else { Vec::new() };
+
     let from = world.recorder.micros();
     world.kill(&[taken.node]);
     let back = async {
@@ -61,6 +63,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     };
     let (waits, is_back) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), back);
     is_back?;
+
     let took: Vec<_> = waits.into_iter().flatten().collect();
     // With another fault at the same time this would not measure the kill.
     if !took.is_empty() && alone.still(world) {
@@ -149,8 +152,12 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
     let from = world.recorder.micros();
     let still = Duration::from_millis(random.u64(STARVED_STILL_MS));
     let time = Duration::from_millis(random.u64(STARVED_MS));
-    let (used_before, began) = (cpu(process), Instant::now());
-    let (mut stops, mut seen, mut ran) = (0, 0, Duration::ZERO);
+
+    let used_before = cpu(process);
+    let began = Instant::now();
+    let mut stops = 0;
+    let mut seen = 0;
+    let mut ran = Duration::ZERO;
     while began.elapsed() < time && !world.stops.get() {
         world.cluster.borrow_mut().stop(taken.node);
         sleep(still).await;
@@ -161,12 +168,14 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
         sleep(Duration::from_millis(STARVED_RUNS_MS)).await;
         ran += resumed.elapsed();
     }
+
     let lasted = began.elapsed();
     let (Ok(used_before), Ok(used_after)) = (used_before, cpu(process)) else { return Ok(false) };
     let used = used_after.saturating_sub(used_before);
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     let had = ran.saturating_mul(u32::try_from(cores).unwrap_or(u32::MAX)) + CPU_SLACK;
     let is_starved = seen * 100 >= stops * STARVED_SEEN_PERCENT && used > Duration::ZERO && used <= had;
+
     if is_starved {
         let detail = format!("ran {ran:.1?} of {lasted:.1?}, in {stops} pieces, and used {used:?} of CPU");
         world.record("starve", from, &[taken.node], detail);

@@ -21,10 +21,12 @@ const CUTS: std::ops::Range<u32> = 1..12;
 pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let mut nodes = world.nodes();
     random.shuffle(&mut nodes);
-    let (one, others) = (nodes[0], if random.bool() { &nodes[1..2] } else { &nodes[1..] });
+    let one = nodes[0];
+    let others = if random.bool() { &nodes[1..2] } else { &nodes[1..] };
     let delay = Duration::from_millis(random.u64(LATE_MS));
     let links: Vec<_> = others.iter().flat_map(|other| [(one, *other), (*other, one)]).collect();
-    let (from, touched) = (world.recorder.micros(), world.links.touched());
+    let from = world.recorder.micros();
+    let touched = world.links.touched();
     links.iter().for_each(|link| world.links.change(*link, |link| link.delay += delay));
     world.hold(Duration::from_millis(random.u64(SLOW_MS))).await;
     links.iter().for_each(|link| world.links.change(*link, |link| link.delay = link.delay.saturating_sub(delay)));
@@ -38,7 +40,8 @@ pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bo
 /// Cuts all connections between nodes.
 pub(super) async fn cut(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let nodes = world.nodes();
-    let (from, touched) = (world.recorder.micros(), world.links.touched());
+    let from = world.recorder.micros();
+    let touched = world.links.touched();
     let cuts = random.u32(CUTS);
     for _ in 0..cuts {
         for (one, other) in nodes.iter().flat_map(|one| nodes.iter().map(move |other| (*one, *other))) {

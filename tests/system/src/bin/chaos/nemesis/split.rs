@@ -19,7 +19,8 @@ pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<b
     let position = random.u64(..);
     let before = layout.shards.iter().find(|shard| shard.arc.as_ref().is_some_and(|arc| arc.contains(&position)));
     let Some(before) = before else { return Ok(false) };
-    let (shard, from) = (before.shard, world.recorder.micros());
+    let shard = before.shard;
+    let from = world.recorder.micros();
     let mut change = Change::new(world);
     let split = async {
         let mut aim = format!("shard {shard} is split");

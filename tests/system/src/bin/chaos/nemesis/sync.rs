@@ -32,10 +32,12 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     let Some(taken) = world.take_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let from = world.recorder.micros();
+
     world.may_end.borrow_mut().insert(taken.node);
     let skipped = random.u32(1..40);
     let trace = world.cluster.borrow().trace_file(taken.node);
     let tampered = Tampered::new(process, SYNCS, &format!("error=EIO:when={skipped}+"), trace)?;
+
     let began = Instant::now();
     let mut ended = None;
     while ended.is_none() && began.elapsed() < END_WAIT {
@@ -51,6 +53,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
         sleep(LAST_WAIT).await;
         ended = world.cluster.borrow_mut().has_ended(taken.node);
     }
+
     match ended {
         Some(status) if status.code() != Some(EXIT_DISK) => {
             let words = world.cluster.borrow().last_words(taken.node);
@@ -64,11 +67,13 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
         }
         _ => {}
     }
+
     world.hold(Duration::from_millis(random.u64(AWAY_MS))).await;
     if world.cluster.borrow().process(taken.node).is_none() {
         world.cluster.borrow_mut().spawn(taken.node)?;
     }
     world.may_end.borrow_mut().remove(&taken.node);
+
     let how = ended.map_or("it goes on".to_owned(), |status| format!("it ended with {status}"));
     // A node that synced nothing, or to which strace could not attach, was not harmed.
     let is_harmed = ended.is_some() || failed > 0;

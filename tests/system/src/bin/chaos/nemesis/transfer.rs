@@ -17,7 +17,9 @@ const TRANSFER_WAIT: Duration = Duration::from_secs(2);
 pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let status = world.status().await?;
     let from = world.recorder.micros();
-    let (mut asked, mut done) = (0, 0);
+
+    let mut asked = 0;
+    let mut done = 0;
     for _ in 0..random.usize(1..12) {
         let shard = &status.shards[random.usize(0..status.shards.len())];
         let Some(leader) = shard.leader else { continue };
@@ -26,6 +28,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
             continue;
         }
         let to = others[random.usize(0..others.len())];
+
         let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
         let address = world.cluster.borrow().client_address(node);
         let request = TransferLeaderRequest { shard: shard.shard.0, to: to.0 };
@@ -35,6 +38,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
             done += 1;
         }
     }
+
     if done > 0 {
         world.record("transfer", from, &[], format!("{asked} asked for, {done} begun"));
     }

@@ -23,6 +23,7 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     if older.is_empty() {
         return Ok(false);
     }
+
     // If the last older node left meanwhile, the level could rise and shut out the one that goes back.
     let nobody_leaves = world.changes.leaving.try_lock().ok().filter(|_| !newer.is_empty() && random.u8(..4) == 0);
     let goes_back = nobody_leaves.is_some();
@@ -30,12 +31,14 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     let Some(taken) = world.take(nodes[random.usize(..nodes.len())]) else { return Ok(false) };
     let node = taken.node;
     let from = world.recorder.micros();
+
     world.may_end.borrow_mut().insert(node);
     end(world, node).await;
     world.cluster.borrow_mut().exchange(node, goes_back);
     let began = world.cluster.borrow_mut().spawn(node);
     world.may_end.borrow_mut().remove(&node);
     began?;
+
     if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await
         && world.faults_now() == 1
     {
@@ -43,6 +46,7 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     }
     let detail = if goes_back { "back to the older version" } else { "to the newer version" };
     world.record("upgrade", from, &[node], detail.to_owned());
+
     let is_done = !world.nodes().into_iter().any(|node| world.cluster.borrow().is_older(node));
     drop(taken);
     if is_done
@@ -57,7 +61,8 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
 
 /// Waits until the cluster has the level of this build.
 async fn until_raised(world: &World) -> Result<(), String> {
-    let (mut change, aim) = (Change::new(world).after(RAISE_PAUSE), format!("the cluster has level {}", Level::NEWEST));
+    let mut change = Change::new(world).after(RAISE_PAUSE);
+    let aim = format!("the cluster has level {}", Level::NEWEST);
     while change.look(&aim).await?.level < Level::NEWEST.0 {}
     println!("upgraded    {aim} after {} s of the run", world.recorder.micros() / 1_000_000);
     Ok(())

@@ -281,6 +281,7 @@ impl World {
             Ok(status) => status,
             Err(error) => return Some(error),
         };
+
         for node in &status.nodes {
             let number = self.cluster.borrow().node_of(node.node.0);
             if number.is_some_and(|number| self.out.borrow().contains(&number)) {
@@ -292,6 +293,7 @@ impl World {
                 Ok(_) => {}
             }
         }
+
         let without = status.shards.iter().find(|shard| shard.leader.is_none());
         if let Some(shard) = without {
             return Some(format!("shard {} has no leader", shard.shard));
@@ -300,6 +302,7 @@ impl World {
         if let Some(shard) = few {
             return Some(format!("shard {} has only {} replicas", shard.shard, shard.replicas.len()));
         }
+
         status.shards.iter().find_map(|shard| {
             shard.replicas.iter().find_map(|replica| {
                 let report = replica.report.as_ref()?;

@@ -34,6 +34,7 @@ pub(crate) async fn watch(world: &World) {
                     world.recorder.event(&RunEvent { from_micros, until_micros: None, what });
                 }
             }
+
             for node in &status.nodes {
                 let usage = node.report.as_ref().ok().and_then(|report| report.process);
                 let number = world.cluster.borrow().node_of(node.node.0);
@@ -43,6 +44,7 @@ pub(crate) async fn watch(world: &World) {
                 *most = usage.resident_bytes.max(*most);
             }
         }
+
         if said.elapsed() > PROGRESS_PAUSE {
             said = Instant::now();
             progress(world);
