@@ -106,7 +106,8 @@ mod tests {
     fn a_process_ends_with_its_handle() {
         let mut process = Process::spawn(Command::new("sleep").arg("600")).unwrap();
         let id = process.id();
-        assert!(process.ended().is_none() && usage::cpu(id).is_ok());
+        assert!(process.ended().is_none());
+        assert!(usage::cpu(id).is_ok());
         drop(process);
         assert!(usage::cpu(id).is_err());
     }

@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn a_process_that_is_stopped_stands_still_and_uses_nothing() {
         let mut child = Command::new("sh").args(["-c", "while :; do :; done"]).spawn().unwrap();
-        let (id, began) = (child.id(), Instant::now());
+        let id = child.id();
+        let began = Instant::now();
         let wait = |is: &dyn Fn() -> bool| {
             while !is() {
                 assert!(began.elapsed() < Duration::from_secs(60), "it did not come to that");
@@ -102,6 +103,7 @@ mod tests {
     #[test]
     fn this_process_holds_something() {
         let usage = usage(std::process::id()).unwrap();
-        assert!(usage.resident_bytes > 100_000 && usage.files >= 3, "{usage:?}");
+        assert!(usage.resident_bytes > 100_000, "{usage:?}");
+        assert!(usage.files >= 3, "{usage:?}");
     }
 }

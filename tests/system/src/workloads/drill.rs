@@ -39,27 +39,33 @@ impl Drill {
     /// # Errors
     /// If the first transactions fail, or the backup does.
     pub async fn back_up(client: &Client, store: &Store, prefix: &str) -> backup::Result<Self> {
-        let (next, acknowledged) = (Cell::new(0), RefCell::new(BTreeSet::new()));
+        let next = Cell::new(0);
+        let acknowledged = RefCell::new(BTreeSet::new());
         let write = async || {
             let number: u64 = next.replace(next.get() + 1);
             let put = |all: Transaction, key| all.put(format!("{prefix}{number}/{key}"), number.to_string());
             let written = client.transact((0..KEYS).fold(Transaction::new(), put)).await;
             written.map(|_| acknowledged.borrow_mut().insert(number))
         };
+
         let writers = (0..WRITERS).map(|_| async {
             loop {
                 sleep(Duration::from_millis(if write().await.is_ok() { 1 } else { 100 })).await;
             }
         });
+
         let taking = async {
             for _ in 0..BEFORE {
                 write().await?;
             }
-            let (acknowledged, mut options) = (acknowledged.borrow().clone(), BackupOptions::default());
+            // Only transactions that were acknowledged before the backup began must be in it.
+            let acknowledged = acknowledged.borrow().clone();
+            let mut options = BackupOptions::default();
             options.keep = NonZeroUsize::new(2);
             let backup = store.back_up(client, &options).await?.backup;
             Ok(Self { backup, prefix: prefix.to_owned(), acknowledged })
         };
+
         tokio::select! {
             _ = join_all(writers) => unreachable!("the writers go on"),
             taken = taking => taken,

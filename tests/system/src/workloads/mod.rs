@@ -239,6 +239,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let recorder = recorder(directory.path());
         let kv = MemoryKv::new();
+
         let shape = Shape {
             workloads: Workload::ALL.to_vec(),
             tasks: 12,
@@ -248,15 +249,19 @@ mod tests {
             key_secs: 60,
             seed: 5,
         };
+
         let mut load = Load::start(&[kv.client()], &recorder, &shape);
         for _ in 0..40 {
             tokio::task::yield_now().await;
         }
         kv.fail_next(Fault::LoseAnswer);
         kv.fail_next(Fault::LoseRequest);
+
         load.stop().await.unwrap();
         let (keys, unread) = load.final_reads(kv.client()).await;
-        assert_eq!((keys > 0, unread), (true, vec![]));
+        assert!(keys > 0);
+        assert!(unread.is_empty(), "{unread:?}");
+
         let run = recorded(&recorder);
         assert!(run.history.operations().len() > 100, "{}", run.history.operations().len());
         assert!(run.final_reads_from().is_some());
@@ -269,6 +274,7 @@ mod tests {
         let recorder = recorder(directory.path());
         let kv = MemoryKv::new();
         let mut caller = Caller::new(kv.client(), recorder.clone(), 7, Duration::from_secs(3));
+
         let value = Some(caller.unique());
         let change = Change {
             key: "k".to_owned(),
@@ -278,12 +284,15 @@ mod tests {
             mode: Mode::Sync,
         };
         assert_eq!(caller.write(&change).await, Told::Done);
+
         let other = Change { value: Some(caller.unique()), ..change.clone() };
         assert_eq!(caller.write(&other).await, Told::Conflict);
+
         kv.fail_next(Fault::LoseAnswer);
         let delete = Change { value: None, condition: Condition::Always, return_previous: false, ..change };
         assert_eq!(caller.write(&delete).await, Told::Failed);
         assert_eq!(caller.get("k", Consistency::Linearizable).await, Some(None));
+
         let lines: Vec<_> = recorded(&recorder).history.operations().iter().map(ToString::to_string).collect();
         let ends: Vec<_> = lines.iter().filter_map(|line| line.split(" => ").nth(1)?.split_once(' ')).collect();
         let told: Vec<_> = ends.iter().map(|(_, told)| told.split(" t").next().unwrap_or_default()).collect();

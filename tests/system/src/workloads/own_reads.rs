@@ -36,6 +36,7 @@ pub async fn read_at(
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     let channel = endpoint.connect_timeout(READ_WAIT).connect().await;
     let mut client = KvClient::new(channel.map_err(|error| format!("{address} does not answer: {error}"))?);
+
     let mut unanswered = Vec::new();
     for key in keys {
         let mut request = Request::new(v1::GetRequest {
@@ -46,6 +47,7 @@ pub async fn read_at(
         request.set_timeout(READ_WAIT);
         // Without this the node may pass the call on to a node that is better placed.
         request.metadata_mut().insert(HERE_ONLY, MetadataValue::from(0_u64));
+
         let call = Call::Get { key: Name::of(key.as_bytes()), consistency: Consistency::Bounded(micros(AGE_MAX)) };
         let recorded = recorder.invoke(number, &call);
         let answer = match client.get(request).await {

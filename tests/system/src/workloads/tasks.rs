@@ -95,7 +95,8 @@ impl Task {
     }
 
     fn plain(&self, key: &str) -> Change {
-        let (condition, mode) = (Condition::Always, Mode::Sync);
+        let condition = Condition::Always;
+        let mode = Mode::Sync;
         Change { key: key.to_owned(), value: None, condition, return_previous: false, mode }
     }
 

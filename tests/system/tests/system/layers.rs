@@ -38,13 +38,16 @@ fn imports(text: &str, depth: usize) -> BTreeSet<String> {
     let code = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n");
     let code = code.replace(&"super::".repeat(depth), "crate::");
+
     let mut found = BTreeSet::new();
     for rest in code.split("crate::").skip(1) {
         let Some(list) = rest.strip_prefix('{') else {
             found.extend(first_name(rest));
             continue;
         };
-        let (mut open, mut begins) = (1, true);
+
+        let mut open = 1;
+        let mut begins = true;
         for (at, character) in list.char_indices() {
             match character {
                 '{' => open += 1,
@@ -73,7 +76,8 @@ fn assert_layers(name: &str) {
     let directory = root().join(name).join("src");
     let mut files = Vec::new();
     sources(&directory, &mut files);
-    let (mut seen, mut wrong) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut wrong = Vec::new();
     for file in files {
         let inside = file.strip_prefix(&directory).unwrap();
         let own = inside.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs").to_owned();

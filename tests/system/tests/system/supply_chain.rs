@@ -99,7 +99,8 @@ fn either<'a, 'b>(words: &'a [&'b str], allowed: &BTreeSet<String>) -> (bool, &'
     let (mut verdict, mut rest) = both(words, allowed);
     while rest.first() == Some(&"OR") {
         let (other, after) = both(&rest[1..], allowed);
-        (verdict, rest) = (verdict || other, after);
+        verdict = verdict || other;
+        rest = after;
     }
     (verdict, rest)
 }
@@ -108,7 +109,8 @@ fn both<'a, 'b>(words: &'a [&'b str], allowed: &BTreeSet<String>) -> (bool, &'a 
     let (mut verdict, mut rest) = one(words, allowed);
     while rest.first() == Some(&"AND") {
         let (other, after) = one(&rest[1..], allowed);
-        (verdict, rest) = (verdict && other, after);
+        verdict = verdict && other;
+        rest = after;
     }
     (verdict, rest)
 }
@@ -145,7 +147,8 @@ fn licence_expressions_are_understood() {
 #[test]
 fn all_packages_come_from_crates_io_or_are_ours() {
     let ours: BTreeSet<_> = metadata().workspace_packages().iter().map(|package| package.name.to_string()).collect();
-    assert!(ours.contains("kv-core") && ours.contains("kv-tests"));
+    assert!(ours.contains("kv-core"));
+    assert!(ours.contains("kv-tests"));
     for package in locked() {
         match package.source.as_deref() {
             Some(source) => assert_eq!(source, CRATES_IO, "{} {}", package.name, package.version),
@@ -188,7 +191,8 @@ fn client_links(features: &[&str]) -> BTreeSet<String> {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let tree = String::from_utf8(output.stdout).expect("cargo speaks UTF-8");
     let names: BTreeSet<_> = tree.lines().filter_map(|line| line.split(' ').next()).map(str::to_owned).collect();
-    assert!(names.contains("kv-core") && names.contains("tonic"), "the tree was not understood: {names:?}");
+    assert!(names.contains("kv-core"), "the tree was not understood: {names:?}");
+    assert!(names.contains("tonic"), "the tree was not understood: {names:?}");
     names
 }
 
@@ -219,19 +223,24 @@ fn the_simulator_builds_without_a_runtime_or_grpc() {
     let output = cargo().args(["tree", "--locked", "--offline", "-p", "kv-sim", "--prefix", "none"]).output();
     let tree = String::from_utf8(output.expect("cargo runs").stdout).expect("cargo speaks UTF-8");
     let has = |name: &str| tree.lines().any(|line| line.split(' ').next() == Some(name));
-    assert!(has("raft") && !has("tokio") && !has("tonic"), "{tree}");
+    assert!(has("raft"), "{tree}");
+    assert!(!has("tokio"), "{tree}");
+    assert!(!has("tonic"), "{tree}");
 }
 
 #[test]
 fn an_application_that_embeds_the_client_compiles_nothing_of_the_command_line() {
-    let (all, embedded) = (client_links(&[]), client_links(&["--no-default-features"]));
+    let all = client_links(&[]);
+    let embedded = client_links(&["--no-default-features"]);
     let manifest = read("kv-client/Cargo.toml");
     let optional =
         manifest.lines().filter_map(|line| line.split_once(" = { workspace = true, optional")).map(|(name, _)| name);
     let optional: Vec<_> = optional.collect();
-    assert!(optional.contains(&"clap") && optional.contains(&"hdrhistogram"), "{optional:?}");
+    assert!(optional.contains(&"clap"), "{optional:?}");
+    assert!(optional.contains(&"hdrhistogram"), "{optional:?}");
     for name in optional {
-        assert!(all.contains(name) && !embedded.contains(name), "an application compiles {name}");
+        assert!(all.contains(name), "an application compiles {name}");
+        assert!(!embedded.contains(name), "an application compiles {name}");
     }
 }
 

@@ -58,11 +58,13 @@ pub(super) async fn run(mut task: Task) -> Finding {
 }
 
 async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
-    let (mut lifetimes, mut written) = (Vec::new(), 0_u64);
+    let mut lifetimes = Vec::new();
+    let mut written = 0_u64;
     while task.goes_on().await {
         written += 1;
         let key = task.key(&format!("{number}/{written}"));
-        let (client, ttl) = (task.client(), Duration::from_millis(task.random.u64(TTL_MILLIS)));
+        let client = task.client();
+        let ttl = Duration::from_millis(task.random.u64(TTL_MILLIS));
         let called = task.now();
         let result = match task.random.u32(..4) {
             0 => client.increment(&key, 1).ttl(ttl).await.map(drop),
@@ -82,12 +84,16 @@ async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
 async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
     let mut renewal = (task.random.u32(..3) == 0).then(|| lifetime.called + lifetime.ttl.mul_f64(task.random.f64()));
     while lifetime.absent.is_none() && task.now() < lifetime.called + lifetime.ttl + FOLLOWED {
-        let (client, called) = (task.client(), task.now());
+        let client = task.client();
+        let called = task.now();
         if renewal.take_if(|at| *at <= called).is_some() {
             // The time to live is the same, so a renewal with an unknown outcome can only make the key later.
             let result = client.renew(&lifetime.key, lifetime.ttl).await;
             match task.noted(result) {
-                Ok(_) => (lifetime.called, lifetime.is_renewed) = (called, true),
+                Ok(_) => {
+                    lifetime.called = called;
+                    lifetime.is_renewed = true;
+                }
                 Err(error) if error.kind() == ErrorKind::Conflict => lifetime.absent = Some(task.now()),
                 Err(_) => {}
             }
@@ -115,6 +121,7 @@ fn judge(record: &Record) -> Finding {
     finding.needs(lifetimes.len(), "no write with a time to live was acknowledged");
     finding.needs(found, "no read found a key");
     finding.needs(gone, "no read saw a key go");
+
     for Lifetime { key, called, ttl, absent, .. } in lifetimes {
         if let Some(absent) = absent.filter(|absent| *absent + *ttl / DRIFT_ONE_IN < *called + *ttl) {
             let early = *called + *ttl - absent;
@@ -123,6 +130,7 @@ fn judge(record: &Record) -> Finding {
             ));
         }
     }
+
     match &record.left {
         Ok(left) => {
             for key in left {
@@ -142,7 +150,8 @@ mod tests {
 
     /// A key that got 2 s to live at second 1.
     fn record(absent_millis: Option<u64>, left: &[&str]) -> Record {
-        let (called, ttl) = (Duration::from_secs(1), Duration::from_secs(2));
+        let called = Duration::from_secs(1);
+        let ttl = Duration::from_secs(2);
         let absent = absent_millis.map(Duration::from_millis);
         let lifetime = Lifetime { key: "k".to_owned(), called, ttl, is_renewed: false, found: 1, absent };
         Record { lifetimes: vec![lifetime], left: Ok(left.iter().map(ToString::to_string).collect()) }

@@ -69,7 +69,8 @@ pub(super) async fn run(mut task: Task) -> Finding {
 
 async fn contend(task: Task, number: usize) -> Record {
     let tag = format!("{{lock{}}}", number % LOCKS);
-    let (lock, data) = (task.key(&format!("{tag}/lock")), task.key(&format!("{tag}/data")));
+    let lock = task.key(&format!("{tag}/lock"));
+    let data = task.key(&format!("{tag}/data"));
     let mut contender = Contender { task, lock, data, record: Record::default() };
     // The first contender begins with a stall, so that a short run has one.
     let mut stalls = number == 0;
@@ -88,7 +89,8 @@ impl Contender {
         let asked = self.task.now();
         let result = self.task.client().lock(&self.lock).ttl(TTL).wait(TTL).await;
         let Ok(guard) = self.task.noted(result) else { return false };
-        let (token, fence) = (guard.token(), Transaction::new().fence(&guard));
+        let token = guard.token();
+        let fence = Transaction::new().fence(&guard);
         self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
         for _ in 0..self.task.random.u32(1..=3) {
             self.write(&fence, token).await;
@@ -144,18 +146,23 @@ impl Contender {
 
 fn judge(locks: &[Record]) -> Finding {
     let sum = |count: fn(&Record) -> usize| locks.iter().map(count).sum::<usize>();
-    let (grants, writes) = (sum(|lock| lock.grants.len()), sum(|lock| lock.acknowledged));
-    let (stalls, refused) = (sum(|lock| lock.stalls), sum(|lock| lock.refused));
+    let grants = sum(|lock| lock.grants.len());
+    let writes = sum(|lock| lock.acknowledged);
+    let stalls = sum(|lock| lock.stalls);
+    let refused = sum(|lock| lock.refused);
+
     let summary =
         format!("{grants} holders, {writes} fenced writes, {stalls} stalls, {refused} writes refused after a stall");
     let mut finding = Finding::new("locks", summary);
     finding.needs(grants - stalls, "no guard got a lock");
     finding.needs(writes, "no fenced write was acknowledged");
     finding.needs(refused, "the fence refused no holder that had stalled");
+
     for (lock, record) in locks.iter().enumerate() {
         let mut grants = record.grants.clone();
         grants.sort_unstable_by_key(|grant| grant.token);
         judge_tokens(lock, &grants, &mut finding);
+
         let mut writes = record.writes.clone();
         writes.sort_unstable();
         writes.dedup();

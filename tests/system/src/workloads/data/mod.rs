@@ -85,6 +85,7 @@ impl DataLoad {
         if clients.is_empty() {
             return Err("the workloads of --data need a client".to_owned());
         }
+
         let common = Arc::new(Common {
             clients: clients.to_vec(),
             prefix: format!("kv-check/{:016x}/", fastrand::u64(..)),
@@ -93,6 +94,7 @@ impl DataLoad {
         });
         let mut random = fastrand::Rng::with_seed(seed);
         let mut task = |name| Task { common: common.clone(), name, random: random.fork(), failures: Arc::default() };
+
         let mut workloads = Vec::new();
         if chosen.topics {
             topics::create(&mut task("topics"))
@@ -110,6 +112,7 @@ impl DataLoad {
                 tokio::spawn(deadlines::run(task("deadlines"))),
             ]);
         }
+
         Ok(Some(Self { common, workloads, chosen }))
     }
 

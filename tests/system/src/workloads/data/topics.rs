@@ -68,7 +68,8 @@ pub(super) async fn create(task: &mut Task) -> Result<(), String> {
     queue.max_attempts = None;
     for (topic, options) in any_topics(task).into_iter().zip([TopicOptions::default(), queue]) {
         task.insist(move |_| {
-            let (topic, options) = (topic.clone(), options.clone().partitions(PARTITIONS as u32));
+            let topic = topic.clone();
+            let options = options.clone().partitions(PARTITIONS as u32);
             Box::pin(async move { topic.create_if_absent(options).await })
         })
         .await?;
@@ -77,12 +78,15 @@ pub(super) async fn create(task: &mut Task) -> Result<(), String> {
 }
 
 pub(super) async fn run(mut task: Task) -> Finding {
-    let (is_drained, mut record) = (AtomicBool::new(false), Record::default());
+    let is_drained = AtomicBool::new(false);
+    let mut record = Record::default();
     let consumers = join_all((0..CONSUMERS).map(|at| consume(task.fork(), GROUPS[at % 2], &is_drained)));
     let subscriber = subscribe(task.fork(), &mut record, &is_drained);
+
     let publishers = async {
         let publishes = join_all((0..PUBLISHERS).map(|number| publish(task.fork(), number))).await;
-        let ([_, queue], stopped) = (any_topics(&mut task), Instant::now());
+        let [_, queue] = any_topics(&mut task);
+        let stopped = Instant::now();
         let mut is_empty = false;
         while !is_empty && stopped.elapsed() < 3 * PATIENCE {
             sleep(RETRY_PAUSE).await;
@@ -92,9 +96,13 @@ pub(super) async fn run(mut task: Task) -> Finding {
         (publishes, is_empty)
     };
     let ((publishes, is_empty), deliveries, ()) = tokio::join!(publishers, consumers, subscriber);
+
     record.publishes = publishes.into_iter().flatten().collect();
     record.deliveries = deliveries.into_iter().flatten().collect();
-    record.faults.extend((!is_empty).then(|| "the queue did not become empty".to_owned()));
+    if !is_empty {
+        record.faults.push("the queue did not become empty".to_owned());
+    }
+
     match task.scan().await {
         Ok(keys) => {
             let begin = task.key("").len();
@@ -112,8 +120,9 @@ pub(super) async fn run(mut task: Task) -> Finding {
 async fn publish(mut task: Task, number: usize) -> Vec<Publish> {
     let mut publishes = Vec::new();
     while task.goes_on().await {
-        let ([log, queue], message, is_to_queue) =
-            (any_topics(&mut task), format!("{number}.{}", publishes.len()), task.random.bool());
+        let [log, queue] = any_topics(&mut task);
+        let message = format!("{number}.{}", publishes.len());
+        let is_to_queue = task.random.bool();
         let transaction = match is_to_queue {
             true => Transaction::new().put(task.key(&format!("sent/{message}")), "1").publish(&queue, message.clone()),
             false => Transaction::new().publish(&log, message.clone()),
@@ -129,9 +138,11 @@ async fn publish(mut task: Task, number: usize) -> Vec<Publish> {
 async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<Delivery> {
     let mut deliveries = Vec::new();
     while !is_drained.load(Ordering::Relaxed) {
-        let ([_, queue], called) = (any_topics(&mut task), task.now());
+        let [_, queue] = any_topics(&mut task);
+        let called = task.now();
         let claimed = task.noted(queue.consume(group).visibility(VISIBILITY).batch(4).claim(RETRY_PAUSE).await);
-        let (answered, stalls) = (task.now(), !task.stops() && task.random.u32(..30) == 0);
+        let answered = task.now();
+        let stalls = !task.stops() && task.random.u32(..30) == 0;
         if stalls || claimed.is_err() {
             sleep(VISIBILITY.mul_f64(2.0 * task.random.f64())).await;
         }
@@ -147,7 +158,8 @@ async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<De
 
 /// Reads the log, with a new subscriber whenever it is quiet for a moment.
 async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool) {
-    let (mut start, mut drained_at) = (Start::Oldest, None);
+    let mut start = Start::Oldest;
+    let mut drained_at = None;
     loop {
         let [log, _] = any_topics(&mut task);
         let read = async {
@@ -164,12 +176,14 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
             }
             Ok(())
         };
+
         match task.noted(read.await) {
             Err(error) if matches!(error.kind(), ErrorKind::HistoryLost | ErrorKind::NotFound) => {
                 return record.faults.push(error.to_string());
             }
             _ => sleep(RETRY_PAUSE).await,
         }
+
         if is_drained.load(Ordering::Relaxed) {
             let read: usize = record.log.iter().map(Vec::len).sum();
             if log.describe().await.is_ok_and(|status| status.messages() <= read as u64)
@@ -183,8 +197,8 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
 
 fn judge(mut record: Record) -> Finding {
     record.deliveries.sort();
-    let (read, again) =
-        (record.log.iter().map(Vec::len).sum(), record.deliveries.iter().filter(|one| one.attempts > 1).count());
+    let read = record.log.iter().map(Vec::len).sum();
+    let again = record.deliveries.iter().filter(|one| one.attempts > 1).count();
     let summary = format!(
         "{} publishes, {read} read in order, {} deliveries, {again} of them repeated",
         record.publishes.len(),
@@ -194,6 +208,7 @@ fn judge(mut record: Record) -> Finding {
     finding.needs(read, "the subscriber got no message");
     finding.needs(record.deliveries.len(), "no consumer got a message");
     record.faults.drain(..).for_each(|fault| finding.violated(fault));
+
     let mut places = BTreeMap::new();
     for (partition, messages) in record.log.iter().enumerate() {
         if let Some((expected, (offset, _))) = (0..).zip(messages).find(|(expected, (offset, _))| offset != expected) {
@@ -205,8 +220,11 @@ fn judge(mut record: Record) -> Finding {
             finding.violated(format!("the log has {message} twice"));
         }
     }
+
+    // Each publish removes its own traces from `places` and the keys, so whatever is left over was never published.
     for Publish { message, is_to_queue, result } in &record.publishes {
-        let (place, is_sent) = (places.remove(message), record.keys.remove(&format!("sent/{message}")).is_some());
+        let place = places.remove(message);
+        let is_sent = record.keys.remove(&format!("sent/{message}")).is_some();
         match result {
             Ok(at) if !(if *is_to_queue { is_sent } else { place == Some(*at) }) => {
                 finding.violated(format!("{message} was acknowledged at {at:?}, and is lost"))
@@ -216,6 +234,7 @@ fn judge(mut record: Record) -> Finding {
             }
             _ => {}
         }
+
         for group in GROUPS {
             let count = record.keys.remove(&format!("{group}/{message}")).flatten().unwrap_or(0);
             if count != i64::from(is_sent) {
@@ -225,9 +244,13 @@ fn judge(mut record: Record) -> Finding {
             }
         }
     }
+
     for invented in places.keys().chain(record.keys.keys()).collect::<BTreeSet<_>>() {
         finding.violated(format!("nobody has published {invented}"));
     }
+
+    // A message may be delivered again only as a new attempt, and only once it is no longer hidden from other
+    // consumers.
     for pair in record.deliveries.windows(2).filter(|pair| pair[0].name == pair[1].name) {
         if pair[0].attempts == pair[1].attempts
             || pair[1].answered + VISIBILITY / DRIFT_ONE_IN < pair[0].called + VISIBILITY

@@ -163,9 +163,12 @@ async fn increment(mut task: Task, key: String) -> Vec<kv_client::Result<i64>> {
 
 fn judge(record: &Record) -> Finding {
     let done = |tallies: &[Tally]| tallies.iter().map(|tally| tally.sums.len()).sum::<usize>();
-    let (transfers, audits, increments) = (done(&record.transfers), record.audits.len(), done(&record.counters));
+    let transfers = done(&record.transfers);
+    let audits = record.audits.len();
+    let increments = done(&record.counters);
     let tallies = || record.transfers.iter().chain(&record.counters);
     let unknown: usize = tallies().map(|tally| tally.unknown).sum();
+
     let summary =
         format!("{transfers} transfers, {audits} reads of all accounts, {increments} increments, {unknown} unknown");
     let mut finding = Finding::new("transfers", summary);
@@ -173,12 +176,14 @@ fn judge(record: &Record) -> Finding {
     finding.needs(audits, "no read of all accounts succeeded");
     finding.needs(increments, "no increment was acknowledged");
     finding.unread = record.end.as_ref().err().cloned();
+
     for Audit { bank, at, balances } in &record.audits {
         let sum = balances.iter().try_fold(0_i64, |sum, balance| sum.checked_add((*balance)?));
         if sum != Some(SUM) {
             finding.violated(format!("at {at:.3?} the accounts of bank{bank} did not sum to {SUM}: {balances:?}"));
         }
     }
+
     for tally in tallies() {
         let key = &tally.key;
         let mut sums = tally.sums.clone();
@@ -186,8 +191,12 @@ fn judge(record: &Record) -> Finding {
         if let Some(pair) = sums.windows(2).find(|pair| pair[0] == pair[1]) {
             finding.violated(format!("two acknowledged calls both raised {key} to {}", pair[0]));
         }
+
         let Ok(end) = &record.end else { continue };
-        let (acknowledged, unknown, highest) = (sums.len(), tally.unknown, sums.last().copied().unwrap_or(0));
+        let acknowledged = sums.len();
+        let unknown = tally.unknown;
+        let highest = sums.last().copied().unwrap_or(0);
+        // A call of unknown outcome may or may not have counted, so the final value has a range.
         match end.get(key).copied().unwrap_or(Some(0)) {
             None => finding.violated(format!("{key} holds no number in the end")),
             Some(value) if !(acknowledged as i64..=(acknowledged + unknown) as i64).contains(&value) => finding

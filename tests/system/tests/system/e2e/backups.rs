@@ -43,11 +43,15 @@ async fn host(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
 
 #[tokio::test]
 async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
-    let ((_directory, store), behind) = (store().await, watch::Sender::new(Vec::new()));
+    let (_directory, store) = store().await;
+    let behind = watch::Sender::new(Vec::new());
     let mut hosts = join_all((0..3).map(|at| host(at, behind.subscribe()))).await.into_iter();
     let take_the_hosts =
         |cluster: &TestCluster| behind.send_replace((1..=3).map(|node| address(cluster, node)).collect());
-    let lost = TestCluster::start_with(3, None, |config| (config.shards, config.client_address) = (4, hosts.next()));
+    let lost = TestCluster::start_with(3, None, |config| {
+        config.shards = 4;
+        config.client_address = hosts.next();
+    });
     let lost = lost.await.unwrap();
     take_the_hosts(&lost);
     let old = client(&lost).await;
@@ -62,7 +66,8 @@ async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
     let new = client(&successor).await;
     drill.restore(&new, &store).await.unwrap();
     let entry = new.get("key").await.unwrap().unwrap();
-    assert!(entry.value == "kept" && entry.revision.0 > last.0 + (1 << 30), "{entry:?} after {last}");
+    assert_eq!(entry.value, "kept", "{entry:?} after {last}");
+    assert!(entry.revision.0 > last.0 + (1 << 30), "{entry:?} after {last}");
     assert_eq!(new.put("key", "late").if_revision(last).await.unwrap_err().kind(), ErrorKind::Conflict);
     let token = new.put("key", "new").durability(Durability::Async).await.unwrap().token.unwrap();
     assert_eq!(new.wait_durable(token).await.unwrap(), Fate::Durable);
@@ -80,7 +85,10 @@ async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
 #[tokio::test]
 async fn a_cluster_that_is_held_at_an_older_level_is_backed_up() {
     let (_directory, store) = store().await;
-    let held = TestCluster::start_with(3, None, |config| (config.shards, config.settings.level) = (3, Level::MEMBERS));
+    let held = TestCluster::start_with(3, None, |config| {
+        config.shards = 3;
+        config.settings.level = Level::MEMBERS;
+    });
     let held = held.await.unwrap();
     let drill = Drill::back_up(&client(&held).await, &store, "drill/").await.unwrap();
     let new = cluster(1).await;
@@ -89,14 +97,16 @@ async fn a_cluster_that_is_held_at_an_older_level_is_backed_up() {
 
 #[tokio::test]
 async fn the_calls_on_backups_run_in_a_task_of_their_own() {
-    let ((_directory, store), nodes) = (store().await, cluster(1).await);
+    let (_directory, store) = store().await;
+    let nodes = cluster(1).await;
     let client = client(&nodes).await;
     let task = tokio::spawn(async move {
         client.put("key", "value").await?;
         store.back_up(&client, &BackupOptions::default()).await?;
         client.delete("key").await?;
         let verified = store.verify(&store.find(&At::Newest).await?).await?;
-        let (whole, preview) = (verified.restore(&client).await?, verified.preview(&client, b"k").await?);
+        let whole = verified.restore(&client).await?;
+        let preview = verified.preview(&client, b"k").await?;
         kv_client::backup::Result::Ok([whole, preview.keys, verified.restore_prefix(&client, b"k").await?])
     });
     assert_eq!(task.await.unwrap().unwrap(), [1; 3]);
@@ -106,8 +116,10 @@ async fn the_calls_on_backups_run_in_a_task_of_their_own() {
 async fn a_cluster_that_takes_a_foreign_prefix_confirms_no_write_of_the_lost_one() {
     let (_directory, store) = store().await;
     let start = async || TestCluster::start_with(1, None, |config| config.shards = 1).await.unwrap();
-    let (lost, successor) = (start().await, start().await);
-    let (old, new) = (client(&lost).await, client(&successor).await);
+    let lost = start().await;
+    let successor = start().await;
+    let old = client(&lost).await;
+    let new = client(&successor).await;
     old.put("key", "kept").await.unwrap();
     let backup = store.back_up(&old, &BackupOptions::default()).await.unwrap().backup;
     let token = old.put("key", "lost").durability(Durability::Async).await.unwrap().token.unwrap();

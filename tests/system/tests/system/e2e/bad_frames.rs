@@ -92,7 +92,9 @@ async fn frames_that_hold_no_message_of_ours() {
     whole(&cluster, &client).await;
     client.put("witness", "unharmed").await.unwrap();
     let addresses = cluster.addresses(1).unwrap();
-    let (clients, peers) = (addresses.client.to_string(), addresses.peer.to_string());
+    let clients = addresses.client.to_string();
+    let peers = addresses.peer.to_string();
+
     let mut random = fastrand::Rng::with_seed(2);
     let noise: Vec<u8> = (0..1_000).map(|_| random.u8(..)).collect();
     // A field with an invalid wire type, a length beyond the end, an unterminated varint, random bytes.
@@ -112,12 +114,14 @@ async fn frames_that_hold_no_message_of_ours() {
             assert!(!status.message().is_empty(), "{path} with {message:?}: {status:?}");
         }
     }
+
     // An unknown path, and the services of one port at the other.
     for (at, path) in
         [(&clients, "/kv.v1.Kv/Frobnicate"), (&clients, "/kv.v1.Peer/Exchange"), (&peers, "/kv.v1.Kv/Put")]
     {
         assert_eq!(raw::call_with_bytes(at, path, &[]).await.code(), Code::Unimplemented, "{path}");
     }
+
     assert_eq!(cluster.server(1).unwrap().ending(), None);
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");
     client.put("after", "works").deadline(Duration::from_secs(30)).await.unwrap();

@@ -49,6 +49,7 @@ async fn keys_and_values_out_of_bounds() {
     let (cluster, client) = with_a_witness().await;
     let long_key = vec![b'k'; kv_client::KEY_BYTES_MAX + 1];
     let long_value = vec![b'v'; kv_client::VALUE_BYTES_MAX + 1];
+
     // Our client refuses it before it sends anything.
     for error in [
         client.put("", "x").await.unwrap_err(),
@@ -58,6 +59,7 @@ async fn keys_and_values_out_of_bounds() {
     ] {
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Invalid, Outcome::NotApplied), "{error}");
     }
+
     // Every node refuses it, for all other clients.
     for node in cluster.nodes() {
         let mut unary = raw::unary(&address(&cluster, node)).await;
@@ -71,12 +73,14 @@ async fn keys_and_values_out_of_bounds() {
             assert_eq!(detail(&status).outcome(), WireOutcome::NotApplied);
             assert!(status.message().contains(says), "{status:?}");
         }
+
         let status = unary.get(raw::get("")).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         // A message over the limit is not even read.
         let status = unary.put(raw::put("x", vec![0; 5 * 1024 * 1024])).await.unwrap_err();
         assert!(matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted), "{status:?}");
     }
+
     assert_eq!(client.get("x").await.unwrap(), None);
     is_unharmed(&cluster, &client).await;
 }

@@ -54,11 +54,13 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     for key in keys(20) {
         client.put(&key, "before").await.unwrap();
     }
+
     cluster.partition(&[1], &[2, 3]).unwrap();
     // The client reaches all nodes and must find the side that serves.
     for key in keys(20) {
         client.put(&key, "during").await.unwrap();
     }
+
     let mut alone = crate::e2e::raw::unary(&address(&cluster, 1)).await;
     for key in keys(20) {
         let mut request = tonic::Request::new(crate::e2e::raw::get(key.clone()));
@@ -68,11 +70,13 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
         let answer = alone.get(request).await;
         assert!(answer.is_err(), "the side without majority answered {answer:?}");
     }
+
     cluster.heal();
     whole(&cluster, &client).await;
     for entry in client.get_many(keys(20)).await {
         assert_eq!(entry.unwrap().unwrap().value, "during");
     }
+
     // The node that was cut off catches up.
     until("no replica lags", || async {
         let status = client.status().await.unwrap();

@@ -232,15 +232,19 @@ async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
     let client = client(&cluster).await;
     whole(&cluster, &client).await;
     client.put("key", "old").await.unwrap();
+
     cluster.kill(3).unwrap();
     let older = cluster.directory().join("older");
     copy(&cluster.data(3), &older);
     cluster.restart(3).unwrap();
     whole(&cluster, &client).await;
+
+    // With node 1 down, only nodes 2 and 3 get the new value. Node 1 and the older copy are then a majority without it.
     cluster.kill(1).unwrap();
     client.put("key", "new").await.unwrap();
     cluster.kill(3).unwrap();
     cluster.kill(2).unwrap();
+
     fs::remove_dir_all(cluster.data(3)).unwrap();
     fs::rename(&older, cluster.data(3)).unwrap();
     cluster.restart(1).unwrap();
@@ -251,12 +255,12 @@ async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
     };
     assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
     assert!(refused.message.contains("is an older copy"), "{refused}");
+
     cluster.kill(3).unwrap();
     let again = cluster.restart(3).unwrap_err();
-    assert!(
-        again.trouble == Trouble::DataDirectory && again.message.contains("is a copy that must not be used"),
-        "{again}"
-    );
+    assert_eq!(again.trouble, Trouble::DataDirectory, "{again}");
+    assert!(again.message.contains("is a copy that must not be used"), "{again}");
+
     cluster.restart(2).unwrap();
     assert_eq!(client.get("key").await.unwrap().unwrap().value, "new");
 }

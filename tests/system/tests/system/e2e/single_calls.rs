@@ -51,6 +51,7 @@ async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
     for key in keys(30) {
         alone.clone().put(patiently(raw::put(key, "before"))).await.unwrap();
     }
+
     cluster.kill(2).unwrap();
     cluster.kill(3).unwrap();
     let puts = keys(30).map(|key| {
@@ -62,6 +63,7 @@ async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
         }
     });
     let failed = join_all(puts).await;
+
     for status in &failed {
         let detail = raw::detail(status);
         match detail.outcome() {
@@ -72,6 +74,7 @@ async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
             }
         }
     }
+
     let unknown = failed.iter().filter(|status| raw::detail(status).outcome() == Outcome::Unknown).count();
     assert!(unknown > 0, "node 1 led none of the shards");
 }
@@ -87,23 +90,29 @@ async fn a_write_in_a_session_runs_once_however_often_and_wherever_it_is_sent() 
         let stamp = |sequence| Some(SessionStamp { session, sequence, floor: sequence });
         let condition = Some(Condition::IfAbsent(true));
         let put = PutRequest { condition, session: stamp(1), ..raw::put(key.clone(), "mine") };
+
         let mut revisions = Vec::new();
         for node in 1..=3 {
             let mut client = raw::unary(&address(&cluster, node)).await;
             revisions.push(client.put(patiently(put.clone())).await.unwrap().into_inner().revision);
         }
+
         let (follower, leader) = follower_and_leader(&cluster, &key).await;
         cluster.kill(leader).unwrap();
         let mut client = raw::unary(&address(&cluster, follower)).await;
         revisions.push(client.put(patiently(put.clone())).await.unwrap().into_inner().revision);
-        assert!(revisions[0] > Some(0) && revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
+        assert!(revisions[0] > Some(0), "{revisions:?}");
+        assert!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
+
         // With the next number it is another write.
         let put = PutRequest { session: stamp(2), ..put };
         let status = client.put(patiently(put.clone())).await.unwrap_err();
         assert_eq!(raw::detail(&status).kind(), ErrorKind::Conflict);
+
         // The first write is below the floor by now, and its answer is forgotten.
         let old = PutRequest { session: stamp(1), ..put };
         assert_eq!(client.put(patiently(old)).await.unwrap_err().code(), Code::InvalidArgument);
+
         cluster.restart(leader).unwrap();
         cluster.ready().await.unwrap();
     }

@@ -57,6 +57,7 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
         client.put(&key, key.clone()).await.unwrap();
     }
     cluster.kill(3).unwrap();
+
     let log = cluster.data(3).join("log");
     let largest = fs::read_dir(&log)
         .unwrap()
@@ -69,6 +70,7 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
     let mut damaged = whole_log.clone();
     damaged[used[used.len() / 2]] ^= 0x10;
     fs::write(&segment, &damaged).unwrap();
+
     for _ in 0..2 {
         let failure = cluster.restart(3).unwrap_err();
         assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::Damaged, 4), "{failure}");
@@ -76,10 +78,12 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
         assert_eq!(fs::read(&segment).unwrap(), damaged);
     }
     client.put("the others", "go on").await.unwrap();
+
     let aside = cluster.data(3).join("log-aside");
     fs::rename(&log, &aside).unwrap();
     let failure = cluster.restart(3).unwrap_err();
     assert_eq!(failure.trouble, Trouble::Damaged, "{failure}");
+
     fs::rename(&aside, &log).unwrap();
     fs::write(&segment, &whole_log).unwrap();
     cluster.restart(3).unwrap();

@@ -25,6 +25,7 @@ async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
     let directory = tempfile::tempdir().unwrap();
     let recorder = Recorder::start(&directory.path().join("run.jsonl"), &About::default()).unwrap();
     let client: Client = client_of(&cluster, DEADLINE).await;
+
     let shape = Shape {
         workloads: Workload::ALL.to_vec(),
         tasks: 6,
@@ -35,16 +36,20 @@ async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
         seed,
     };
     let mut load = Load::start(std::slice::from_ref(&client), &recorder, &shape);
+
     for (kind, seed) in kinds.iter().zip(seed..) {
         let made = cluster.torment(&[*kind], seed, 1, LASTS_MAX).await.unwrap();
         assert_eq!((made.len(), made[0].nemesis), (1, *kind));
         assert!(!made[0].nodes.is_empty());
     }
     assert!(cluster.nodes().all(|node| cluster.server(node).is_some()), "a node was left dead");
+
     load.stop().await.unwrap();
     whole(&cluster, &client).await;
     let (keys, unread) = load.final_reads(client).await;
-    assert_eq!((keys > 0, unread), (true, vec![]));
+    assert!(keys > 0);
+    assert!(unread.is_empty(), "{unread:?}");
+
     let run = Run::read(BufReader::new(File::open(recorder.finish().unwrap()).unwrap())).unwrap();
     let judged = checkers::judge(&run);
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&run, &judged));

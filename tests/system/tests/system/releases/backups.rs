@@ -15,7 +15,8 @@ use super::{
 
 #[tokio::test]
 async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob() {
-    let (folder, mut options) = (unpack("0.1.2/backups"), StoreOptions::default());
+    let folder = unpack("0.1.2/backups");
+    let mut options = StoreOptions::default();
     let text = |name| fs::read_to_string(folder.path().join(name)).unwrap();
     options.identities = text("identity");
     let store = Store::open(folder.path().join("store").to_str().unwrap(), options).await.unwrap();
@@ -25,7 +26,8 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
         let cluster = TestCluster::start_secure_with(1, None, |config| config.shards = 2).await.unwrap();
         let connect =
             |token: &str| Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect();
-        let (admin, verified) = (connect("").await.unwrap(), store.verify(&backup).await.unwrap());
+        let admin = connect("").await.unwrap();
+        let verified = store.verify(&backup).await.unwrap();
         assert_eq!(verified.restore(&admin).await.unwrap(), 81 + 7 + 6, "keys, and those of the queue and the blobs");
         assert_eq!(verified.restore_users(&admin).await.unwrap(), ["app", "nightly"]);
         check(&connect(text("app.token").trim()).await.unwrap(), &backup.id).await;

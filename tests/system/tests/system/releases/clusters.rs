@@ -70,7 +70,8 @@ async fn check_members(client: &Client, folder: &Path) {
     let listed = listed["shards"].as_array().unwrap().iter().filter_map(|shard| {
         Some((shard["shard"].as_u64()?, shard["arc"]["first"].as_u64()?..=shard["arc"]["last"].as_u64()?))
     });
-    let (arcs, listed): (BTreeMap<u64, _>, BTreeMap<_, _>) = (arcs.collect(), listed.collect());
+    let arcs: BTreeMap<u64, _> = arcs.collect();
+    let listed: BTreeMap<_, _> = listed.collect();
     assert_eq!((arcs.len(), &arcs), (5, &listed));
 }
 
@@ -125,11 +126,15 @@ async fn write(client: &Client, folder: &Path) {
 async fn start(folder: &Path, engine: &str) -> TestCluster {
     let configure = |config: &mut Config| {
         let (zone, weight) = [("a", 1), ("b", 1), ("c", 1), ("d", 2)][usize::try_from(config.node.0).unwrap() - 1];
-        (config.shards, config.zone, config.weight) = (4, zone.to_owned(), weight);
+        config.shards = 4;
+        config.zone = zone.to_owned();
+        config.weight = weight;
         config.engine = if engine == "redb" { Engine::Redb } else { Engine::Sled };
         config.index_on_files = engine == "files";
         // Checkpoints of the new level are written during the test, and no shard is split.
-        (config.settings.checkpoint_ticks, config.settings.raise_ticks, config.settings.shards_per_node) = (20, 20, 0);
+        config.settings.checkpoint_ticks = 20;
+        config.settings.raise_ticks = 20;
+        config.settings.shards_per_node = 0;
     };
     TestCluster::start_secure_with(3, Some(folder.to_owned()), configure).await.unwrap()
 }

@@ -58,7 +58,9 @@ async fn data_of_0_1_0_opens_whole_on_either_engine_and_rises_to_the_newest_leve
             if name.starts_with("sled") { (Engine::Sled, Engine::Redb) } else { (Engine::Redb, Engine::Sled) };
         for engine in [own, other] {
             let mut cluster = TestCluster::start_with(1, Some(folder.path().to_owned()), |config| {
-                (config.engine, config.shards, config.replication) = (engine, 2, 1);
+                config.engine = engine;
+                config.shards = 2;
+                config.replication = 1;
                 config.settings.raise_ticks = 4;
             })
             .await

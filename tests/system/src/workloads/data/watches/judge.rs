@@ -73,24 +73,29 @@ pub(super) fn judge(record: &Record) -> Finding {
             acknowledged.entry(key.as_str()).or_default().insert(*revision, *number);
         }
     }
+
     let count = |is: fn(&Seen) -> bool| {
         record.watchers.iter().flat_map(|watched| &watched.seen).filter(|seen| is(seen)).count()
     };
-    let (puts, events) = (acknowledged.values().map(BTreeMap::len).sum(), count(|seen| matches!(seen, Seen::Put(_))));
-    let (resumed, lost) =
-        (count(|seen| matches!(seen, Seen::Resumed)), count(|seen| matches!(seen, Seen::HistoryLost)));
+    let puts = acknowledged.values().map(BTreeMap::len).sum();
+    let events = count(|seen| matches!(seen, Seen::Put(_)));
+    let resumed = count(|seen| matches!(seen, Seen::Resumed));
+    let lost = count(|seen| matches!(seen, Seen::HistoryLost));
     let summary = format!(
         "{puts} puts, {events} events at {} watchers, {resumed} watches made anew, {lost} losses of history",
         record.watchers.len()
     );
+
     let mut finding = Finding::new("watches", summary);
     finding.needs(puts, "no put was acknowledged");
     finding.needs(events, "no watcher saw a put");
     finding.needs(resumed, "no watch was made anew from its token");
+
     match &record.scan {
         Ok(scan) => judge_scan(record, &acknowledged, scan, &mut finding),
         Err(error) => finding.unread = Some(error.clone()),
     }
+
     for (watcher, watched) in record.watchers.iter().enumerate() {
         let mut view = View {
             record,
@@ -106,6 +111,7 @@ pub(super) fn judge(record: &Record) -> Finding {
                 finding.violated(format!("watcher {watcher}, event {at}, made anew {resumed} times: {wrong}"));
             }
         }
+
         for entry in record.scan.iter().flatten() {
             if let Err(wrong) = view.agrees_with(entry) {
                 finding.violated(format!("watcher {watcher}: the final scan has {entry}, but {wrong}"));

@@ -61,7 +61,8 @@ fn version(entry: &KeyEntry) -> Version {
 }
 
 async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), Fate)> {
-    let (mut puts, mut number) = (Vec::new(), 0);
+    let mut puts = Vec::new();
+    let mut number = 0;
     while task.goes_on().await {
         number += 1;
         let key = writer * KEYS + task.random.usize(..KEYS);
@@ -97,7 +98,9 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
         }
     };
     let Some(mut watching) = watching else { return watched };
-    let (mut reached, mut catching_up) = (BTreeMap::new(), None);
+
+    let mut reached = BTreeMap::new();
+    let mut catching_up = None;
     // The first turn is short, so that a short run has one.
     let mut leaves = Instant::now() + Duration::from_millis(READING_MILLIS.start);
     loop {
@@ -107,6 +110,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
                 return watched;
             }
         }
+
         if resumes && !task.stops() && Instant::now() >= leaves {
             let token = watching.token().to_string();
             if let Some(anew) = resume(&mut task, &token, &mut watched).await {
@@ -114,6 +118,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
             }
             leaves = Instant::now() + Duration::from_millis(task.random.u64(READING_MILLIS));
         }
+
         let Ok(next) = timeout(RETRY_PAUSE, watching.next()).await else { continue };
         let Some(result) = next else {
             watched.seen.push(Seen::Wrong("the end of its watch".to_owned()));
@@ -127,6 +132,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
             Ok(Event::Progress(_)) | Err(_) => continue,
             Ok(other) => Seen::Wrong(format!("{other:?}, although no key is deleted")),
         };
+
         if let Seen::Put(version) | Seen::Exists(version) = &seen {
             reached.insert(version.key.clone(), version.revision);
         }
