@@ -123,7 +123,8 @@ impl BackupReader {
         let mut committed: BTreeMap<_, _> = committed.map(|lock| (&lock.key, lock)).collect();
         shard.read(files, |key, record| {
             let Some(name) = shard.own_key(SPACE_ENTRIES, &key) else { return Ok(()) };
-            let (key, stored) = (Key::new(name).map_err(|_| CodecError("a key"))?, decode_record(record)?);
+            let key = Key::new(name).map_err(|_| CodecError("a key"))?;
+            let stored = decode_record(record)?;
             let ttl =
                 stored.ttl_millis(shard.time).and_then(|left| Ttl::from_millis(left.clamp(1, Ttl::MILLIS_MAX)).ok());
             match committed.remove(&key) {
@@ -165,7 +166,8 @@ impl BackupShard {
             if merged.footer().map(|footer| (footer.digest, footer.header.arc)) != Some((self.digest, self.arc)) {
                 return Err(Damaged("the files hold another checkpoint than the manifest names".to_owned()));
             }
-            let (mut records, mut is_end) = (Vec::new(), false);
+            let mut records = Vec::new();
+            let mut is_end = false;
             while !is_end {
                 is_end = merged.slice(files, &mut Slice::default(), &mut records)?;
                 let taken = records.drain(..).try_for_each(|(key, record)| take(key, record));

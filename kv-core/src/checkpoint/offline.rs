@@ -49,6 +49,7 @@ pub fn verify_checkpoints<F: FileDisk>(
             places.push(staging);
         }
     }
+
     let mut found = Vec::new();
     for place in places {
         let content = chains(files, &place)?;
@@ -58,6 +59,7 @@ pub fn verify_checkpoints<F: FileDisk>(
     found.sort_by_key(|(chain, _)| std::cmp::Reverse(chain.footer.header.index));
     let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);
     let is_log_truncated = found.iter().any(|(chain, _)| chain.footer.header.index > last);
+
     let mut damaged = Vec::new();
     for (chain, place) in found {
         let names = chain.names();

@@ -92,7 +92,8 @@ impl MergeBounds {
     /// The merges that are due for a replica, whose newest pin is given.
     pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>, disk: DiskState) -> Due {
         let has_room = disk != DiskState::NoRoomForMerge;
-        let (files, confirmed) = (&known.files, known.confirmed_files());
+        let files = &known.files;
+        let confirmed = known.confirmed_files();
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
         let Some((base, deltas)) = confirmed.split_first() else {
@@ -139,6 +140,7 @@ impl MergeBounds {
         point!(MergeForAFullDisk if base.is_some() && frees_room_for_puts);
         // The base merge takes these deltas too. But it may have to wait for those of other replicas.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
+
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
         let lateness = (percent.saturating_sub(OBSOLETE_PERCENT.end) / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
         Due {
@@ -168,10 +170,13 @@ impl MergeBounds {
     /// The runs of enough files in which none is much larger than the others, the oldest first.
     fn similar(self, files: &[ChainFile], within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
         within.clone().filter_map(move |start| {
-            let (mut sum, mut largest, mut run) = (0, 0, None);
+            let mut sum = 0;
+            let mut largest = 0;
+            let mut run = None;
             for (file, count) in files[start..within.end].iter().zip(1..) {
                 let bytes = file.logical_bytes.max(TINY_FILE_BYTES);
-                (sum, largest) = (sum + bytes, largest.max(bytes));
+                sum += bytes;
+                largest = largest.max(bytes);
                 if count >= self.width() && 4 * sum >= 3 * largest * self.width() as u64 {
                     run = Some(start..start + count);
                 }
@@ -257,14 +262,16 @@ mod tests {
     #[test]
     fn overwrites_are_written_at_most_nine_times_into_few_files_at_any_size() {
         for (shard_mib, delta_kib) in [(40, 2_000), (400, 2_000), (4_096, 10_000), (4_096, 1_000)] {
-            let (mut model, mut put) = (Model::of(shard_mib * MIB), 0_u64);
+            let mut model = Model::of(shard_mib * MIB);
+            let mut put = 0_u64;
             while put < 2 * model.live_bytes {
                 let bytes = delta_kib * (512 + xxh3_64(&put.to_le_bytes()) % 1_024);
                 model.checkpoint(bytes);
                 put += bytes;
             }
             assert!(model.written <= 9 * put, "{shard_mib} MiB: {} for {put}", model.written);
-            assert!(model.most_files <= MERGE_FILES + 1 && model.most_bytes < model.live_bytes / 10 * 14);
+            assert!(model.most_files <= MERGE_FILES + 1);
+            assert!(model.most_bytes < model.live_bytes / 10 * 14);
         }
     }
 
@@ -297,7 +304,8 @@ mod tests {
     #[test]
     fn a_dropped_half_is_merged_at_once_but_neither_against_a_pin_nor_in_a_hurry() {
         let mut model = Model::of(1_000 * MIB);
-        (model.live_bytes, model.known.confirmed) = (490 * MIB, LogIndex(2));
+        model.live_bytes = 490 * MIB;
+        model.known.confirmed = LogIndex(2);
         let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
         model.known.files.push(delta);
         let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, DiskState::Ample);
@@ -311,7 +319,8 @@ mod tests {
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
         let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample);
-        assert!(due.long.is_none() && due.small.is_some(), "{due:?}");
+        assert!(due.long.is_none(), "{due:?}");
+        assert!(due.small.is_some(), "{due:?}");
         let passed = |index| MergeBounds::of(MERGE_FILES).due_up_to(&model.known, LogIndex(index));
         assert_eq!((passed(8), passed(9)), (None, Some(1..9)));
         model.pin = None;
@@ -356,7 +365,8 @@ mod tests {
         let pinned = model.known.files.clone();
         model.pin = Some(model.known.confirmed);
         (0..790).for_each(|_| model.checkpoint(MIB));
-        assert!(model.known.files.starts_with(&pinned) && model.most_files <= MERGE_FILES);
+        assert!(model.known.files.starts_with(&pinned));
+        assert!(model.most_files <= MERGE_FILES);
         (0..10).for_each(|_| model.checkpoint(MIB));
         assert!(bytes(&model.known.files) < 410 * MIB);
     }

@@ -50,7 +50,8 @@ impl MergedReader {
 
     /// Takes the indexes of a whole chain that was read to its end, the oldest first.
     pub(crate) fn take_indexes(&mut self) -> Vec<StoredIndex> {
-        let (count, size) = (self.readers.len(), self.size);
+        let count = self.readers.len();
+        let size = self.size;
         let readers = self.readers.iter_mut().zip(1..);
         readers.filter_map(|(reader, number)| reader.take_index((number == count).then_some(size))).collect()
     }

@@ -138,7 +138,8 @@ pub(crate) fn encode_end(offset: u64, footer: &FileFooter) -> Vec<u8> {
         put_varint(&mut out, footer.saved_bytes);
     }
 
-    let (length, crc) = (out.len(), checksum(offset, &out));
+    let length = out.len();
+    let crc = checksum(offset, &out);
     put_u64(&mut out, offset);
     put_u32(&mut out, u32::try_from(length).expect("a footer has some 100 KiB"));
     put_u32(&mut out, crc);

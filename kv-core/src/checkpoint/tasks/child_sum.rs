@@ -44,7 +44,8 @@ impl ChildSumTask {
     }
 
     pub(crate) fn step<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Progress {
-        let (shard, replica) = (self.shard, self.replica);
+        let shard = self.shard;
+        let replica = self.replica;
         match self.read(cx, step) {
             Ok(Progress::More) => return Progress::More,
             Ok(Progress::Done) => {}

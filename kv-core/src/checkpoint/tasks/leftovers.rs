@@ -41,8 +41,8 @@ impl LeftoverTask {
 
     /// Reports the records found so far. The search is to go on behind them.
     pub(crate) fn put_off(&self) -> CheckpointEvent {
-        let (shard, replica, next) = (self.shard, self.replica, Some(self.from.clone()));
-        CheckpointEvent::Leftovers { shard, replica, keys: self.keys.clone(), next }
+        let next = Some(self.from.clone());
+        CheckpointEvent::Leftovers { shard: self.shard, replica: self.replica, keys: self.keys.clone(), next }
     }
 
     pub(crate) fn step<F, S: StateStore>(
@@ -55,7 +55,9 @@ impl LeftoverTask {
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
             return Err(StoreError("the key index is being proven".to_owned()));
         };
-        let (shard, replica) = (self.shard, self.replica);
+
+        let shard = self.shard;
+        let replica = self.replica;
         let count_max = slice.records_left();
         let span = Span {
             from: &self.from,
@@ -69,8 +71,10 @@ impl LeftoverTask {
             known.is_loaded = false;
             step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason: error.to_string() });
         })?;
+
         for (key, value) in records {
             slice.count(&key, Some(&value));
+            // A zero byte behind the key gives the smallest key above it.
             self.from = [&key[..], &[0]].concat().into();
             if self.header.is_leftover(&key) {
                 self.bytes += key.len();
@@ -81,6 +85,7 @@ impl LeftoverTask {
                 return Ok(Progress::Done);
             }
         }
+
         slice.report(step);
         if slice.is_full() {
             return Ok(Progress::More);

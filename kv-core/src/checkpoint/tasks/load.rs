@@ -129,13 +129,15 @@ impl LoadTask {
             Err(Failure::Files(Damaged(reason))) if !matches!(self.phase, Phase::Next) => {
                 point!(OlderCheckpointTried if !self.candidates.is_empty());
                 self.reasons.push(reason);
-                (self.trust, self.phase) = (Trust::None, Phase::Next);
+                self.trust = Trust::None;
+                self.phase = Phase::Next;
                 Ok(Progress::More)
             }
             Err(Failure::Store(_)) if self.rebuilds < REBUILDS_MAX => {
                 point!(TreeFailed);
                 self.rebuilds += 1;
-                (self.trust, self.phase) = (Trust::None, Phase::Reset);
+                self.trust = Trust::None;
+                self.phase = Phase::Reset;
                 Ok(Progress::More)
             }
             other => other,
@@ -183,9 +185,11 @@ impl LoadTask {
         cx.scrubs.remove(&replica);
         self.trust = if cx.replicas.contains_key(&replica) { Trust::None } else { Trust::Stored };
         let had_failed = cx.replicas.remove(&replica).is_some_and(|known| known.has_failed);
+
         let names = cx.files.list(&directory(replica))?;
         self.set = sets(&names).last().copied().unwrap_or(0);
         let mut content = chains(&mut cx.files, &set_directory(replica, self.set))?;
+
         if let Some(install) = &self.wanted.install {
             // If a later checkpoint is already based on the install's files, those in staging are not needed.
             let newest = content.chains.first().map(|chain| chain.footer.header.index);
@@ -202,6 +206,7 @@ impl LoadTask {
                 content = chains(&mut cx.files, &next)?;
             }
         }
+
         self.reasons.extend(content.damaged.into_iter().map(|Damaged(reason)| reason));
         self.confirmed = read_confirmed(&mut cx.files, &set_directory(replica, self.set))?;
         self.candidates = content.chains.into();
@@ -220,18 +225,22 @@ impl LoadTask {
                 self.reasons.push("the files of an install have another digest".to_owned());
                 continue;
             }
+
             if let Some(copied) = cx.copied.remove(&self.wanted.replica)
                 && copied.footer == chain.footer
                 && let Some(newest) = chain.files.last_mut()
             {
                 point!(SplitChildServedAtOnce);
-                (newest.size, self.trust, self.phase) = (Some(copied.size), Trust::Proven, Phase::Resident);
+                newest.size = Some(copied.size);
+                self.trust = Trust::Proven;
+                self.phase = Phase::Resident;
             } else {
                 self.phase = Phase::Reset;
             }
             self.chain = chain;
             return Ok(());
         }
+
         let Wanted { at_least, install, .. } = &self.wanted;
         let at_least = *at_least;
         let is_replaced = install.is_some();
@@ -240,7 +249,8 @@ impl LoadTask {
             point!(BeganFromTheLogAlone if !self.reasons.is_empty());
             let digest = RecordSum::default().digest(&initial);
             self.chain = Chain { files: Vec::new(), footer: Footer { header: initial, digest } };
-            (self.trust, self.phase) = (Trust::None, Phase::Reset);
+            self.trust = Trust::None;
+            self.phase = Phase::Reset;
             return Ok(());
         }
         Err(Failure::Files(Damaged(format!("no checkpoint at or above index {at_least} can be read"))))
@@ -296,11 +306,13 @@ impl LoadTask {
     ) -> Result<(), Failure> {
         let file = &self.chain.files[number].description;
         let stored = StoredIndex::load(&cx.store, self.wanted.replica, file.hash);
-        let (size, plan) = (stored.as_ref().and_then(|stored| stored.size), cx.store.plan(file.bytes));
+        let size = stored.as_ref().and_then(|stored| stored.size);
+        let plan = cx.store.plan(file.bytes);
         // Without the index of the base most has to be read anyway, which may as well prove it.
         if (number == 0 && stored.is_none()) || (number + 1 == self.chain.files.len() && size.is_none()) {
             point!(TreeRebuilt);
-            (self.trust, self.phase) = (Trust::None, Phase::Reset);
+            self.trust = Trust::None;
+            self.phase = Phase::Reset;
         } else if let Some(stored) =
             stored.filter(|stored| cx.store.stored_indexes_fit() || !stored.index.exceeds(plan))
         {
@@ -308,7 +320,8 @@ impl LoadTask {
         } else {
             point!(FileReindexed);
             let reader = FileReader::open_to_index(&mut cx.files, &self.directory(), &file.name, Some(plan))?;
-            (self.chain.files[number].size, self.phase) = (size, Phase::Reindex(number, Box::new(reader)));
+            self.chain.files[number].size = size;
+            self.phase = Phase::Reindex(number, Box::new(reader));
         }
         Ok(())
     }
@@ -379,6 +392,7 @@ impl LoadTask {
                 cx.files.remove(&format!("{root}/{name}"))?;
             }
         }
+
         cx.store.retain_indexes(replica, |hash| self.chain.files.iter().any(|file| file.description.hash == hash));
         let mut keep = self.chain.names();
         keep.extend(self.confirmed().map(|(index, digest)| confirmed_name(*index, *digest)));
@@ -387,6 +401,7 @@ impl LoadTask {
                 cx.files.remove(&format!("{root}/{set}/{name}"))?;
             }
         }
+
         // A damaged file must not come back after a power cut: the next start would trust its stored index. A load
         // without files has not synced yet what a killed process removed.
         if self.set > 0 && (!self.reasons.is_empty() || self.chain.files.is_empty()) {
@@ -409,6 +424,7 @@ impl LoadTask {
         let footer = self.chain.footer.clone();
         let files = std::mem::take(&mut self.chain.files);
         let checkpoints = files.iter().map(|file| (file.index, file.digest)).collect();
+
         cx.replicas.insert(
             replica,
             ReplicaFiles {
@@ -423,6 +439,7 @@ impl LoadTask {
         );
         cx.replicas[&replica].assert_chain();
         debug_assert!(footer.header.index >= self.wanted.at_least, "the log reaches back to the loaded state");
+
         let data_bytes = cx.replicas[&replica].size().data_bytes;
         let mut resident = std::mem::take(&mut self.resident);
         let sessions = resident.iter().filter_map(|(key, value)| Some((session_of_key(key)?, value.clone()))).collect();

@@ -55,7 +55,8 @@ impl MergeTask {
     /// Merges this range of a replica's files.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
         let based_on = known.files[..places.start].last().map(|file| (file.index, file.digest));
-        let (directory, merged) = (known.directory(replica), known.files[places].to_vec());
+        let directory = known.directory(replica);
+        let merged = known.files[places].to_vec();
         let size = merged.last().and_then(|newest| newest.size);
         let task = Self { replica, directory, merged, based_on, size, footer: Footer::default(), phase: Phase::Open };
         debug_assert!(!task.removes(known.confirmed), "a merge never takes confirmed and unconfirmed files together");
@@ -109,6 +110,7 @@ impl MergeTask {
                 if !found.eq(self.merged.iter().map(|file| &file.description)) {
                     return Err(Damaged(format!("files in {} have changed", self.directory)).into());
                 }
+
                 let newest = merge.readers().last().ok_or_else(|| Damaged("there is nothing to merge".to_owned()))?;
                 self.footer = newest.end().footer.footer.clone();
                 let writer = FileWriter::new(
@@ -176,6 +178,7 @@ impl MergeTask {
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
         let is_end = merge.slice_with_tombstones(&mut cx.files, &mut slice, &mut records)?;
+
         for (key, value) in &records {
             // A base needs no tombstones, since there are no older records for them to hide.
             if value.is_some() || self.based_on.is_some() {
@@ -187,10 +190,12 @@ impl MergeTask {
         if !is_end {
             return Ok(());
         }
+
         if self.based_on.is_none() {
             merge.prove()?;
             self.size = Some(merge.size());
         }
+
         let description = writer.finish(&mut cx.files, self.footer.clone())?;
         if let Phase::Records(_, writer) = std::mem::replace(&mut self.phase, Phase::Open) {
             self.phase = Phase::Close(ClosingFile::for_tree(writer, description, &cx.store));

@@ -26,7 +26,8 @@ pub(crate) struct ProofTask {
 impl ProofTask {
     /// Proves the newest checkpoint of a replica.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles) -> Self {
-        let (directory, index) = (known.directory(replica), known.footer.header.index);
+        let directory = known.directory(replica);
+        let index = known.footer.header.index;
         Self { replica, directory, names: names(&known.files), index, reader: None }
     }
 

@@ -155,12 +155,16 @@ impl SplitCopyTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, Failure> {
-        let (shard, replica) = (self.shard(), self.to);
+        let shard = self.shard();
+        let replica = self.to;
         let known = cx.replicas.get(&self.from).filter(|known| known.is_loaded);
         let Some(known) = known else { return Err(Damaged("the state is not loaded".to_owned()).into()) };
+
         // Only confirmed files are copied. A damaged parent must not pass its state on to a child that nobody has
         // compared yet.
-        let (source, files) = (known.directory(self.from), known.confirmed_files());
+        let source = known.directory(self.from);
+        let files = known.confirmed_files();
+
         let catch_ups = cx.prepared.get(&self.to).map_or(0, |base| base.catch_ups + 1);
         if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
             let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
@@ -170,6 +174,7 @@ impl SplitCopyTask {
                 return Ok(Progress::Done);
             }
         }
+
         let least = match &self.goal {
             Goal::Base(_) => LogIndex(0),
             Goal::First(split_child) => split_child.index,
@@ -182,6 +187,7 @@ impl SplitCopyTask {
             }
             return Err(Damaged("there is no confirmed checkpoint since the split".to_owned()).into());
         }
+
         let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
             Goal::Base(_) => true,
             // A base from a checkpoint before an earlier split has the records of that split's shard too.
@@ -198,12 +204,14 @@ impl SplitCopyTask {
         point!(SplitChildWasPrepared if base.is_some());
         let names = names(&files[base.as_ref().map_or(0, |(_, from)| *from)..]);
         let target = set_directory(self.to, 1);
+
         if base.is_none() {
             self.abandon(cx)?;
             cx.files.create_directory(&target)?;
             sync_names(&mut cx.files, self.to, 1)?;
             cx.store.reset(self.to)?;
         }
+
         let merge = MergedReader::open(&mut cx.files, &source, &names)?;
         let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
@@ -217,6 +225,7 @@ impl SplitCopyTask {
                 SplitChild::of(split, arc.last, &header)
             }
         };
+
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, &split_child.header(), based_on, cx.compressed_block_bytes);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
@@ -238,7 +247,9 @@ impl SplitCopyTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, Failure> {
-        let (shard, replica, footer) = (self.shard(), self.to, made.footer.clone());
+        let shard = self.shard();
+        let replica = self.to;
+        let footer = made.footer.clone();
         match &self.goal {
             Goal::Base(_) => {
                 cx.prepared.insert(replica, made);
@@ -292,14 +303,17 @@ impl Copy {
                 self.writer.push(key, value.as_deref());
             }
         }
+
         self.writer.flush(&mut cx.files)?;
         if !is_end {
             return Ok(None);
         }
+
         // Only a whole chain adds up to its digest. Deltas alone were verified by their hashes.
         if !self.is_delta {
             self.merge.prove()?;
         }
+
         let header = self.split_child.header();
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(&mut cx.files, footer.clone())?;

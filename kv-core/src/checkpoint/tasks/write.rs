@@ -77,12 +77,14 @@ impl WriteTask {
             Phase::Close(closing, footer) => {
                 closing.store_index(&cx.store, self.replica, Some(self.size));
                 if let Some(description) = closing.step(&mut cx.files, step)? {
-                    let (footer, attached) = (std::mem::take(footer), closing.attach(&cx.store, self.replica));
+                    let footer = std::mem::take(footer);
+                    let attached = closing.attach(&cx.store, self.replica);
                     let saved_bytes = closing.writer.saved_bytes();
                     self.durable(cx, step, description, saved_bytes, *footer);
                     attached?;
-                    let (shard, replica, index) = (self.shard, self.replica, self.header.index);
-                    step.events.push(CheckpointEvent::Inserted { shard, replica, index });
+
+                    let index = self.header.index;
+                    step.events.push(CheckpointEvent::Inserted { shard: self.shard, replica: self.replica, index });
                     return Ok(Progress::Done);
                 }
             }
@@ -101,7 +103,8 @@ impl WriteTask {
 
     /// Returns the memtable and the header, so that the checkpoint can be tried again.
     pub(crate) fn no_room(&self) -> CheckpointEvent {
-        let (table, header) = (self.table.clone(), self.header.clone());
+        let table = self.table.clone();
+        let header = self.header.clone();
         CheckpointEvent::NoRoom { shard: self.shard, replica: self.replica, table, header }
     }
 
@@ -127,7 +130,8 @@ impl WriteTask {
         let based_on = known.files.last().map(|file| (file.index, file.digest));
         let writer = Box::new(FileWriter::new(directory, &self.header, based_on, cx.compressed_block_bytes));
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
-        (self.order, self.size) = (self.table.order(), known.size());
+        self.order = self.table.order();
+        self.size = known.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
         Ok(())
     }
@@ -139,8 +143,10 @@ impl WriteTask {
     ) -> Result<(), Failure> {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
+
         let mut slice = cx.slice();
-        let (mut keys, mut values) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut values = Vec::new();
         while !slice.is_full() && *done < self.order.len() {
             let (key, value) = self.table.record(self.order[*done]);
             slice.count(key, value);
@@ -148,6 +154,8 @@ impl WriteTask {
             values.push(value);
             *done += 1;
         }
+
+        // The digest is a sum over the records, so each changed key takes its old record out and adds its new one.
         let mut looked_up = 0;
         while looked_up < keys.len() {
             for old in cx.store.get_first(self.replica, &keys[looked_up..])? {
@@ -161,6 +169,7 @@ impl WriteTask {
                     sum.add(key, value);
                     self.size.add(key, value);
                 }
+
                 // A tombstone is needed only where it has a record to hide. No merge would come for a first base
                 // with dropped records.
                 if (value.is_some() || old.is_some()) && !is_of_any(dropped, key) {
@@ -168,8 +177,10 @@ impl WriteTask {
                 }
             }
         }
+
         writer.flush(&mut cx.files)?;
         slice.report(step);
+
         if *done == self.order.len() {
             sum.subtract_dropped(dropped);
             self.size.subtract_dropped(dropped);

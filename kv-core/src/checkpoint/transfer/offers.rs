@@ -96,7 +96,7 @@ impl Offers {
             return failed;
         };
         let files = known.confirmed_files();
-        let (Some(newest), true) = (files.last(), files.len() <= MANIFEST_FILES_MAX) else { return failed };
+        let Some(newest) = files.last().filter(|_| files.len() <= MANIFEST_FILES_MAX) else { return failed };
         let directory = known.directory(replica);
         // Damage since then is found by the receiver, or by the reads here. The replica itself finds it when it loads
         // or merges.
@@ -188,6 +188,7 @@ impl Offer {
         let (Ok(Some(size)), Ok(bytes)) = (files.size(path), files.read(path, offset, bytes_max)) else {
             return Some((Bytes::new(), damage("was offered and can't be read")));
         };
+
         if offset == 0 {
             self.reading = Some(Reading { file, offset: 0, hasher: Box::default() });
         }
@@ -201,6 +202,8 @@ impl Offer {
             self.reading = Some(reading);
             return Some((bytes, None));
         }
+
+        // A file ends with the hash of all its other bytes.
         let stated = files.read(path, size.saturating_sub(HASH_BYTES), HASH_BYTES as usize).unwrap_or_default();
         let is_whole = stated[..] == reading.hasher.digest128().to_le_bytes();
         let damage = if is_whole { None } else { damage("was offered and is damaged") };

@@ -129,21 +129,25 @@ impl Stagings {
             self.directories.get_mut(&(replica, id)).filter(|staging| !staging.is_verified).ok_or_else(unknown)?;
         let description = staging.manifest.files.get(file as usize).ok_or_else(unknown)?;
         let received = staging.received.get_mut(file as usize).ok_or_else(unknown)?;
+
         point!(PieceElsewhere if offset != *received);
         if offset == *received {
             let end = offset + bytes.len() as u64;
             if end > description.bytes {
                 return Err(Damaged(format!("{} has more bytes than were offered", description.name)).into());
             }
+
             let path = format!("{}/{}", staging_directory(replica, id), description.name);
             files.write(&path, offset, bytes).map_err(stage_failure)?;
             *received = end;
+
             staging.unsynced_pieces += 1;
             if staging.unsynced_pieces >= UNSYNCED_PIECES_MAX {
                 staging.unsynced_pieces = 0;
                 files.sync(&path).map_err(lost_or_fatal)?;
             }
         }
+
         debug_assert!(*received <= description.bytes, "no more of a file is kept than was offered");
         Ok(CheckpointEvent::PieceWritten { replica, staging: id, file, next_offset: *received })
     }
@@ -204,6 +208,7 @@ impl StageTask {
             self.staged(stagings, step);
             return Ok(Progress::Done);
         };
+
         let is_further_round = stagings.in_rounds.contains(&self.replica)
             && self.kept == self.next
             && known.is_some_and(|known| known.is_loaded);
@@ -212,6 +217,7 @@ impl StageTask {
             self.next += 1;
             return Ok(Progress::More);
         };
+
         let from = format!("{}/{}", known.directory(self.replica), file.name);
         let to = format!("{}/{}", staging_directory(self.replica, self.staging), file.name);
         // An earlier stream may have left a peer's bytes under this name.
@@ -220,7 +226,8 @@ impl StageTask {
         let is_linked = files.link(&from, &to)?;
         if is_linked && is_further_round {
             self.received[self.next] = file.bytes;
-            (self.kept, self.next) = (self.kept + 1, self.next + 1);
+            self.kept += 1;
+            self.next += 1;
         } else {
             let from = (!is_linked).then_some(from);
             self.copy = Some(Copy { from, to, offset: 0, hasher: Xxh3::new(), tail: Vec::new() });
@@ -253,7 +260,9 @@ impl StageTask {
     }
 
     fn register(&self, stagings: &mut Stagings) {
-        let (manifest, received, kept) = (self.manifest.clone(), self.received.clone(), self.kept);
+        let manifest = self.manifest.clone();
+        let received = self.received.clone();
+        let kept = self.kept;
         stagings
             .directories
             .insert(self.id(), Staging { manifest, received, kept, unsynced_pieces: 0, is_verified: false });
@@ -268,6 +277,7 @@ impl StageTask {
     ) -> Result<(), Failure> {
         let Some(old) = stagings.directories.get(&other) else { return Ok(()) };
         let (from, to) = (staging_directory(other.0, other.1), staging_directory(self.replica, self.staging));
+
         for (file, received) in
             self.manifest.files.iter().zip(&mut self.received).filter(|(_, received)| **received == 0)
         {
@@ -282,6 +292,7 @@ impl StageTask {
                 }
             }
         }
+
         // A rename between directories is durable once both are synced. The old directory must be synced before it is
         // removed, unless it is lost as a whole.
         match files.sync_directory(&from) {
@@ -296,16 +307,19 @@ impl StageTask {
         let (Some(copy), Some(file)) = (&mut self.copy, self.manifest.files.get(self.next)) else { return Ok(()) };
         let bytes =
             files.read(copy.from.as_ref().unwrap_or(&copy.to), copy.offset, SLICE_BYTES_MAX).unwrap_or_default();
+
         let hashed = file.bytes - HASH_BYTES as u64;
         let before_hash = hashed.saturating_sub(copy.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(before_hash).unwrap_or(bytes.len()));
         copy.hasher.update(hashed);
         copy.tail.extend_from_slice(tail);
+
         if copy.from.is_some() && !bytes.is_empty() {
             files.write(&copy.to, copy.offset, &bytes).map_err(stage_failure)?;
         }
         copy.offset += bytes.len() as u64;
         step.bytes += bytes.len();
+
         let is_whole =
             copy.offset == file.bytes && copy.hasher.digest128() == file.hash && copy.tail == file.hash.to_le_bytes();
         point!(FileWasHere if is_whole);
@@ -317,6 +331,7 @@ impl StageTask {
         } else {
             return Ok(());
         }
+
         self.copy = None;
         self.next += 1;
         Ok(())

@@ -67,18 +67,24 @@ impl VerifyTask {
             self.prepare(files, store, staging, known)?;
             return Ok(Progress::More);
         };
+
         let mut records = Vec::new();
         let is_end = reader.slice_with_tombstones(files, &mut slice, &mut records)?;
         slice.report(step);
+
+        // The replica's tree may have changed meanwhile. So a wrong incremental sum does not prove damage, and all
+        // files are read instead.
         let header = &reader.readers().last().expect("some file is read").end().footer.footer.header;
         let Manifest { index, digest, .. } = staging.manifest;
         if let Some(increment) = &mut self.increment
             && (increment.add(&records, store, self.replica).is_err()
                 || (is_end && increment.sum.digest(header) != digest))
         {
-            (staging.kept, self.reader) = (0, None);
+            staging.kept = 0;
+            self.reader = None;
             return Ok(Progress::More);
         }
+
         if !is_end {
             return Ok(Progress::More);
         }
@@ -86,12 +92,14 @@ impl VerifyTask {
         if self.increment.is_none() {
             reader.prove()?;
         }
+
         let header = header.clone();
         let mut indexes = reader.take_indexes();
         if let Some((newest, increment)) = indexes.last_mut().zip(self.increment.as_ref()) {
             newest.size = Some(increment.size);
         }
         indexes.iter().for_each(|index| index.store(store, self.replica));
+
         // Peers only send confirmed checkpoints.
         let directory = staging_directory(self.replica, self.staging);
         note_confirmed(files, &directory, (index, digest), |_| false).map_err(stage_failure)?;
@@ -108,16 +116,20 @@ impl VerifyTask {
         staging: &Staging,
         known: Option<&ReplicaFiles>,
     ) -> Result<(), Failure> {
-        let (offered, directory) = (&staging.manifest.files, staging_directory(self.replica, self.staging));
+        let offered = &staging.manifest.files;
+        let directory = staging_directory(self.replica, self.staging);
         if !offered.iter().map(|file| &file.bytes).eq(&staging.received) {
             return Err(Damaged("files are lacking".to_owned()).into());
         }
+
         if let Some(file) = offered.get(self.synced) {
             self.synced += 1;
             return files.sync(&format!("{directory}/{}", file.name)).map_err(lost_or_fatal);
         }
         files.sync_directory(&directory).map_err(lost_or_fatal)?;
         check_as_offered(files, &directory, &staging.manifest)?;
+
+        // The replica's own sum can stand in for the kept files only if they are exactly the files of its loaded state.
         let (kept, new) = offered.split_at(staging.kept);
         let own = known.filter(|known| {
             !kept.is_empty()
@@ -129,6 +141,7 @@ impl VerifyTask {
             sum: RecordSum::of_footer(own.footer.digest, &own.footer.header),
             size: own.size(),
         });
+
         let unread = if own.is_some() { new } else { offered };
         let names: Vec<_> = unread.iter().map(|file| file.name.clone()).collect();
         let plan = store.plan(unread.iter().map(|file| file.bytes).sum());

@@ -138,6 +138,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
             }
             // The memtable is dropped here, with the job, because that takes a while.
             CheckpointJob::Free { .. } => return,
+
             CheckpointJob::Load { .. }
             | CheckpointJob::Write { .. }
             | CheckpointJob::Forget { .. }
@@ -164,7 +165,9 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
         if !std::mem::replace(&mut self.has_begun, true) {
             self.remove_trees_without_files();
         }
+
         if !self.is_stopped {
+            // The scrub goes first if it has waited long, so that busy lanes can't starve it.
             let mut is_done = self.scrub_waited >= SCRUB_WAITS_STEPS_MAX && self.scrub(&mut step);
             for _ in 0..LANES {
                 if is_done {
@@ -175,17 +178,20 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 match self.lane(lane, &mut step) {
                     Ok(done) => is_done = done,
                     Err(error) => {
-                        (self.is_stopped, is_done) = (true, true);
+                        self.is_stopped = true;
+                        is_done = true;
                         step.events.push(CheckpointEvent::DiskFailed { reason: error.message });
                     }
                 }
             }
+
             if is_done {
                 self.scrub_waited = if self.scrub.is_some() { self.scrub_waited + 1 } else { 0 };
             } else {
                 self.scrub(&mut step);
             }
         }
+
         step.idle = self.is_idle();
         step
     }
@@ -284,6 +290,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                     step.bytes += bytes.len();
                 }
                 step.events.push(event);
+
                 if let Some(DamagedFile { shard, replica, reason }) = damage
                     && let Some(known) = cx.replicas.get_mut(&replica).filter(|known| known.is_loaded)
                 {

@@ -81,6 +81,7 @@ impl SplitLane {
             });
             return Ok(true);
         };
+
         let result = match task {
             Task::SplitCopy(task) => task.step(cx, step),
             Task::Leftovers(task) => task.step(cx, step).map_err(Failure::from),
@@ -93,8 +94,11 @@ impl SplitLane {
                 match &self.task {
                     Some(Task::SplitCopy(task)) => {
                         task.abandon(cx)?;
-                        let (shard, replica) = (task.shard(), task.to());
-                        step.events.push(CheckpointEvent::SplitCopyFailed { shard, replica, reason });
+                        step.events.push(CheckpointEvent::SplitCopyFailed {
+                            shard: task.shard(),
+                            replica: task.to(),
+                            reason,
+                        });
                     }
                     Some(Task::Leftovers(task)) => step.events.push(task.put_off()),
                     None => {}
@@ -178,6 +182,7 @@ impl SplitLane {
             CheckpointJob::FindLeftovers { replica: of, .. } => *of != replica,
             _ => true,
         });
+
         let is_of = |task: &mut Task| match task {
             Task::SplitCopy(task) => replica == task.from() || replica == task.to(),
             Task::Leftovers(task) => replica == task.replica(),
@@ -186,6 +191,7 @@ impl SplitLane {
             task.abandon(cx)?;
             dropped.push((task.shard(), task.to()));
         }
+
         let reason = "the replica that it comes from is gone";
         step.events.extend(dropped.into_iter().map(|(shard, replica)| CheckpointEvent::SplitCopyFailed {
             shard,

@@ -57,7 +57,8 @@ impl StagingLane {
                 (task.id(), task.step(&mut cx.files, &mut cx.stagings, known, step))
             }
             Some(StagingTask::Verify { task, bytes, .. }) => {
-                let (known, slice) = (cx.replicas.get(&task.id().0), cx.slice());
+                let known = cx.replicas.get(&task.id().0);
+                let slice = cx.slice();
                 let result = task.step((&mut cx.files, &cx.store), &mut cx.stagings, known, slice, step);
                 *bytes += step.bytes as u64;
                 (task.id(), result)
@@ -68,6 +69,9 @@ impl StagingLane {
                 (id, result.map(|()| Progress::More))
             }
         };
+
+        // A verification pauses when its job's bytes are used up, so that the pieces of other streams are written in
+        // between.
         match self.task.take().filter(|_| matches!(result, Ok(Progress::More))) {
             Some(StagingTask::Verify { task, bytes, bytes_max }) if bytes >= bytes_max => {
                 self.paused.insert(replica, task);
@@ -75,6 +79,7 @@ impl StagingLane {
             }
             task => self.task = task,
         }
+
         if let Err(failure) = result {
             let reason = failure.reason_even_if_full()?;
             // The damage may be in a file that was linked without being read.

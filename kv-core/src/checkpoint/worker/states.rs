@@ -149,6 +149,7 @@ impl StateLane {
                 cx.destroy(replica)?;
                 step.events.push(CheckpointEvent::Destroyed { replica });
             }
+
             CheckpointJob::Load { shard, replica, at_least, install, initial } => {
                 others.merges.abandon(&mut cx.files, replica)?;
                 // No merge may begin before the load's first step either.
@@ -159,6 +160,7 @@ impl StateLane {
                 let wanted = Wanted { shard, replica, at_least, install, initial };
                 self.load = Some((Box::new(LoadTask::new(wanted)), loading));
             }
+
             CheckpointJob::Write { shard, replica, table, header } => {
                 self.write = Some(Box::new(WriteTask::new(shard, replica, table, header)));
             }
@@ -182,6 +184,7 @@ impl StateLane {
             let count = cx.replicas.get(&replica).map_or(0, |known| known.files.len());
             count >= merges.bounds.files_max && merges.is_merging(replica)
         };
+
         self.jobs.iter().enumerate().position(|(at, job)| {
             let has_place = match job {
                 CheckpointJob::Write { replica, .. } => self.write.is_none() && !awaits_merge(*replica),
