@@ -138,7 +138,8 @@ impl<H: Hooks> LockStep<H> {
             }
             CheckpointJob::Write { shard, replica, table, header } => {
                 store.write(replica, &table.sorted().collect::<Vec<_>>()).expect("the key index does not fail");
-                let (index, footer) = (header.index, Footer { header, digest: Digest(1) });
+                let index = header.index;
+                let footer = Footer { header, digest: Digest(1) };
                 let durable = CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer };
                 self.give(node, Input::Checkpoint(Box::new(durable)));
                 CheckpointEvent::Inserted { shard, replica, index }
@@ -157,7 +158,8 @@ impl<H: Hooks> LockStep<H> {
 
     /// Lets each node that has inputs or work left take one turn. Returns whether any did.
     pub fn round(&mut self) -> bool {
-        let (mut has_moved, goes_on) = (false, self.hooks.turns_without_inputs());
+        let mut has_moved = false;
+        let goes_on = self.hooks.turns_without_inputs();
         for id in self.nodes.keys().copied().collect::<Vec<_>>() {
             let (node, inputs) = self.nodes.get_mut(&id).zip(self.inputs.get_mut(&id)).expect("a node has an inbox");
             if inputs.is_empty() && !(goes_on && node.has_more()) {

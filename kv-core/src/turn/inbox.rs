@@ -208,7 +208,9 @@ impl<E> Inbox<E> {
     fn take_all(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) {
         let arrived = |queue: &VecDeque<Waiting<E>>| queue.front().map_or(u64::MAX, |first| first.arrived);
         loop {
-            let (own, peers, requests) = (arrived(&self.own), arrived(&self.peers), arrived(&self.requests));
+            let own = arrived(&self.own);
+            let peers = arrived(&self.peers);
+            let requests = arrived(&self.requests);
             let first = own.min(peers).min(requests);
             let queue = match first {
                 u64::MAX => break,
@@ -219,7 +221,9 @@ impl<E> Inbox<E> {
             let Some(waiting) = queue.pop_front() else { break };
             if waiting.until < now { &mut *late } else { &mut *into }.push(waiting.event);
         }
-        (self.bytes, self.peer_bytes, self.request_bytes) = (0, 0, 0);
+        self.bytes = 0;
+        self.peer_bytes = 0;
+        self.request_bytes = 0;
     }
 }
 
@@ -235,7 +239,8 @@ impl Room {
     /// taken.
     fn fill<E>(&mut self, queue: &mut VecDeque<Waiting<E>>, into: &mut Vec<E>, part_left: usize) -> usize {
         let left = |all: usize| all.checked_div(part_left).unwrap_or(0);
-        let (inputs_left, bytes_left) = (left(self.inputs), left(self.bytes));
+        let inputs_left = left(self.inputs);
+        let bytes_left = left(self.bytes);
         let mut bytes = 0;
         while self.inputs > inputs_left && self.bytes > bytes_left {
             let Some(first) = queue.pop_front() else { break };
@@ -272,7 +277,8 @@ mod tests {
     const NEVER: Time = Time(u64::MAX);
 
     fn taken(inbox: &mut Inbox<char>, now: u64) -> (String, String, bool) {
-        let (mut into, mut late) = (Vec::new(), Vec::new());
+        let mut into = Vec::new();
+        let mut late = Vec::new();
         let is_empty = inbox.take(Time(now), &mut into, &mut late);
         (into.into_iter().collect(), late.into_iter().collect(), is_empty)
     }
@@ -320,7 +326,8 @@ mod tests {
         assert!(!inbox.has_room_for_requests(1));
         // They arrived at 0, 30, .. 150. Those from before 60 have waited for more than 100.
         assert_eq!(taken(&mut inbox, 160), ("rrrr".into(), "rr".into(), true));
-        assert!(inbox.has_room_for_requests(6) && !inbox.has_room_for_requests(7));
+        assert!(inbox.has_room_for_requests(6));
+        assert!(!inbox.has_room_for_requests(7));
     }
 
     #[test]

@@ -23,7 +23,8 @@ pub(crate) struct Outbox {
 impl Outbox {
     /// `run` is the random number of this start of the node.
     pub(crate) fn new(run: u64, settings: &Settings) -> Self {
-        let (batcher, rounds) = (Batcher::new(settings.block_bytes_max), LeadershipRounds::new(run));
+        let batcher = Batcher::new(settings.block_bytes_max);
+        let rounds = LeadershipRounds::new(run);
         Self { batcher, rounds, fetches: ReadFetches::default(), applied: AppliedEntries(None) }
     }
 }

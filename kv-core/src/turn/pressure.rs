@@ -92,6 +92,7 @@ impl WritePressure {
                 ));
             }
         }
+
         let is_unconfirmed_full = self.is_kept_full || shard.is_unconfirmed_full;
         if self.are_memtables_full() || self.is_log_full || shard.is_log_full || is_unconfirmed_full {
             point!(RefusedForTables if self.are_memtables_full());
@@ -101,6 +102,7 @@ impl WritePressure {
             let message = "the node waits for checkpoints to free its tables and its log";
             return Err(Error::overloaded(message, RETRY_LATER_MS));
         }
+
         if shard.is_queue_full {
             let message = "the shard's leadership is being handed over, and enough waits for its end";
             return Err(Error::overloaded(message, RETRY_SOON_MS));

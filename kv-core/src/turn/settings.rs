@@ -172,23 +172,28 @@ impl Default for Settings {
             read_lease: false,
             hand_over_ticks: 200,
             hand_over_pause_ticks: 1_200,
+
             checkpoint_ticks: 1_200,
             checkpoint_percent: 65,
             active_bytes_max: 16 * MIB,
             tables_bytes_max: 256 * MIB,
             kept_bytes_max: 16 * MIB,
             kept_node_bytes_max: 256 * MIB,
+
             apply_bytes_max: 4 * MIB,
             answer_bytes_max: 64 * MIB,
             uncommitted_bytes_max: 16 * MIB,
+
             async_commands_max: 1_000,
             async_bytes_max: MIB,
             async_micros_max: 100_000,
+
             waiting_requests_max: 65_536,
             session_bounds: SessionBounds::default(),
             block_bytes_max: BLOCK_BYTES_MAX,
             log_bytes_max: 1024 * MIB as u64,
             disk_reserve_bytes: 256 * MIB as u64,
+
             stream_ticks_max: 12_000,
             raise_ticks: 1_200,
             silence_ticks: 1_200,
@@ -196,6 +201,7 @@ impl Default for Settings {
             split_bytes: 4_096 * MIB as u64,
             shards_per_node: 4,
             shards_max: Level::NEWEST.shards_max(),
+
             watch_history_bytes: 64 * MIB,
             level: Level::NEWEST,
         }

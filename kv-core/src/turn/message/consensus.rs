@@ -94,6 +94,7 @@ impl Heartbeat {
         else {
             return None;
         };
+
         let is_answer = match kind {
             RaftMessageKind::Heartbeat => false,
             RaftMessageKind::HeartbeatResponse => true,

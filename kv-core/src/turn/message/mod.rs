@@ -329,6 +329,7 @@ impl PeerMessage {
             | Self::Step { shard, .. }
             | Self::Time { shard, .. }
             | Self::Marks { shard, .. } => Some(*shard),
+
             Self::LeadershipAsk { .. }
             | Self::LeadershipAnswer { .. }
             | Self::MapAsk { .. }
