@@ -49,7 +49,8 @@ impl CatchUp {
         let has_begun = self.is_new && self.told > LogIndex(0) && applied >= Some(self.told);
         self.came_back |= is_current || has_begun;
         if applied >= Some(self.goal) {
-            (self.goal, self.behind_ticks) = (self.told, 0);
+            self.goal = self.told;
+            self.behind_ticks = 0;
         } else {
             self.behind_ticks += 1;
         }

@@ -165,15 +165,18 @@ impl Consensus {
         if is_handing_over {
             return;
         }
+
         hand_overs.leading_ticks += 1;
         if is_stopping && self.has_offered_to_all(cx.settings.election_ticks) {
             point!(HandOverHopeless if !self.hand_overs.is_hopeless);
             self.hand_overs.is_hopeless = true;
             return;
         }
+
         if !has_state || cx.pressure.is_unfit_to_lead() {
             return self.hand_to_any(has_state, cx);
         }
+
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
         let is_fit = self.has_log_up_to(preferred, commit_before) && !self.is_on_unfit_node(preferred, cx);
         let is_moving = self.fills_a_learner() || self.configuration.is_joint();
@@ -187,11 +190,13 @@ impl Consensus {
             }
             return;
         }
+
         hand_overs.preferred_unfit_ticks = 0;
         hand_overs.preferred_fit_ticks += 1;
         let has_paused =
             !hand_overs.has_handed_over || hand_overs.since_hand_over_ticks >= cx.settings.hand_over_pause_ticks;
-        // A person waits for a node that drains or leaves.
+
+        // An operator waits for a node that drains or leaves, so its hand-over skips the usual delays.
         let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas()
             && hand_overs.preferred_fit_ticks >= 2 * cx.settings.election_ticks;
         if is_urgent || (hand_overs.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving) {

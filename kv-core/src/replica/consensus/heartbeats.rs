@@ -152,6 +152,7 @@ impl Heartbeats {
             return None;
         }
         debug_assert!(consensus.may_speak(), "with no Ready left, the term is synced: heartbeats may leave at once");
+
         let (leads, elapsed_ticks_max) = match raft.state {
             StateRole::Leader if leads_quiescent_followers(consensus, cx) => (true, raft.election_timeout() as u64),
             StateRole::Follower if raft.promotable() && consensus.followers.is_empty() => {
@@ -159,6 +160,7 @@ impl Heartbeats {
             }
             _ => return None,
         };
+
         Some(Self {
             leads,
             own: consensus.id,
@@ -183,14 +185,16 @@ impl Heartbeats {
         );
         point!(QuiescentReplicaWoken);
         point!(WokenUnsent if self.unsent > 0);
+
         let raft = &mut consensus.raft.raft;
         if self.leads {
             for _ in 0..self.ticks {
                 raft.tick();
             }
-            // All of raft's messages are heartbeats now, and all but those of this turn have been sent.
+            // The ticks have made only heartbeats. All but those of this turn have already been sent in raft's place.
             let unsent = self.unsent * self.others.iter().flatten().count();
             raft.msgs.drain(..raft.msgs.len().saturating_sub(unsent));
+
             for other in self.others.iter().flatten() {
                 if let Some((ticks, commit)) = other.heard {
                     consensus.followers.note_heard_at(other.replica, ticks);
@@ -206,6 +210,7 @@ impl Heartbeats {
             }
             consensus.raft.raft.election_elapsed = usize::try_from(self.elapsed_ticks).unwrap_or(usize::MAX / 2);
         }
+
         consensus.hand_overs.pass(self.ticks, self.leads);
         debug_assert_eq!(
             (consensus.leads(), consensus.term()),

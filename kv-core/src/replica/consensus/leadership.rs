@@ -67,7 +67,8 @@ impl Consensus {
     /// One tick of the logical clock. `applied` is the last index applied, if the replica has a proven state;
     /// `is_current` says that the state was once proven to be current.
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
-        let (role, term) = (self.raft.raft.state, self.raft.raft.term);
+        let role = self.raft.raft.state;
+        let term = self.raft.raft.term;
         let can_serve = applied.is_some() && !cx.pressure.stands_aside() && !cx.pressure.is_slow();
         let eagerness = self.eagerness(can_serve, cx.steady);
         let timeout = self.election.timeout(role, term, eagerness);
@@ -125,6 +126,7 @@ impl Consensus {
             }
             Verdict::Quarantine(reason) => return Err(reason),
         }
+
         point!(PreVoteRefused if message.reject && message.kind == RaftMessageKind::RequestPreVoteResponse);
         point!(VoteRefused if message.reject && message.kind == RaftMessageKind::RequestVoteResponse);
         if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.pressure.stands_aside()) {
@@ -138,6 +140,7 @@ impl Consensus {
         if message.kind == RaftMessageKind::RequestPreVote && !self.gives_way_to(message, cx) {
             return Ok(());
         }
+
         if message.kind == RaftMessageKind::Append {
             self.catch_up.note_commit(message.commit);
         }
@@ -149,6 +152,7 @@ impl Consensus {
             point!(AppendWithoutEntries if !message.entries.is_empty());
             message.take_entries();
         }
+
         if self.leads() {
             self.followers.note_heard(ReplicaId(message.from));
         }

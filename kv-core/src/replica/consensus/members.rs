@@ -79,7 +79,7 @@ pub(crate) fn next_step(
     leader: ReplicaId,
     is_ready: impl Fn(ReplicaId) -> bool,
 ) -> NextStep {
-    // A replica may also be elected as a voter, and hear only then that it is none any more.
+    // A replica may be elected as a voter, and learn only afterwards that it has been demoted.
     if !configuration.voters.contains(&leader) {
         let (ready, others): (Vec<_>, Vec<_>) =
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
@@ -88,11 +88,13 @@ pub(crate) fn next_step(
     if configuration.is_joint() {
         return NextStep::Propose(ConfigurationStep::Leave);
     }
+
     let Some(plan) = plan else { return NextStep::Nothing };
     let planned: BTreeSet<ReplicaId> = plan.replicas.iter().map(|place| place.replica).collect();
     if let Some(new) = plan.replicas.iter().find(|place| !configuration.nodes.contains_key(&place.replica)) {
         return NextStep::Propose(ConfigurationStep::Add(*new));
     }
+
     let promote: Vec<_> = configuration.learners.iter().copied().filter(|learner| planned.contains(learner)).collect();
     let demote: Vec<_> = configuration.voters.iter().copied().filter(|voter| !planned.contains(voter)).collect();
     if promote.is_empty() && demote.is_empty() {
@@ -103,12 +105,14 @@ pub(crate) fn next_step(
             None => NextStep::Nothing,
         };
     }
+
     // A lagging learner keeps its place and is waited for: as a voter it would hold commits up.
     let are_caught_up = promote.iter().all(|learner| is_ready(*learner));
     let ready = |group: &mut dyn Iterator<Item = &ReplicaId>| group.filter(|replica| is_ready(**replica)).count();
     let ready_then = ready(&mut planned.iter());
     let ready_now = ready(&mut configuration.voters.iter());
     let is_smaller = planned.len() < configuration.voters.len();
+
     // The new voters need a working majority, and unless the group shrinks no fewer working replicas than it has now.
     let keeps_quorum = 2 * ready_then > planned.len() && (is_smaller || ready_then >= ready_now);
     if !are_caught_up || !keeps_quorum {
@@ -191,6 +195,7 @@ impl Consensus {
         if !self.leads() || !has_state || self.is_handing_over() || !self.has_committed_in_term() {
             return false;
         }
+
         let plan = cx.map.map().members.plans.get(&self.shard);
         if plan.is_none() && !self.configuration.is_joint() && self.is_voter(self.id) {
             return false;
@@ -210,8 +215,9 @@ impl Consensus {
         let is_ready =
             |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
         let voters = &self.configuration.voters;
+
         match next_step(&self.configuration, plan, self.id, is_ready) {
-            // Nobody outvotes one or two voters, so a wrong state among them would stay for good.
+            // Neither of two voters can outvote the other, so a wrong state among one or two would stay for good.
             NextStep::Propose(ConfigurationStep::Vote { promote, demote })
                 if demote.len() > promote.len()
                     && voters.len() + promote.len() - demote.len() <= 2
@@ -245,7 +251,8 @@ impl Consensus {
     /// A learner gets its vote while it may still lag by a second. Only this leader keeps entries and files for it. The
     /// next one may have neither, and would send the whole shard again.
     fn waits_for_new_voters(&mut self) -> bool {
-        let (now, commit) = (self.plan_progress.ticks, self.commit());
+        let now = self.plan_progress.ticks;
+        let commit = self.commit();
         let (since, goal) = self.plan_progress.parting.unwrap_or((now, commit));
         self.plan_progress.parting = Some((since, commit));
         let group = &self.configuration;
@@ -315,6 +322,7 @@ pub(super) fn change_to_raft(step: &ConfigurationStep, present: &Configuration) 
         single.node_id = replica.0;
         single
     };
+
     let mut change = eraftpb::ConfChangeV2::default();
     let changes = match step {
         ConfigurationStep::Add(place) => vec![single(eraftpb::ConfChangeType::AddLearnerNode, &place.replica)],

@@ -116,6 +116,7 @@ impl Consensus {
         let last = entries.last().map_or(boundary.index, |entry| entry.index);
         let is_new = entries.is_empty();
         let last_term = entries.last().map_or(boundary.term, |entry| entry.term);
+
         // The commit index is written behind the entries that it commits. So a shorter log has lost synced entries.
         if hard_state.commit > last {
             return Err(BadLog(format!(
@@ -132,6 +133,7 @@ impl Consensus {
                 checkpoint.index
             )));
         }
+
         // The block with the newer term's hard state may have been lost, and the one with that term's first entries
         // not. No vote and no acknowledgement of that term was sent then.
         if last_term > hard_state.term {
@@ -139,23 +141,28 @@ impl Consensus {
             hard_state.term = last_term;
             hard_state.vote = ReplicaId(0);
         }
+
         let installed = install.as_ref().map_or(LogIndex(0), |install| install.index);
         let start = match checkpoint {
             Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
             _ => boundary.clone(),
         };
+
         // The stored commit index may be old, since it needs no sync. The checkpoint and the log prove lower bounds.
         let change = members::committed_change(&entries).unwrap_or_default();
         hard_state.commit = hard_state.commit.max(start.index).max(change);
         let configuration = start.configuration.clone();
-        let (handed_out, synced_term) = (start.index, hard_state.term);
+        let handed_out = start.index;
+        let synced_term = hard_state.term;
         let entries = entries.into_iter().map(|entry| entry_to_raft(&entry));
         debug_assert!(hard_state.commit <= last, "a replica starts with all entries that it holds to be committed");
         let store = LogStore::new(hard_state, boundary, start.configuration, entries);
+
         let config = raft_config(replica, handed_out, settings);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raft = RawNode::new(&config, store, &logger)
             .map_err(|error| BadLog(format!("shard {shard}: raft does not begin: {error}")))?;
+
         Ok(Self {
             shard,
             id: replica,

@@ -247,11 +247,13 @@ impl Consensus {
         let mut records = Vec::new();
         let install = (!ready.snapshot().is_empty()).then(|| self.install_of(ready));
         records.extend(install.clone().map(|install| Record::Install { shard, install }));
+
         if let Some(hard_state) = ready.hs() {
             let hard_state = hard_state_from_raft(hard_state);
             self.raft.mut_store().set_hard_state(hard_state);
             self.unwritten = Some(hard_state);
         }
+
         let must_sync = ready.must_sync() || (self.unwritten.is_some() && Self::leaves_joint(ready));
         let entries = ready.take_entries();
         debug_assert!(
@@ -260,6 +262,7 @@ impl Consensus {
         );
         records.extend(entries.iter().map(|entry| Record::Entry { shard, entry: entry_from_raft(entry) }));
         self.raft.mut_store().append(entries);
+
         if must_sync && let Some(hard_state) = self.unwritten.take() {
             // Behind the entries: a commit index must never be on disk before what it commits.
             debug_assert!(hard_state.commit <= self.log().last(), "the log holds what its commit index commits");
@@ -337,11 +340,14 @@ impl Consensus {
         {
             return false;
         }
+
+        // raft's messages alone make a Ready, so they are taken out to see whether raft has anything else.
         let mut messages = std::mem::take(&mut self.raft.raft.msgs);
         if self.raft.has_ready() {
             self.raft.raft.msgs = messages;
             return false;
         }
+
         for message in messages.drain(..) {
             if let Some(message) = self.own_message(message)
                 && let Some(to) = self.place_of(message.to, cx.map)
@@ -349,7 +355,7 @@ impl Consensus {
                 cx.send(to, PeerMessage::Raft { shard: self.shard, message });
             }
         }
-        // Emptied, and still of the size that the next ones need.
+        // raft gets the empty vector back, so that the next heartbeats need no allocation.
         self.raft.raft.msgs = messages;
         true
     }

@@ -72,11 +72,12 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
     if message.request_snapshot != LogIndex(0) {
         return Verdict::Refuse("no replica of ours asks raft for a snapshot");
     }
+
     match message.kind {
         RaftMessageKind::Append => judge_append(consensus, message),
         RaftMessageKind::Heartbeat if message.commit > consensus.last_index() => {
             if message.term.0 < consensus.raft.raft.term {
-                // Of an old leader: raft answers it with the newer term and looks no further.
+                // It comes from an old leader. raft answers with the newer term, and ignores the commit index.
                 return Verdict::Step;
             }
             Verdict::Refuse("a heartbeat's commit index is beyond what this replica has acknowledged")
@@ -123,6 +124,7 @@ fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
     if message.log_term == Term(0) {
         return Verdict::Refuse("the entry before its entries has no term");
     }
+
     let mut index = message.index;
     let mut term = message.log_term;
     for entry in &message.entries {
@@ -138,6 +140,8 @@ fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
         }
         (index, term) = (entry.index, entry.term);
     }
+
+    // Only a current leader can prove that the logs have parted. raft ignores the entries of an older one.
     if message.term.0 < consensus.raft.raft.term {
         return Verdict::Step;
     }
