@@ -52,6 +52,7 @@ impl Requests {
         if !self.topic_waits.is_idle() {
             self.topic_waits.note_applied(&commands);
         }
+
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
         if proposed.term != term {
             for request in proposed.waiting.iter().filter_map(Waiting::unanswered) {
@@ -61,15 +62,19 @@ impl Requests {
             }
             return Ok(());
         }
+
         debug_assert_eq!(proposed.waiting.len(), outcomes.len(), "index and term identify the entry that was proposed");
         if let [Command::BeginGeneration(_)] = commands[..] {
             self.proposals.note_generation_applied();
         }
         let token = Token { shard: self.shard, term, index };
         let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
+
+        // A failed lookup must not end the loop: the entry is applied, so each of its writes still gets its answer.
         let mut looked_up = Ok(());
         for ((waiting, outcome), command) in proposed.waiting.into_iter().zip(outcomes).zip(&commands) {
             let Some(request) = waiting.unanswered() else { continue };
+
             let met = match outcome {
                 CommandOutcome::Stepped(_) => {
                     machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
@@ -90,6 +95,7 @@ impl Requests {
                 }
                 _ => Ok(None),
             };
+
             let mut result = answer_of(outcome, token, consensus, cx);
             match met {
                 Ok(Some(entry)) => {
@@ -200,10 +206,12 @@ impl Requests {
         let applied = state.applied().0;
         let mut failed = Ok(());
         for proven in std::mem::take(&mut self.reads.proven) {
+            // After a failure of the key index the remaining reads stay queued, for the state that is loaded next.
             if proven.index > applied || failed.is_err() {
                 self.reads.proven.push(proven);
                 continue;
             }
+
             let is_too_late = match &proven.waiter {
                 Waiter::Probe { from, probe } => {
                     let index = Some(proven.index);
@@ -215,10 +223,11 @@ impl Requests {
                         failed = self.answer_read(read, Some(age), consensus, machine, cx);
                         false
                     }
-                    // The round took too long for it.
+                    // The round took longer than the read's bound on age.
                     None => true,
                 },
             };
+
             match proven.waiter {
                 Waiter::Read(read) if is_too_late => {
                     point!(ReadTookTooLongToProve);
@@ -228,6 +237,7 @@ impl Requests {
                 _ => {}
             }
         }
+
         let is_probing = self.reads.is_probing();
         for read in std::mem::take(&mut self.reads.follower.waiting) {
             debug_assert_ne!(read.consistency, Consistency::Linearizable, "no probe proves a linearizable read");
@@ -302,11 +312,13 @@ impl Requests {
                 || age_micros.is_some_and(|age| age_if_within(read.consistency, age) == Some(age)),
             "a read is answered only from a state that is proven to be new enough"
         );
+
         let as_of = |now: Time| age_micros.map(|age| now.minus_micros(age));
         let Target::Key(key, kind) = &read.target else {
             self.ranges.queue_proven(read.clone(), state.applied().0, as_of(cx.now));
             return Ok(());
         };
+
         let result = match check_row(state, read.epoch, key, consensus, cx) {
             Err(error) => Err(error),
             Ok(()) if !cx.budget.may_answer() => Err(too_many_answers()),
@@ -320,6 +332,7 @@ impl Requests {
                         return Ok(());
                     }
                 };
+
                 let ttl_millis = stored
                     .as_ref()
                     .and_then(|stored| stored.deadline.and_then(|_| stored.ttl_millis(machine.time(cx))));
@@ -327,6 +340,7 @@ impl Requests {
                 let entry = stored.map(|stored| stored.entry);
                 let bytes = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 cx.budget.take_answer_bytes(bytes);
+
                 Ok(match (kind, state.lock_of(key).filter(|lock| lock.intent != Intent::Keep)) {
                     (KeyRead::Ttl, _) => Answer::GotTtl { entry, ttl_millis },
                     // The entry is from before the lock's write. A stale read can't know since when that is committed.
@@ -386,11 +400,13 @@ impl Requests {
                     self.blocked.wait_again(blocked, lock, state);
                     continue;
                 }
+
                 let age_micros = blocked.age_micros(cx.now);
                 if age_micros.is_none() {
                     self.reads.too_late.push(blocked.read);
                     continue;
                 }
+
                 answered = self.answer_from(state, &blocked.read, age_micros, (consensus, machine), cx);
                 if answered.is_err() {
                     self.blocked.wait_again(blocked, lock, state);
@@ -446,6 +462,7 @@ fn answer_of<S: StateStore>(
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
         CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_AT_ONCE_MS)),
+
         CommandOutcome::NodeDescribed
         | CommandOutcome::Timed
         | CommandOutcome::Expired(_)
@@ -454,11 +471,13 @@ fn answer_of<S: StateStore>(
         | CommandOutcome::Trimmed
         | CommandOutcome::Recovered
         | CommandOutcome::Divided => Ok(Answer::Durable),
+
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(reason @ Refused::NoAdministrator))) => {
             Err(Error::denied(reason.to_string()))
         }
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
         CommandOutcome::Cluster(outcome) => Ok(Answer::ClusterChanged(outcome)),
+
         // Whether an earlier sending of the write took effect is not known here; this one did not.
         CommandOutcome::SessionExpired => Err(Error::not_applied(
             ErrorKind::SessionExpired,
@@ -472,6 +491,7 @@ fn answer_of<S: StateStore>(
                            still waited for";
             Err(Error::overloaded(message, RETRY_AT_ONCE_MS))
         }
+
         CommandOutcome::NotInArc => {
             let (row, leader) = hint(consensus, cx);
             Err(Error::not_applied(ErrorKind::NotLeader, "the key is not in this shard's arc")

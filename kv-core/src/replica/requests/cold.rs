@@ -49,7 +49,8 @@ impl ColdGets {
 
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         for get in self.fetching.values_mut().chain(&mut self.fetched) {
-            (get.read.deadline, get.as_of) = (get.read.deadline.minus_micros(micros), None);
+            get.read.deadline = get.read.deadline.minus_micros(micros);
+            get.as_of = None;
         }
     }
 }

@@ -159,6 +159,7 @@ impl Requests {
             requests.push(waiting.request);
             false
         });
+
         for waiter in std::mem::take(&mut self.reads.waiting) {
             match waiter {
                 Waiter::Read(read) if read.consistency == Consistency::Linearizable => requests.push(read.request),
@@ -171,6 +172,7 @@ impl Requests {
             }
         }
         self.reads.forget_probes();
+
         requests.extend(self.topic_waits.take_all());
         for request in requests {
             cx.reply(request, Err(not_leading(consensus, cx)));
@@ -199,6 +201,7 @@ impl Requests {
         for request in in_vain {
             cx.reply(request, Err(not_serving(machine)));
         }
+
         let mut unknown = self.proposals.end_waits();
         unknown.extend(std::mem::take(&mut self.durable_waits).into_iter().map(|wait| wait.request));
         for request in unknown {
@@ -256,14 +259,16 @@ impl Requests {
             }
             deadline > now
         };
+
         self.proposals.retain_queued(|queued| match queued.waiting.unanswered() {
             Some(request) => {
                 point!(WriteExpiredInItsQueue if queued.waiting.deadline <= now);
                 keep(queued.waiting.deadline, request, Outcome::NotApplied)
             }
-            // The node's own; it is queued again if it is lost.
+            // The node's own command has no caller to answer. The node queues it again if it is lost.
             None => true,
         });
+        // A proposed write may still be committed, so its outcome is unknown.
         for waiting in self.proposals.waiting_mut() {
             if !waiting.answered && !keep(waiting.deadline, waiting.request, Outcome::Unknown) {
                 point!(WriteExpiredUndecided);
@@ -273,6 +278,7 @@ impl Requests {
         self.blocked.retain_writes(|waiting| keep(waiting.deadline, waiting.request, Outcome::NotApplied));
         self.retain_reads(|read| keep(read.deadline, read.request, Outcome::NotApplied));
         self.durable_waits.retain(|wait| keep(wait.deadline, wait.request, Outcome::Unknown));
+
         for (request, outcome) in timed_out {
             let error = if outcome == Outcome::Unknown {
                 Error::unknown(ErrorKind::Timeout, "the deadline passed before it was decided")

@@ -65,7 +65,9 @@ pub(super) fn check_leading<S: StateStore>(
     machine: &Machine,
     cx: &Context<'_, S>,
 ) -> Result<(), Error> {
-    let (leads, has_state, is_disputed) = (consensus.leads(), machine.state().is_some(), machine.is_disputed());
+    let leads = consensus.leads();
+    let has_state = machine.state().is_some();
+    let is_disputed = machine.is_disputed();
     point!(RefusedUnproven if leads && !has_state);
     point!(RefusedInDispute if leads && is_disputed);
     if machine.is_quarantined() || (leads && (!has_state || is_disputed)) {

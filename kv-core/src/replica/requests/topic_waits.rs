@@ -109,7 +109,8 @@ impl TopicWaits {
             if let TopicAction::Claim { group, count, .. } = &command.action
                 && let Some(line) = lines.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
             {
-                (line.promised, line.silent_ticks) = (line.promised.saturating_sub((*count).into()), 0);
+                line.promised = line.promised.saturating_sub((*count).into());
+                line.silent_ticks = 0;
             }
         }
     }
@@ -160,29 +161,34 @@ impl TopicWaits {
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         let moment = Moment { time: machine.time(cx), ..state.header().moment() };
+
         while let Some(partition) = self.changed.first() {
             let lines = self.lines.get_mut(partition).into_iter().flatten();
             for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
                 if line.fetch.is_some_and(|number| self.fetching.contains_key(&number)) {
                     continue;
                 }
+
                 let look = |tree: &Tree<'_, S>| {
                     state.look(tree, |lookup| awaited.outlook(partition, *topic_id, moment, lookup))
                 };
                 match Tree::attempt(cx.store, consensus.id(), false, look)? {
                     Ok(outlook) => {
-                        (line.next_due, line.misses) = (outlook.next_due, 0);
-                        // After a split the callers go on at the child.
-                        self.count -=
-                            line.wake(if state.owns(partition.head()) { outlook.ready } else { u64::MAX }, cx);
+                        line.next_due = outlook.next_due;
+                        line.misses = 0;
+                        // After a split the callers go on at the child, so all of them are woken.
+                        let ready = if state.owns(partition.head()) { outlook.ready } else { u64::MAX };
+                        self.count -= line.wake(ready, cx);
                     }
-                    // The answer is only a hint, so no turn waits for the disk because of it. The callers look for themselves.
+                    // The answer is only a hint, so no turn waits for the disk because of it. The callers look for
+                    // themselves.
                     Err(_) if line.misses >= MISSES_MAX => {
                         line.misses = 0;
                         self.count -= line.wake(u64::MAX, cx);
                     }
                     Err(miss) => {
-                        (line.fetch, line.misses) = (cx.outbox.fetches.begin(), line.misses.saturating_add(1));
+                        line.fetch = cx.outbox.fetches.begin();
+                        line.misses = line.misses.saturating_add(1);
                         if let Some(number) = line.fetch {
                             cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Read(number));
                             self.fetching.insert(number, partition.clone());
@@ -199,9 +205,11 @@ impl TopicWaits {
 impl Line {
     /// Wakes waiters for so many messages, and returns their number.
     fn wake<S: StateStore>(&mut self, ready: u64, cx: &mut Context<'_, S>) -> usize {
-        let (before, wakes_all) = (self.waiters.len(), ready == u64::MAX || (ready > 0 && self.silent_ticks > 1));
+        let before = self.waiters.len();
+        let wakes_all = ready == u64::MAX || (ready > 0 && self.silent_ticks > 1);
         if self.silent_ticks > 1 {
-            (self.promised, self.silent_ticks) = (0, 0);
+            self.promised = 0;
+            self.silent_ticks = 0;
         }
         while (wakes_all || self.promised < ready)
             && let Some(waiter) = self.waiters.pop_front()

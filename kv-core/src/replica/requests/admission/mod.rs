@@ -59,6 +59,7 @@ impl Requests {
         if returns_values(&request.operation) && !self.reserve_answer(&request, machine, cx)? {
             return Ok(());
         }
+
         let Request { id, epoch, deadline, operation, .. } = request;
         debug_assert!(
             !machine.is_quarantined() || matches!(operation, Operation::TransferLeader { .. }),
@@ -67,6 +68,7 @@ impl Requests {
         let waiting = Waiting { request: id, deadline, answered: false };
         let read =
             |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false, misses: 0 };
+
         match operation {
             Operation::Get { key, consistency } => {
                 return self.queue_read(read(Target::Key(key, KeyRead::Entry), consistency), consensus, machine, cx);
@@ -77,6 +79,7 @@ impl Requests {
             Operation::Page { request, consistency } => {
                 return self.queue_read(read(Target::Page(request), consistency), consensus, machine, cx);
             }
+            // A watch without a position begins at the state's revision, so that state must be current.
             Operation::Changes(request) if request.after.is_none() => {
                 return self.queue_read(
                     read(Target::Changes(request), Consistency::Linearizable),
@@ -88,6 +91,7 @@ impl Requests {
             Operation::Changes(request) => {
                 self.ranges.queue_changes(read(Target::Changes(request), Consistency::Stale), cx)
             }
+
             Operation::Transact(transaction) => {
                 let command = Command::Transact(transaction);
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
@@ -106,6 +110,7 @@ impl Requests {
                 let command = Command::Cluster(Box::new(mark_choice(*command, cx.map)));
                 self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
             }
+
             Operation::Backup(request) => {
                 let queued = self.queue_backup(waiting, *request, consensus, machine, cx);
                 queued.unwrap_or_else(|error| cx.reply(id, Err(error)));
@@ -146,6 +151,7 @@ impl Requests {
             point!(CameTooLate);
             return Err(Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at"));
         }
+
         check_for_client(&request.operation, machine)?;
         match &request.operation {
             Operation::TransferLeader { .. } => Ok(()),
@@ -168,11 +174,13 @@ impl Requests {
             | Operation::Page { .. }
             | Operation::Changes(_)
             | Operation::WaitDurable { .. } => {
-                // A state that is being proven will soon serve; these may not for long.
+                // A state that is being proven will soon serve. In these phases the replica may not serve for a long
+                // time.
                 let waits_in_vain =
                     matches!(machine.phase(), Phase::Quarantined(_) | Phase::Removed | Phase::Stateless);
                 if waits_in_vain || machine.is_disputed() { Err(not_serving(machine)) } else { Ok(()) }
             }
+
             Operation::Write { write, durability } => {
                 let durability = durability_of(write, *durability, default);
                 self.check_write(write, durability, request.epoch, consensus, machine, cx)
@@ -208,6 +216,7 @@ impl Requests {
             (Operation::Transact(transaction), Some(state)) => (&transaction.reads[..], state),
             _ => return Ok(true),
         };
+
         let mut bytes = 0;
         for key in keys {
             let found = Tree::attempt(cx.store, self.replica, false, |tree| state.get(tree, key));

@@ -25,13 +25,15 @@ fn a_write_that_can_not_be_async_is_sync_unless_its_caller_asked_otherwise() {
         Write { condition: Condition::RevisionIs(Revision(1)), ..in_session.clone() },
         Write { return_previous: true, ..plain.clone() },
     ];
+
     for write in [plain, in_session] {
         assert_eq!(durability_of(&write, None, Async), Async);
         assert_eq!(durability_of(&write, Some(Sync), Async), Sync);
     }
+
     for write in others {
         assert_eq!(durability_of(&write, None, Async), Sync);
-        // It is refused, as it can't be what was requested.
+        // The caller's own choice stays, so that admission can refuse the write.
         assert_eq!(durability_of(&write, Some(Async), Sync), Async);
     }
 }

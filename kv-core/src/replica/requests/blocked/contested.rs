@@ -37,7 +37,8 @@ impl Contested {
     pub(super) fn held_up(&mut self, key: &Key, steady: Time) {
         match self.0.get_mut(key).filter(|contest| contest.until > steady) {
             Some(contest) if !contest.is_reserved && steady.micros_since(contest.since) >= PATIENCE_MICROS => {
-                (contest.is_reserved, contest.until) = (true, steady.plus_micros(RESERVED_MICROS));
+                contest.is_reserved = true;
+                contest.until = steady.plus_micros(RESERVED_MICROS);
             }
             Some(_) => {}
             None => {

@@ -222,7 +222,8 @@ impl Blocked {
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         for Waiters { reads, writes, .. } in self.waiting.values_mut() {
             for blocked in reads {
-                (blocked.read.deadline, blocked.as_of) = (blocked.read.deadline.minus_micros(micros), None);
+                blocked.read.deadline = blocked.read.deadline.minus_micros(micros);
+                blocked.as_of = None;
             }
             writes.iter_mut().for_each(|queued| queued.waiting.deadline = queued.waiting.deadline.minus_micros(micros));
         }

@@ -45,6 +45,7 @@ impl Proposals {
             point!(WriteWaitedForAHandOver);
             return;
         }
+
         let mut queued = self.take_queued();
         if !consensus.leads() {
             for request in queued.iter().filter_map(|queued| queued.waiting.unanswered()) {
@@ -52,6 +53,7 @@ impl Proposals {
             }
             return;
         }
+
         if self.generation != OwnGeneration::Applied && !self.propose_generation(consensus, machine, cx) {
             return self.refuse_group(queued, cx);
         }
@@ -110,14 +112,15 @@ impl Proposals {
             machine.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
         let needs_time = |queued: &Queued| match &queued.command {
             Command::Split(_) => has_deadlines,
-
             command => command.needs_time(),
         };
+
         if group.iter().any(needs_time) {
             group.insert(0, Queued::own(Command::Time(machine.time(cx))));
         }
         let data = encode_commands(group.iter().map(|queued| &queued.command));
         let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
+
         let term = consensus.term();
         let mut share = Share::default();
         let mut kept = Vec::with_capacity(group.len());
@@ -133,6 +136,7 @@ impl Proposals {
             self.add(index, &command, early.then_some(cx.now), &mut share);
             kept.push(waiting);
         }
+
         debug_assert!(
             self.early_commands <= cx.settings.async_commands_max && self.early_bytes <= cx.settings.async_bytes_max,
             "the writes that a lost leader can take back are bounded"
@@ -141,6 +145,7 @@ impl Proposals {
             self.proposed.last_key_value().is_none_or(|(last, proposed)| *last < index || proposed.term < term),
             "a leader proposes one entry for each index"
         );
+
         self.count += kept.len();
         self.proposed.insert(index, Proposed { term, waiting: kept, share });
     }
@@ -156,7 +161,9 @@ impl Proposals {
         cx: &Context<'_, S>,
     ) -> bool {
         let (Some(state), Command::Write(write)) = (machine.state(), command) else { return false };
-        // All that the state has not applied must be in the totals: of this leader's term, and not applied once before.
+
+        // The totals must hold every entry that the state has not applied. They lack entries of earlier terms, and
+        // entries that were applied once before the state was loaded again.
         let is_current = state.applied().1 == consensus.term() && state.applied().0 >= self.taken;
         point!(AsyncWaitedForItsTerm if state.applied().1 != consensus.term());
         // A split or a Prepare that stands earlier in the log may take the key away, or lock it, before this write
@@ -166,6 +173,7 @@ impl Proposals {
         if !is_current || !state.owns(&write.key) || may_be_gone || may_be_locked || state.header().is_closed() {
             return false;
         }
+
         let settings = cx.settings;
         let few = self.early_commands < settings.async_commands_max;
         let small = self.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
@@ -177,6 +185,7 @@ impl Proposals {
             point!(AsyncWaitedForAge if !young);
             return false;
         }
+
         let Some(stamp) = write.session else { return true };
         // No entry before this write may evict a session, or the write could find its own gone.
         let bytes = state.sessions_bytes() + self.session_bytes + sessions::session_bytes_added_max(command);

@@ -18,8 +18,10 @@ pub(super) fn entry_commands<'a>(
     mut commands: impl ExactSizeIterator<Item = &'a Command>,
     held_bytes_max: usize,
 ) -> usize {
-    // The leader may put the time before them.
-    let (all, mut bytes, mut held) = (commands.len(), encoded_bytes_about(&Command::Time(LogTime(0))), 0);
+    let all = commands.len();
+    // The leader may put the time before the commands.
+    let mut bytes = encoded_bytes_about(&Command::Time(LogTime(0)));
+    let mut held = 0;
     let cut = commands.position(|command| {
         bytes += encoded_bytes_about(command);
         if !matches!(

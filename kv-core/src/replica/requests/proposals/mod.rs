@@ -223,6 +223,7 @@ impl Proposals {
         let session_bytes = sessions::session_bytes_added_max(command);
         self.session_bytes += session_bytes;
         share.session_bytes += session_bytes;
+
         if !matches!(command, Command::Write(_)) {
             let counts = [
                 (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut share.sessions),
@@ -233,9 +234,11 @@ impl Proposals {
                 (matches!(command, Command::Expire(_)), &mut self.expiries, &mut share.expiries),
             ];
             for (_, all, own) in counts.into_iter().filter(|(counts, ..)| *counts) {
-                (*all, *own) = (*all + 1, *own + 1);
+                *all += 1;
+                *own += 1;
             }
         }
+
         if let Some(stamp) = command.stamp() {
             let (open, floor) = self.open.entry(stamp.session).or_default();
             // The same sequence may stand in two entries.
@@ -246,6 +249,7 @@ impl Proposals {
             share.stamps.push(stamp);
             *floor = (*floor).max(stamp.floor);
         }
+
         if let Some(now) = early {
             let bytes = encoded_bytes_about(command);
             self.early_commands += 1;
@@ -272,6 +276,7 @@ impl Proposals {
         while self.early.front().is_some_and(|(early, _)| *early <= index) {
             self.early.pop_front();
         }
+
         self.early_commands -= share.early_commands;
         self.early_bytes -= share.early_bytes;
         self.session_bytes -= share.session_bytes;
@@ -281,6 +286,7 @@ impl Proposals {
         self.upkeep -= share.upkeep;
         self.marks -= share.marks;
         self.expiries -= share.expiries;
+
         for stamp in &share.stamps {
             if let Some((open, _)) = self.open.get_mut(&stamp.session) {
                 if let Some(count) = open.get_mut(stamp.sequence) {
@@ -294,6 +300,7 @@ impl Proposals {
                 }
             }
         }
+
         debug_assert!(
             self.proposed.first_key_value().is_none_or(|(first, _)| *first > index),
             "entries are answered in the order of the log"

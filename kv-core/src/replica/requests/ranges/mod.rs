@@ -180,11 +180,14 @@ impl Ranges {
         cx: &mut Context<'_, S>,
     ) -> Result<(), StoreError> {
         self.watches.wake(&mut self.queue, machine);
+        // Other shards may use up the budget of every turn, so a starved shard gets one scan beyond it.
         if self.starved_ticks >= STARVED_TICKS {
             cx.budget.allow_one_scan();
         }
+
         while self.has_ranges_to_read(machine) && cx.budget.may_scan() {
             self.starved_ticks = 0;
+
             let needs_order = self.queue.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
@@ -192,14 +195,17 @@ impl Ranges {
             if needs_order && !machine.order(cx.budget.scan_bytes_mut()) {
                 break;
             }
+
             let (Some(state), Some(mut range)) = (machine.state(), self.queue.pop_front()) else { break };
             if matches!(range.read.target, Target::Changes(_)) {
                 self.watches.expect_more();
             }
+            // A read that has waited for a fetch may have passed its bound on age meanwhile.
             if range.read.misses > 0 && age_after_fetch(&range.read, range.as_of, cx.now).is_none() {
                 reads.too_late.push(range.read);
                 continue;
             }
+
             let may_wait = range.read.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_read();
             let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| {
                 self.read_range(&range, (state, tree), (consensus, machine), cx)
@@ -219,6 +225,7 @@ impl Ranges {
                 }
             }
         }
+
         point!(ScanWaitedForOrder if self.has_ranges_to_read(machine));
         Ok(())
     }
@@ -242,6 +249,7 @@ impl Ranges {
             let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");
             Ok(Some(Err(elsewhere(error, state, arc.first, consensus, cx))))
         };
+
         let request = match &range.read.target {
             Target::Page(request) => {
                 let Some(arc) = own(request.arc) else { return refusal(request.arc, cx) };
@@ -252,6 +260,7 @@ impl Ranges {
             Target::Changes(request) => request,
             Target::Key(..) => unreachable!("reads of one key are answered at once"),
         };
+
         // Up to a split, the changes of the new shard's keys are in the history of this one.
         let split =
             machine.history.splits().iter().find_map(|split| Some((split, request.arc.beginning_in(split.arc())?)));
@@ -261,6 +270,7 @@ impl Ranges {
             (None, None, Some(_)) => return Ok(Some(Ok(Answer::Changes(None)))),
             (None, ..) => return refusal(request.arc, cx),
         };
+
         let unlisted = request.unlisted.clone();
         let mut told =
             Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
@@ -273,6 +283,7 @@ impl Ranges {
             {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
+
             let is_at_end = told.revision == revision;
             if shard != self.shard && is_at_end {
                 point!(WatchLeftAShard);
@@ -284,8 +295,8 @@ impl Ranges {
                 return Ok(None);
             }
         }
-        told.generation = state.header().generation_of(told.revision);
 
+        told.generation = state.header().generation_of(told.revision);
         Ok(Some(Ok(Answer::Changes(Some(Box::new(told))))))
     }
 
@@ -298,8 +309,14 @@ impl Ranges {
     ) -> Result<(), StoreError> {
         let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };
-        let (count_max, bytes_max) = (LISTED_ENTRIES_MAX, LISTED_BYTES_MAX);
-        let request = PageRequest { scan, arc: told.arc, count_max, bytes_max, entry_bytes_max: None, totals: None };
+        let request = PageRequest {
+            scan,
+            arc: told.arc,
+            count_max: LISTED_ENTRIES_MAX,
+            bytes_max: LISTED_BYTES_MAX,
+            entry_bytes_max: None,
+            totals: None,
+        };
         let (page, cost) = state.page(tree, &request, told.arc, state.time())?;
         cx.budget.take_scan_bytes(cost);
         let event = |Found { key, entry, .. }| Event {
@@ -309,7 +326,8 @@ impl Ranges {
             place: entry.revision,
             value: entry.value,
         };
-        (told.listed, told.unlisted) = (page.entries.into_iter().map(event).collect(), page.next);
+        told.listed = page.entries.into_iter().map(event).collect();
+        told.unlisted = page.next;
         Ok(())
     }
 }
@@ -328,7 +346,10 @@ fn add_changes(
         return true;
     }
     let Some(events) = history.after(after, &known) else { return false };
-    let (end, mut bytes, mut cost) = (told.revision, 0, RECORD_COST_BYTES);
+
+    let end = told.revision;
+    let mut bytes = 0;
+    let mut cost = RECORD_COST_BYTES;
     for (looked_at, mut event) in events.take_while(|event| event.place <= end).enumerate() {
         let is_told = known.contains(event.key.as_bytes()) && told.arc.contains(ring::position(event.key.as_bytes()));
         if request.keys_only {
@@ -339,6 +360,7 @@ fn add_changes(
             told.revision = Revision(event.place.0 - 1);
             break;
         }
+
         cost += RECORD_COST_BYTES;
         if is_told {
             bytes += event.bytes();
@@ -349,6 +371,7 @@ fn add_changes(
             told.changes.push(event);
         }
     }
+
     *budget = budget.saturating_sub(cost + bytes);
     true
 }

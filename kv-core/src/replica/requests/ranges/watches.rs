@@ -80,7 +80,8 @@ impl Watches {
 
     /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
     fn renew_places(&mut self, history: &History, revision: Revision) {
-        let (reach, last_tick) = (history.reach(revision), std::mem::replace(&mut self.ticked, revision));
+        let reach = history.reach(revision);
+        let last_tick = std::mem::replace(&mut self.ticked, revision);
         // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a
         // tick.
         let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
@@ -88,7 +89,8 @@ impl Watches {
             return;
         }
         if self.renewals_left == 0 && revision.0.abs_diff(self.renewed.0) > reach / 4 {
-            (self.renewed, self.renewals_left) = (revision, self.waiting.len());
+            self.renewed = revision;
+            self.renewals_left = self.waiting.len();
         }
         let count = self.renewals_left.min(RENEWED_MAX);
         self.renewals_left -= count;
@@ -145,7 +147,8 @@ impl Watches {
         let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
         if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
             // The place fits for as long as this process runs, wherever the request moves.
-            (request.generation, range.proof) = (None, Proof::NotNeeded);
+            request.generation = None;
+            range.proof = Proof::NotNeeded;
             request.after = Some(state.revision());
         } else if consensus.leads() {
             let read = Read { consistency: Consistency::Linearizable, ..range.read };

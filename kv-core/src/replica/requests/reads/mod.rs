@@ -245,6 +245,7 @@ impl Reads {
             point!(ReadHeldUntilCommit if !consensus.has_committed_in_term());
             return;
         }
+
         let mut waiters = std::mem::take(&mut self.waiting);
         if !self.probes.is_empty() {
             // The replica that sent the probe waits until it has applied the proven index, and may not have heard yet
@@ -253,6 +254,7 @@ impl Reads {
             let probes = std::mem::take(&mut self.probes);
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
+
         let left = self.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
         if left != Left::Nothing && consensus.term() == self.term {
             point!(ReadByLease);
@@ -264,8 +266,10 @@ impl Reads {
             }
             point!(LeaseRenewed);
         }
+
         // The reads get a round of their own. One that began before they came says nothing of writes since then.
-        let (number, index) = (cx.outbox.rounds.next(), consensus.commit());
+        let number = cx.outbox.rounds.next();
+        let index = consensus.commit();
         let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
         debug_assert!(
             self.rounds.back().is_none_or(|last| last.number <= number && last.index <= index),
@@ -273,6 +277,7 @@ impl Reads {
         );
         self.term = consensus.term();
         self.rounds.push_back(round);
+
         self.send_round(consensus, cx);
         // A replica without others needs no answer.
         self.settle_rounds(acknowledged, consensus);
@@ -281,8 +286,10 @@ impl Reads {
     /// Adds this shard to the round that the node sends at the end of this turn. An answer to it proves the rounds
     /// before it as well.
     fn send_round<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
-        (self.must_resend, self.unanswered_ticks) = (false, 0);
-        let (shard, term) = (consensus.shard(), consensus.term());
+        self.must_resend = false;
+        self.unanswered_ticks = 0;
+        let shard = consensus.shard();
+        let term = consensus.term();
         for (replica, node) in consensus.configuration().nodes.iter().filter(|(replica, _)| **replica != consensus.id())
         {
             cx.outbox.rounds.add_claim(*node, ClaimedLeadership { shard, replica: *replica, term });
@@ -339,6 +346,7 @@ impl Reads {
             consensus.has_committed_in_term(),
             "a leader's commit index is current only after its first commit"
         );
+
         let mut has_proven = false;
         while let Some(round) = self.rounds.front() {
             let recognised = &self.recognised;
@@ -348,6 +356,7 @@ impl Reads {
             if !is_proven {
                 break;
             }
+
             has_proven = true;
             let Some(Round { began_at: as_of, index, waiters, .. }) = self.rounds.pop_front() else { break };
             self.prove(index, acknowledged, as_of, waiters);
