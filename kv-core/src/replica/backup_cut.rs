@@ -239,7 +239,8 @@ impl Replica {
 
     fn applied_state<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<AppliedState> {
         let state = self.state()?;
-        let ((index, term), time) = (state.applied(), self.machine.time(cx));
+        let (index, term) = state.applied();
+        let time = self.machine.time(cx);
         Some(AppliedState { index, term, arc: state.arc(), revision: state.revision(), time })
     }
 }

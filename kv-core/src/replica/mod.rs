@@ -84,7 +84,8 @@ impl Replica {
     /// If the log has lost what it once held: then nothing may be answered on its strength.
     pub(crate) fn open(opening: ReplicaOpening, settings: &Settings) -> Result<Self, BadLog> {
         let ReplicaOpening { shard, recovered, checkpoint, initial, seed } = opening;
-        let (id, install) = (recovered.replica, recovered.install.clone());
+        let id = recovered.replica;
+        let install = recovered.install.clone();
         Ok(Self {
             consensus: Consensus::open(shard, recovered, checkpoint, seed, settings)?,
             machine: Machine::new(shard, id, seed, initial, install),
@@ -181,12 +182,15 @@ impl Replica {
             self.unblock(cx);
             self.propose(cx);
             self.take_readies(&mut unsent, cx);
-            // Before anything is applied: a deposed leader must not take the outcomes of another's entry for its own.
+
+            // The role is checked before anything is applied: a deposed leader must not take the outcomes of another
+            // leader's entry for its own.
             self.observe_role(cx);
             self.apply_and_answer(cx);
             if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
                 self.consensus.start_transfer();
             }
+
             if self.search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
                 point!(ExpiryWentOn);
                 self.queue_due(cx);
@@ -194,9 +198,10 @@ impl Replica {
             }
             if self.cut.is_some() {
                 self.advance_cut(cx);
-                // The steps that a cut has let go.
+                // The cut may have released steps that it held back.
                 self.propose(cx);
             }
+
             let can_go_on = self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.machine);
             if !self.consensus.has_ready() && !can_go_on {
                 break;
@@ -264,7 +269,9 @@ impl Replica {
         let Some(change) = self.consensus.observe() else { return };
         point!(LeaderUnproven if change.leads && self.state().is_none());
         self.requests.role_changed(change, &self.consensus, cx);
-        let (shard, term, leader) = (self.shard(), self.consensus.term(), self.leader());
+        let shard = self.shard();
+        let term = self.consensus.term();
+        let leader = self.leader();
         cx.notice(Notice::Role { shard, leads: change.leads, term, leader });
     }
 
@@ -290,11 +297,13 @@ impl Replica {
     }
 
     fn apply<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> Result<(), Fault> {
-        let (mut is_first, awaited) = (true, self.requests.first_awaited());
+        let mut is_first = true;
+        let awaited = self.requests.first_awaited();
         while let Some(applied) = self.machine.apply_next(is_first, awaited, &self.consensus, cx)? {
             is_first = false;
 
-            let (index, is_mark) = (applied.index, applied.commands.iter().any(Command::is_mark));
+            let index = applied.index;
+            let is_mark = applied.commands.iter().any(Command::is_mark);
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             self.machine.end_entry();
             if is_mark {

@@ -64,7 +64,8 @@ impl Replica {
         }
         let visit_due = self.machine.quiesce(&self.consensus, cx)?;
         let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
-        let (heartbeats, log_bytes) = (Heartbeats::stand_in(&self.consensus, cx)?, self.log_bytes());
+        let heartbeats = Heartbeats::stand_in(&self.consensus, cx)?;
+        let log_bytes = self.log_bytes();
         Some(Quiescence { heartbeats, visits: 0, visit_due, sessions_bytes, log_bytes })
     }
 

@@ -212,6 +212,7 @@ impl Replica {
         let store = consensus.log();
         let state = self.state();
         let restore = state.map(|state| state.header().notes.restore);
+
         ShardStatus {
             shard: self.shard(),
             replica: self.id(),

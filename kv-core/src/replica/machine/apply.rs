@@ -49,51 +49,59 @@ impl Machine {
             point!(ApplyCut);
             return Ok(None);
         }
+        // An earlier call may have left lookups for this entry. Finishing them first saves decoding it again in vain.
         if !self.gathering.advance(state, consensus, cx)? {
             return Ok(None);
         }
+
         let entry = consensus.entry(index).ok_or(Fault::BadLog("an entry to apply is not in the log"))?;
         debug_assert!(
             index <= consensus.commit().min(consensus.persisted()),
             "a state holds only what is committed, and synced in its own log"
         );
         let term = entry.term;
+
         if entry.kind != EntryKind::Commands {
             let change = change_of(&entry.context, entry.kind);
             let change =
                 change.ok_or(Fault::BadLog("an entry changes the configuration in a way that is not known"))?;
             let _changes_nothing_if_not_admitted = state.apply_configuration(index, term, &change);
-            let (shard, kind) = (self.shard, entry.kind);
             cx.outbox.applied.record(|| AppliedEntry {
-                shard,
+                shard: self.shard,
                 index,
                 term,
-                kind,
+                kind: entry.kind,
                 data: entry.context,
                 outcomes: Vec::new(),
             });
             return Ok(Some(Applied { index, term, commands: Vec::new(), outcomes: Vec::new() }));
         }
+
         if level_of(&entry.data) > cx.settings.level {
             return Err(Fault::BadLog("an entry needs a newer version of this program"));
         }
         let commands = decode_batch(&entry.data).map_err(|error| Fault::BadLog(error.0))?;
         let holds_values = || commands.iter().any(|command| command.held_bytes_max() > 0);
-        // Otherwise the first entries of many shards would add up.
+
+        // Even a shard's first entry waits if it returns values and both budgets are spent. Otherwise the values of
+        // many shards' first entries would add up in one turn.
         if !cx.budget.may_apply() && !cx.budget.may_answer() && holds_values() {
             return Ok(None);
         }
+
         if !self.gathering.gather(&commands, state, consensus, cx)? {
             return Ok(None);
         }
+
         let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.outbox.applied.is_watched();
+        let kept_bytes_max = if is_awaited { usize::MAX } else { 0 };
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
-
-        let (tree, kept_bytes_max) = (Tree::new(cx.store, self.replica), if is_awaited { usize::MAX } else { 0 });
+        let tree = Tree::new(cx.store, self.replica);
         state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
         debug_assert_eq!(state.applied(), (index, term), "entries are applied one by one, each whole");
         debug_assert_eq!(outcomes.len(), commands.len(), "each command has one outcome");
+
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {
             // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run
@@ -101,18 +109,19 @@ impl Machine {
             let is_own = consensus.leads() && consensus.term() == term;
             self.clock.hear(state, is_own, cx.steady);
         }
+
         let read_bytes = state.take_read_bytes();
         if read_bytes > 0 && holds_values() {
             cx.budget.take_answer_bytes(read_bytes);
         }
         self.checkpointing.applied_bytes(entry.data.len());
         cx.budget.take_apply_bytes(ENTRY_BYTES + entry.data.len() + read_bytes);
-        let (shard, kind) = (self.shard, EntryKind::Commands);
+
         cx.outbox.applied.record(|| AppliedEntry {
-            shard,
+            shard: self.shard,
             index,
             term,
-            kind,
+            kind: EntryKind::Commands,
             data: entry.data,
             outcomes: outcomes.clone(),
         });

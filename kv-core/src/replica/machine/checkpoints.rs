@@ -183,7 +183,10 @@ impl Machine {
     pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) -> bool {
         self.checkpointing.is_wanted |= consensus.log().take_snapshot_wanted();
         let Some(state) = self.phase.state() else { return false };
-        let (settings, active, log_bytes) = (cx.settings, state.active_bytes(), self.checkpointing.log_bytes);
+        let settings = cx.settings;
+        let active = state.active_bytes();
+        let log_bytes = self.checkpointing.log_bytes;
+
         // A checkpoint is due well before the bounds, so that its mark has time to commit.
         let share = |bytes_max: usize| bytes_max * settings.checkpoint_percent / 100;
         let has_grown = active >= share(settings.active_bytes_max)
@@ -193,12 +196,14 @@ impl Machine {
         let is_changed = state.is_changed();
         // Others may need a newer checkpoint even of a state that has not changed.
         let is_due = (has_grown && is_changed) || self.checkpointing.is_wanted || self.marks.holds_up_writes(consensus);
+
         let is_full = self.checkpointing.is_full(state, settings);
         if !is_full {
             self.checkpointing.full_ticks = 0;
         }
         let is_overdue = self.checkpointing.full_ticks >= OVERDUE_TICKS;
         self.checkpointing.is_due = is_due || is_full;
+
         if self.is_busy() {
             point!(CheckpointWaited if is_due && is_changed);
             return false;
@@ -208,6 +213,7 @@ impl Machine {
             self.begin_checkpoint(cx);
             return false;
         }
+
         is_due && self.marks.seek(is_full, consensus, cx)
     }
 
@@ -229,8 +235,10 @@ impl Machine {
         let (table, header) = state.freeze();
         let checkpointing = &mut self.checkpointing;
         debug_assert!(checkpointing.newest <= Some(header.index), "the checkpoints of a state ascend");
-        (checkpointing.is_writing, checkpointing.is_wanted) = (true, false);
-        (checkpointing.ticks, checkpointing.log_bytes) = (0, 0);
+        checkpointing.is_writing = true;
+        checkpointing.is_wanted = false;
+        checkpointing.ticks = 0;
+        checkpointing.log_bytes = 0;
         self.write_checkpoint(table, header, cx);
     }
 
@@ -288,8 +296,7 @@ impl Machine {
 
     fn write_checkpoint<S: StateStore>(&self, table: FrozenMemtable, header: StateHeader, cx: &mut Context<'_, S>) {
         debug_assert!(self.checkpointing.is_writing, "a replica knows of the checkpoint that is written for it");
-        let (shard, replica) = (self.shard, self.replica);
-        cx.start_job(CheckpointJob::Write { shard, replica, table, header });
+        cx.start_job(CheckpointJob::Write { shard: self.shard, replica: self.replica, table, header });
     }
 
     /// Takes another replica's report on its checkpoints.

@@ -78,7 +78,8 @@ impl ShardClock {
         self.own =
             if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
         if is_own {
-            (self.asking_ticks, self.asked_in) = (None, state.applied().1);
+            self.asking_ticks = None;
+            self.asked_in = state.applied().1;
         }
     }
 
@@ -102,13 +103,16 @@ impl ShardClock {
         if shares_time(state) {
             let leads = consensus.leads();
             if leads && self.asked_in != consensus.term() {
-                (self.asking_ticks, self.asked_in) = (Some(0), consensus.term());
+                self.asking_ticks = Some(0);
+                self.asked_in = consensus.term();
             }
+
             let is_answered = |ticks: u64| ticks > 0 && !self.heard.is_empty();
             let is_over = |ticks: &mut u64| {
                 leads && (is_answered(*ticks) || *ticks >= LEADER_WAIT_TICKS || consensus.other_nodes().is_empty())
             };
             self.asking_ticks.take_if(is_over);
+
             let is_due = self.asking_ticks.is_some_and(|ticks| leads || ticks.is_multiple_of(FOLLOWER_RESEND_TICKS));
             self.asking_ticks = self.asking_ticks.map(|ticks| ticks + 1);
             if is_due {
@@ -118,6 +122,7 @@ impl ShardClock {
                 }
             }
         }
+
         if !self.heard.is_empty() {
             self.take_estimates(state.applied().0, consensus, cx.steady);
         }

@@ -120,6 +120,9 @@ impl Gathering {
                 self.missed.entry(key).or_insert(misses);
                 continue;
             }
+
+            // A lookup that keeps missing may wait for the disk. Otherwise a cache that keeps losing the record would
+            // hold the entry up for ever.
             let may_wait = misses >= KEY_MISSES_MAX && cx.budget.take_wait_of_shard();
             match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| state.gather(tree, &key, bytes_max))? {
                 Ok(0) => {}
@@ -137,6 +140,7 @@ impl Gathering {
                 }
             }
         }
+
         if self.keys.is_empty() && !self.missed.is_empty() {
             self.fetch_ahead(state, consensus, cx);
         }

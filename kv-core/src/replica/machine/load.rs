@@ -184,7 +184,8 @@ impl Machine {
         self.note_checkpoint(&footer);
         self.checkpointing.begin_replay();
         let state = state.with_session_bounds(cx.settings.session_bounds).with_table_seed(self.table_seed);
-        (self.clock, self.history) = (ShardClock::new(&state, cx.steady), History::new(&state));
+        self.clock = ShardClock::new(&state, cx.steady);
+        self.history = History::new(&state);
         self.phase = Phase::Live(Box::new(state));
         cx.notice(Notice::Verified { shard: self.shard, index });
         Ok(Some(LoadedCheckpoints { checkpoints, confirmed, header: footer.header }))

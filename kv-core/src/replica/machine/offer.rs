@@ -33,6 +33,7 @@ impl Offer {
         if manifest.index.0 > INDEX_MAX || manifest.term > validate::term_max(consensus) || manifest.term.0 == 0 {
             return Verdict::Refuse(OUT_OF_RANGE);
         }
+
         // The names become paths in the staging directory.
         let is_plain = |name: &str| {
             !name.is_empty()
@@ -42,16 +43,19 @@ impl Offer {
         if !manifest.files.iter().all(|file| is_plain(&file.name)) {
             return Verdict::Refuse("an offer of a file whose name is none of ours");
         }
+
         let Some(message) = message else {
             if !matches!(phase, Phase::Stateless) {
                 return Verdict::Refuse("an offer that was not asked for");
             }
-            // Any peer may answer, so this proves nothing of the group's log. It is of no use here.
+            // Any peer may answer a request for a state, so a mismatch proves nothing about the group's log. The state
+            // is only useless here.
             if validate::has_parted(consensus, manifest.index, manifest.term) {
                 return Verdict::Refuse("an offer of a state that is not of this log");
             }
             return Verdict::Step;
         };
+
         let mark = message.snapshot.as_ref();
         if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
             return Verdict::Refuse("an offer whose files and message differ");

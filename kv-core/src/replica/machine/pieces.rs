@@ -56,7 +56,8 @@ impl Pieces {
     /// A file of so many bytes is written up to an offset.
     pub(super) fn written(&mut self, file: u32, next_offset: u64, file_bytes: u64) {
         let Some((_, offset)) = self.lacking.front_mut().filter(|(first, _)| *first == file) else { return };
-        (*offset, self.is_writing) = (next_offset, false);
+        *offset = next_offset;
+        self.is_writing = false;
         self.waiting.retain(|offset, _| (next_offset..file_bytes).contains(offset));
         if next_offset >= file_bytes {
             self.lacking.pop_front();

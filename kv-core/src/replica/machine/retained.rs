@@ -49,17 +49,20 @@ impl Retained {
     /// Keeps the log above an index for a replica. It is given up after so many ticks.
     pub(crate) fn keep_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         let needs = self.receivers.entry(replica).or_default();
-        (needs.log_above, needs.ticks_left) = (Some(index), ticks);
+        needs.log_above = Some(index);
+        needs.ticks_left = ticks;
     }
 
     /// The same for the files up to a checkpoint.
     pub(crate) fn keep_files_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         let needs = self.receivers.entry(replica).or_default();
-        (needs.files_up_to, needs.ticks_left) = (Some(index), ticks);
+        needs.files_up_to = Some(index);
+        needs.ticks_left = ticks;
     }
 
     pub(super) fn keep_installed(&mut self, index: LogIndex) {
-        (self.installed, self.idle_ticks) = (Some(index), 0);
+        self.installed = Some(index);
+        self.idle_ticks = 0;
     }
 
     /// Keeps no log for a replica whose snapshot did not arrive: the next will be of the newest checkpoint.

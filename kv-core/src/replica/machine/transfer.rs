@@ -143,6 +143,8 @@ impl Receiver {
                 return Err(Fault::BadLog(reason));
             }
         }
+
+        // The log has already committed the snapshot's entry, so the leader gets its answer without any files.
         if let Some(message) = message
             && consensus.has_entry(manifest.index, manifest.term)
             && manifest.index <= consensus.commit()
@@ -152,6 +154,7 @@ impl Receiver {
             self.end_stream(from, stream, StreamEnd::Complete, cx);
             return Ok(());
         }
+
         self.receive(offer, loads, consensus, cx);
         Ok(())
     }
@@ -165,16 +168,17 @@ impl Receiver {
         cx: &mut Context<'_, S>,
     ) {
         let staging = manifest.staging();
-        // A second stream of the same files must not touch files that are being switched to. And until a load has ended,
-        // nobody knows which files are here already.
+        // A second stream must not touch files that are being installed. And until a load has ended, the replica does
+        // not know which files it already has.
         if consensus.is_installing() || loads.is_running() {
             point!(OfferWhileInstalling);
             return self.end_stream(from, stream, StreamEnd::Failed, cx);
         }
+
         if let Some(old) = &mut self.transfer {
-            // A peer that offers one checkpoint after another must not fill the checkpoint thread's queue: it is still
-            // making the last directory.
-            // Nor are complete files thrown away because their sender has lost patience: a further round builds on them.
+            // While the checkpoint thread still makes the last directory, a peer that offers one checkpoint after
+            // another must not fill its queue. And complete files stay even if their sender has lost patience, because
+            // a further round builds on them.
             let is_same_sender =
                 old.from == from && old.message.as_ref().map(|old| old.term) == message.as_ref().map(|new| new.term);
             let is_busy = matches!((&old.stage, is_same_sender), (Stage::Staging, _) | (Stage::Verifying(_), true));
@@ -182,18 +186,23 @@ impl Receiver {
                 point!(OfferWhileStaging);
                 return self.end_stream(from, stream, StreamEnd::Failed, cx);
             }
+
             if old.staging == staging {
                 // The same files again, from the same sender or another: the transfer goes on where it is.
                 point!(StreamGoesOn);
-                (old.from, old.stream, old.message) = (from, stream, message);
+                old.from = from;
+                old.stream = stream;
+                old.message = message;
                 old.quiet_ticks = 0;
                 return self.request_next_piece(cx);
             }
+
             point!(StreamReplaced);
             self.suspend_transfer(cx);
         }
+
         point!(StreamResumed if self.partial.as_ref().is_some_and(|partial| partial.staging == staging));
-        // The checkpoint thread copies from it what these files share with it, and throws the rest away.
+        // The checkpoint thread takes the shared files over from the unfinished directory, and removes the rest.
         self.partial = None;
         let job = CheckpointJob::Stage { replica: self.replica, manifest: manifest.clone() };
         cx.start_job(job);
@@ -272,8 +281,9 @@ impl Receiver {
             return self.verify_next_part(cx);
         };
         if !pieces.is_writing() {
-            let (shard, stream, ahead) = (self.shard, transfer.stream, PIECES_AHEAD_MAX);
-            cx.send(transfer.from, PeerMessage::SnapshotWant { shard, stream, file, offset, ahead });
+            let shard = self.shard;
+            let stream = transfer.stream;
+            cx.send(transfer.from, PeerMessage::SnapshotWant { shard, stream, file, offset, ahead: PIECES_AHEAD_MAX });
         }
     }
 
@@ -316,13 +326,17 @@ impl Receiver {
             self.drop_transfer(StreamEnd::Failed, cx);
             return Ok(None);
         };
+
         let Some(message) = &mut transfer.message else {
             return Ok(self.take_state(configuration, phase, consensus, cx));
         };
         let (index, term) = (header.index, header.term);
         message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration }));
-        let (from, message, digest) = (transfer.from, message.clone(), transfer.manifest.digest);
+        let from = transfer.from;
+        let message = message.clone();
+        let digest = transfer.manifest.digest;
         transfer.stage = Stage::Stepped;
+
         // The log went on while the files came: an entry that was committed meanwhile may differ from the snapshot.
         match validate::judge(consensus, from, &message, cx.map) {
             Verdict::Quarantine(reason) => {
@@ -366,7 +380,8 @@ impl Receiver {
             self.drop_transfer(StreamEnd::Failed, cx);
             return None;
         }
-        let (staging, digest) = (transfer.staging, transfer.manifest.digest);
+        let staging = transfer.staging;
+        let digest = transfer.manifest.digest;
         point!(StateTaken);
         self.end_stream(transfer.from, transfer.stream, StreamEnd::Complete, cx);
         self.transfer = None;
@@ -397,12 +412,14 @@ impl Receiver {
             !matches!(transfer.stage, Stage::Stepped) || consensus.is_installing(),
             "a transfer ends when raft has refused or installed its snapshot"
         );
+
         transfer.ticks += 1;
         let ticks_max = cx.settings.stream_ticks(matches!(transfer.stage, Stage::Verifying(_)));
         if transfer.ticks > ticks_max && !matches!(transfer.stage, Stage::Stepped) {
             point!(StreamTooLong);
             return self.suspend_transfer(cx);
         }
+
         if let Stage::Verifying(verification) = &mut transfer.stage {
             verification.tick(cx.settings.move_bytes_per_tick());
         }
@@ -419,11 +436,18 @@ impl Receiver {
             }
             // The checkpoint thread is at work here: the sender must not take the silence for an end.
             Stage::Staging | Stage::Verifying(_) if transfer.ticks.is_multiple_of(RESEND_TICKS) => {
-                let (shard, stream, file) = (self.shard, transfer.stream, KEEP_STREAM);
-                cx.send(transfer.from, PeerMessage::SnapshotWant { shard, stream, file, offset: 0, ahead: 0 });
+                let keep = PeerMessage::SnapshotWant {
+                    shard: self.shard,
+                    stream: transfer.stream,
+                    file: KEEP_STREAM,
+                    offset: 0,
+                    ahead: 0,
+                };
+                cx.send(transfer.from, keep);
             }
             Stage::Staging | Stage::Verifying(_) | Stage::Stepped => {}
         }
+
         self.verify_next_part(cx);
     }
 

@@ -29,7 +29,8 @@ impl Verification {
     }
 
     pub(super) fn end_job(&mut self, bytes: u64) {
-        (self.owed_bytes, self.is_running) = (self.owed_bytes + bytes, false);
+        self.owed_bytes += bytes;
+        self.is_running = false;
     }
 
     pub(super) fn tick(&mut self, move_bytes: u64) {

@@ -71,14 +71,17 @@ impl Forgotten {
         let mut closed: Vec<usize> = gaps[gaps.len() / 2..].iter().map(|(_, at)| *at).collect();
         closed.sort_unstable();
         for at in closed.into_iter().rev() {
-            let (next, span) = (self.spans.remove(at + 1), &mut self.spans[at]);
-            (span.last, span.place) = (next.last, span.place.max(next.place));
+            let next = self.spans.remove(at + 1);
+            let span = &mut self.spans[at];
+            span.last = next.last;
+            span.place = span.place.max(next.place);
         }
     }
 }
 
 fn head(key: &[u8]) -> Head {
-    let (mut head, bytes) = ([0; HEAD_BYTES], key.len().min(HEAD_BYTES));
+    let mut head = [0; HEAD_BYTES];
+    let bytes = key.len().min(HEAD_BYTES);
     head[..bytes].copy_from_slice(&key[..bytes]);
     head
 }

@@ -65,7 +65,8 @@ impl Kept {
 impl History {
     /// The history of a state that was just loaded.
     pub(super) fn new(state: &ShardState) -> Self {
-        let (since, splits) = (state.revision(), state.header().offshoots.clone());
+        let since = state.revision();
+        let splits = state.header().offshoots.clone();
         Self { since, splits, forgotten: Forgotten::up_to(since), ..Self::default() }
     }
 
@@ -77,22 +78,28 @@ impl History {
         data: &Bytes,
         applied: (&[Command], &[CommandOutcome]),
     ) {
-        let ((commands, outcomes), last) = (applied, state.revision());
+        let (commands, outcomes) = applied;
+        let last = state.revision();
         let is_plain = |command: &Command| matches!(command, Command::Write(write) if !write.action.is_extended());
-        let (mut events, mut computed_bytes) = (Vec::new(), 0);
+
+        let mut events = Vec::new();
+        let mut computed_bytes = 0;
+        // If each command is a plain write that changed its key, the entry's data is enough: a watch decodes the events
+        // from it.
         let is_one_each = last.0 - before.0 == commands.len() as u64 && commands.iter().all(is_plain);
         if !is_one_each {
-            // Changes that the lost replicas have told may be gone.
+            // After a recovery, changes that the lost replicas have reported to watches may be gone.
             if state.arc().is_none() || outcomes.contains(&CommandOutcome::Recovered) {
                 *self = Self::new(state);
                 return;
             }
+
             let header = state.header();
             self.splits.extend(header.offshoots.iter().filter(|split| split.index == header.index).cloned());
-            commands
-                .iter()
-                .zip(outcomes)
-                .for_each(|(command, outcome)| add_events(command, outcome, before, &mut events));
+            for (command, outcome) in commands.iter().zip(outcomes) {
+                add_events(command, outcome, before, &mut events);
+            }
+
             let told = events.len();
             events.extend(state.take_computed().into_iter().map(event_of));
             if events.len() > told {
@@ -100,6 +107,7 @@ impl History {
                 events.sort_by_key(|event| event.place);
             }
         }
+
         // A lock draws a revision, and changes nothing yet.
         if last > before && (is_one_each || !events.is_empty()) {
             let beside = computed_bytes
@@ -133,7 +141,8 @@ impl History {
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
         {
-            (self.bytes, self.is_cut) = (self.bytes - oldest.bytes(), true);
+            self.bytes -= oldest.bytes();
+            self.is_cut = true;
             let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
             if is_watched || is_long {
                 events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
@@ -188,6 +197,7 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
     if let CommandOutcome::Stepped(stepped) = outcome {
         return events.extend(stepped.changes.iter().cloned().map(event_of));
     }
+
     let mut add = |key: &Key, revision: Revision, value: Option<&Value>, gone: EventKind| {
         if revision > events.last().map_or(before, |last| last.place) {
             let kind = if value.is_some() { EventKind::Put } else { gone };
@@ -200,8 +210,9 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
             });
         }
     };
+
     match (command, outcome) {
-        // Their outcome has the revision of the key, which a computed change of this entry may have given.
+        // The outcome of these writes has the key's revision, which a computed change of this entry may have given it.
         (Command::Write(write), _) if matches!(write.action, Action::Renew(_) | Action::Persist) => {}
         (Command::Write(write), CommandOutcome::Written { revision, .. }) => {
             add(&write.key, *revision, write.action.value(), EventKind::Delete);

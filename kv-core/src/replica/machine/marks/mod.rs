@@ -149,12 +149,15 @@ impl Marks {
     /// Forgets the checkpoints of a state that is lost. The reports of others stay true.
     pub(super) fn lose_state(&mut self) {
         self.reports.own.clear();
-        (self.noting, self.disputed, self.outstanding_ticks) = (None, None, None);
+        self.noting = None;
+        self.disputed = None;
+        self.outstanding_ticks = None;
     }
 
     /// Notes that the replica has applied a mark.
     pub(super) fn note_applied(&mut self) {
-        (self.outstanding_ticks, self.since_mark_ticks) = (None, 0);
+        self.outstanding_ticks = None;
+        self.since_mark_ticks = 0;
     }
 
     /// Tells the others that this replica makes no checkpoint at a mark, so that the leader does not wait for it.
@@ -219,12 +222,14 @@ impl Marks {
             cx.refuse_message(from, consensus.shard(), reason);
             return Heard::Nothing;
         };
-        // Numbers count up from a random one at each start of a node: a number far away is of another start, one close
-        // behind is overtaken.
+
+        // Report numbers count up from a random one at each start of a node. So a number far away is from another
+        // start, and a number close behind is from a report that a newer one has overtaken.
         let is_overtaken = |known: &Report| known.number.wrapping_sub(number) < OVERTAKEN_NUMBERS;
         if self.reports.others.get(&sender).is_some_and(is_overtaken) {
             return Heard::Nothing;
         }
+
         let newest = self.reports.newest();
         if !checkpoints.is_empty() {
             self.reports.asking.remove(&sender);
@@ -238,6 +243,7 @@ impl Marks {
             // A voter that has not reported on the newest checkpoint answers again: a dispute may soon be over.
             self.dispute_marks = 0;
         }
+
         // A peer that floods the leader with requests gets few more marks than an honest one.
         let grants_mark = wants_mark
             && consensus.leads()
@@ -246,6 +252,7 @@ impl Marks {
         if grants_mark {
             self.until_heeding_ticks = RESEND_TICKS / 2;
         }
+
         if wants_answer && !self.reports.own.is_empty() {
             self.report_to(from, Wants::Nothing, consensus, cx);
         }
@@ -265,8 +272,10 @@ impl Marks {
         // A majority agreed at this index, so that the state was right there, whatever was reported of earlier
         // checkpoints.
         let known = consensus.confirmed_checkpoint();
-        let (mut confirmed, mut split) = (known, None);
+        let mut confirmed = known;
+        let mut split = None;
         let is_news = |own: &&OwnCheckpoint| Some(own.place.index) > known;
+
         // Newest first: agreement on a later state settles all earlier ones.
         for own in self.reports.own.iter().rev().take_while(is_news) {
             match self.reports.verdict(own, consensus.id(), configuration) {
@@ -278,7 +287,9 @@ impl Marks {
                 }
                 Agreement::Against(majority) => {
                     point!(StateAgainstTheMajority);
-                    let (shard, index, own) = (consensus.shard(), own.place.index, own.digest);
+                    let shard = consensus.shard();
+                    let index = own.place.index;
+                    let own = own.digest;
                     let held_by = self.holders(index, consensus).into_iter().filter(|(_, digest)| *digest == majority);
                     let held_by = held_by.map(|(node, _)| node).collect();
                     cx.notice(Notice::Diverged { shard, index, own, majority, held_by });
@@ -286,6 +297,7 @@ impl Marks {
                 }
             }
         }
+
         // A replica that has skipped a mark has no digest there, but can still see that the others disagree.
         let contested = self.reports.contested_above(confirmed, consensus.id(), configuration);
         // The replica that contradicted may since have taken another state over or be gone: that alone proves neither
@@ -296,6 +308,7 @@ impl Marks {
             self.disputed.is_none() || self.disputed > confirmed,
             "a confirmation ends every dispute at or below it"
         );
+
         if known.max(self.noting) < confirmed {
             self.noting = confirmed;
             self.note_confirmed(consensus, cx);
@@ -334,7 +347,10 @@ impl Marks {
     /// Has it noted on the disk that a checkpoint is confirmed.
     fn note_confirmed<S: StateStore>(&self, consensus: &Consensus, cx: &mut Context<'_, S>) {
         if let Some(own) = self.noting.and_then(|index| self.reports.own_at(index)) {
-            let (shard, replica, index, digest) = (consensus.shard(), consensus.id(), own.place.index, own.digest);
+            let shard = consensus.shard();
+            let replica = consensus.id();
+            let index = own.place.index;
+            let digest = own.digest;
             cx.start_job(CheckpointJob::Confirmed { shard, replica, index, digest });
         }
     }

@@ -118,12 +118,14 @@ impl Reports {
             .filter_map(said)
             .filter(|digest| *digest != own.digest)
             .collect();
+
         let is_against =
             |digest: &&Digest| configuration.is_majority(|voter| voter != me && said(voter) == Some(**digest));
         // One replica that differs shows that a state is wrong, not which. Only a majority of the others does.
         if let Some(digest) = others.iter().find(is_against) {
             return Agreement::Against(*digest);
         }
+
         let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);
         // Voters without a state get none before a checkpoint is confirmed. To wait for them would be to wait for ever.
         let is_undisputed =
