@@ -7,7 +7,8 @@ use crate::membership::{
 const SHARD: ShardId = ShardId(1);
 
 fn entry(term: u64, index: u64) -> LogEntry {
-    let (term, index) = (Term(term), LogIndex(index));
+    let term = Term(term);
+    let index = LogIndex(index);
     LogEntry { index, term, kind: EntryKind::Commands, context: bytes::Bytes::new(), data: bytes::Bytes::new() }
 }
 
@@ -55,7 +56,8 @@ fn the_newest_log_goes_on_and_not_the_longest() {
 #[test]
 fn an_older_copy_does_not_count_for_the_majority() {
     let record = record(3, 1, 3);
-    let (one, mut other) = (left(&record, 1, 2, 9), left(&record, 3, 3, 4));
+    let one = left(&record, 1, 2, 9);
+    let mut other = left(&record, 3, 3, 4);
     let later = Introduction { start: Start { number: 7, run: 7 }, earlier: vec![Start { number: 5, run: 1 }] };
     assert_eq!(other.starts.meet(NodeId(1), &later, false), Ok(true));
     let recovery = Recovery::plan(&record, None, &[one, other]).at(NO_CLOCK);
@@ -111,7 +113,8 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
         shard_map::{DroppedChild, Split},
         types::Position,
     };
-    let (child, cut) = (ShardId(2), Position(1 << 63));
+    let child = ShardId(2);
+    let cut = Position(1 << 63);
     let before = record(3, 1, 3).layout();
     let after = record(3, 2, 3).layout();
     let [whole, lower, upper] = [&before.shards[1], &after.shards[1], &after.shards[2]].map(|row| row.arc.unwrap());
@@ -153,15 +156,18 @@ fn goes_on_at(recovery: &Recovery, remains: &Remains) -> (Term, u64) {
 #[test]
 fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
     let record = record(3, 1, 3);
-    let (whole, now) = (left(&record, 1, 2, 2), 1 << 45);
+    let whole = left(&record, 1, 2, 2);
+    let now = 1 << 45;
     let empty = Remains { recovered: Recovered::default(), ..whole.clone() };
     let at = |floor, step| Leap { floor, step };
     for (one, other) in [(&whole, &whole), (&empty, &empty), (&empty, &whole), (&whole, &empty)] {
         let first = Recovery::plan(&record, None, std::slice::from_ref(one)).at(at(now, (1 << 32) - 1));
         let second = Recovery::plan(&record, None, std::slice::from_ref(other)).at(at(now + 3_000_000, 1 << 31));
         let (before, after) = (goes_on_at(&first, one), goes_on_at(&second, other));
-        assert!(before.0 != after.0 && before.1 < after.1, "{before:?}, then {after:?}");
-        assert!(first.map.version < second.map.version && first.map.shards[1].epoch < second.map.shards[1].epoch);
+        assert!(before.0 != after.0, "{before:?}, then {after:?}");
+        assert!(before.1 < after.1, "{before:?}, then {after:?}");
+        assert!(first.map.version < second.map.version);
+        assert!(first.map.shards[1].epoch < second.map.shards[1].epoch);
     }
 }
 
@@ -174,7 +180,8 @@ fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
         let first = Recovery::plan(&record, None, copy).at(Leap { step: (1 << 32) - 1, ..NO_CLOCK });
         let second = Recovery::plan(&record, Some(&first.map), copy).at(NO_CLOCK);
         let (before, after) = (goes_on_at(&first, &remains), goes_on_at(&second, &remains));
-        assert!(before.0 < after.0 && before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
+        assert!(before.0 < after.0, "{before:?}, then {after:?}");
+        assert!(before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
         assert_eq!((first.recoveries(), second.recoveries()), (1, 2));
     }
 }

@@ -223,7 +223,8 @@ impl Cluster {
 
     pub(super) fn ask(&mut self, node: NodeId, shard: ShardId, operation: Operation) -> RequestId {
         self.hooks.next += 1;
-        let (id, deadline) = (RequestId(self.hooks.next), self.now.plus_micros(5_000_000));
+        let id = RequestId(self.hooks.next);
+        let deadline = self.now.plus_micros(5_000_000);
         let request = Request { id, shard, epoch: None, deadline, operation };
         self.give(node, Input::Request(request));
         id

@@ -20,7 +20,8 @@ fn marked() -> (Cluster, ShardId, NodeId) {
     cluster.run_ticks(30);
     for node in cluster.nodes.values() {
         let status = node.shard_status(shard).unwrap();
-        assert!(status.confirmed.is_some() && status.confirmed == status.checkpoint, "{status:?}");
+        assert!(status.confirmed.is_some(), "{status:?}");
+        assert_eq!(status.confirmed, status.checkpoint, "{status:?}");
     }
     (cluster, shard, leader)
 }
@@ -51,10 +52,11 @@ fn outcome(cluster: &Cluster, id: RequestId) -> (ErrorKind, Outcome) {
 #[test]
 fn whoever_waits_is_answered_when_the_state_goes() {
     let (mut cluster, shard, leader) = marked();
-    // Something is applied behind the newest mark.
+    // The state moves on past the newest mark.
     cluster.ask(leader, shard, put(write("a", "1b"), Durability::Sync));
     cluster.settle();
-    // Its messages are lost from here on: what is proposed stays uncommitted.
+
+    // The leader's messages are lost from here on, so its proposals stay uncommitted.
     cluster.hooks.silent = Some(leader);
     cluster.answer(leader, shard, put(write("b", "1"), Durability::Async)).unwrap();
     let proposed = cluster.ask(leader, shard, put(write("a", "2"), Durability::Sync));
@@ -64,6 +66,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     let durable = cluster.ask(leader, shard, Operation::WaitDurable { token });
     cluster.settle();
     assert!([proposed, read, durable].iter().all(|id| !cluster.hooks.replies.contains_key(id)), "they wait");
+
     let late = cluster.ask(leader, shard, put(write("a", "3"), Durability::Sync));
     let digest = MarkDigest { index: status.last_index.next(), digest: Digest(1) };
     let [one, two] = others(leader);
@@ -74,7 +77,8 @@ fn whoever_waits_is_answered_when_the_state_goes() {
         !cluster.hooks.replies.contains_key(&late),
         "what others hold where it holds nothing is nothing against it"
     );
-    // A checkpoint of its own is contradicted by both.
+
+    // Both followers contradict a checkpoint that the leader has.
     let index = diverging_checkpoint(&mut cluster, leader, shard);
     let queued = cluster.ask(leader, shard, put(write("a", "4"), Durability::Sync));
     tell(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
@@ -86,6 +90,7 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     for id in [proposed, late, durable] {
         assert_eq!(outcome(&cluster, id), (ErrorKind::NoQuorum, Outcome::Unknown));
     }
+
     let refused = cluster.ask(leader, shard, get("a", Consistency::Bounded { age_micros_max: 1_000_000 }));
     cluster.settle();
     assert_eq!(outcome(&cluster, refused), (ErrorKind::NoQuorum, Outcome::NotApplied), "it would wait in vain");
@@ -111,9 +116,11 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     let applied = cluster.nodes[&leader].shard_status(shard).unwrap().applied;
     let index = LogIndex(applied.0 + 1);
     cluster.hooks.silent = Some(leader);
+
     tell(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
     cluster.settle();
     assert!(!cluster.nodes[&leader].shard_status(shard).unwrap().disputed, "one voice contradicts nobody");
+
     tell(&mut cluster, leader, two, shard, vec![MarkDigest { index, digest: Digest(78) }]);
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let stale = cluster.ask(leader, shard, get("a", Consistency::Stale));
@@ -123,10 +130,12 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     for id in [read, stale, written] {
         assert_eq!(outcome(&cluster, id), (ErrorKind::Corrupt, Outcome::NotApplied));
     }
-    // One of them was wrong, and says no more of it: that alone proves neither side right.
+
+    // One follower takes its report back. That alone proves neither side right.
     tell(&mut cluster, leader, one, shard, Vec::new());
     cluster.settle();
     assert!(cluster.nodes[&leader].shard_status(shard).unwrap().disputed);
+
     cluster.hooks.silent = None;
     cluster.inputs.values_mut().for_each(Vec::clear);
     cluster.answer(leader, shard, put(write("a", "3"), Durability::Sync)).unwrap_err();

@@ -31,10 +31,12 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
         let mut outputs = Vec::new();
         let host = cluster.nodes.get_mut(&node).unwrap();
         host.turn(cluster.now, &mut inputs, &mut outputs);
-        let (applied, has_more) = (host.take_applied().len(), host.has_more());
+        let applied = host.take_applied().len();
+        let has_more = host.has_more();
         (outputs, applied, has_more)
     };
-    // One entry each; no block is reported meanwhile, so that none of them is committed.
+
+    // Each write becomes one entry. No block is reported as synced meanwhile, so none of them is committed.
     let mut held = Vec::new();
     let asked: Vec<_> = (0..5)
         .map(|_| {
@@ -46,6 +48,7 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
         })
         .collect();
     cluster.perform(node, held);
+
     let mut applied_in_turns = Vec::new();
     loop {
         let is_over = cluster.inputs[&node].is_empty() && !cluster.nodes[&node].has_more();
@@ -56,6 +59,7 @@ fn a_turn_applies_a_bounded_part_and_the_next_ones_the_rest() {
         applied_in_turns.push((applied, has_more));
         cluster.perform(node, outputs);
     }
+
     assert_eq!(applied_in_turns, [(1, false), (1, true), (1, true), (1, true), (1, false)]);
     assert!(asked.iter().all(|id| matches!(cluster.hooks.replies[id], Ok(Answer::Written { .. }))));
 }

@@ -39,7 +39,8 @@ fn a_cold_get_holds_up_nothing_and_reads_the_state_after_its_fetch() {
     let asked = cluster.ask(node, shard, get("0", Consistency::Linearizable));
     cluster.settle();
     cluster.answer(node, shard, put(write("0", "new"), Durability::Sync)).unwrap();
-    assert!(!cluster.hooks.replies.contains_key(&asked) && !cluster.nodes[&node].has_more());
+    assert!(!cluster.hooks.replies.contains_key(&asked));
+    assert!(!cluster.nodes[&node].has_more());
     end_fetches(&mut cluster, node, false);
     assert_eq!(value_of(&cluster.hooks.replies[&asked]).as_deref(), Some("new"));
 }

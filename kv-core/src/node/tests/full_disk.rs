@@ -61,6 +61,7 @@ fn a_state_that_can_not_be_loaded_for_now_is_loaded_later() {
     let leader = cluster.leader(SHARD);
     let node = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
     let replica = cluster.nodes[&node].shard_status(SHARD).unwrap().replica;
+
     let mut event = CheckpointEvent::TreeFailed { shard: SHARD, replica, reason: "no room".to_owned() };
     let mut pauses = Vec::new();
     for _ in 0..6 {
@@ -81,6 +82,7 @@ fn a_state_that_can_not_be_loaded_for_now_is_loaded_later() {
             assert!(ticks < 1_000, "it is never asked for again");
             inputs = vec![Input::Tick];
         };
+
         pauses.push(ticks);
         event = CheckpointEvent::LoadPutOff { shard: SHARD, replica, reason: "no room".to_owned() };
         if pauses.len() == 6 {
@@ -88,6 +90,7 @@ fn a_state_that_can_not_be_loaded_for_now_is_loaded_later() {
         }
     }
     assert_eq!(pauses, [0, 20, 40, 80, 160, 160]);
+
     cluster.run_ticks(100);
     ask(&mut cluster, &put(write("a", "1"), Durability::Sync)).unwrap();
     let read = cluster.answer(node, SHARD, get("a", Consistency::Bounded { age_micros_max: 1_000_000 }));

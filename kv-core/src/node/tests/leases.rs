@@ -53,9 +53,11 @@ fn a_round_gives_a_lease_of_half_an_election_timeout() {
     assert!(!leased.reads_by_lease());
     leased.keep_questions_back();
     leased.cluster.run_ticks(2);
-    assert!(leased.reads_by_lease() && leased.cluster.hooks.delayed.is_empty(), "no peer is asked");
+    assert!(leased.reads_by_lease(), "no peer is asked");
+    assert!(leased.cluster.hooks.delayed.is_empty(), "no peer is asked");
     leased.cluster.run_ticks(2);
-    assert!(leased.reads_by_lease() && leased.cluster.hooks.delayed.len() == 2, "both peers are asked for a new lease");
+    assert!(leased.reads_by_lease(), "both peers are asked for a new lease");
+    assert_eq!(leased.cluster.hooks.delayed.len(), 2, "both peers are asked for a new lease");
     leased.cluster.run_ticks(1);
     assert!(!leased.reads_by_lease());
 }
@@ -76,7 +78,8 @@ fn there_is_no_lease_by_default_nor_while_a_node_could_go_back_to_the_first_rele
     let mut by_default = Leased::at_first_level(&Settings::default());
     by_default.cluster.raise_level();
     for mut leased in [by_default, Leased::at_first_level(&with_leases())] {
-        assert!(!leased.reads_by_lease() && !leased.reads_by_lease());
+        assert!(!leased.reads_by_lease());
+        assert!(!leased.reads_by_lease());
     }
 }
 
@@ -110,13 +113,15 @@ fn a_hand_over_that_is_given_up_leaves_the_term_without_leases() {
     leased.cluster.ask(leased.leader, leased.shard, Operation::TransferLeader { to });
     leased.cluster.run_ticks(30);
     assert_eq!(leased.cluster.leader(leased.shard), leased.leader);
-    assert!(!leased.reads_by_lease() && !leased.reads_by_lease());
+    assert!(!leased.reads_by_lease());
+    assert!(!leased.reads_by_lease());
 }
 
 #[test]
 fn followers_that_hear_no_heartbeat_elect_nobody_until_their_promises_end() {
     let mut leased = Leased::start();
-    let (shard, leader) = (leased.shard, leased.leader);
+    let shard = leased.shard;
+    let leader = leased.leader;
     let ShardStatus { term, replica, .. } = leased.cluster.nodes[&leader].shard_status(shard).unwrap();
     let is_of_leader = move |message: &RaftMessage| message.from == replica;
     leased

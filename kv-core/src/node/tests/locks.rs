@@ -34,7 +34,8 @@ impl Scene {
         let (primary, coordinator) = cluster.place(&key("home"));
         let names = (0..100).map(|number| format!("k{number}"));
         let mut names = names.filter(|name| cluster.place(&key(name)).0 != primary);
-        let (locked, free) = (names.next().unwrap(), names.next().unwrap());
+        let locked = names.next().unwrap();
+        let free = names.next().unwrap();
         let (shard, leader) = cluster.place(&key(&locked));
         assert_ne!(leader, coordinator, "steps must cross the network");
         let follower = *cluster.nodes.keys().find(|node| ![leader, coordinator].contains(node)).unwrap();
@@ -201,7 +202,8 @@ fn a_key_that_fell_due_under_a_lock_expires_before_the_next_transaction_gets_it(
 #[test]
 fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
     let mut scene = Scene::new(&Settings { waiting_requests_max: 16, ..Settings::default() });
-    let (leader, name) = (scene.leader, scene.locked.clone());
+    let leader = scene.leader;
+    let name = scene.locked.clone();
     // The second round needs all the room that the first has taken.
     for _ in 0..2 {
         scene.lock(Some("new"));
@@ -231,7 +233,8 @@ fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
 fn the_writes_that_wait_for_locks_are_bounded_in_bytes() {
     let mut scene = Scene::new(&Settings::default());
     scene.lock(Some("new"));
-    let (leader, name) = (scene.leader, scene.locked.clone());
+    let leader = scene.leader;
+    let name = scene.locked.clone();
     let large = |letter: &str| put(write(&name, &letter.repeat(1_000_000)), Durability::Sync);
     let mut waiting: Vec<_> = (0..8).map(|_| scene.ask(leader, large("w"))).collect();
     waiting.push(scene.ask(leader, put(write(&name, "small"), Durability::Sync)));
@@ -291,7 +294,8 @@ fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_com
     scene.ask(scene.follower, get(&scene.free, BOUNDED));
     let [free, locked] = [scene.free.clone(), scene.locked.clone()]
         .map(|name| scene.ask(scene.follower, get(&name, Consistency::Stale)));
-    let (free, locked) = (scene.reply(free), scene.reply(locked));
+    let free = scene.reply(free);
+    let locked = scene.reply(locked);
     assert!(
         matches!(free, Ok(Answer::Got { revision, age_micros: Some(_), .. }) if *revision == committed),
         "{free:?}"

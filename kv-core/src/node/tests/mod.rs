@@ -228,7 +228,8 @@ fn checkpoints_free_the_log_and_the_tables() {
     assert_eq!(cluster.hooks.freed, cluster.hooks.checkpoints);
     for node in cluster.nodes.values() {
         let status = node.shard_status(shard).unwrap();
-        assert!(status.log_bytes < 6_000 && status.table_bytes < 6_000, "{status:?}");
+        assert!(status.log_bytes < 6_000, "{status:?}");
+        assert!(status.table_bytes < 6_000, "{status:?}");
     }
     assert!(value_of(&cluster.answer(leader, shard, get("k3", Consistency::Linearizable))).is_some());
     cluster.assert_healthy();
@@ -244,27 +245,35 @@ fn a_leader_knows_which_follower_is_silent_and_which_is_sent_a_snapshot() {
         let status = cluster.nodes[&leader].shard_status(shard).unwrap();
         assert_eq!(status.followers.len(), 2);
         for follower in status.followers.iter().filter(|follower| follower.node != silent) {
-            assert!(follower.active && !follower.snapshot && follower.matched >= status.commit, "{follower:?}");
+            assert!(follower.active, "{follower:?}");
+            assert!(!follower.snapshot, "{follower:?}");
+            assert!(follower.matched >= status.commit, "{follower:?}");
         }
         let follower = status.followers.iter().find(|follower| follower.node == silent).unwrap();
         (follower.active, follower.snapshot, status.commit.0 - follower.matched.0)
     };
-    // Also at the moments at which raft forgets who answered.
+
+    // The follower counts as active also at the moments at which raft forgets who answered.
     for _ in 0..30 {
         cluster.run_ticks(1);
         assert_eq!(seen(&cluster), (true, false, 0));
     }
+
     cluster.hooks.silent = Some(silent);
     cluster.run_ticks(settings.election_ticks + 1);
     assert_eq!(seen(&cluster), (false, false, 0));
+
     for round in 0..40 {
         let name = format!("k{}", round % 7);
         cluster.answer(leader, shard, put(write(&name, &"v".repeat(200)), Durability::Sync)).unwrap();
     }
     // Marks are entries too.
     let (active, snapshot, lag) = seen(&cluster);
-    assert!(!active && !snapshot && (40..60).contains(&lag), "{lag}");
+    assert!(!active, "{lag}");
+    assert!(!snapshot, "{lag}");
+    assert!((40..60).contains(&lag), "{lag}");
     cluster.assert_healthy();
+
     cluster.hooks.silent = None;
     cluster.run_ticks(settings.heartbeat_ticks + 2);
     assert_eq!(seen(&cluster), (true, true, lag));

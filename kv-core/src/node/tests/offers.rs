@@ -17,7 +17,8 @@ fn cluster() -> (Cluster, NodeId, NodeId) {
         cluster.answer(leader, ShardId(1), put(write(name, "1"), Durability::Sync)).unwrap();
     }
     let follower = *cluster.nodes.keys().find(|node| **node != leader).unwrap();
-    let (of_leader, of_follower) = (status(&cluster, leader), status(&cluster, follower));
+    let of_leader = status(&cluster, leader);
+    let of_follower = status(&cluster, follower);
     assert_eq!((of_leader.commit, of_leader.term), (of_follower.commit, of_follower.term));
     assert_eq!((of_follower.commit, of_follower.term), (of_follower.last_index, of_follower.last_term));
     (cluster, leader, follower)
@@ -61,7 +62,8 @@ fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, (index, term): (LogIndex
 
 /// The outputs of a node for it.
 fn take(cluster: &mut Cluster, node: NodeId, input: Input) -> Vec<Output> {
-    let (mut inputs, mut outputs) = (vec![input], Vec::new());
+    let mut inputs = vec![input];
+    let mut outputs = Vec::new();
     cluster.now = cluster.now.plus_micros(10);
     cluster.nodes.get_mut(&node).unwrap().turn(cluster.now, &mut inputs, &mut outputs);
     outputs
@@ -94,7 +96,9 @@ fn a_snapshot_of_what_is_here_is_answered_without_its_files() {
     let here = status(&cluster, follower);
     let offer = offer(&cluster, leader, follower, (here.commit, here.last_term), here.term);
     let outputs = take(&mut cluster, follower, offer);
-    assert!(ends(&outputs, true) && !stages(&outputs) && quarantined(&outputs).is_none(), "{outputs:?}");
+    assert!(ends(&outputs, true), "{outputs:?}");
+    assert!(!stages(&outputs), "{outputs:?}");
+    assert!(quarantined(&outputs).is_none(), "{outputs:?}");
 }
 
 #[test]
@@ -107,7 +111,8 @@ fn a_snapshot_that_differs_from_what_is_committed_takes_the_replica_out_of_servi
         let offer = offer(&cluster, leader, follower, (at, Term(here.last_term.0 + 1)), Term(here.term.0 + 1));
         let outputs = take(&mut cluster, follower, offer);
         assert!(quarantined(&outputs).is_some_and(|reason| reason.contains("committed here")), "{outputs:?}");
-        assert!(ends(&outputs, false) && !stages(&outputs), "{outputs:?}");
+        assert!(ends(&outputs, false), "{outputs:?}");
+        assert!(!stages(&outputs), "{outputs:?}");
         assert_eq!(status(&cluster, follower).commit, here.commit);
     }
 }

@@ -63,10 +63,12 @@ fn an_entry_for_which_nobody_waits_keeps_no_values_and_makes_the_same_state() {
     let (mut cluster, shard, node) = tight();
     (0..KEYS).for_each(|number| drop(cluster.answer(node, shard, large(number)).unwrap()));
     let replica = cluster.nodes[&node].replicas.get(shard).unwrap();
-    let (state, tree) = (replica.state().unwrap(), Tree::new(&cluster.stores[&node], replica.id()));
+    let state = replica.state().unwrap();
+    let tree = Tree::new(&cluster.stores[&node], replica.id());
     let commands: Vec<_> = (0..KEYS).map(|number| crate::model::command::Command::Write(take(number))).collect();
     let [kept, dropped] = [usize::MAX, 0].map(|kept_bytes_max| {
-        let (mut state, mut outcomes) = (state.clone(), Vec::new());
+        let mut state = state.clone();
+        let mut outcomes = Vec::new();
         let at = (state.applied().0.next(), state.applied().1);
         state.apply_keeping(&tree, at, &commands, kept_bytes_max, &mut outcomes).unwrap();
         let has_value = |outcome: &&_| matches!(outcome, CommandOutcome::Written { previous: Previous::Entry(_), .. });

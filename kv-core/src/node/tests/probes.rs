@@ -75,7 +75,8 @@ fn only_the_leader_that_was_asked_proves_how_new_a_state_is() {
     let mut place = place(&Settings::default());
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
-    let (leader, stranger) = (place.leader, place.stranger);
+    let leader = place.leader;
+    let stranger = place.stranger;
     let cases = [
         (stranger, place.answer(probe, 1), Some("its sender is not the group's replica on that node")),
         (other, place.answer(probe, 1), Some("it answers what another was asked")),
@@ -113,7 +114,9 @@ fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
 #[test]
 fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
     let mut place = place(&Settings::default());
-    let (shard, leader, [follower, other]) = (place.shard, place.leader, place.followers);
+    let shard = place.shard;
+    let leader = place.leader;
+    let [follower, other] = place.followers;
     let asks = |outputs: &[Output]| {
         let ask = |output: &&Output| {
             let Output::Send { message, .. } = output else { return false };
@@ -130,7 +133,8 @@ fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
     };
     let message = place.answer(*probe, 1);
     let outputs = place.hear(follower, leader, message);
-    assert!(!answers(&outputs, at_follower) && asks(&outputs) == 0, "{outputs:?}");
+    assert!(!answers(&outputs, at_follower), "{outputs:?}");
+    assert_eq!(asks(&outputs), 0, "{outputs:?}");
 
     let at_leader = place.cluster.ask(leader, shard, too_new);
     let outputs = place.turn(leader);
@@ -138,9 +142,11 @@ fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
         Output::Send { message: PeerMessage::LeadershipAsk { round, .. }, .. } => Some(*round),
         _ => None,
     });
-    let (round, shards) = (round.unwrap(), vec![shard]);
+    let round = round.unwrap();
+    let shards = vec![shard];
     let outputs = place.hear(leader, other, PeerMessage::LeadershipAnswer { round, shards, promise_micros: 0 });
-    assert!(!answers(&outputs, at_leader) && asks(&outputs) == 0, "{outputs:?}");
+    assert!(!answers(&outputs, at_leader), "{outputs:?}");
+    assert_eq!(asks(&outputs), 0, "{outputs:?}");
 
     for (node, asked) in [(follower, 1), (leader, 2)] {
         place.cluster.give(node, Input::Tick);
@@ -164,7 +170,8 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
     let (read, probe) = place.ask(follower);
     let message = place.answer(probe, 1_000_000);
     let outputs = place.hear(follower, place.leader, message);
-    assert!(!answers(&outputs, read) && refusals(&outputs).is_empty());
+    assert!(!answers(&outputs, read));
+    assert!(refusals(&outputs).is_empty());
     place.cluster.ask(place.leader, place.shard, Operation::TransferLeader { to: other });
     place.cluster.run_ticks(20);
     assert_eq!(place.cluster.leader(place.shard), other);
@@ -174,7 +181,8 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
 #[test]
 fn who_does_not_hold_the_shard_is_told_no_index() {
     let mut place = place(&Settings::default());
-    let (leader, shard) = (place.leader, place.shard);
+    let leader = place.leader;
+    let shard = place.shard;
     let outputs = place.hear(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7, is_watched: false });
     assert_eq!(refusals(&outputs), ["its sender is not the group's replica on that node"]);
     assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
@@ -183,7 +191,8 @@ fn who_does_not_hold_the_shard_is_told_no_index() {
 #[test]
 fn a_peer_that_asks_without_end_takes_no_clients_place_and_is_answered_once() {
     let mut place = place(&Settings { waiting_requests_max: 4, ..Settings::default() });
-    let (leader, shard) = (place.leader, place.shard);
+    let leader = place.leader;
+    let shard = place.shard;
     let from = place.followers[0];
     let inputs = place.cluster.inputs.get_mut(&leader).unwrap();
     inputs.extend(
@@ -216,15 +225,21 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
         turn::message::Heartbeat,
     };
     let mut place = place(&Settings::default());
-    let (follower, shard, stranger, leader) = (place.followers[0], place.shard, place.stranger, place.leader);
+    let follower = place.followers[0];
+    let shard = place.shard;
+    let stranger = place.stranger;
+    let leader = place.leader;
+
     let mut map = place.cluster.nodes[&follower].map().clone();
-    (map.version, map.members.level) = (MapVersion(1_000), Level::MEMBERS);
+    map.version = MapVersion(1_000);
+    map.members.level = Level::MEMBERS;
     let new = ReplicaPlace { replica: ReplicaId(999), node: stranger };
     let row = map.shards.iter_mut().find(|row| row.shard == shard).unwrap();
     let own = row.replica_on(follower).unwrap();
     row.replicas.iter_mut().filter(|old| old.node == leader).for_each(|old| *old = new);
     let teller = map.shards[0].replicas.iter().map(|place| place.node).find(|node| *node != follower).unwrap();
     place.hear(follower, teller, PeerMessage::MapTell(map));
+
     let term = Term(place.cluster.nodes[&follower].shard_status(shard).unwrap().term.0 + 1);
     let mut answered = Vec::new();
     for _ in 0..4 {

@@ -97,7 +97,11 @@ impl Run {
 
 #[test]
 fn no_output_differs_for_quiescent_replicas() {
-    let (mut rested, mut woken, mut roles, mut unsent) = (0, 0, 0, 0);
+    let mut rested = 0;
+    let mut woken = 0;
+    let mut roles = 0;
+    let mut unsent = 0;
+
     for seed in 0..12 {
         let mut resting = Run::begin(seed, false);
         let mut awake = Run::begin(seed, true);
@@ -108,6 +112,7 @@ fn no_output_differs_for_quiescent_replicas() {
             let _of_the_other = crate::points::take();
             assert_eq!(resting.said.pop(), awake.said.pop(), "seed {seed}, step {step}");
         }
+
         for (id, node) in &resting.cluster.nodes {
             let (mut one, mut other) = (node.status(), awake.cluster.nodes[id].status());
             for shard in one.shards.iter_mut().chain(&mut other.shards) {
@@ -116,11 +121,14 @@ fn no_output_differs_for_quiescent_replicas() {
             }
             assert_eq!(one, other, "seed {seed}");
         }
+
         rested += resting.rested;
         woken += awake.rested;
         roles += resting.roles;
     }
-    assert!(rested > 100_000 && rested > woken, "{rested} rested, {woken} of those that are woken before each turn");
+
+    assert!(rested > 100_000, "{rested} rested, {woken} of those that are woken before each turn");
+    assert!(rested > woken, "{rested} rested, {woken} of those that are woken before each turn");
     assert!(unsent > 10, "{unsent} were woken with something to send");
     assert!(roles > 300, "{roles} changes of leaders were told");
 }

@@ -64,6 +64,7 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
     let leader = cluster.nodes.keys().copied().max_by_key(|node| led_by(*node).len()).unwrap();
     let led = led_by(leader);
     assert!(led.len() > 1, "{led:?}");
+
     let key_of = |shard: ShardId| {
         let names = (0..).map(|number| format!("key{number}"));
         names.into_iter().find(|name| cluster.place(&key(name)).0 == shard).unwrap()
@@ -72,6 +73,7 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
     let reads: Vec<RequestId> = std::iter::zip(&led, &names)
         .map(|(shard, name)| cluster.ask(leader, *shard, get(name, Consistency::Linearizable)))
         .collect();
+
     let outputs = turn(&mut cluster, leader);
     assert!(!outputs.iter().any(|output| matches!(output, Output::LogBatch(_))));
     let asked = asked(&outputs);
@@ -80,7 +82,8 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
     for (_, _, claimed) in &asked {
         assert_eq!(claimed.iter().map(|claimed| claimed.shard).collect::<Vec<_>>(), led);
     }
-    // One of two others is a majority with the leader itself; it answers in the same turn, and no disk is waited for.
+
+    // One peer and the leader are a majority. The peer answers in the same turn, without waiting for its disk.
     let (to, round, leaderships) = asked[0].clone();
     let outputs = hear(&mut cluster, to, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { to: back, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
@@ -99,14 +102,16 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
 
     let answer = |round| PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 };
     let outputs = hear(&mut cluster, leader, peer, answer(round));
-    assert!(answers(&outputs, first) && !answers(&outputs, second));
+    assert!(answers(&outputs, first));
+    assert!(!answers(&outputs, second));
     // The same once more, as a network may bring it.
     let outputs = hear(&mut cluster, leader, peer, answer(round));
     assert!(outputs.is_empty(), "{outputs:?}");
     let third = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let last = asked(&turn(&mut cluster, leader))[0].1;
     let outputs = hear(&mut cluster, leader, peer, answer(last));
-    assert!(answers(&outputs, second) && answers(&outputs, third));
+    assert!(answers(&outputs, second));
+    assert!(answers(&outputs, third));
 }
 
 #[test]
@@ -116,6 +121,7 @@ fn what_proves_nothing_is_ignored_or_refused() {
     let members: Vec<NodeId> = asked.iter().map(|(to, ..)| *to).chain([leader]).collect();
     let stranger = *cluster.nodes.keys().find(|node| !members.contains(node)).unwrap();
     let answer = |round, shard| PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 };
+
     let earlier_start = LeadershipRound { run: round.run + 1, ..round };
     let never_asked = LeadershipRound { number: round.number + 1, ..round };
     let too_many = PeerMessage::LeadershipAnswer { round, shards: vec![shard; LEADERSHIPS_MAX + 1], promise_micros: 0 };
@@ -124,7 +130,7 @@ fn what_proves_nothing_is_ignored_or_refused() {
         (peer, answer(earlier_start, shard), None),
         (peer, answer(never_asked, shard), Some("it answers a round that was never asked")),
         (peer, answer(round, ShardId(77)), Some("it is about a shard that does not stand here")),
-        // Of a long list of lies one is told.
+        // A long list of lies is refused only once.
         (
             peer,
             PeerMessage::LeadershipAnswer { round, shards: vec![ShardId(77); 100], promise_micros: 0 },
@@ -137,11 +143,13 @@ fn what_proves_nothing_is_ignored_or_refused() {
         ),
         (peer, too_many, Some("it answers for no shard, or for more than one message may")),
     ];
+
     for (from, message, refused) in cases {
         let outputs = hear(&mut cluster, leader, from, message.clone());
         assert!(!answers(&outputs, read), "{message:?}");
         assert_eq!(refusals(&outputs), Vec::from_iter(refused), "{message:?}");
     }
+
     let outputs = hear(&mut cluster, leader, peer, answer(round, shard));
     assert!(answers(&outputs, read));
 }
@@ -153,6 +161,7 @@ fn a_replica_recognises_the_leader_of_its_own_term_only() {
     let [claimed] = claimed.as_slice() else { panic!("{claimed:?}") };
     let members: Vec<NodeId> = asked.iter().map(|(to, ..)| *to).chain([leader]).collect();
     let stranger = *cluster.nodes.keys().find(|node| !members.contains(node)).unwrap();
+
     let (earlier, later) = (Term(claimed.term.0 - 1), claimed.term.next());
     let other = ReplicaId(claimed.replica.0 + 1);
     let elsewhere = ShardId(77);
@@ -174,11 +183,13 @@ fn a_replica_recognises_the_leader_of_its_own_term_only() {
         (leader, Vec::new(), Some("it asks of no shard, or of more than one message may")),
         (leader, vec![*claimed; LEADERSHIPS_MAX + 1], Some("it asks of no shard, or of more than one message may")),
     ];
+
     for (from, leaderships, refused) in cases {
         let outputs = hear(&mut cluster, peer, from, PeerMessage::LeadershipAsk { round, leaderships });
         assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
         assert_eq!(refusals(&outputs), Vec::from_iter(refused));
     }
+
     let leaderships = vec![*claimed];
     let outputs = hear(&mut cluster, peer, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { message, .. }] = outputs.as_slice() else { panic!("{outputs:?}") };

@@ -43,7 +43,8 @@ fn a_session_for_a_key_is_not_opened_behind_the_split_that_takes_the_key() {
     let is_taken = |key: &Key| crate::model::ring::position(key.as_bytes()) >= split.cut;
     let keys = || (0..).map(|number| key(&format!("k{number}")));
     let open = |key: Option<Key>| Operation::OpenSession(UserId::NOBODY, key);
-    let (taken, kept) = (open(keys().find(is_taken)), open(keys().find(|key| !is_taken(key))));
+    let taken = open(keys().find(is_taken));
+    let kept = open(keys().find(|key| !is_taken(key)));
     let node = cluster.nodes.get_mut(&leader).unwrap();
     node.replicas.get_mut(shard).unwrap().queue_own(crate::model::command::Command::Split(Box::new(split.clone())));
     node.replicas.touch(shard);

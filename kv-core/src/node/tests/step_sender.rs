@@ -26,7 +26,9 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
         let row = |key: &Key| cluster.nodes[&NodeId(1)].surroundings.map.row(cluster.place(key).0).unwrap().clone();
         let mut pairs = keys.iter().flat_map(|primary| keys.iter().map(move |other| [primary.clone(), other.clone()]));
         let keys = pairs.find(|[primary, other]| row(other).replica_on(cluster.place(primary).1).is_none()).unwrap();
-        let (primary, (shard, leader), row) = (cluster.place(&keys[0]), cluster.place(&keys[1]), row(&keys[1]));
+        let primary = cluster.place(&keys[0]);
+        let (shard, leader) = cluster.place(&keys[1]);
+        let row = row(&keys[1]);
         cluster.answer(leader, shard, Operation::TransferLeader { to: row.replicas[led].node }).unwrap();
         assert!(commits(&mut cluster, primary, &keys));
 

@@ -78,7 +78,8 @@ fn stand_aside(cluster: &mut Cluster, nodes: &[NodeId], stands_aside: bool) {
 #[test]
 fn a_node_that_stands_aside_gives_its_shards_away_and_takes_them_back_afterwards() {
     let settings = Settings { hand_over_ticks: 20, hand_over_pause_ticks: 40, ..Settings::default() };
-    let (mut cluster, shard) = (Cluster::start(3, 1, &settings), ShardId(1));
+    let mut cluster = Cluster::start(3, 1, &settings);
+    let shard = ShardId(1);
     cluster.run_ticks(100);
     let preferred = cluster.leader(shard);
     stand_aside(&mut cluster, &[preferred], true);
@@ -93,8 +94,10 @@ fn a_node_that_stands_aside_gives_its_shards_away_and_takes_them_back_afterwards
 
 #[test]
 fn where_all_stand_aside_shards_serve_on_and_go_to_the_first_node_that_is_back() {
-    let (mut cluster, shard) = (Cluster::start(3, 1, &Settings::default()), ShardId(1));
-    let (leader, nodes) = (cluster.leader(shard), Vec::from_iter(cluster.nodes.keys().copied()));
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let shard = ShardId(1);
+    let leader = cluster.leader(shard);
+    let nodes = Vec::from_iter(cluster.nodes.keys().copied());
     stand_aside(&mut cluster, &nodes, true);
     cluster.run_ticks(50);
     assert!(cluster.answer(leader, shard, put(write("k", "v"), Durability::Sync)).is_ok());

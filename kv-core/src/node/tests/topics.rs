@@ -28,10 +28,11 @@ fn claim() -> TopicAction {
 
 impl Stage {
     fn new(nodes: u64, limits: Limits, settings: Settings) -> Self {
-        let (mut cluster, partition) = (Cluster::start(nodes, 1, &settings), Partition::new(&group(), 0).unwrap());
+        let mut cluster = Cluster::start(nodes, 1, &settings);
+        let partition = Partition::new(&group(), 0).unwrap();
         cluster.raise_level();
-        let ((shard, node), head) =
-            (cluster.place(partition.head()), Head { limits, groups: vec![group()], ..Head::default() });
+        let (shard, node) = cluster.place(partition.head());
+        let head = Head { limits, groups: vec![group()], ..Head::default() };
         let create = Write {
             key: partition.head().clone(),
             action: Action::Put(Value::new(head.encode()).unwrap()),
@@ -103,7 +104,8 @@ fn a_wait_ends_with_its_time_with_the_leadership_and_with_the_topic() {
     let wait = stage.wait(Awaited::Claimable(group()));
     stage.cluster.run_ticks(41);
     assert_eq!(stage.cluster.hooks.replies[&wait], Ok(Answer::Awaited(false)));
-    let (wait, to) = (stage.wait(Awaited::Offset(0)), NodeId(stage.node.0 % 3 + 1));
+    let wait = stage.wait(Awaited::Offset(0));
+    let to = NodeId(stage.node.0 % 3 + 1);
     stage.ask(Operation::TransferLeader { to });
     assert!(stage.cluster.hooks.replies[&wait].is_err());
     stage.node = to;
@@ -131,7 +133,8 @@ fn commands_and_waits_fetch_the_keys_that_they_compute() {
     stage.run(append(9));
     stage.ask(put(write("filler", &"v".repeat(5_000)), Durability::Sync));
     stage.cluster.stores[&stage.node].is_cold.set(true);
-    let (wait, sent) = (stage.wait(Awaited::Claimable(group())), stage.send(append(2)));
+    let wait = stage.wait(Awaited::Claimable(group()));
+    let sent = stage.send(append(2));
     stage.send(claim());
     let mut fetched = Vec::new();
     while let Some(fetch) = stage.cluster.hooks.fetches.pop() {
@@ -139,7 +142,8 @@ fn commands_and_waits_fetch_the_keys_that_they_compute() {
         stage.cluster.give(stage.node, Input::Fetched(Box::new(fetch)));
         stage.cluster.settle();
     }
-    assert!(stage.woken([wait]) == [true] && stage.cluster.hooks.replies[&sent].is_ok());
+    assert_eq!(stage.woken([wait]), [true]);
+    assert!(stage.cluster.hooks.replies[&sent].is_ok());
     let was_fetched = |end: &str| fetched.iter().any(|key| key.contains(end));
     assert_eq!(
         ["}head", "}extra", "}g/g", "000\"", "001\"", "003\""].map(was_fetched),
