@@ -78,9 +78,11 @@ impl<S: StateStore> Node<S> {
         outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
         self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
+
         self.watch_peers(outputs);
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
         self.backup_files.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
+
         self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
         self.setting_sync.follow_meta(&self.replicas, &mut self.surroundings.settings);
         self.peers.tick();
@@ -88,6 +90,7 @@ impl<S: StateStore> Node<S> {
         if self.surroundings.clock.tick().is_multiple_of(MEMBERS_TICKS) {
             self.tick_members(outputs);
         }
+
         let room_bytes = self.surroundings.room_bytes();
         self.planning.tick(
             room_bytes,
@@ -107,14 +110,17 @@ impl<S: StateStore> Node<S> {
             outputs,
         );
         self.user_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
+
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         coordinator.tick(&mut shards, &mut cx);
+
         self.surroundings.pressure.tick_full_log(&mut self.surroundings.outbox.batcher);
         self.upkeep.scrub(&self.replicas, self.surroundings.pressure.is_disk_full(), outputs);
     }
 
     fn tick_members(&mut self, outputs: &mut Vec<Output>) {
-        let (replicas, cx) = (&mut self.replicas, &mut self.surroundings.lend(outputs));
+        let replicas = &mut self.replicas;
+        let cx = &mut self.surroundings.lend(outputs);
         let view = NodeView::of(cx);
         self.levels.raise_cluster(&self.peers, replicas, cx);
         levels::raise_shards(view.level(), replicas);
@@ -135,6 +141,7 @@ impl<S: StateStore> Node<S> {
             PeerMessage::LeadershipAnswer { round, shards, promise_micros } => {
                 read_rounds::answered(from, round, &shards, promise_micros, replicas, &mut surroundings.lend(outputs));
             }
+
             PeerMessage::Step { shard, number, step } => {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
                 coordinator.step_asked(from, number, shard, step, &mut shards, &mut cx);
@@ -143,8 +150,10 @@ impl<S: StateStore> Node<S> {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
                 coordinator.step_answered(from, number, *result, &mut shards, &mut cx);
             }
+
             PeerMessage::Ping(ping) => self.pings.pinged(from, ping, &mut surroundings.lend(outputs)),
             PeerMessage::Pong(pong) => self.pings.answered(from, pong, surroundings.clock.steady()),
+
             PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &surroundings.map, outputs),
             PeerMessage::MapTell(map) => {
                 if self.map_sync.map_told(from, &map, &mut surroundings.map, outputs) {
@@ -159,6 +168,7 @@ impl<S: StateStore> Node<S> {
             PeerMessage::DescribeNode(description) => {
                 map_sync::described(from, &description, replicas, &surroundings.map, outputs);
             }
+
             PeerMessage::ClusterTell(fact) => meta::reported(from, *fact, replicas, surroundings.view(), outputs),
             PeerMessage::DiskUsage(usage) => {
                 self.planning.usage_told(from, &usage, replicas, &surroundings.map);
@@ -172,6 +182,7 @@ impl<S: StateStore> Node<S> {
             PeerMessage::UsersTell { users, is_current } => {
                 self.user_sync.take(users, is_current, &mut self.levels, &mut surroundings.lend(outputs));
             }
+
             PeerMessage::CreateReplica { shard, replica, configuration } => {
                 let cx = &mut surroundings.lend(outputs);
                 if !self.lifecycle.ordered(from, shard, replica, configuration, replicas, cx) {
@@ -201,8 +212,10 @@ impl<S: StateStore> Node<S> {
         {
             return;
         }
+
         let Some(shard) = self.shard_shared_with(from, message.shard(), outputs) else { return };
-        let (replicas, cx) = (&mut self.replicas, &mut self.surroundings.lend(outputs));
+        let replicas = &mut self.replicas;
+        let cx = &mut self.surroundings.lend(outputs);
         match &message {
             PeerMessage::Raft { message, .. } if message.snapshot.is_some() => {
                 let reason = "a snapshot comes as an offer, so that its files are here first";
@@ -215,7 +228,7 @@ impl<S: StateStore> Node<S> {
             &PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 return self.snapshot_sender.receiver_ended(from, stream, complete, replicas, cx);
             }
-            // The replica hears of this one too.
+            // The replica gets this message too.
             &PeerMessage::StateAsk { at_least, at_most, .. } => {
                 self.snapshot_sender.state_asked(from, shard, at_least..=at_most, replicas, cx);
             }
@@ -325,7 +338,8 @@ impl<S: StateStore> Node<S> {
     }
 
     fn checkpoint_event(&mut self, event: CheckpointEvent, outputs: &mut Vec<Output>) {
-        let (replicas, cx) = (&mut self.replicas, &mut self.surroundings.lend(outputs));
+        let replicas = &mut self.replicas;
+        let cx = &mut self.surroundings.lend(outputs);
         let replica = match &event {
             CheckpointEvent::Loaded { replica, .. }
             | CheckpointEvent::LoadFailed { replica, .. }
@@ -340,12 +354,14 @@ impl<S: StateStore> Node<S> {
             | CheckpointEvent::PieceWritten { replica, .. }
             | CheckpointEvent::VerifiedPart { replica, .. }
             | CheckpointEvent::Verified { replica, .. } => *replica,
+
             CheckpointEvent::Offered { stream, .. }
             | CheckpointEvent::OfferFailed { stream }
             | CheckpointEvent::PieceRead { stream, .. } => {
                 let Some(event) = self.backup_files.checkpoint_event(*stream, event, replicas, cx) else { return };
                 return self.snapshot_sender.checkpoint_event(event, replicas, cx);
             }
+
             CheckpointEvent::Prepared { .. }
             | CheckpointEvent::SplitCopied { .. }
             | CheckpointEvent::SplitCopyFailed { .. }
@@ -356,15 +372,19 @@ impl<S: StateStore> Node<S> {
             CheckpointEvent::SlicesSummed { replica, slices } => {
                 return self.planning.divisibility.summed(*replica, slices.as_deref().copied());
             }
+
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
             CheckpointEvent::MergeRoom { bytes } => return self.surroundings.pressure.disk.note_merge_bytes(*bytes),
             // The shell stops the process; nothing may be done on the strength of this disk any more.
             CheckpointEvent::DiskFailed { .. } => return,
         };
-        // By the replica, not by the shard: another replica of the shard may have come here in place of this one.
+
+        // The event is routed by its replica, not by its shard: another replica of the shard may have replaced this one
+        // here.
         let Some(shard) = replicas.shard_of(replica) else { return };
         let is_confirmed = matches!(event, CheckpointEvent::Confirmed { .. });
         replicas.work_on(shard, cx, |replica, cx| replica.checkpoint_event(event, cx));
+
         if is_confirmed {
             self.backup_files.confirmed(shard, replicas, cx);
             let (splits, mut scope) = self.lend_to_splits(outputs);

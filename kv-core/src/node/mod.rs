@@ -118,14 +118,18 @@ impl<S: StateStore> Node<S> {
         }
         self.surroundings.begin_turn(now, self.replicas.begin_turn(), self.replicas.shards().len());
         self.surroundings.budget.share_among(self.replicas.shards().len());
-        let (mut has_ticked, first_output) = (false, outputs.len());
+
+        let mut has_ticked = false;
+        let first_output = outputs.len();
         for input in inputs.drain(..) {
             has_ticked |= matches!(input, Input::Tick);
             self.take(input, outputs);
         }
+
         self.advance_replicas(outputs);
         self.go_on_with_replies(first_output, outputs);
         self.surroundings.outbox.rounds.emit(outputs);
+
         if self.surroundings.budget.has_applied(&self.surroundings.settings) {
             self.upkeep.note_applied();
         }
@@ -135,6 +139,7 @@ impl<S: StateStore> Node<S> {
             self.replicas.checkpoint_touched(&mut self.surroundings.lend(outputs));
         }
         self.follow_meta(outputs);
+
         // The level is required first: the block may hold entries that older builds must not be sent.
         self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
         if let Some(block) = self.surroundings.outbox.batcher.emit() {
@@ -219,8 +224,10 @@ impl<S: StateStore> Node<S> {
 
     /// The splits, and what they borrow.
     fn lend_to_splits<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Splits, SplitScope<'a>) {
-        let (view, room_bytes) = (self.surroundings.view(), self.surroundings.room_bytes());
-        let (replicas, lifecycle) = (&mut self.replicas, &mut self.lifecycle);
+        let view = self.surroundings.view();
+        let room_bytes = self.surroundings.room_bytes();
+        let replicas = &mut self.replicas;
+        let lifecycle = &mut self.lifecycle;
         (&mut self.splits, SplitScope { view, replicas, lifecycle, room_bytes, outputs })
     }
 }

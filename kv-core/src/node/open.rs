@@ -108,7 +108,8 @@ impl<S: StateStore> Node<S> {
         }
 
         let founding = record.layout();
-        let (levels, lifecycle) = (Levels::new(&recovered), Lifecycle::open(&recovered, outputs));
+        let levels = Levels::new(&recovered);
+        let lifecycle = Lifecycle::open(&recovered, outputs);
 
         // Replicas are opened from the log, so those of the founding must be in it first.
         let mut outbox = Outbox::new(run, &settings);
@@ -164,7 +165,8 @@ fn create_founded(node: NodeId, founding: &ShardMap, log: &mut Recovered, batche
             continue;
         }
         let founded = founded_shard(row, replica);
-        let (hard_state, boundary) = (founded.hard_state, founded.boundary.clone());
+        let hard_state = founded.hard_state;
+        let boundary = founded.boundary.clone();
         batcher.push(vec![Record::Create { shard: row.shard, replica, hard_state, boundary }]);
         if row.preferred_leader() == Some(node) {
             preferred.push(row.shard);

@@ -47,12 +47,14 @@ impl CommitAttempt {
     ) -> (Self, Step) {
         debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
         let owner = Owner::of(transaction, stamp);
+
         // A transaction that is decided already locks nothing: a `Resolve` fetches its outcome. Nor does one whose
         // session the primary shard does not know. The shard might open a session with that number later, and the
         // transaction would be undecided again after its locks were freed.
         let arc = primary.filter(|state| state.is_undecided(&owner)).and_then(ShardState::arc);
         // The keys of the primary shard need no locks: the `Decide` checks and writes them in one entry.
         let part = transaction.part(|position| arc.is_some_and(|arc| !arc.contains(position)));
+
         let is_read_only = !turns.is_empty();
         let mut attempt = Self {
             stamp,
@@ -65,6 +67,7 @@ impl CommitAttempt {
             may_commit: false,
             turns,
         };
+
         let read_bytes_max = TRANSACTION_BYTES_MAX.saturating_sub(transaction.bytes());
         let step = attempt.second_phase(transaction);
         (attempt, step.unwrap_or(Step::Prepare(Prepare { owner, part, read_bytes_max, is_read_only })))
@@ -83,6 +86,7 @@ impl CommitAttempt {
         debug_assert!(!self.may_commit, "no Prepare is under way once the Decide is sent");
         debug_assert!(keys.len() <= self.unanswered, "the Prepare of each key ends once");
         self.unanswered -= keys.len();
+
         match result {
             Ok(StepAnswer::Granted(granted)) if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) => {
                 return self.take_locks(whole, granted, room_bytes);
@@ -128,9 +132,11 @@ impl CommitAttempt {
         if self.not_done.is_some() {
             return Some(self.resolve());
         }
+
         self.may_commit = true;
         self.granted.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         debug_assert!(self.granted.is_sorted_by(|one, other| one.key < other.key), "each key has one lock");
+
         // The locks hold the values of their keys, so the primary shard's log need not.
         let mut transaction = Transaction { session: None, ..whole.clone() };
         for mutation in &mut transaction.mutations {

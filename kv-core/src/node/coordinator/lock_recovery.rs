@@ -67,11 +67,13 @@ impl LockRecovery {
         for locks in std::mem::take(&mut self.finished).chunks(TRANSACTION_KEYS_MAX) {
             sender.send(Step::Forget(locks.to_vec()), Purpose::Forget, shards, cx);
         }
+
         self.ticks += 1;
         if self.ticks * cx.settings.tick_micros < SCAN_MICROS {
             return;
         }
         self.ticks = 0;
+
         let Abandoned { locks, listed } = self.scan(shards.replicas, &sender.locks_being_freed());
         // A lock is never freed on suspicion: its transaction may have committed. The primary shard knows.
         let resolves = locks.iter().flat_map(|(owner, locks)| {
@@ -86,6 +88,7 @@ impl LockRecovery {
         let finishes = listed.iter().flat_map(|(primary, locks)| {
             locks.chunks(TRANSACTION_KEYS_MAX).map(|locks| (*primary, Step::Finish(locks.to_vec())))
         });
+
         point!(LockRecovered if !locks.is_empty());
         point!(ListRecovered if !listed.is_empty());
         for (primary, step) in resolves.chain(finishes) {
@@ -96,7 +99,8 @@ impl LockRecovery {
     }
 
     fn scan(&mut self, replicas: &Replicas, being_freed: &BTreeSet<LockId>) -> Abandoned {
-        let (old_locks, old_listed) = (std::mem::take(&mut self.seen_locks), std::mem::take(&mut self.seen_listed));
+        let old_locks = std::mem::take(&mut self.seen_locks);
+        let old_listed = std::mem::take(&mut self.seen_listed);
         let mut abandoned = Abandoned::default();
         for state in replicas.iter().filter(|replica| replica.leads()).filter_map(Replica::state) {
             for (owner, lock) in state.locks().map(|lock| (lock.owner, lock.id())) {

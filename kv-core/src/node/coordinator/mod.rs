@@ -169,7 +169,7 @@ impl Coordinator {
                 let committed = locks.into_iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
                 recovery.forget_soon(primary, committed.map(|(lock, _)| lock));
             }
-            // Nobody waits for these. What they have failed to do, lock recovery finds again.
+            // No caller waits for the other steps. If they fail, lock recovery finds their work again.
             _ => {}
         }
     }

@@ -193,6 +193,7 @@ impl StepSender {
             self.detours.answered(number, result, cx.outputs);
             return None;
         };
+
         let awaited = pending.sent_to.filter(|(node, _)| *node == from).map(|(_, shard)| shard);
         match (result, awaited) {
             // An answer comes from the shard's log, so it holds whichever sending it belongs to.
@@ -214,6 +215,7 @@ impl StepSender {
             // The failure of an earlier sending says nothing about the present one.
             (Err(_), None) => {}
         }
+
         self.keep(number, pending);
         None
     }
@@ -261,7 +263,8 @@ impl StepSender {
         match retry {
             Retry::AtOnce => self.send_parts(Some(number), pending, shards, cx),
             Retry::AfterPause(micros) => {
-                (pending.sent_to, pending.due) = (None, cx.steady.plus_micros(micros));
+                pending.sent_to = None;
+                pending.due = cx.steady.plus_micros(micros);
                 self.keep(number, pending);
             }
             Retry::No => return Some(pending.end(Err(failure))),

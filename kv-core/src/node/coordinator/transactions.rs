@@ -105,7 +105,8 @@ impl Transactions {
             return Err(Error::overloaded("the node coordinates as many transactions as it may", RETRY_SOON_MS));
         }
         self.bytes += bytes;
-        let (&Request { id, shard, deadline, .. }, number) = (request, cx.unique.next_number());
+        let &Request { id, shard, deadline, .. } = request;
+        let number = cx.unique.next_number();
         let open =
             OpenTransaction { request: Some(id), deadline, shard, transaction, aborts: 0, phase: Phase::Opening };
         self.open.insert(number, open);
@@ -131,18 +132,24 @@ impl Transactions {
         let Some(open) = self.open.get(&number) else { return };
         debug_assert!(!matches!(open.phase, Phase::Attempting(_)), "a transaction has one attempt at a time");
         debug_assert!(open.request.is_some(), "no attempt begins for a caller that has its answer");
-        let (shard, transaction, is_late) = (open.shard, open.transaction.clone(), open.deadline <= cx.now);
+        let shard = open.shard;
+        let transaction = open.transaction.clone();
+        let is_late = open.deadline <= cx.now;
+
         // Checked before each attempt: the node may have lost the leadership, or the key, during a pause.
         let checked = shards.replicas.work_on(shard, cx, |replica, cx| replica.check_transaction(&transaction, cx));
         let gone = || Err(Error::not_applied(ErrorKind::NotLeader, format!("shard {shard} has left this node")));
-        if let Err(error) = if is_late { Err(timed_out(Outcome::NotApplied)) } else { checked.unwrap_or_else(gone) } {
+        let checked = if is_late { Err(timed_out(Outcome::NotApplied)) } else { checked.unwrap_or_else(gone) };
+        if let Err(error) = checked {
             return self.end(number, Err(error), cx.outputs);
         }
+
         let primary = shards.replicas.state(shard);
         let turns = Readers::turns_of(&transaction, primary);
         if !self.readers.admit(number, &turns) {
             return self.set_phase(number, Phase::Yielding);
         }
+
         let stamp = match transaction.session.map_or_else(|| self.sessions.take(shard, primary), Ok) {
             Ok(stamp) => stamp,
             Err(NoSequence::WindowFull) => return self.set_phase(number, Phase::Pausing(1)),
@@ -153,6 +160,7 @@ impl Transactions {
                 return sender.own_requests.submit(Asker::Session(shard), shard, open, OPENING_MICROS, shards, cx);
             }
         };
+
         self.readers.take(&turns);
         let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
@@ -221,7 +229,9 @@ impl Transactions {
         let Some(OpenTransaction { transaction, phase, .. }) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(attempt) = phase else { return };
         debug_assert!(attempt.is_prepared(), "the second phase follows the last Prepare");
-        let (outcome, has_own_session) = (attempt.outcome(), transaction.session.is_none());
+
+        let outcome = attempt.outcome();
+        let has_own_session = transaction.session.is_none();
         let (decision, listed) = match result {
             Ok(StepAnswer::Decided(decision, listed)) => (decision, listed),
             // A `Decide` without an answer may be in the log, so the locks must stay. A `Resolve` settles the matter:
@@ -238,8 +248,10 @@ impl Transactions {
                 return self.end(number, Err(error.with_outcome(outcome)), cx.outputs);
             }
         };
+
         // The `Finish` leaves before the answer, so a caller that reads its own write meets the lock only briefly.
         sender.finish(attempt.primary(), attempt.locks(), &listed, shards, cx);
+
         let transacted = |transacted| Ok(Answer::Transacted(Box::new(transacted)));
         let result = match (decision, attempt.take_cause()) {
             (Decision::Committed { revisions, reads, topic }, _) => {
@@ -258,6 +270,7 @@ impl Transactions {
                 Err(Error::unknown(kind, "the transaction's session is no longer known").with_outcome(outcome))
             }
         };
+
         let retry = self.open.get(&number).filter(|open| open.aborts > 0 && result.is_ok());
         self.progressing.extend(retry.map(|open| open.shard));
         self.end(number, result, cx.outputs);
@@ -285,7 +298,8 @@ impl Transactions {
     /// has only a few lengths: with many callers, each tick would have both kinds. So they back off by shard, which
     /// needs no agreement between coordinators. A shard whose retries get through keeps going.
     fn backing_off<S>(&mut self, cx: &mut Context<'_, S>) -> BTreeSet<ShardId> {
-        let (progressing, mut pausing) = (std::mem::take(&mut self.progressing), BTreeMap::new());
+        let progressing = std::mem::take(&mut self.progressing);
+        let mut pausing = BTreeMap::new();
         for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::Pausing(_))) {
             *pausing.entry(open.shard).or_insert(0) += 1;
         }
@@ -321,7 +335,9 @@ impl Transactions {
         cx: &mut Context<'_, S>,
     ) {
         debug_assert_eq!(self.open.values().map(OpenTransaction::bytes).sum::<usize>(), self.bytes, "bytes add up");
-        let (mut beginning, backing_off) = (Vec::new(), self.backing_off(cx));
+
+        let mut beginning = Vec::new();
+        let backing_off = self.backing_off(cx);
         for (number, open) in &mut self.open {
             let is_late = open.deadline <= cx.now;
             match &mut open.phase {
@@ -343,6 +359,7 @@ impl Transactions {
                 Phase::Attempting(_) | Phase::Opening | Phase::Yielding => {}
             }
         }
+
         beginning.into_iter().for_each(|number| self.begin_attempt(number, sender, shards, cx));
         self.readers.tick(cx.steady, |number| self.open.contains_key(&number));
         self.begin_readers(sender, shards, cx);

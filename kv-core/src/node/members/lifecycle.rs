@@ -101,7 +101,8 @@ impl Lifecycle {
         replicas: &Replicas,
         cx: &mut Context<'_, S>,
     ) -> bool {
-        let (place, map) = (ReplicaPlace { replica, node: cx.node }, cx.map);
+        let place = ReplicaPlace { replica, node: cx.node };
+        let map = cx.map;
         let is_planned =
             map.replicas_of(shard).any(|known| *known == place) && !map.map().members.removed.contains_key(&replica);
         if !is_planned || !map.replicas_of(shard).any(|known| known.node == from) {

@@ -98,7 +98,8 @@ impl Planning {
         }
         self.usage_told(view.node, &usage, replicas, view.map);
         self.note_oversized(view);
-        let (map, planner_input) = (view.map.map(), &self.planner_input(settings, peers, replicas, view));
+        let map = view.map.map();
+        let planner_input = &self.planner_input(settings, peers, replicas, view);
         let is_reached = |node: NodeId| peers.hears(node);
         let commands =
             next_commands(&Situation { map, replication: settings.replication(), is_reached, planner_input });

@@ -69,14 +69,17 @@ impl Repair {
         if !self.ticks.is_multiple_of(CHECK_TICKS) || view.level() < Level::MEMBERS {
             return;
         }
+
         let unheard: Vec<NodeId> = view.nodes().filter(|node| !peers.hears(*node)).collect();
         if !meta::is_led_here(replicas) {
+            // Only the leader counts, so a node that has lost the leadership forgets its counts.
             *self = Self { ticks: self.ticks, ..Self::default() };
             if !unheard.is_empty() {
                 meta::send_to_leader(&PeerMessage::Unheard { nodes: unheard }, replicas, view, outputs);
             }
             return;
         }
+
         let silent = self.silent(view.node, &unheard, view.map.map());
         debug_assert!(!silent.contains(&view.node), "the leader does not hold itself to be silent");
         self.checks += 1;
@@ -86,6 +89,7 @@ impl Repair {
         if u64::from(self.checks) * CHECK_TICKS >= view.settings.silence_ticks {
             self.note_minute(replicas);
         }
+
         self.change_standings(&silent, dead_minutes, peers, replicas, view.map.map());
     }
 
@@ -118,7 +122,8 @@ impl Repair {
 
     /// Has the meta shard note which nodes were silent for most of the last minute, if any was in the last hour.
     fn note_minute(&mut self, replicas: &mut Replicas) {
-        let (checks, silent_checks) = (std::mem::take(&mut self.checks), std::mem::take(&mut self.silent_checks));
+        let checks = std::mem::take(&mut self.checks);
+        let silent_checks = std::mem::take(&mut self.silent_checks);
         debug_assert!(silent_checks.values().all(|silent| *silent <= checks), "a node is counted once in a check");
         let silent: Vec<NodeId> =
             silent_checks.into_iter().filter(|(_, silent)| 2 * silent > checks).map(|(node, _)| node).collect();
@@ -140,15 +145,18 @@ impl Repair {
         let silence = |node: NodeId| silences.get(&node).copied().unwrap_or_default();
         let standing = |node: NodeId| map.members.standing(node);
         let nodes = || map.nodes.iter().map(|node| node.node);
+
         let back =
             nodes().find(|node| standing(*node) == Standing::Dead && peers.hears(*node) && silence(*node).is_back());
         let is_dead = |node: NodeId| dead_minutes.is_some_and(|minutes| silence(node).is_dead(minutes));
         let dead = nodes().find(|node| standing(*node).takes_replicas() && silent.contains(node) && is_dead(*node));
+
         self.hold = match dead_minutes {
             _ if silent.is_empty() => None,
             None => Some(RepairHold::Paused),
             Some(_) => hold(map, silent, dead),
         };
+
         let change = match (back, dead) {
             (Some(node), _) => ClusterCommand::Back { node },
             (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {
@@ -170,6 +178,7 @@ fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Opti
     let count = |nodes: &mut dyn Iterator<Item = &&NodeDescription>| hosts.of_all(nodes.map(|node| node.node)).len();
     let full: Vec<&NodeDescription> = map.nodes.iter().filter(|node| holding.contains(&node.node)).collect();
     let is_silent = |node: &&&NodeDescription| silent.contains(&node.node);
+
     // A shard without a majority keeps its dead replicas until a person recovers it.
     let answers = |row: &ShardRow| {
         2 * row.replicas.iter().filter(|place| !silent.contains(&place.node)).count() > row.replicas.len()
@@ -177,10 +186,12 @@ fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Opti
     let is_replaced = |node: NodeId| map.shards.iter().any(|row| row.replica_on(node).is_some() && answers(row));
     let dead = full.iter().filter(|node| map.members.standing(node.node) == Standing::Dead);
     let is_replacing = dead.map(|node| node.node).filter(|node| !hosts.shares(*node, next.as_slice())).any(is_replaced);
+
     let is_zone_silent = full.iter().filter(is_silent).filter(|node| !node.zone.is_empty()).any(|node| {
         let zone = full.iter().filter(|other| other.zone == node.zone);
         count(&mut zone.clone()) > 1 && zone.clone().all(|other| silent.contains(&other.node))
     });
+
     if is_zone_silent {
         Some(RepairHold::ZoneSilent)
     } else if count(&mut full.iter().filter(is_silent)) > (count(&mut full.iter()) / 5).max(1) {

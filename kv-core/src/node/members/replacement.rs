@@ -61,12 +61,14 @@ impl Claims {
         if !meta::is_led_here(replicas) || map.nodes.iter().any(|node| node.incarnation == by.incarnation) {
             return;
         }
+
         for node in map.nodes.iter().filter(|node| node.peer_address == by.peer_address).map(|node| node.node) {
             let claim = self.0.entry(node).or_insert((by.incarnation, 0));
             if claim.0 != by.incarnation {
                 *claim = (by.incarnation, 0);
             }
             let has_lasted = claim.1 >= CLAIM_MICROS;
+
             let survives = |row: &ShardRow| {
                 2 * row.replicas.iter().filter(|place| peers.hears(place.node)).count() > row.replicas.len()
             };
@@ -74,6 +76,7 @@ impl Claims {
             let members = map.members.hosts.members(node);
             let is_held = |row: &&ShardRow| row.replicas.iter().any(|place| members.contains(&place.node));
             let can_be_rebuilt = map.shards.iter().filter(is_held).all(survives);
+
             let is_lost = has_lasted && members.iter().all(|member| may_be_lost(*member, peers));
             if is_lost && !is_paused && can_be_rebuilt {
                 let removal = ClusterCommand::Stand { node, standing: Standing::Leaving };

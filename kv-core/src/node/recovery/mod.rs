@@ -152,12 +152,14 @@ impl Recovery {
         let mut next_replica = highest_replica(newest, remains).0 + RECOVERY_LEAP / 2;
         let mut held: BTreeMap<NodeId, usize> = remains.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
+
         // The logs say which shards exist, not the map: it may be from before a split.
         let logged: BTreeSet<ShardId> = remains.iter().flat_map(|left| left.recovered.shards.keys().copied()).collect();
         let candidates: BTreeMap<_, _> =
             logged.iter().map(|shard| (*shard, candidates(*shard, &founding, remains))).collect();
         let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
+
         // An older copy of a directory may have a shard whose arc another one took back in an earlier recovery.
         let incarnation = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
         let all: Vec<_> = extents.collect();
@@ -167,9 +169,11 @@ impl Recovery {
                     && incarnation(*other) > incarnation(*shard)
             })
         });
+
         let splits = extents.clone().flat_map(|(_, extent)| &extent.splits).chain(newest.members.splits.values());
         let named = newest.shards.iter().map(|row| row.shard).chain(splits.clone().map(|split| split.child));
         let arcs = divide_ring(newest, extents, named.chain(logged.iter().copied()).max().unwrap_or_default());
+
         for shard in std::iter::once(META_SHARD).chain(arcs.keys().copied()) {
             let (place, left) = match best(shard) {
                 Some(best) => (best.place, left_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
@@ -183,7 +187,11 @@ impl Recovery {
             *held.entry(place.node).or_default() += 1;
             shards.push(ShardRecovery { shard, place, left });
         }
+
         let map = map_after(newest, &shards, &arcs, is_left);
+
+        // Replicas that a log does not name yet get tombstones too, so all replicas that a map has placed are
+        // collected.
         let groups = founding.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
         let plans =
             newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
@@ -261,6 +269,7 @@ impl Recovery {
         let kept = |shard: ShardId| self.shards.iter().find(|kept| kept.shard == shard);
         let is_kept =
             |shard: ShardId, replica: ReplicaId| kept(shard).is_some_and(|kept| kept.place.replica == replica);
+
         let mut go_on = Vec::new();
         let mut removed = Vec::new();
         for (shard, recovered) in &remains.recovered.shards {
@@ -270,6 +279,7 @@ impl Recovery {
                 removed.push(vec![Record::Tombstone { shard: *shard, replica: recovered.replica }]);
             }
         }
+
         let is_unwritten = |shard: ShardId, place: ReplicaPlace| {
             let log = &remains.recovered;
             place.node == remains.node
@@ -283,9 +293,11 @@ impl Recovery {
                 Record::Tombstone { shard: *shard, replica: place.replica },
             ]);
         }
+
         let anew = self.shards.iter().filter(|shard| shard.place.node == remains.node && shard.left == Left::Nothing);
         for shard in anew {
-            let (replica, boundary) = (shard.place.replica, first_boundary(shard.place, self.recoveries()));
+            let replica = shard.place.replica;
+            let boundary = first_boundary(shard.place, self.recoveries());
             let hard_state = first_hard_state(&boundary);
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
             let mut records = vec![created(shard.shard, shard.place, self.recoveries())];
@@ -306,6 +318,7 @@ impl Recovery {
                 + Leap::behind(self.map.version.0).step % (TERMS_LEAP / 2),
         );
         debug_assert!(term > known, "the entries of a recovery have a term of their own");
+
         let mut index = last.1;
         let batch = match self.arc(shard) {
             None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
@@ -314,9 +327,11 @@ impl Recovery {
             }
         };
         let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
+
         let changes = changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node });
         // raft reads a change from the context here. The data is for builds that propose one.
         let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));
+
         let mut records: Vec<Record> = std::iter::once(commands)
             .chain(changes)
             .map(|(kind, context, data)| {
@@ -335,11 +350,13 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
         let row = founding.shards.iter().find(|row| row.shard == shard);
         row.is_some_and(|row| row.replica_on(node) == Some(replica))
     };
+
     let candidate = |left: &'a Remains| {
         // The entries of the recovery would lie below the checkpoint of a truncated log, and never be applied.
         let recovered = left.recovered.shards.get(&shard).filter(|_| !left.truncated.contains(&shard))?;
         let place = ReplicaPlace { replica: recovered.replica, node: left.node };
         let begins_at = recovered.boundary.index;
+
         let header = left.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
         let checkpoint = header.map(|header| header.index);
         let arc = header.map_or_else(|| founding.row(shard)?.arc, |header| header.arc);
@@ -400,6 +417,7 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
         *present = present.after(&change).expect("the steps are those that the configuration admits");
         changes.push(change);
     };
+
     if present.is_joint() {
         take(&mut present, ConfigurationStep::Leave);
     }
@@ -407,6 +425,7 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
         // Its group had removed it, and it has the newest log all the same.
         take(&mut present, ConfigurationStep::Add(kept));
     }
+
     let demote: Vec<_> = present.voters.iter().copied().filter(|voter| *voter != kept.replica).collect();
     let promote: Vec<_> = present.learners.iter().copied().filter(|learner| *learner == kept.replica).collect();
     if !(demote.is_empty() && promote.is_empty()) {

@@ -90,9 +90,12 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
     let mut recovered = Log::read(&mut disks.log, settings)?;
     // Of the logs of several nodes there is no room for the writes.
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
-        (entry.data, entry.context) = (commands_on_arcs(entry), Bytes::copy_from_slice(&entry.context));
+        entry.data = commands_on_arcs(entry);
+        entry.context = Bytes::copy_from_slice(&entry.context);
     }
-    let (mut checkpoints, mut damaged, mut truncated) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+    let mut checkpoints = BTreeMap::new();
+    let mut damaged = BTreeMap::new();
+    let mut truncated = BTreeSet::new();
     for (id, shard) in &recovered.shards {
         let verified = verify_checkpoints(&mut disks.checkpoints, shard, &mut read)?;
         checkpoints.extend(verified.whole.map(|footer| (shard.replica, footer)));
@@ -113,7 +116,9 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
     directories: Vec<(Remains, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {
-    let (mut begun, mut tables) = (Vec::new(), Vec::new());
+    // All directories are marked first, so that no node starts from one after an interruption.
+    let mut begun = Vec::new();
+    let mut tables = Vec::new();
     for (remains, mut disks) in directories {
         let mut starts = Starts::load(&mut disks.files)?.unwrap_or_default();
         starts.begin_recovery(incarnation);
@@ -121,6 +126,8 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
         tables.extend(load_users(&mut disks.files)?);
         begun.push((remains, disks, starts));
     }
+
+    // The kept replicas come next: no replica may be removed anywhere before all of them are synced.
     let mut kept = Vec::new();
     for (remains, disks, starts) in begun {
         let Disks { files, mut checkpoints, log, .. } = disks;
@@ -138,11 +145,14 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
         writer.write(go_on)?;
         kept.push((removed, writer, files, starts));
     }
+
     let mut removed = Vec::new();
     for (records, mut writer, files, starts) in kept {
         writer.write(records)?;
         removed.push((files, starts));
     }
+
+    // A directory loses its mark last, because a node may start from it then.
     let users = tables.into_iter().max_by_key(Users::version);
     for (mut files, mut starts) in removed {
         if let Some(users) = &users {

@@ -50,7 +50,9 @@ mod tests {
 
     #[test]
     fn a_move_keeps_the_rate_until_it_is_done_or_idle_or_endless() {
-        let (first, second, to) = (ShardId(1), ShardId(2), NodeId(4));
+        let first = ShardId(1);
+        let second = ShardId(2);
+        let to = NodeId(4);
         let ticks_until_second = |is_busy: bool, has_rounds: bool, done_at: u64| {
             let mut rate = LongMove::default();
             assert!(rate.admits(first, to));

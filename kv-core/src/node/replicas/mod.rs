@@ -136,7 +136,8 @@ impl Replicas {
     /// Gives a request to a replica that is here.
     #[inline]
     pub(super) fn request<S: StateStore>(&mut self, request: Request, cx: &mut Context<'_, S>) {
-        let (id, durability) = (request.id, self.durability);
+        let id = request.id;
+        let durability = self.durability;
         if self.work_on(request.shard, cx, |replica, cx| replica.request(request, durability, cx)).is_none() {
             cx.reply(id, Err(Error::unknown(ErrorKind::Internal, "the replica failed on the request")));
         }
@@ -160,7 +161,9 @@ impl Replicas {
         start: impl FnOnce(&mut Replica, &mut Context<'_, S>),
     ) {
         debug_assert!(log.entries.is_empty(), "the record of a creation holds no entries");
-        let (replica, hard_state, boundary) = (log.replica, log.hard_state, log.boundary.clone());
+        let replica = log.replica;
+        let hard_state = log.hard_state;
+        let boundary = log.boundary.clone();
         cx.outbox.batcher.push(vec![Record::Create { shard, replica, hard_state, boundary }]);
         let seed = replica_seed(self.seed, shard);
         match Replica::open(ReplicaOpening { shard, recovered: log, checkpoint, initial: None, seed }, cx.settings) {

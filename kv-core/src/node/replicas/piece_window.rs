@@ -20,9 +20,11 @@ impl PieceWindow {
     pub(super) fn request(&mut self, (file, offset): (u32, u64), ahead: u32) {
         let is_under_way = file == self.wanted.0 && self.wanted.1 < offset && offset < self.sent;
         if !is_under_way {
-            (self.next, self.sent) = (Some(offset), offset);
+            self.next = Some(offset);
+            self.sent = offset;
         }
-        (self.wanted, self.ahead) = ((file, offset), ahead.min(PIECES_AHEAD_MAX));
+        self.wanted = (file, offset);
+        self.ahead = ahead.min(PIECES_AHEAD_MAX);
     }
 
     /// The file and offset of the piece to read now.
@@ -35,7 +37,8 @@ impl PieceWindow {
     /// A piece of so many bytes was sent. An empty one could not be read.
     pub(super) fn note_sent(&mut self, (file, offset): (u32, u64), bytes: u64, file_bytes: u64) {
         if (file, Some(offset)) == (self.wanted.0, self.next) {
-            (self.piece_bytes, self.sent) = (bytes, offset.saturating_add(bytes));
+            self.piece_bytes = bytes;
+            self.sent = offset.saturating_add(bytes);
             self.next = Some(self.sent).filter(|next| bytes > 0 && *next < file_bytes);
         }
     }

@@ -30,6 +30,7 @@ pub(crate) fn asked<S: StateStore>(
     if leaderships.is_empty() || leaderships.len() > LEADERSHIPS_MAX {
         return refuse(from, None, "it asks of no shard, or of more than one message may", cx.outputs);
     }
+
     let mut lie = None;
     let mut shards = Vec::with_capacity(leaderships.len());
     for leadership in leaderships {
@@ -41,7 +42,8 @@ pub(crate) fn asked<S: StateStore>(
             None => lie = lie.or(Some((shard, NOT_HERE))),
         }
     }
-    // Only the first fault is told: one message is refused once, however long its list.
+
+    // Only the first fault is reported, so that a message is refused once, however long its list.
     if let Some((shard, reason)) = lie {
         refuse(from, Some(shard), reason, cx.outputs);
     }
@@ -79,6 +81,7 @@ pub(crate) fn answered<S: StateStore>(
     if shards.is_empty() || shards.len() > LEADERSHIPS_MAX {
         return refuse(from, None, "it answers for no shard, or for more than one message may", cx.outputs);
     }
+    // An honest peer may answer a round from before this node's restart. That is no lie, but proves nothing.
     if !cx.outbox.rounds.is_of_this_start(round) {
         point!(RoundOfThePastProven);
         return;
@@ -86,6 +89,7 @@ pub(crate) fn answered<S: StateStore>(
     if !cx.outbox.rounds.was_sent(round) {
         return refuse(from, None, "it answers a round that was never asked", cx.outputs);
     }
+
     let lease_micros = cx.settings.lease_micros_for(promise_micros);
     let mut lie = None;
     for shard in shards {
@@ -96,6 +100,7 @@ pub(crate) fn answered<S: StateStore>(
             None => lie = lie.or(Some((*shard, NOT_HERE))),
         }
     }
+
     if let Some((shard, reason)) = lie {
         refuse(from, Some(shard), reason, cx.outputs);
     }

@@ -36,6 +36,7 @@ impl Replicas {
             } else {
                 sessions_bytes += slot.replica.state().map_or(0, ShardState::sessions_bytes);
             }
+
             let needs_pass = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
                 replica.tick(cx);
                 replica.needs_pass(cx)
@@ -121,12 +122,14 @@ impl Replicas {
     ) {
         let mut touched = std::mem::take(&mut self.touched);
         in_order(&mut touched);
+
         // Replicas that have only sent heartbeats leave the list: their status has not changed.
         touched.retain(|shard| {
             if let Some(quiescence) = self.slots.quiescence(*shard) {
                 quiescence.heartbeats.send(*shard, cx.outputs);
                 return false;
             }
+
             let advanced = self.run(*shard, cx, |replica, cx| {
                 if replica.pass_heartbeats(cx) {
                     return None;
@@ -148,6 +151,8 @@ impl Replicas {
             }
             true
         });
+
+        // The pass may have touched more replicas, and they must stay on the list.
         touched.append(&mut self.touched);
         self.touched = touched;
     }

@@ -91,7 +91,8 @@ impl SnapshotSender {
         cx: &mut Context<'_, S>,
     ) {
         debug_assert_eq!(message.kind, RaftMessageKind::Snapshot, "all other messages of raft leave at once");
-        let (replica, index) = (message.to, wanted_index(&message));
+        let replica = message.to;
+        let index = wanted_index(&message);
         let to = replicas.run(shard, cx, |own, _| own.node_of(replica)).flatten();
         let is_begun = to.is_some_and(|to| {
             self.forget_streams(shard, to, replicas, cx);
@@ -118,18 +119,19 @@ impl SnapshotSender {
         // The checkpoint may be begun in this turn, whether the replica was quiescent or not.
         replicas.touch(shard);
         let Some(replica) = replicas.get_mut(shard) else { return };
+
         let serves = replica.state().is_some();
         match replica.confirmed_index() {
             Some(index) if serves && useful.contains(&index) => {
                 self.open(shard, from, Demand::State(useful), replicas, cx);
             }
-            // The peer's log goes on from where this one's checkpoint does not reach yet.
+            // The peer needs a newer checkpoint than this replica has.
             index if index.is_none_or(|index| index < *useful.start()) => {
                 point!(StateTooOldToGive);
                 replica.want_checkpoint();
             }
-            // Nor does the peer's log reach this checkpoint. The leader gives up its log up to there, so that raft has
-            // no choice but a snapshot.
+            // The peer's log does not reach this checkpoint. The leader gives up its log up to there, so that raft has
+            // to send a snapshot.
             Some(_) if serves && replica.leads() => {
                 point!(StateTooNewToGive);
                 replicas.run(shard, cx, |replica, cx| replica.unpin_log(cx));
@@ -148,6 +150,7 @@ impl SnapshotSender {
         cx: &mut Context<'_, S>,
     ) -> bool {
         debug_assert!(self.streams.len() <= 2 * STREAMS_MAX, "the streams stay within their bound");
+
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
         let is_full = self.streams.values().filter(|other| other.is_new == is_new).count() >= STREAMS_MAX;
         let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
@@ -157,6 +160,7 @@ impl SnapshotSender {
             point!(StreamRefused);
             return false;
         }
+
         let Some(replica) = replicas.get(shard).map(Replica::id) else { return false };
         let number = cx.unique.next_number();
         cx.outputs.push(job(CheckpointJob::Offer { shard, replica, stream: number }));
@@ -210,6 +214,7 @@ impl SnapshotSender {
         let Some(stream) = self.streams.get_mut(&number) else {
             return cx.outputs.push(job(CheckpointJob::Release { stream: number }));
         };
+
         let shard = stream.shard;
         let configuration = header.configurations.iter().rev().find(|(from, _)| *from <= header.index);
         let message = match &mut stream.demand {
@@ -228,6 +233,7 @@ impl SnapshotSender {
                 Some(message.clone())
             }
         };
+
         stream.files = manifest.files.clone();
         cx.send(stream.to, PeerMessage::SnapshotOffer { shard, stream: number, manifest, message });
     }

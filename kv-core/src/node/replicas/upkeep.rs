@@ -81,9 +81,11 @@ pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas
     if total <= bound {
         return total;
     }
+
     let mut sizes: Vec<_> = replicas.iter().map(|replica| (replica.log_bytes(), replica.shard())).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
-    // Each shard that gives up log makes a checkpoint. That does not pay for those which together hold a quarter.
+    // Each shard that gives up log makes a checkpoint. That is not worth it for the small shards, which together hold
+    // at most a quarter of the bound.
     let large = sizes.partition_point(|(bytes, _)| *bytes > bound / 4 / sizes.len());
     for (attempt, (_, shard)) in sizes[..large].iter().chain(&sizes).enumerate() {
         if total <= bound {
@@ -110,12 +112,16 @@ pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas
 /// it holds by the number of replicas on the fullest node, and needs no message from it.
 pub(crate) fn trim_sessions(replicas: &mut Replicas, view: NodeView<'_>) {
     let memory = |replica: &Replica| replica.state().map_or(0, ShardState::sessions_memory);
-    let (own, count) = (replicas.iter().map(memory).sum::<usize>(), replicas.shards().len());
-    let (bound, map) = (view.settings.node_sessions_bytes_max(), view.map.map());
+    let own = replicas.iter().map(memory).sum::<usize>();
+    let count = replicas.shards().len();
+    let bound = view.settings.node_sessions_bytes_max();
+    let map = view.map.map();
     let is_pressed = |most: usize| own / count.max(1) * most > bound / 4 * 3;
+    // No node has more replicas than the map has shards, so this test saves counting them.
     if !is_pressed(map.shards.len()) {
         return;
     }
+
     let mut counts = BTreeMap::new();
     for place in map.shards.iter().flat_map(|row| &row.replicas) {
         *counts.entry(place.node).or_insert(0) += 1;
@@ -124,6 +130,7 @@ pub(crate) fn trim_sessions(replicas: &mut Replicas, view: NodeView<'_>) {
     if !is_pressed(most) {
         return;
     }
+
     let share = bound / 2 / most;
     let can_trim = |replica: &&Replica| {
         replica.leads() && replica.state().is_some_and(|state| state.level() >= Level::GENERATIONS)
@@ -131,6 +138,7 @@ pub(crate) fn trim_sessions(replicas: &mut Replicas, view: NodeView<'_>) {
     let surplus = |replica: &Replica| (memory(replica).saturating_sub(share), replica.shard());
     let mut over: Vec<(usize, ShardId)> = replicas.iter().filter(can_trim).map(surplus).collect();
     over.sort_unstable();
+
     let mut trimmed = 0;
     while let Some((surplus, shard)) = over.pop().filter(|(surplus, _)| *surplus > 0 && trimmed < TRIMMED_BYTES_MAX) {
         trimmed += surplus;

@@ -121,7 +121,8 @@ impl SplitCopies {
         let Some(replica) = scope.replicas.get(parent) else { return false };
         let Some(state) = replica.state() else { return false };
         // Only a checkpoint on which a majority agrees is copied: a damaged state must not found a new group.
-        let (from, confirmed) = (replica.id(), replica.confirmed_index());
+        let from = replica.id();
+        let confirmed = replica.confirmed_index();
         let children = &state.header().offshoots;
         for child in children.iter().filter(|child| confirmed >= Some(child.index)) {
             if let Some(to) = replica_on(scope.view.node, &child.split)
@@ -148,16 +149,19 @@ impl SplitCopies {
             configurations.into_iter().last().map(|(_, configuration)| configuration).unwrap_or_default();
         let place = configuration.places().find(|place| place.node == cx.node);
         let Some(replica) = place.map(|place| place.replica) else { return };
+
         // The copy has taken time, in which the child may have gone on without this replica.
         if !is_wanted(child, replica, replicas, lifecycle, cx.map) {
             point!(SplitChildNotMade);
             return lifecycle.delete_files(replica, cx.outputs);
         }
         point!(SplitChildMade);
+
         // The child's log goes on from the cut, as if it had a snapshot there. It has given no vote in that term.
         let boundary = Boundary { index, term, configuration };
         let hard_state = HardState { term, vote: ReplicaId(0), commit: index };
         let log = RecoveredShard { replica, hard_state, boundary: boundary.clone(), ..RecoveredShard::default() };
+
         let preferred = cut_off_here(child, replicas).and_then(|child| child.split.replicas.first());
         let is_preferred = preferred.is_some_and(|place| place.node == cx.node);
         replicas.create(child, log, Some(boundary), cx, |replica, cx| {
@@ -174,18 +178,21 @@ impl SplitCopies {
     /// Such a replica was never here, so it has given no vote. Fewer than half of a shard's first replicas are missing
     /// once the split is done, so those that begin empty can't elect one of themselves.
     pub(super) fn create_missing(&mut self, scope: &mut SplitScope<'_>) {
-        let (map, members) = (scope.view.map.map(), scope.view.members());
+        let map = scope.view.map.map();
+        let members = scope.view.members();
         debug_assert!(self.complete_at <= Some(map.version), "the version of the map only grows");
         if self.complete_at == Some(map.version) {
             return;
         }
         self.complete_at = Some(map.version);
+
         for row in &map.shards {
             let Some(replica) = row.replica_on(scope.view.node) else { continue };
             let is_removed = members.removed.contains_key(&replica) || scope.lifecycle.has_tombstone(replica);
             if is_removed || scope.replicas.get(row.shard).is_some() {
                 continue;
             }
+
             self.complete_at = None;
             // Only the split that makes the shard counts. A later split of it may need this replica for its majority.
             let may_still_be_copied = members.splits.values().any(|split| split.child == row.shard)

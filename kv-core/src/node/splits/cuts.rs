@@ -41,6 +41,7 @@ impl Cuts {
         let settings = scope.view.settings;
         let cut = self.0.entry(split.child).or_insert(PlannedCut { since: ticks, checkpoints: 0, next: 0 });
         let Some(replica) = scope.replicas.get_mut(parent).filter(|_| ticks >= cut.next) else { return };
+
         // The wait has a bound: under steady writes the memtable may never get small.
         if ticks - cut.since < settings.checkpoint_ticks / 2 && cut.next == 0 {
             let is_copying = split.replicas.iter().any(|place| scope.lifecycle.is_copying(place.replica));
@@ -55,6 +56,7 @@ impl Cuts {
                 return scope.replicas.touch(parent);
             }
         }
+
         // The proposal may be lost. A second one does no harm: the arc no longer has the position of the cut.
         cut.next = ticks + RETRY_TICKS;
         scope.replicas.queue(parent, Command::Split(Box::new(Split { ready: Vec::new(), ..split.clone() })));

@@ -56,6 +56,7 @@ impl Leftovers {
                 return false;
             };
             let Some(state) = leader.state() else { return false };
+
             if let Some(from) = search.next.take() {
                 // The records of children that are not settled yet are no leftovers: a node may still copy them.
                 let StateHeader { arc, offshoots, dropped, .. } = state.header();
@@ -65,15 +66,12 @@ impl Leftovers {
                     dropped: dropped.clone(),
                     ..StateHeader::default()
                 };
-                let (shard, replica, header) = (*shard, leader.id(), Box::new(header));
+                let replica = leader.id();
+
                 let is_only_slice = self.reading.insert(replica);
                 debug_assert!(is_only_slice, "one slice of a replica is read at a time");
-                outputs.push(Output::Checkpoint(Box::new(CheckpointJob::FindLeftovers {
-                    shard,
-                    replica,
-                    header,
-                    from,
-                })));
+                let job = CheckpointJob::FindLeftovers { shard: *shard, replica, header: Box::new(header), from };
+                outputs.push(Output::Checkpoint(Box::new(job)));
             }
             true
         });
@@ -94,7 +92,8 @@ impl Leftovers {
         }
         let Some(search) = self.searches.get_mut(&shard) else { return };
         debug_assert!(search.next.is_none(), "a search takes only the slice that it waits for");
-        let (since, is_last) = (search.since, next.is_none());
+        let since = search.since;
+        let is_last = next.is_none();
         search.next = next;
         point!(LeftoversDiscarded if !keys.is_empty());
         if !keys.is_empty() && !replicas.queue(shard, Command::Discard(keys)) {

@@ -105,6 +105,7 @@ impl Splits {
                 self.step(*parent, split, scope);
             }
         }
+
         if self.is_retry_tick() {
             // The map may be past a split that a replica here is not past, so the states are asked too.
             let has_split = |header: &StateHeader| !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
@@ -115,11 +116,13 @@ impl Splits {
                 self.settling.settle_child(parent, scope);
                 self.leftovers.begin_search(parent, scope.replicas);
             }
+
             self.copies.create_missing(scope);
             self.copies.forget_ended(scope);
             self.cuts.forget_ended(members);
             self.settling.forget_removed(scope.replicas);
         }
+
         self.leftovers.tick(scope.replicas, scope.outputs);
     }
 
@@ -130,15 +133,14 @@ impl Splits {
 
     /// Steps 1 to 5 of a split that is on the map.
     fn step(&mut self, parent: ShardId, split: &Split, scope: &mut SplitScope<'_>) {
-        let (child, view) = (split.child, scope.view);
+        let child = split.child;
+        let view = scope.view;
         let is_on_map = view.map.row(child).is_some();
-        self.copies.copy_ahead(
-            parent,
-            split,
-            if self.is_retry_tick() { Occasion::Retry } else { Occasion::Step },
-            scope,
-        );
+
+        let occasion = if self.is_retry_tick() { Occasion::Retry } else { Occasion::Step };
+        self.copies.copy_ahead(parent, split, occasion, scope);
         self.make_children(parent, scope);
+
         if let Some(leader) = scope.replicas.leading(parent)
             && let Some(arc) = leader.state().and_then(ShardState::arc)
         {
@@ -153,6 +155,7 @@ impl Splits {
                 meta::report(ClusterCommand::Divide { shard: parent, child }, scope.replicas, view, scope.outputs);
             }
         }
+
         // The child's leader reports this, not the parent's: only a commit in the child proves that it has a majority.
         let leader = scope.replicas.leading(child);
         if is_on_map && leader.is_some_and(|leader| leader.state().is_some() && leader.has_committed_in_term()) {
