@@ -107,7 +107,8 @@ impl Checkers {
 
     /// From now on only this model judges. The cluster has lost committed entries, and goes on without them.
     pub fn judge_after_loss(&mut self, model: model::Model) {
-        (self.model, self.is_after_loss) = (model, true);
+        self.model = model;
+        self.is_after_loss = true;
     }
 
     /// The model of the state.

@@ -24,6 +24,7 @@ fn every_judge_of_facts_is_asked() {
         |index| Fact::Promised { place: place(1), term: Term(1), vote: None, accepted: Some(LogIndex(index)) };
     let twice = |index| put(index, 2, index, "a");
     let read = Seen { revision: Revision(7), value: "v".into() };
+
     let streams = [
         ("election safety", vec![leads(1, 2, 1), leads(2, 2, 1)]),
         ("log matching", vec![appended(1, 3, 2, 3)]),
@@ -55,6 +56,7 @@ fn every_judge_of_facts_is_asked() {
             vec![Fact::AnsweredRead { place: place(1), key: "k".into(), entry: Some(read), at: Revision(7) }],
         ),
     ];
+
     for (property, facts) in streams {
         // The model ignores shards that it does not know.
         let layout = if property == "the model of the state" { model::tests::layout() } else { ShardMap::default() };
@@ -72,9 +74,11 @@ fn every_judge_of_the_history_is_asked() {
         judge(&facts, |at, fact| checkers.check(at, fact)).unwrap();
         checkers.finish(&history.parse().unwrap(), 90, |_| ShardId(1))
     };
+
     let puts = "0 c1 1@1 put k a sync => 2@2 written 1\n1 c1 3@3 put k b sync => 4@4 written 2\n";
     let end = "9 c9 90@90 get k linearizable => 91@91 read 2:b at:2 age:0\n";
     assert_eq!(finish(&format!("{puts}{end}")), Ok(()));
+
     for (property, line) in [
         ("acknowledged writes present", "2 c1 5@5 delete k sync => 6@6 written 3\n"),
         (

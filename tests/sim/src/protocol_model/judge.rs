@@ -95,7 +95,8 @@ impl Model {
         let name = LockName { key, revision: state.keys[key].newest };
         // The Finishes of the dead coordinators are lost.
         let lock = state.keys[key].lock_mut(name.revision);
-        (lock.may_commit, lock.may_drop) = (false, false);
+        lock.may_commit = false;
+        lock.may_drop = false;
         self.resolve(state, txn, self.primary(state, txn), Some(name))?;
         let lock = *state.keys[key].lock(name.revision);
         if lock.may_commit || lock.may_drop {

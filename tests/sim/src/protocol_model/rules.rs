@@ -49,6 +49,7 @@ impl Model {
                 return;
             }
         }
+
         for at in (0..KEYS).filter(|&at| keys[at]) {
             let key = &mut state.keys[at];
             key.is_locked = true;
@@ -67,6 +68,7 @@ impl Model {
         if self.primary(state, txn) != shard {
             return Ok(());
         }
+
         let transaction = &self.scenario.transactions[txn];
         let own_keys = || (0..KEYS).filter(|&key| transaction.uses[key].is_used() && locks[key].is_none());
         let has_moved_key = own_keys().any(|key| self.map(state)[key] != shard);
@@ -77,6 +79,7 @@ impl Model {
             Outcome::Aborted => self.has(Fault::DecideIgnoresAbort),
             Outcome::Forgotten => self.has(Fault::ForgottenIsUndecided),
         };
+
         if is_undecided {
             if self.has(Fault::FinishBeforeCommit) {
                 names(locks).for_each(|lock| self.give_verdict(state, lock, Verdict::Commit));
@@ -94,6 +97,7 @@ impl Model {
                 state.sessions[shard][transaction.number] = outcome;
             }
         }
+
         for lock in names(locks) {
             let verdict = match outcome {
                 Outcome::Committed(_) if self.has(Fault::CommittedMeansCommit) => Verdict::Commit,
@@ -102,6 +106,7 @@ impl Model {
             };
             self.give_verdict(state, lock, verdict);
         }
+
         if self.has(Fault::CoordinatorReportsOwnReads)
             && let Outcome::Committed(reads) = &mut outcome
         {
@@ -113,9 +118,11 @@ impl Model {
     /// The primary shard changes its own keys and lists the locks that write. The Decide carries the values that the Prepares read.
     fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> Judged<Reads> {
         self.judge_commit(state, txn)?;
-        let (map, primary) = (self.map(state), self.primary(state, txn));
+        let map = self.map(state);
+        let primary = self.primary(state, txn);
         Ok([A, B, C].map(|at| {
-            let (key, uses) = (&mut state.keys[at], self.scenario.transactions[txn].uses[at]);
+            let key = &mut state.keys[at];
+            let uses = self.scenario.transactions[txn].uses[at];
             if let Some(revision) = locks[at] {
                 key.lock_mut(revision).is_listed = uses.action.is_some();
                 return key.lock(revision).read;
@@ -169,7 +176,8 @@ impl Model {
         }
         if !self.needs_verdicts(key, name.revision) {
             let lock = key.lock_mut(name.revision);
-            (lock.may_commit, lock.may_drop) = (false, false);
+            lock.may_commit = false;
+            lock.may_drop = false;
         }
     }
 
@@ -182,7 +190,8 @@ impl Model {
             unlist(state, |key, owner| key == name.key && self.primary_key(owner) == self.primary_key(txn));
         }
         if self.has(Fault::ListNamesShards) {
-            let (first, now) = (&self.scenario.maps[0], self.map(state));
+            let first = &self.scenario.maps[0];
+            let now = self.map(state);
             if (0..KEYS).all(|key| now[key] != now[name.key] || state.keys[key].holder() != Some(txn)) {
                 unlist(state, |key, owner| owner == txn && first[key] == first[name.key]);
             }

@@ -40,15 +40,18 @@ impl Model {
         let mut queue = VecDeque::from([(first, State::first())]);
         let mut commits = [false; TRANSACTIONS_MAX];
         let mut steps = Vec::new();
+
         while let Some((hash, state)) = queue.pop_front() {
             match self.judge_state(&state) {
                 Err(violation) if is_wanted(violation) => return Err(self.trace(&parents, hash, None, violation)),
                 Err(_) => continue,
                 Ok(()) => {}
             }
+
             for (commits, fate) in commits.iter_mut().zip(&state.fates) {
                 *commits |= fate.committed.is_some();
             }
+
             self.list_steps(&state, &mut steps);
             for &step in &steps {
                 match self.apply(&state, step) {
@@ -65,6 +68,7 @@ impl Model {
                 }
             }
         }
+
         Ok(Coverage { states: parents.len(), commits })
     }
 
@@ -72,7 +76,9 @@ impl Model {
     fn trace(&self, parents: &Parents, last: u64, refused: Option<Step>, violation: Violation) -> Trace {
         let parent_of = |hash: &u64| Some(parents[hash]).filter(|parent| parent != hash);
         let hashes: Vec<u64> = std::iter::successors(Some(last), parent_of).collect();
-        let (mut state, mut choices, mut steps) = (State::first(), Vec::new(), Vec::new());
+        let mut state = State::first();
+        let mut choices = Vec::new();
+        let mut steps = Vec::new();
         for &hash in hashes.iter().rev().skip(1) {
             self.list_steps(&state, &mut choices);
             let mut results = choices.iter().filter_map(|&step| Some((step, self.apply(&state, step).ok()?)));

@@ -44,11 +44,13 @@ impl Model {
             }
             steps.push(Step::DropOutcome { txn });
         }
+
         for key in 0..KEYS {
             for revision in 1..=state.keys[key].newest {
                 self.lock_steps(state, LockName { key, revision }, steps);
             }
         }
+
         match state.read {
             None => steps.extend([A, B, C].map(|key| Step::BeginRead { key })),
             Some(_) => steps.push(Step::EndRead),
@@ -58,6 +60,7 @@ impl Model {
                 steps.push(Step::Write { index, key, value });
             }
         }
+
         if usize::from(state.splits_done) + 1 < self.scenario.maps.len() {
             steps.push(Step::Split);
         }
@@ -65,7 +68,8 @@ impl Model {
 
     /// The steps of all coordinators that go by one map.
     fn coordinator_steps(&self, state: &State, txn: usize, map: usize, steps: &mut Vec<Step>) {
-        let (transaction, map) = (&self.scenario.transactions[txn], &self.scenario.maps[map]);
+        let transaction = &self.scenario.transactions[txn];
+        let map = &self.scenario.maps[map];
         let primary = map[transaction.primary_key];
         for shard in (0..SHARDS_MAX).filter(|&shard| shard != primary) {
             let keys = [A, B, C].map(|key| transaction.uses[key].is_used() && map[key] == shard);

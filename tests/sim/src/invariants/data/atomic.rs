@@ -82,6 +82,7 @@ impl Atomic {
     /// If that is not the outcome of the command's run.
     pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
         let call = self.0.get_mut(&name_of(command)).ok_or("an answer without a call")?;
+
         let is_right = match (result, &call.ran) {
             (Ok(Answer::Accepted { token }), _) => {
                 !call.blocked.contains(call.accepted.insert((token.index, token.term)))
@@ -113,6 +114,7 @@ impl Atomic {
                 ran.is_none()
             }
         };
+
         if is_right {
             Ok(())
         } else {
@@ -134,7 +136,8 @@ mod tests {
         let committed = |revision| {
             Box::new(Transacted::Committed { revisions: vec![Revision(revision)], reads: None, topic: None })
         };
-        let (ran, refused) = (CommandOutcome::Transacted(committed(7)), Err(Error::overloaded("full", 1)));
+        let ran = CommandOutcome::Transacted(committed(7));
+        let refused = Err(Error::overloaded("full", 1));
         let called =
             || Some(Atomic::default()).and_then(|mut atomic| atomic.called(&command, at(1)).then_some(atomic)).unwrap();
 
@@ -150,7 +153,8 @@ mod tests {
         assert_eq!(atomic.answered(&command, &refused), Ok(()));
         atomic.ran(&command, ran).expect_err("after it was refused for good");
 
-        let (mut atomic, token) = (called(), Token { shard: ShardId(1), term: Term(2), index: LogIndex(3) });
+        let mut atomic = called();
+        let token = Token { shard: ShardId(1), term: Term(2), index: LogIndex(3) };
         assert_eq!(atomic.blocked(&command, (LogIndex(2), Term(2))), Ok(()));
         assert_eq!(atomic.answered(&command, &Ok(Answer::Accepted { token })), Ok(()));
         atomic.blocked(&command, (token.index, token.term)).expect_err("its entry commits, and it does nothing");

@@ -57,18 +57,25 @@ impl BackupJudge {
                 return Err((COMPLETE, format!("it has {key:?} twice, or nobody has written that key")));
             }
         }
+
         // The least number of a key's changes, from `least` on, that leave it as the backup has it.
         let fit = |key: &Key, least: usize| {
-            let (all, found) = (versions.of(key), backup.get(key).map(|entry: &Entry| (entry.revision, &entry.value)));
+            let all = versions.of(key);
+            let found = backup.get(key).map(|entry: &Entry| (entry.revision, &entry.value));
             let after = |count: usize| all[..count].last().filter(|version| version.exists());
             let count = (least..=all.len())
                 .find(|count| after(*count).map(|version| (version.change.revision, &version.change.value)) == found);
             count.ok_or_else(|| format!("it has {key:?} as {found:?}, and so lacks {:?}", all[..least].last()))
         };
-        let (mut counts, all_keys) = (BTreeMap::new(), KeyRange::default());
+
+        let mut counts = BTreeMap::new();
+        let all_keys = KeyRange::default();
         for (key, all) in versions.within(&all_keys) {
             counts.insert(key, fit(key, count_before(all, began)).map_err(|what| (COMPLETE, what))?);
         }
+
+        // A backup with one write of a transaction must have all of them. Raising one key's count can bring in a part
+        // of another transaction, so the loop goes on until none is partial.
         let count_with = |(key, revision): &(Key, Revision)| {
             versions.of(key).partition_point(|version| version.change.revision <= *revision)
         };

@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn only_a_fast_clock_or_a_jump_explains_an_early_expiry() {
-        let (key, mut expiry) = (Key::new("k").unwrap(), Expiry::default());
+        let key = Key::new("k").unwrap();
+        let mut expiry = Expiry::default();
         expiry.expired(&key, 9, 1_000_000).expect_err("it has no time to live");
         expiry.timed(key.clone(), Ttl::from_millis(2_000).unwrap(), 5_000_000);
         assert_eq!(expiry.expired(&key, 7_000_000, 1_000_000), Ok(()));

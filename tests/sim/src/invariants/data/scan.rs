@@ -37,9 +37,12 @@ pub fn check(scanned: &Scanned, versions: &Versions) -> Result<(), String> {
     if !keys().is_sorted_by(|key, next| if scan.reverse { key > next } else { key < next }) {
         return Err(format!("{scan:?} is out of order: {:?}", keys()));
     }
+
     if limit.is_some_and(|limit| found.len() as u64 > limit) {
         return Err(format!("{scan:?} gave {} entries, with a limit of {limit:?}", found.len()));
     }
+
+    // A scan is no snapshot: each entry may be any version that was current since the scan began.
     for Found { key, entry, .. } in found {
         let all = versions.of(key);
         let current = &all[began.map_or(0, |began| count_before(all, began).saturating_sub(1))..];
@@ -50,6 +53,8 @@ pub fn check(scanned: &Scanned, versions: &Versions) -> Result<(), String> {
             return Err(format!("{scan:?} gave {key:?} with {entry:?}; its versions at that time are {current:?}"));
         }
     }
+
+    // Only a key that existed during the whole scan must appear, and only in the range that the scan has passed.
     let has_reached_the_end = *is_complete && *limit != Some(found.len() as u64);
     let passed = match found.last().map(|last| last.key.as_bytes()) {
         _ if has_reached_the_end => KeyRange::default(),

@@ -99,7 +99,9 @@ impl Spread {
         if call.committed.is_some() || call.is_refused {
             return Err(format!("{decide:?} commits after {call:?}"));
         }
-        let (transaction, versions) = (&call.transaction, &mut self.versions);
+
+        let transaction = &call.transaction;
+        let versions = &mut self.versions;
         let entry = |key: &Key| {
             let version = versions.of(key).last().filter(|version| version.exists());
             version.map(|Version { change, .. }| Entry { revision: change.revision, value: change.value.clone() })
@@ -113,6 +115,8 @@ impl Spread {
             let now: Vec<_> = transaction.keys().map(|key| (key, entry(key))).collect();
             return Err(format!("{transaction:?} commits with {outcome:?}, while the keys are {now:?}"));
         }
+
+        // The locked keys change at this commit point, although their shards write them only later.
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             let mutation = transaction.mutations.iter().find(|mutation| mutation.key == lock.key);
             let put = match transaction.increments.iter().find(|(key, _)| *key == lock.key) {
@@ -122,11 +126,14 @@ impl Spread {
                 None => mutation.ok_or("a lock writes what its transaction does not")?.put.clone().map(|put| put.0),
             };
             let kind = if put.is_some() { EventKind::Put } else { EventKind::Delete };
-            let (key, revision, value) = (lock.key.clone(), lock.revision, put.unwrap_or_default());
+            let key = lock.key.clone();
+            let revision = lock.revision;
+            let value = put.unwrap_or_default();
             let change = Event { kind, key, revision, place: revision, value };
             versions.add(at, change.clone());
             self.owed.insert(lock.id(), change);
         }
+
         call.committed = Some(outcome.clone());
         Ok((call.at, &call.transaction))
     }
@@ -136,8 +143,8 @@ impl Spread {
     /// # Errors
     /// If its change is not the one that was committed.
     pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
-        let (owed, made) =
-            (self.owed.remove(&lock), change.map(|change| Event { place: change.revision, ..change.clone() }));
+        let owed = self.owed.remove(&lock);
+        let made = change.map(|change| Event { place: change.revision, ..change.clone() });
         if owed == made { Ok(()) } else { Err(format!("{lock:?} is freed with {made:?}, and {owed:?} is committed")) }
     }
 
@@ -159,6 +166,7 @@ impl Spread {
             Ok(Answer::Transacted(told)) => told,
             Ok(other) => return Err(format!("a transaction is answered with {other:?}")),
         };
+
         let is_right = match (told, &call.committed) {
             (
                 Transacted::Committed { revisions, reads: None, topic },
@@ -183,6 +191,7 @@ impl Spread {
             }
             (told, committed) => Some(told) == committed.as_ref(),
         };
+
         call.is_refused = call.committed.is_none();
         if is_right { Ok(()) } else { Err(format!("{call:?} is answered with {result:?}")) }
     }
@@ -223,7 +232,8 @@ mod tests {
             assert_eq!(judge.committed(at(3), &decide, &outcome).unwrap().0, at(2));
             judge
         };
-        let ((_, decide, outcome), put) = (called(), event(EventKind::Put, "b", 2));
+        let (_, decide, outcome) = called();
+        let put = event(EventKind::Put, "b", 2);
         let lock = decide.granted[0].id();
         assert_eq!(committed().answered(&decide.transaction, &told(outcome.clone())), Ok(()));
         assert_eq!(committed().freed(lock, Some(&put)), Ok(()));

@@ -67,12 +67,13 @@ impl Watched {
         }
     }
 
-    /// It is told an event.
+    /// Checks an event that the watch has delivered.
     ///
     /// # Errors
     /// If that never happened, or is not the next of its key.
     pub fn told(&mut self, event: &Event, versions: &Versions) -> Result<(), String> {
-        let (all, is_listed) = (versions.of(&event.key), event.kind == EventKind::Exists);
+        let all = versions.of(&event.key);
+        let is_listed = event.kind == EventKind::Exists;
         let place = all.iter().rposition(|Version { change, .. }| match is_listed {
             true => *change == Event { kind: EventKind::Put, place: change.place, ..event.clone() },
             false if group_of(&event.key).is_some() => *event == Event { value: Value::default(), ..change.clone() },
@@ -81,6 +82,7 @@ impl Watched {
         let place = place
             .filter(|_| self.range.contains(event.key.as_bytes()))
             .ok_or_else(|| format!("{event:?} never happened"))?;
+
         let is_next = match (self.known.insert(event.key.clone(), place + 1), place.checked_sub(1)) {
             (Some(known), _) => known == place && !is_listed,
             (None, _) if is_listed => self.is_listing && place + 1 >= count_before(all, self.began),
@@ -126,7 +128,8 @@ mod tests {
 
     /// Judges a whole watch that is called at 25. A listing ends behind its last entry.
     fn judged(is_initial: bool, events: &[(EventKind, &'static str, u64)]) -> Result<(), String> {
-        let (versions, mut watched) = (two_keys(), Watched::new(KeyRange::default(), is_initial, at(25)));
+        let versions = two_keys();
+        let mut watched = Watched::new(KeyRange::default(), is_initial, at(25));
         watched.started(at(26));
         events.iter().try_for_each(|(kind, key, revision)| watched.told(&event(*kind, key, *revision), &versions))?;
         if is_initial {

@@ -89,6 +89,7 @@ mod tests {
         let since = |index| from(groups.since(ShardId(1), LogIndex(index)));
         assert_eq!([deciding(2), deciding(5), deciding(6), deciding(20)], [vec![1], vec![1], vec![1, 5], vec![5, 9]]);
         assert_eq!([since(4), since(5), since(9)], [vec![1, 5, 9], vec![5, 9], vec![9]]);
-        assert!(groups.since(ShardId(7), LogIndex(1)).is_empty() && groups.newest(ShardId(7)).is_none());
+        assert!(groups.since(ShardId(7), LogIndex(1)).is_empty());
+        assert!(groups.newest(ShardId(7)).is_none());
     }
 }

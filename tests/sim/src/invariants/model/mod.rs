@@ -219,7 +219,8 @@ impl Model {
     /// Begins the shards that the last entry has split off.
     fn begin_split_off(&mut self, shard: ShardId) {
         let Some(Past { state: State::Users(users), term, .. }) = self.shards.get_mut(&shard) else { return };
-        let (new, term) = (users.take_split_off(), *term);
+        let new = users.take_split_off();
+        let term = *term;
         for (shard, index, state) in new {
             self.shards.insert(shard, Past::at(index, term, State::Users(Box::new(state))));
         }
@@ -321,7 +322,8 @@ impl Model {
     #[must_use]
     pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
         let of_shard = |(shard, past): (&ShardId, &Past)| {
-            let (shard, indexes) = (*shard, (past.first.0..).map(LogIndex));
+            let shard = *shard;
+            let indexes = (past.first.0..).map(LogIndex);
             let digests = indexes.zip(past.digests.clone());
             digests.map(move |(index, digest)| ((shard, index), digest)).collect::<Vec<_>>()
         };

@@ -239,6 +239,7 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
         let (revision, value) = entry.map_or((0, &[][..]), |entry| (entry.revision.0, entry.value.as_bytes()));
         [&revision.to_le_bytes()[..], &count(value.len()), value].concat()
     };
+
     let (tag, number, rest) = match outcome {
         CommandOutcome::Written { revision, previous: Previous::NotAsked } => (1, revision.0, Vec::new()),
         CommandOutcome::Written { revision, previous: Previous::Absent } => (2, revision.0, Vec::new()),
@@ -264,6 +265,7 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
         // No other outcome is remembered.
         _ => (0, 0, Vec::new()),
     };
+
     [&[tag][..], &number.to_le_bytes(), &rest].concat()
 }
 

@@ -66,7 +66,9 @@ fn put(key: &str, value: &str) -> Write {
 }
 
 fn in_session(session: u64, sequence: u64, floor: u64, write: Write) -> Command {
-    let (session, sequence, floor) = (SessionId(session), Sequence(sequence), Sequence(floor));
+    let session = SessionId(session);
+    let sequence = Sequence(sequence);
+    let floor = Sequence(floor);
     Command::Write(Write { session: Some(SessionStamp { session, sequence, floor, user: UserId::NOBODY }), ..write })
 }
 
@@ -109,6 +111,7 @@ fn told_by_the_core(bounds: SessionBounds) -> Vec<(Vec<CommandOutcome>, Digest)>
     let store = MemoryStore::default();
     kv_core::disk::StateStore::reset(&store, ReplicaId(1)).unwrap();
     let tree = Tree::new(&store, ReplicaId(1));
+
     let mut told = Vec::new();
     for (commands, index) in history().iter().zip(2..) {
         let mut outcomes = Vec::new();
@@ -173,8 +176,10 @@ fn a_condition_a_previous_entry_and_a_second_run_are_known() {
     };
     let conflict = |current| CommandOutcome::Conflict { current: Revision(current) };
     let opened = CommandOutcome::SessionOpened(SessionId(1));
+
     let good = [opened.clone(), written(1), written(1), entry(1, "1"), conflict(2)];
     assert_eq!(verdict(&[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
+
     for (position, bad) in
         [(2, written(2)), (2, CommandOutcome::Finished), (3, entry(1, "0")), (3, written(2)), (4, conflict(1))]
     {

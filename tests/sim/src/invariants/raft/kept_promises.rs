@@ -67,6 +67,7 @@ impl KeptPromises {
             }
             _ => None,
         };
+
         what.map_or(Ok(()), |what| Err(Violation { property: "kept promises", what, at }))
     }
 

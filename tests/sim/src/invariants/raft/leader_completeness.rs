@@ -60,12 +60,14 @@ impl LeaderCompleteness {
         let Some(term) = log.term_at(index) else {
             return Err(format!("{place} says that {index} is committed, but holds only up to {}", log.last_index()));
         };
+
         // Entries of a later term all have higher indexes than those of an earlier one.
         for (other, other_term) in self.before(place.shard, Term(u64::MAX)) {
             if (*other_term > term && *other <= index) || (*other_term < term && *other >= index) {
                 return Err(format!("{index} is committed in term {term}, but {other} in term {other_term}"));
             }
         }
+
         let highest = self.before(place.shard, Term(u64::MAX)).map(|(highest, _)| *highest).max();
         if highest.is_none_or(|highest| highest < index) {
             self.committed.insert((place.shard, learned.max(term)), (index, term));

@@ -41,6 +41,7 @@ impl SameStateAtMark {
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Err(Violation { property: "the same state at a mark", what, at });
         self.groups.see(fact);
+
         match fact {
             Fact::Checkpointed { place, index, digest } => {
                 let held = self.held.entry((place.shard, *index)).or_default();
@@ -53,6 +54,7 @@ impl SameStateAtMark {
                 self.stateless.insert(place.replica);
                 Ok(())
             }
+
             Fact::Offered { place, index, digest } => {
                 let holders = self.holders(*place, *index).remove(digest).unwrap_or_default();
                 let agrees = |voter: ReplicaId| holders.contains(&voter) || self.stateless.contains(&voter);
@@ -63,6 +65,7 @@ impl SameStateAtMark {
                 }
                 violation(format!("{place} offers its checkpoint at {index}, which only {holders:?} hold"))
             }
+
             Fact::Discarded { place, index } => {
                 let holders = self.holders(*place, *index);
                 let own = self.last.get(&(*index, place.replica));

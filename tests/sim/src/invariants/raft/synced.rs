@@ -130,6 +130,7 @@ impl Synced {
         if index <= shard.committed {
             return None;
         }
+
         let is_of_shard = |place: &Place, disk: &Disk| place.shard == shard_id && disk.stands >= index;
         let stand =
             self.replicas.iter().filter(|(place, disk)| is_of_shard(place, disk)).map(|(place, _)| place.replica);
@@ -137,6 +138,7 @@ impl Synced {
         let held =
             shard.holders.range((index, Term(0))..=(index, Term(u64::MAX))).map(|(_, held_by)| held_by.as_slice());
         let held: Vec<&[ReplicaId]> = held.chain([&[][..]]).collect();
+
         let is_majority = |held_by: &&[ReplicaId]| {
             let mut configurations = self.groups.deciding(shard_id, index).iter();
             let has = |replica: ReplicaId| held_by.contains(&replica) || stand.contains(&replica);
@@ -145,6 +147,7 @@ impl Synced {
         let what = (!held.iter().any(is_majority)).then(|| {
             format!("{place} takes {index} for committed, which only the disks of {held:?} and {stand:?} have or had")
         });
+
         shard.committed = index;
         shard.holders = shard.holders.split_off(&(LogIndex(index.0 + 1), Term(0)));
         what

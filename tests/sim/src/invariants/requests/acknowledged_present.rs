@@ -37,6 +37,7 @@ pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> 
             }
             continue;
         };
+
         let known = keys.entry(key).or_default();
         known.may_be_deleted |= value.is_none() && operation.is_open_write();
         if let Some(Answer::Written { revision, previous, .. }) = operation.answer() {
@@ -46,6 +47,7 @@ pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> 
             }
         }
     }
+
     let finals = final_reads(history, final_reads_from);
     for (key, known) in keys.iter().filter(|(_, known)| known.revision != Revision(0)) {
         let Some((at, entry)) = finals.get(key) else {
@@ -74,7 +76,8 @@ fn final_reads(history: &History, from: u64) -> BTreeMap<&Name, (Moment, Option<
 impl Known {
     fn learn(&mut self, revision: Revision, value: Option<&Name>) {
         if revision > self.revision {
-            (self.revision, self.value) = (revision, value.cloned());
+            self.revision = revision;
+            self.value = value.cloned();
         }
     }
 

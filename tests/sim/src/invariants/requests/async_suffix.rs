@@ -68,12 +68,15 @@ impl AsyncSuffix {
             // write is lost at once.
             self.lost.entry((shard, term)).or_insert(accepted.index);
         }
+
         let uncommitted = self.accepted.entry((shard, term)).or_default();
         if uncommitted.back().is_some_and(|last| last.index > accepted.index) {
             return Err(format!("index {} is acknowledged after a later one of term {term}", accepted.index));
         }
         uncommitted.push_back(accepted);
-        let (commands, bytes) = (uncommitted.len(), uncommitted.iter().map(|accepted| accepted.bytes).sum::<u64>());
+
+        let commands = uncommitted.len();
+        let bytes = uncommitted.iter().map(|accepted| accepted.bytes).sum::<u64>();
         let oldest_micros = uncommitted.front().map_or(0, |oldest| accepted.at.micros - oldest.at.micros);
         let Bounds { uncommitted_commands_max, uncommitted_bytes_max, uncommitted_micros_max, .. } = self.bounds;
         if commands > uncommitted_commands_max

@@ -81,8 +81,8 @@ impl DurableTruth {
             let Some(ran) = self.has_run(operation) else { continue };
             let durable = self.terms.get(&(token.shard, token.index)) == Some(&token.term);
             if ran != durable {
-                let (token_is, effect) =
-                    (if durable { "durable" } else { "lost" }, if ran { "took" } else { "had no" });
+                let token_is = if durable { "durable" } else { "lost" };
+                let effect = if ran { "took" } else { "had no" };
                 let what = format!("its token is {token_is}, and it {effect} effect: {operation}");
                 return Err(Violation { property: PROPERTY, what, at: *at });
             }

@@ -1,4 +1,4 @@
-//! What the answers to reads and writes promise, compared with what the nodes did.
+//! Judges that compare the answers to reads and writes with the actions of the nodes.
 
 pub mod acknowledged_present;
 pub mod async_suffix;

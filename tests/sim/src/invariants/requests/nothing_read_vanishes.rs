@@ -105,6 +105,7 @@ fn later_reads_know(history: &History, ends: &[(u64, &Name, Revision)]) -> Resul
             let highest = highest.entry(key).or_default();
             *highest = (*highest).max(*revision);
         }
+
         let Call::Get { key, consistency: Consistency::Linearizable } = &operation.call else { continue };
         let (Some((at, Answer::Read { entry, .. })), Some(floor)) = (&operation.completed, highest.get(key)) else {
             continue;

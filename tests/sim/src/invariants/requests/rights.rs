@@ -44,7 +44,8 @@ impl RightsHold {
     /// # Errors
     /// If the node has confirmed a newer one, or another node has another table of this version.
     pub fn decides_by(&mut self, node: usize, users: Option<&Arc<Users>>) -> Result<(), String> {
-        let (version, confirmed) = (users.map_or(0, |users| users.version()), self.version_of(node));
+        let version = users.map_or(0, |users| users.version());
+        let confirmed = self.version_of(node);
         if version < confirmed {
             return Err(format!("node {} decides by version {version}, and has confirmed {confirmed}", node + 1));
         }
@@ -77,7 +78,8 @@ mod tests {
             let user = User::new(UserId(1), name, Rights::all(), TokenHash([0; 32]));
             Arc::new(users.after(&UserChange::NewAdministrator(user), 0).unwrap())
         };
-        let (mut judge, first) = (RightsHold::default(), with(&Users::default(), "a"));
+        let mut judge = RightsHold::default();
+        let first = with(&Users::default(), "a");
         judge.decides_by(0, Some(&with(&first, "b"))).unwrap();
         judge.confirmed(0, 2);
         judge.decides_by(1, Some(&first)).unwrap();

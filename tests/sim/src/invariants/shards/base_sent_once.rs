@@ -43,7 +43,9 @@ mod tests {
 
     #[test]
     fn a_base_may_be_resumed_but_not_begun_again() {
-        let (mut judge, shard, to) = (BaseSentOnce::default(), ShardId(1), NodeId(4));
+        let mut judge = BaseSentOnce::default();
+        let shard = ShardId(1);
+        let to = NodeId(4);
         let mut send = |stream, file, offset| {
             judge.see(to, &PeerMessage::SnapshotChunk { shard, stream, file, offset, bytes: "piece".into() });
             judge.streams(shard, to)

@@ -38,7 +38,9 @@ mod tests {
             })
             .is_ok()
         };
-        assert!(holds(&[1, 2, 3], &[]) && holds(&[2, 3, 4], &[1, 2, 3]));
-        assert!(!holds(&[1, 2, 4], &[]) && !holds(&[1, 2, 3], &[1, 3, 4]));
+        assert!(holds(&[1, 2, 3], &[]));
+        assert!(holds(&[2, 3, 4], &[1, 2, 3]));
+        assert!(!holds(&[1, 2, 4], &[]));
+        assert!(!holds(&[1, 2, 3], &[1, 3, 4]));
     }
 }

@@ -1,4 +1,4 @@
-//! Who owns an arc, and that moves and splits come to an end.
+//! Judges of shards: each arc has one owner, and moves and splits come to an end.
 
 pub mod base_sent_once;
 pub mod format_follows_level;

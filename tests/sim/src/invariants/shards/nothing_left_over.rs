@@ -39,10 +39,12 @@ pub fn check(map: &ShardMap, groups: &Groups, nodes: &[Holding]) -> Result<(), S
             return Err(format!("the group of shard {} is on its way to another: {group:?}", row.shard));
         }
     }
+
     let is_up = |node: &NodeId| nodes.iter().any(|holding| holding.node == *node);
     if let Some((replica, node)) = map.members.removed.iter().find(|(_, node)| is_up(node)) {
         return Err(format!("node {node} has not told yet that its removed replica {replica} is gone"));
     }
+
     for Holding { node, replicas, directories, trees, staging } in nodes {
         for (shard, replica) in replicas {
             let of_group = groups.newest(*shard).and_then(|group| group.nodes.get(replica));
@@ -52,6 +54,7 @@ pub fn check(map: &ShardMap, groups: &Groups, nodes: &[Holding]) -> Result<(), S
                 ));
             }
         }
+
         let is_here = |replica: &&ReplicaId| replicas.values().any(|own| own == *replica);
         if let Some(replica) = directories.iter().find(|replica| !is_here(replica)) {
             return Err(format!("node {node} has files of replica {replica}, which is not there"));

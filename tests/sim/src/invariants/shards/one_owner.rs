@@ -24,7 +24,9 @@ impl OneOwner {
     /// If a position has two owners, or a shard two arcs at an epoch.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let Fact::View(view) = fact else { return Ok(()) };
-        let (Some(arc), shard, epoch) = (view.arc, view.place.shard, view.epoch) else { return Ok(()) };
+        let Some(arc) = view.arc else { return Ok(()) };
+        let shard = view.place.shard;
+        let epoch = view.epoch;
         let violation = |what| Err(Violation { property: "one owner", what, at });
         if let Some(known) = self.arcs.get(&(shard, epoch)) {
             if *known == arc {

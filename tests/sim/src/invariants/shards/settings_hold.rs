@@ -27,7 +27,8 @@ mod tests {
 
     #[test]
     fn a_node_that_lags_and_a_shard_of_another_size_are_refused() {
-        let (none, mut three) = (ClusterSettings::default(), ClusterSettings::default());
+        let none = ClusterSettings::default();
+        let mut three = ClusterSettings::default();
         three.set(Setting::Replication, Some(3));
         assert!(check(&[three, three], &[3, 3], 5).and(check(&[none], &[5], 5)).and(check(&[three], &[1], 2)).is_ok());
         check(&[three, none], &[3], 5).unwrap_err();

@@ -227,6 +227,7 @@ impl Ledger {
             (TopicAction::Tune(tuning), _) => self.tuning = *tuning,
             (TopicAction::RemoveGroup(name), _) => drop(self.groups.remove(name)),
             (TopicAction::Cancel { end, slots }, _) => self.cancel(*end, slots),
+
             (TopicAction::Claim { group, count, visibility }, TopicResult::Claimed(claimed)) => {
                 self.groups.entry(group.clone()).or_default();
                 self.with_group(group, times, |group, ledger| {
@@ -251,6 +252,7 @@ impl Ledger {
                 group.rewind(*offset);
                 Ok(())
             })?,
+
             _ => return Err((COUNTED, "the result is that of another command".to_owned())),
         }
         Ok(())

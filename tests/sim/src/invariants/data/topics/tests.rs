@@ -192,7 +192,8 @@ fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
     {
         let mut story = Story::new();
         story.claim("a");
-        (story.time, story.micros) = (LogTime(time), micros);
+        story.time = LogTime(time);
+        story.micros = micros;
         assert_eq!(story.forge(claim("a"), delivers(0, 2)), judged);
     }
 }
@@ -201,7 +202,8 @@ fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
 fn a_late_ack_that_commits_is_refused() {
     let mut story = Story::new();
     let late = story.claim("a");
-    (story.time, story.micros) = (LogTime(SECOND), SECOND);
+    story.time = LogTime(SECOND);
+    story.micros = SECOND;
     story.claim("a");
     assert_eq!(story.run(ack("a", 0, late)), Ok(()), "the rules refuse it");
     assert_eq!(story.forge(ack("a", 0, late), |plan| plan.result = Ok(DONE)), Err(NO_LATE_ACK));

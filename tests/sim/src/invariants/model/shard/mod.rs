@@ -124,7 +124,9 @@ impl Shard {
 
     /// A short description of the contents.
     pub(super) fn summary(&self) -> String {
-        let (entries, sessions, revision) = (self.entries.len(), self.sessions.count(), self.header.revision);
+        let entries = self.entries.len();
+        let sessions = self.sessions.count();
+        let revision = self.header.revision;
         format!("{entries} entries, {sessions} sessions, revision {revision} at {}", self.header.index)
     }
 
@@ -141,10 +143,12 @@ impl Shard {
             let surplus = self.header.terms.len().saturating_sub(TERMS_MAX);
             self.header.terms.drain(..surplus);
         }
+
         let (_, configuration) = self.header.configurations.last().expect("a founded shard has a configuration");
         if let Some(Ok(next)) = change.map(|change| configuration.after(change)) {
             self.header.configurations = vec![(index, next)];
         }
+
         let outcomes =
             (0..).zip(commands).map(|(position, command)| self.command((index, position), command)).collect();
         self.bytes_most = self.bytes_most.max(self.bytes - self.leftover_bytes);
@@ -175,7 +179,9 @@ impl Shard {
             Command::Recover { level, last, leap } => {
                 let arc = self.header.arc.map(|arc| Arc { last: *last, ..arc });
                 if arc != self.header.arc || !self.header.offshoots.is_empty() {
-                    (self.header.arc, self.header.offshoots, self.header.strays_since) = (arc, Vec::new(), at.0);
+                    self.header.arc = arc;
+                    self.header.offshoots = Vec::new();
+                    self.header.strays_since = at.0;
                     self.leftover_bytes = 0;
                 }
                 self.header.level = self.header.level.max(*level);
@@ -190,6 +196,7 @@ impl Shard {
                 CommandOutcome::Noted(Box::new(Noted { arc: self.header.arc, notes: self.header.notes }))
             }
             Command::Restore(..) => unreachable!("no run writes the entries of a backup"),
+
             Command::Split(split) => self.split(split),
             Command::Settle(shard) => {
                 let before = self.header.offshoots.len();
@@ -210,6 +217,7 @@ impl Shard {
                 }
                 CommandOutcome::Divided
             }
+
             Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::Misplaced,
             Command::Write(_) | Command::Transact(_) => self.once(at, command),
             Command::Step(step) => self.step(at, step),
@@ -239,6 +247,7 @@ impl Shard {
         if split.cut <= arc.first || split.cut > arc.last {
             return CommandOutcome::Divided;
         }
+
         let StateHeader { index, term, revision, level, time, .. } = self.header;
         let drawn = self.header.generations.iter().rfind(|(_, begins_after)| *begins_after != revision);
         let generation = drawn.map(|(generation, _)| *generation);
@@ -253,11 +262,13 @@ impl Shard {
             time,
             generation,
         };
+
         for (session, record) in self.sessions.records() {
             let key = [&b"t"[..], &split.child.0.to_be_bytes(), &session.0.to_be_bytes()].concat();
             self.sum.add(&key, &record);
             self.handed.insert(key, record);
         }
+
         let mut new = Self {
             sessions: self.sessions.split_off(),
             ..Self::founded(split_child.header(), SessionBounds::default())
@@ -280,6 +291,7 @@ impl Shard {
         }
         new.sessions.count_changes(&mut new.sum);
         new.bytes_most = new.bytes;
+
         self.leftover_bytes += new.bytes;
         self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
         self.split_off.push((split.child, index, new));
@@ -295,7 +307,10 @@ impl Shard {
         let Some(at) = self.header.offshoots.iter().position(|child| child.split.child == shard) else {
             return CommandOutcome::Divided;
         };
-        let (arc, sum, data_bytes) = (self.header.offshoots.remove(at).arc(), self.sum.value(), self.bytes);
+        let arc = self.header.offshoots.remove(at).arc();
+        let sum = self.sum.value();
+        let data_bytes = self.bytes;
+
         let has_left = |key: &Key| arc.contains(ring::position(key.as_bytes()));
         let entries = self.entries.iter().filter(|(key, _)| has_left(key));
         let rows = self.rows.iter().filter(|(_, key)| has_left(key));
@@ -309,6 +324,7 @@ impl Shard {
             .chain(listed.map(|(primary, lock)| (listed_key(*primary, *lock).to_vec(), 0)))
             .chain(handed.map(|(key, value)| (key.clone(), value.len())))
             .collect();
+
         gone.iter().for_each(|(key, _)| self.discard(key));
         self.header.dropped.push(DroppedChild {
             shard,
@@ -327,6 +343,7 @@ impl Shard {
         let split_children = &self.header.offshoots;
         let is_kept = |at| arc.contains(at) || split_children.iter().any(|split_child| split_child.arc().contains(at));
         let leftover = |name: &[u8]| Key::new(name.to_vec()).ok().filter(|_| !is_kept(ring::position(name)));
+
         match record.split_first() {
             Some((b'k', name)) => {
                 if let Some(key) = leftover(name) {
@@ -382,7 +399,8 @@ impl Shard {
 
     /// Sets or removes the record that orders a key by a deadline.
     fn hold_row(&mut self, deadline: LogTime, key: &Key, is_held: bool) {
-        let (row, record) = ((deadline, key.clone()), [&b"d"[..], &deadline.0.to_be_bytes(), key.as_bytes()].concat());
+        let row = (deadline, key.clone());
+        let record = [&b"d"[..], &deadline.0.to_be_bytes(), key.as_bytes()].concat();
         if is_held && self.rows.insert(row.clone()) {
             self.sum.add(&record, &[]);
         } else if !is_held && self.rows.remove(&row) {

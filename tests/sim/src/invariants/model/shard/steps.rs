@@ -25,6 +25,7 @@ impl Shard {
         if !step.positions().into_iter().all(|position| self.has(position)) {
             return CommandOutcome::NotInArc;
         }
+
         let first_effect = self.effects.len();
         let answer = match step {
             Step::Prepare(prepare) => self.prepare(prepare),
@@ -45,8 +46,10 @@ impl Shard {
                 StepAnswer::Done
             }
         };
+
         // The judge takes the times to live from the call.
         self.effects.extract_if(first_effect.., |effect| matches!(effect, Effect::Timed(..))).for_each(drop);
+
         // An outcome leaves out the changes that the shard has computed.
         let is_named =
             |key: &Key| step.transaction().is_some_and(|own| own.mutations.iter().any(|one| one.key == *key));
@@ -78,12 +81,14 @@ impl Shard {
                 return StepAnswer::NotGranted(NotDone::Unmet { requirement, current: self.revision_of(key) });
             }
         }
+
         let mut increments = part.increments.clone();
         increments.sort();
         let sums = match self.sums(&increments) {
             Ok(sums) => sums,
             Err(refusal) => return StepAnswer::NotGranted(NotDone::Refused(refusal)),
         };
+
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
             if !self.locks.contains_key(key) {
                 let intent = match part.mutations.iter().find(|mutation| mutation.key == *key).map(|one| &one.put) {
@@ -119,12 +124,14 @@ impl Shard {
 
     /// Runs the primary shard's own part as a transaction, and merges its results with those of the locks.
     fn run(&mut self, decide: &Decide) -> CommandOutcome {
-        let (whole, lock_of) = (&decide.transaction, |key: &Key| decide.granted.iter().find(|lock| lock.key == *key));
+        let whole = &decide.transaction;
+        let lock_of = |key: &Key| decide.granted.iter().find(|lock| lock.key == *key);
         let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
         let own = Transaction { topic: whole.topic.clone(), ..own };
         if own.keys().any(|key| !self.owns(key)) || self.meets_a_lock(&own) {
             return outcome_of(NotDone::Aborted);
         }
+
         let first_effect = self.effects.len();
         let CommandOutcome::Transacted(transacted) = self.transact(&own) else { unreachable!("runs read little") };
         let (mut revisions, mut reads, topic) = match *transacted {
@@ -138,6 +145,7 @@ impl Shard {
             }
             Transacted::Aborted => unreachable!("a transaction in one shard is never aborted"),
         };
+
         let revision = |key: &Key| match lock_of(key) {
             Some(lock) => Some(if lock.is_written { lock.revision } else { Revision(0) }),
             None => revisions.next(),
@@ -148,6 +156,7 @@ impl Shard {
             whole.mutations.iter().map(|mutation| &mutation.key).chain(counters).filter_map(revision).collect();
         let committed =
             Transacted::Committed { revisions, reads: Some(whole.reads.iter().filter_map(read).collect()), topic };
+
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
             self.hold_listed(whole.position(), lock.id(), true);
         }

@@ -22,6 +22,7 @@ impl Shard {
         {
             return outcome;
         }
+
         let is_locked = |key: &Key| self.locks.contains_key(key);
         let outcome = match command {
             Command::Write(write) if self.owns(&write.key) && is_locked(&write.key) => {
@@ -37,6 +38,7 @@ impl Shard {
             }
             _ => return CommandOutcome::NotInArc,
         };
+
         if let Some(stamp) = command.stamp() {
             self.sessions.remember(stamp, &outcome);
         }
@@ -45,13 +47,15 @@ impl Shard {
     }
 
     fn write(&mut self, write: &Write) -> CommandOutcome {
-        let (key, current) = (&write.key, self.revision_of(&write.key));
+        let key = &write.key;
+        let current = self.revision_of(&write.key);
         let old = self.entries.get(key).cloned();
         let holds = match write.condition {
             Condition::Always => true,
             Condition::Absent => old.is_none(),
             Condition::RevisionIs(revision) => revision == current,
         };
+
         let revision = match (&write.action, &old) {
             _ if !holds => return CommandOutcome::Conflict { current },
             (Action::Renew(_) | Action::Persist, None) => return CommandOutcome::Conflict { current },
@@ -81,6 +85,7 @@ impl Shard {
                 };
             }
         };
+
         let previous = match old {
             _ if !write.return_previous => Previous::NotAsked,
             Some(old) => Previous::Entry(old.entry),
@@ -96,12 +101,14 @@ impl Shard {
         {
             return CommandOutcome::Transacted(Box::new(Transacted::Unmet { requirement, current }));
         }
+
         let reads: Vec<_> =
             transaction.reads.iter().map(|key| self.entries.get(key).map(|held| held.entry.clone())).collect();
         let read_bytes: usize = reads.iter().flatten().map(|entry| entry.value.as_bytes().len()).sum();
         if transaction.bytes() + read_bytes > TRANSACTION_BYTES_MAX {
             return CommandOutcome::TooLarge;
         }
+
         let (topic, counted) = match self.compute(transaction) {
             Ok(computed) => computed,
             Err(refusal) => return CommandOutcome::Transacted(Box::new(Transacted::Refused(refusal))),
