@@ -124,6 +124,7 @@ impl Running {
     fn advance(&mut self, now: u64, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
         let mut results = std::mem::take(&mut self.results);
         let round_micros = now - std::mem::replace(&mut self.round_began, now);
+
         if self.copies.is_empty() {
             self.cut.advance(std::mem::take(&mut results), round_micros)?;
             let Some(parts) = self.cut.complete() else { return Ok(self.cut.calls()) };
@@ -132,6 +133,7 @@ impl Running {
                 self.copies.insert(*shard, Copying { node, offer, file: 0, read: Vec::new() });
             }
         }
+
         for (call, result) in results {
             let (BackupAnswer::Piece(piece), Some(copy)) = (result?, self.copies.get_mut(&call.shard)) else {
                 unreachable!("a read is answered with a piece");
@@ -147,6 +149,7 @@ impl Running {
                 store.0.insert(path_of(file), std::mem::take(&mut copy.read).into());
             }
         }
+
         let reads = self.copies.iter_mut().filter_map(|(&shard, copy)| {
             if copy.read.is_empty() {
                 copy.file = copy.offer.files.iter().position(|file| !store.0.contains_key(&path_of(file)))?;
@@ -187,11 +190,16 @@ impl World {
         let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
         let Some(process) = asked else { return self.schedule_backup() };
         let cut = Cut::new(process.node.map(), PATIENCE_MICROS);
-        let (id, calls, began) = (CutId(self.backups.rng.u64(..)), cut.calls(), self.observer.own_moment());
-        let (rng, percent) = (&mut self.backups.rng, self.plan.backups.lopsided_percent);
+        let id = CutId(self.backups.rng.u64(..));
+        let calls = cut.calls();
+        let began = self.observer.own_moment();
+        let rng = &mut self.backups.rng;
+        let percent = self.plan.backups.lopsided_percent;
         let is_lopsided = percent > 0 && rng.u32(..100) < percent;
         let late_shard = is_lopsided.then(|| rng.choice(&calls)).flatten().map(|call| call.shard);
-        let (awaited, results, copies) = (calls.len(), Vec::new(), BTreeMap::new());
+        let awaited = calls.len();
+        let results = Vec::new();
+        let copies = BTreeMap::new();
         let running = Running { began, cut, late_shard, round_began: self.now, awaited, results, copies };
         self.backups.running.insert(id, running);
         self.send_steps(id, calls);
@@ -200,7 +208,8 @@ impl World {
     fn send_steps(&mut self, cut: CutId, calls: Vec<Call>) {
         let late_shard = self.backups.running.get(&cut).and_then(|backup| backup.late_shard);
         for call in calls {
-            let (id, delay_max) = (self.next_own_request(), self.plan.backups.delay_micros_max);
+            let id = self.next_own_request();
+            let delay_max = self.plan.backups.delay_micros_max;
             let Backups { rng, asked, .. } = &mut self.backups;
             asked.insert(id, (cut, call));
             let arrive = BackupEvent::Arrive(id, cut, call);
@@ -222,12 +231,14 @@ impl World {
         let Backups { rng, running, asked, store, .. } = &mut self.backups;
         let Some((id, call)) = asked.remove(&request) else { return };
         let Some(backup) = running.get_mut(&id) else { return };
+
         let result =
             result.map(|answer| if let Answer::Backup(answer) = answer { *answer } else { BackupAnswer::Done });
         backup.results.push((call, result));
         if backup.results.len() < backup.awaited {
             return;
         }
+
         let vanishes = !self.quiet && backup.copies.is_empty() && rng.u32(..200) == 0;
         let ended = match backup.advance(self.now, store, rng) {
             Ok(_) if vanishes => Err(Error::unknown(ErrorKind::Timeout, "the operator has vanished")),
@@ -237,6 +248,7 @@ impl World {
             }
             ended => ended.map(drop),
         };
+
         let backup = running.remove(&id).expect("it was found above");
         self.trace.tell(self.now, || format!("backup {} ends: {ended:?}", id.0));
         *self.counts.operations.entry(("backup", if ended.is_ok() { "ok" } else { "failed" })).or_default() += 1;
@@ -245,6 +257,7 @@ impl World {
             Ok(Err((property, what))) => self.fail(property, format!("backup {}: {what}", id.0)),
             Err(error) => self.backups.last_error = Some(error),
         }
+
         if !vanishes {
             self.send_steps(id, backup.cut.releases());
         }
@@ -258,8 +271,10 @@ impl World {
             let files = files.iter().map(|file| file.hash.to_string()).collect();
             BackupShard { arc: part.state.arc, time: part.state.time, digest: *digest, files }
         });
-        let (shards, store): (Vec<_>, _) = (shards.collect(), &mut self.backups.store);
-        let (mut reader, mut entries) = (BackupReader::default(), Vec::new());
+        let shards: Vec<_> = shards.collect();
+        let store = &mut self.backups.store;
+        let mut reader = BackupReader::default();
+        let mut entries = Vec::new();
         let unreadable = |what| ("a backup can be read", what);
         shards.iter().try_for_each(|shard| reader.survey(store, shard)).map_err(unreadable)?;
         for shard in &shards {

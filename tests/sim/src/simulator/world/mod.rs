@@ -233,6 +233,7 @@ impl World {
     pub fn new(plan: Plan, trace: Trace) -> Self {
         // Drops the counts that an earlier run has left in this thread.
         let _before = kv_core::points::take();
+
         let mut rng = plan.stream("machines");
         let machines: Vec<_> = (1..=plan.machines())
             .map(|id| {
@@ -243,6 +244,7 @@ impl World {
             .collect();
         let record = cluster::machine::founding_record(&plan);
         let clients = (0..plan.workload.clients as usize).map(|index| Client::new(index, &plan, &record)).collect();
+
         let mut world = Self {
             now: 0,
             queue: Queue::default(),
@@ -293,6 +295,7 @@ impl World {
             ended_calls: None,
             plan,
         };
+
         for node in 0..world.plan.nodes as usize {
             let founding = world.plan.founding;
             let after = if founding.from_empty { world.founding_rng.u64(..=founding.starts_within_micros) } else { 0 };
@@ -300,9 +303,11 @@ impl World {
         }
         world.schedule_founding_fault();
         world.schedule_copy();
+
         for client in 0..world.clients.len() {
             world.schedule_work(client);
         }
+
         world.schedule_fault();
         world.schedule_burst();
         world.schedule_disk_fault();
@@ -316,6 +321,7 @@ impl World {
         world.schedule_members();
         world.schedule_data();
         (0..world.plan.backups.operators).for_each(|_| world.schedule_backup());
+
         if world.plan.names.trees_go_back {
             world.machines.iter().for_each(|machine| machine.store.keep_journal());
         }
@@ -344,6 +350,7 @@ impl World {
             Event::Fetched { node, start, fetch } => self.fetched(node, start, fetch),
             Event::Step { node, start } => self.step(node, start),
             Event::DiskFree { node, start } => self.disk_free(node, start),
+
             Event::Envelope { from, to, build, messages, connection } => {
                 self.arrive((from, to), build, messages, connection);
             }
@@ -352,9 +359,11 @@ impl World {
                     self.give(node, Input::Undelivered { to: NodeId(to as u64 + 1), shard: None });
                 }
             }
+
             Event::Release { node, start } => self.release(node, start),
             Event::Burst { next } => self.next_of_burst(next),
             Event::Start { node, start } => self.start(node, start),
+
             Event::Request { client, node, request, remaining_micros } => {
                 self.request(client, node, *request, remaining_micros);
             }
@@ -367,6 +376,7 @@ impl World {
             Event::Silence { client, request } => self.check_silence(client, request),
             Event::Work { client } => self.client_work(client),
             Event::Wake { client, operation, wake } => self.client_wake(client, operation, wake),
+
             Event::Diverge => self.diverge(),
             Event::Look => self.look(),
             Event::Operating(operating) => self.operate(&operating),
@@ -389,6 +399,7 @@ impl World {
                     self.inject_disk_fault(kind, name);
                 }
             }
+
             Event::Founding(event) => self.founding_event(event),
             Event::Map(event) => self.map_event(event),
             Event::Members(event) => self.member_event(event),

@@ -31,6 +31,7 @@ impl World {
         self.network.heal();
         self.trace.tell(self.now, || "QUIET".to_owned());
         self.trace.mark(self.now, None, || "faults end".to_owned());
+
         for node in 0..self.machines.len() {
             let machine = &mut self.machines[node];
             machine.paused_until = 0;
@@ -43,6 +44,7 @@ impl World {
             machine.crash_after_operations = None;
             machine.heal_disk();
             self.put_right(node);
+
             if !self.is_member(node) {
                 continue;
             }
@@ -51,6 +53,7 @@ impl World {
                 self.schedule_start(node, 0);
             }
         }
+
         self.upgrade_all();
         self.send_away();
     }
@@ -60,11 +63,14 @@ impl World {
         let mut limit = self.now + self.plan.quiet_micros_max;
         self.run_until(self.now + WORK_ON_MICROS);
         self.closing = true;
+
         self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
         self.wait_until_right(limit);
         self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
+
         // These reads come before any new write: afterwards a loss in all replicas alike would go unnoticed.
         self.read_all(limit);
+
         let writers = self.writers_at_last();
         for (number, key) in self.keys.in_use().to_vec().into_iter().enumerate() {
             self.put_at_last(number % writers, key, limit);
@@ -72,17 +78,20 @@ impl World {
         self.wait_for(limit, "in quiet, every operation ends", Self::still_open);
         self.observer.final_reads_from = self.observer.moment().event;
         self.read_all(limit);
+
         if !self.away.is_empty() && self.failure.is_none() {
             limit = self.now + self.plan.quiet_micros_max;
             self.bring_back();
             self.wait_until_right(limit);
             self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
         }
+
         self.rest(self.now.max(limit) + self.plan.quiet_micros_max);
         let before = self.now;
         self.end_backups();
         self.end_data();
         limit += self.now - before;
+
         self.wait_for(limit, "in quiet, every replica catches up", Self::lagging);
         if self.failure.is_none() {
             self.compare_states();
@@ -195,6 +204,7 @@ impl World {
                 return Some(format!("shard {shard} at {newest}; {}", self.looks_of(shard)));
             }
         }
+
         // A founder with an empty disk asks only other founders. If none runs, nobody tells it that it was wiped.
         let (founders, joined) = self.machines.split_at(self.plan.nodes as usize);
         let runs = |machine: &Machine| machine.process.is_some();
@@ -210,6 +220,7 @@ impl World {
                 && !machine.has_forgotten_to_have_joined()
                 && !(*node < founders.len() && waits_in_vain(machine))
         };
+
         let (down, _) = self.machines.iter().enumerate().find(is_down)?;
         let waits_for = self.machines[down].member.as_ref().and_then(|member| member.waits_for.clone());
         Some(format!("node {} is not up{}", down + 1, waits_for.map_or_else(String::new, |whom| format!(": {whom}"))))

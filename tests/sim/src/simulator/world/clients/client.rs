@@ -215,6 +215,7 @@ impl World {
         let kind = if wants_session || kind != OperationKind::SessionWrite { kind } else { OperationKind::Write };
         let wants_session = wants_session && written_key(&operation).is_some();
         let shard = shard_of(&here.router, &operation).filter(|_| wants_session);
+
         let is_alone = must_succeed.is_some() && kind == OperationKind::Write;
         let attempt_ends = if is_alone { deadline.min(self.now + ALONE_MICROS_MAX) } else { deadline };
         let open = Open {
@@ -229,6 +230,7 @@ impl World {
             in_session: wants_session,
             must_succeed,
         };
+
         let number = here.add(open);
         match shard {
             Some(shard) => self.in_session(client, number, shard),
@@ -245,6 +247,7 @@ impl World {
         if open.in_session && open.shard.is_none() {
             return self.find_shard(client, number);
         }
+
         let random = here.rng.u64(..);
         match open.attempt.next(&mut here.router, last, now, random) {
             Decision::Send { shard, .. }
@@ -267,6 +270,7 @@ impl World {
                     let floor = window.expect("its sequence is open in its session's window").floor();
                     set_stamp(&mut operation, Some(SessionStamp { floor, ..stamp }));
                 }
+
                 let may_be_sent_again = open.in_session || written_key(&open.operation).is_none();
                 let ends_at_silence = open.attempt.ends_at_silence() && wait_micros(&operation) == 0;
                 here.last_request += 1;
@@ -277,6 +281,7 @@ impl World {
                 let node = node.0 as usize - 1;
                 here.requests.insert(id, (number, node));
                 self.counts.attempts += 1;
+
                 // A write outside of a session is never sent again, so impatience would gain nothing.
                 let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
                 let patience = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
@@ -295,6 +300,7 @@ impl World {
             Decision::Renew => self.renew(client, number),
             Decision::GiveUp(error) => self.give_up(client, number, error),
         }
+
         self.ask_for_map_if_wanted(client);
     }
 
@@ -305,9 +311,11 @@ impl World {
         match self.network.send(self.now, end, node, 0) {
             Fate::Arrives(at, _) => {
                 let held = if self.quiet { 0 } else { self.plan.clients.held_micros_max };
-                let (rng, prompt) = (&mut self.clients[client].rng, self.plan.clients.prompt_percent);
+                let rng = &mut self.clients[client].rng;
+                let prompt = self.plan.clients.prompt_percent;
                 let held = if held > 0 && prompt > 0 && rng.u32(..100) < prompt { 0 } else { held };
                 let at = at + if held > 0 { rng.u64(..=held) } else { 0 };
+
                 if Self::may_come_twice(&request.operation)
                     && let Some(later) = self.network.again()
                 {
@@ -373,6 +381,7 @@ impl World {
         if let Some(number) = open.data {
             return self.data_answered(number, &open.operation, Ok(answer));
         }
+
         match (&answer, &open.operation) {
             (Answer::Got { entry, .. }, Operation::Get { key, .. }) => {
                 let revision = entry.as_ref().map(|entry| entry.revision).unwrap_or_default();
@@ -386,6 +395,7 @@ impl World {
             }
             _ => {}
         }
+
         let told = record::answer(&answer);
         self.told(client, &open, told);
     }
@@ -407,10 +417,12 @@ impl World {
         if let Some(number) = open.data {
             return self.data_answered(number, &open.operation, Err(error.clone()));
         }
+
         if error.kind() == ErrorKind::Invalid {
             let what = format!("{:?} failed: {error}", open.operation);
             self.fail("who keeps to the rules is not told otherwise", what);
         }
+
         if let (Some(uncertain_max), Some(key)) = (open.must_succeed, written_key(&open.operation)) {
             // Where a shard remembers few sessions, the honest answer may be that the outcome is unknown. The next
             // write gets a known one.
@@ -424,13 +436,16 @@ impl World {
             let short =
                 !open.in_session && error.outcome() == Outcome::NotApplied && error.kind() != ErrorKind::Invalid;
             let short = short && self.now < open.deadline.saturating_sub(ALONE_MICROS_MAX);
+
             if expired || uncertain || short {
                 let uncertain_max = uncertain_max - u32::from(uncertain);
-                let (key, deadline) = (key.clone(), open.deadline);
+                let key = key.clone();
+                let deadline = open.deadline;
                 self.told(client, open, record::failure(error));
                 return self.put_again_at_last(client, key, deadline, uncertain_max);
             }
         }
+
         if open.must_succeed.is_some() {
             let what = format!("{:?} failed: {error}", open.operation);
             self.fail("in quiet, every shard takes writes and answers reads", what);

@@ -36,9 +36,7 @@ pub fn call(operation: &Operation, slow_ppm_max: u64, async_by_default: bool) ->
             },
         },
         Operation::WaitDurable { token } => history::Call::WaitDurable { token: *token },
-        _ => {
-            unreachable!("clients record reads, writes and waits only")
-        }
+        _ => unreachable!("clients record reads, writes and waits only"),
     }
 }
 
@@ -64,9 +62,7 @@ pub fn answer(answer: &Answer) -> history::Answer {
         Answer::Durable => history::Answer::Durability(history::Durability::Durable),
         Answer::Lost => history::Answer::Durability(history::Durability::Lost),
         Answer::Forgotten => history::Answer::Durability(history::Durability::Unknown),
-        _ => {
-            unreachable!("answers to what is not recorded are not recorded")
-        }
+        _ => unreachable!("answers to what is not recorded are not recorded"),
     }
 }
 

@@ -48,11 +48,13 @@ impl World {
         if let Some(open) = here.open.get_mut(&number) {
             open.shard = Some(shard);
         }
+
         let session = here.sessions.entry(shard).or_default();
         if churn_percent > 0 && session.id.is_some() && here.rng.u32(..100) < churn_percent {
             // The old session stays open for the operations that began in it.
             *session = Session::default();
         }
+
         let Some(id) = session.id else {
             session.waiting.push(number);
             if !session.opening {
@@ -76,6 +78,7 @@ impl World {
             }
             return;
         };
+
         // The client keeps at most as many sequences open as the shard remembers, as in production.
         let open_max = self.plan.settings.session_bounds.open_max;
         let window = here.windows.entry((shard, id)).or_insert_with(|| Window::of(open_max));
@@ -85,6 +88,7 @@ impl World {
         if let Some(recorded) = open.recorded {
             self.observer.history.stamp(recorded, history::Stamp { shard, session: id, sequence });
         }
+
         self.go_on(client, number, Last::Nothing);
     }
 

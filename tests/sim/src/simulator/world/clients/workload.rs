@@ -172,6 +172,7 @@ impl Workload {
             };
             return Operation::Get { key, consistency };
         }
+
         let action = if percent(rng, self.shares.deletes_percent) { Action::Delete } else { self.put(rng) };
         let condition = if percent(rng, self.shares.conditions_percent) {
             match self.seen.get(&key) {
@@ -181,6 +182,7 @@ impl Workload {
         } else {
             Condition::Always
         };
+
         let return_previous = percent(rng, self.shares.previous_percent);
         let may_be_async = condition == Condition::Always && !return_previous;
         let durability = match may_be_async && percent(rng, self.shares.async_percent) {

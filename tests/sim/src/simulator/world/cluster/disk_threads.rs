@@ -24,6 +24,7 @@ impl World {
         if self.machines[node].stalled_until > self.now {
             return self.queue.push(self.machines[node].stalled_until, Event::LogWritten { node, start });
         }
+
         self.note_writing(node);
         let process = self.machines[node].process.as_mut().expect("the process is current");
         match process.write_log() {
@@ -58,11 +59,15 @@ impl World {
         if self.machines[node].stalled_until > self.now {
             return self.queue.push(self.machines[node].stalled_until, Event::Step { node, start });
         }
+
         let process = self.machines[node].process.as_mut().expect("the process is current");
         process.step_scheduled = false;
         let (events, idle) = process.step();
         let tree = self.tape.is_some().then(|| self.machines[node].store.fork());
-        tree.into_iter().for_each(|tree| self.note(node, || Note::Tree(tree)));
+        if let Some(tree) = tree {
+            self.note(node, || Note::Tree(tree));
+        }
+
         for event in events {
             if let CheckpointEvent::Durable { replica, footer, .. } = &event {
                 self.note(node, || Note::Durable(*replica, footer.header.index));
@@ -74,6 +79,7 @@ impl World {
             self.refetches.see(node, &event);
             self.give(node, Input::Checkpoint(Box::new(event)));
         }
+
         self.note_proofs(node);
         if !idle {
             self.fill_under_a_merge(node);

@@ -88,6 +88,7 @@ impl World {
         if self.machines[node].has_forgotten_to_have_joined() {
             return self.join_again(node);
         }
+
         let mut outputs = std::mem::take(&mut self.outputs);
         match self.machines[node].open(&self.plan, self.now, &mut outputs) {
             Ok(Opened::Node(recovered)) => {
@@ -122,6 +123,7 @@ impl World {
                 self.schedule_start(node, 100_000);
             }
         }
+
         outputs.clear();
         self.outputs = outputs;
     }

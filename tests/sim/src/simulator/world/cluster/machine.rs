@@ -99,7 +99,7 @@ pub struct Machine {
     pub(crate) build: Level,
     /// The process has no connections with builds below this level.
     pub(crate) required: Level,
-    /// What the machine was told when it joined; `None` for a founding member, and before it joins.
+    /// The answer that the machine got when it joined; `None` for a founding member, and before it joins.
     pub(crate) newcomer: Option<Newcomer>,
     founding: FoundingRecord,
 }
@@ -183,6 +183,7 @@ pub fn founding_record(plan: &Plan) -> FoundingRecord {
             weight: 1,
         })
         .collect();
+
     let has_groups = plan.founding.from_empty
         && plan.founders_level() >= Level::GENERATIONS
         && plan.replication > 1
@@ -235,12 +236,14 @@ impl Machine {
         if let Some(operations) = self.crash_after_operations.take() {
             self.disk.power_off_after(operations);
         }
+
         self.required = Level::FIRST;
         let began_with = self.begin_counting();
         let opened = match self.member {
             Some(_) => self.try_open_member(plan, now, outputs),
             None => self.try_open(plan, now, outputs),
         };
+
         if let Some(member) = self.member.as_mut().filter(|_| opened.is_err() || self.disk.is_off()) {
             member.end();
         }
@@ -249,6 +252,7 @@ impl Machine {
             self.lose_power();
             return Err(StartError::Disk("the power was lost during the start".to_owned()));
         }
+
         self.end_counting(began_with);
         // Removes a countdown to a loss of power that the start did not reach.
         self.disk.kill();
@@ -317,12 +321,14 @@ impl Machine {
             run: self.rng.u64(..),
             now: self.clock.at(now),
         };
+
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
         let store = ColdStore::new(self.store.clone(), plan.cold, opening.run);
         let block_bytes = plan.storage.compressed_block_bytes(opening.seed);
         let mut node =
             Node::open(opening, store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();
+
         let worker = Worker::new(self.disk.files(), self.store.clone())
             .with_chunks_of(plan.chunk_bytes_max)
             .with_slices_of(plan.slice_records_max)
@@ -392,6 +398,7 @@ impl Machine {
                 }
             }
         }
+
         if power {
             self.disk.crash(&mut self.rng);
         } else {

@@ -70,6 +70,7 @@ impl Member {
             replication: record.replication,
             durability: record.durability,
         };
+
         Self {
             settings,
             otherwise: None,
@@ -99,7 +100,9 @@ impl Member {
 
     /// Notes that the process has ended.
     pub(crate) fn end(&mut self) {
-        (self.founder, self.directory, self.waits_for) = (None, None, None);
+        self.founder = None;
+        self.directory = None;
+        self.waits_for = None;
         self.refusals = Refusals::default();
         self.starts = Starts::default();
     }

@@ -102,6 +102,7 @@ impl Network {
             let reported = self.rng.u32(..100) < self.links.reported_percent || turn == Turn::Damaged;
             return Fate::Lost(reported.then(|| now + 2 * self.links.delay_micros_min + self.jitter()));
         }
+
         let mut at = now + self.links.delay_micros_min + self.jitter() + self.delays[from].max(self.delays[to]);
         if self.chance(self.links.late_ppm) {
             self.counts.late += 1;
@@ -119,6 +120,7 @@ impl Network {
             at = at.max(*last);
             *last = at;
         }
+
         let mut again = None;
         if self.chance(self.links.duplicate_ppm) {
             self.counts.twice += 1;

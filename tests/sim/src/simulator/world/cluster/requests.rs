@@ -45,6 +45,7 @@ impl World {
         if request.0 >= OWN_REQUESTS {
             return self.operation_answered(node, request, result);
         }
+
         let process = self.machines[node].process.as_mut().expect("it just took a turn");
         let Some((client, shard, _)) = process.serving.remove(&request) else {
             let what = format!("node {} answered request {request} twice, or without being asked", node + 1);
@@ -55,6 +56,7 @@ impl World {
             // This replica may be wrong, and no node can know it yet: its answer is lost on the way.
             return;
         }
+
         if matches!(result, Ok(Answer::Written { .. })) {
             self.written_at.insert(shard, self.now);
         }
@@ -63,6 +65,7 @@ impl World {
         if request.0 & TWICE != 0 {
             return;
         }
+
         if let Ok(Answer::Got { age_micros: Some(age), .. }) = &mut result {
             // Converts the age from the node's clock to simulated time.
             let machine = &self.machines[node];
@@ -71,6 +74,7 @@ impl World {
         if request.0 & DIRECT_CALLERS != 0 {
             return self.answered_directly(request, result);
         }
+
         self.push_map(client, node);
         if let Fate::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
             if let Some(later) = self.network.again() {

@@ -22,8 +22,10 @@ impl World {
     /// a connection that the node does not read.
     pub(crate) fn give(&mut self, node: usize, input: Input) {
         let machine = &mut self.machines[node];
-        let (start, local) = (machine.start, machine.clock.at(self.now));
+        let start = machine.start;
+        let local = machine.clock.at(self.now);
         let Some(process) = &mut machine.process else { return };
+
         match &input {
             Input::Peer { .. } if !process.inbox.has_room_for_peers() => return,
             Input::Peer { message, .. } => process.inbox.push_peer(message.bytes_about(), input),
@@ -32,11 +34,13 @@ impl World {
                 return self.reply(node, request.id, Err(overloaded()));
             }
             Input::Request(request) => {
-                let (deadline, bytes) = (request.deadline, request_bytes(request));
+                let deadline = request.deadline;
+                let bytes = request_bytes(request);
                 process.inbox.push_request(local, deadline, bytes, input);
             }
             _ => process.inbox.push(input),
         }
+
         if !process.turn_scheduled {
             process.turn_scheduled = true;
             let at = self.now.max(process.busy_until);
@@ -48,6 +52,7 @@ impl World {
         if !self.is_current(node, start) || self.put_off(node, Event::Turn { node, start }) {
             return;
         }
+
         let local = self.machines[node].clock.at(self.now);
         let process = self.machines[node].process.as_mut().expect("the process is current");
         if process.holds {
@@ -57,6 +62,7 @@ impl World {
             let at = process.busy_until;
             return self.queue.push(at, Event::Turn { node, start });
         }
+
         self.machines[node].last_turn = (self.now, local);
         let process = self.machines[node].process.as_mut().expect("the process is current");
         let mut inputs = std::mem::take(&mut self.inputs);
@@ -69,10 +75,13 @@ impl World {
         let waited = process.store.end_turn();
         inputs.clear();
         self.inputs = inputs;
+
+        // The inbox has set aside the requests that waited too long. They are refused without reaching the node.
         outputs.extend(late.into_iter().filter_map(|input| match input {
             Input::Request(request) => Some(Output::Reply { request: request.id, result: Err(overloaded()) }),
             _ => None,
         }));
+
         let costs = self.plan.costs;
         process.busy_until = self.now + costs.turn_micros + count as u64 * costs.input_micros + refused;
         process.busy_micros += process.busy_until - self.now;
@@ -81,6 +90,7 @@ impl World {
             let at = process.busy_until;
             self.queue.push(at, Event::Turn { node, start });
         }
+
         self.counts.turns += 1;
         self.trace.note([self.now, node as u64, count as u64, outputs.len() as u64]);
         if let Some(message) = panicked {
@@ -89,12 +99,15 @@ impl World {
         if let Err(what) = waited {
             self.fail("no turn waits for the disk", format!("node {} {what}", node + 1));
         }
+
+        // A process can be paused between a turn and its outputs, which then take effect late.
         if self.pauses_in_turn(node, start) {
             let process = self.machines[node].process.as_mut().expect("it just took a turn");
             process.held = std::mem::take(&mut outputs);
             process.holds = true;
             return;
         }
+
         self.observe_turn(node, &outputs);
         if self.tape.is_some() {
             self.observe_digests(node);
@@ -104,7 +117,9 @@ impl World {
     }
 
     pub(crate) fn perform(&mut self, node: usize, outputs: &mut Vec<Output>) {
-        let (mut new_map, mut new_users, start) = (None, None, self.machines[node].start);
+        let mut new_map = None;
+        let mut new_users = None;
+        let start = self.machines[node].start;
         for output in outputs.drain(..) {
             match output {
                 Output::Send { to, message } => {
@@ -133,6 +148,8 @@ impl World {
                 Output::Notice(notice) => self.notice(node, &notice),
             }
         }
+
+        // All messages of a turn for one peer and lane travel in one envelope, and share its fate.
         for to in 0..self.machines.len() {
             for lane in 0..LANES {
                 if !self.envelopes[to * LANES + lane].is_empty() {
@@ -142,6 +159,7 @@ impl World {
                 }
             }
         }
+
         if let Some(map) = new_map {
             self.take_map(node, &map);
         }
@@ -163,6 +181,7 @@ impl World {
                 self.note_proofs(node);
                 self.note(node, || Note::Verified(*shard));
             }
+
             Notice::Quarantined { shard, reason } => {
                 self.counts.quarantines += 1;
                 let what = format!("node {} took shard {shard} out of service: {reason}", node + 1);
@@ -172,6 +191,7 @@ impl World {
                 self.counts.turned_slow += 1;
                 self.trace.mark(self.now, Some(node), || format!("is slow: {reason}"));
             }
+
             Notice::ReplicaCreated { shard, .. } => {
                 self.counts.replicas_created += 1;
                 self.trace.mark(self.now, Some(node), || format!("gets a replica of s{shard}"));
@@ -191,6 +211,7 @@ impl World {
         if messages.is_empty() {
             return self.spare.push(messages);
         }
+
         if self.trace.tells() {
             for message in &messages {
                 self.trace.tell(self.now, || {
@@ -199,6 +220,7 @@ impl World {
             }
         }
         self.counts.messages += messages.len() as u64;
+
         let build = self.machines[to].build;
         let fate = self.network.send(self.now, from, to, lane);
         match fate {
@@ -206,7 +228,8 @@ impl World {
                 self.trace.note([at, messages.len() as u64]);
                 let connection = self.connection(from, to);
                 if let Some(again) = again {
-                    let (messages, connection) = (messages.clone(), connection.clone());
+                    let messages = messages.clone();
+                    let connection = connection.clone();
                     self.queue.push(again, Event::Envelope { from, to, build, messages, connection });
                 }
                 self.queue.push(at, Event::Envelope { from, to, build, messages, connection });
@@ -236,6 +259,7 @@ impl World {
             self.queue.push(at, Event::Undelivered { node: from, start, to });
             return;
         }
+
         for mute in &self.mutes {
             messages.retain(|message| !mute.drops(from, to, message));
         }

@@ -129,7 +129,8 @@ mod tests {
         let half = Weather { loss_ppm: 500_000, duplicate_ppm: 500_000, ..Weather::default() };
         let lost = (0..10_000).filter(|_| half.turn(&mut rng) == Turn::Lost).count();
         let twice = (0..10_000).filter(|_| half.again(&mut rng).is_some()).count();
-        assert!((4_700..5_300).contains(&lost) && (4_700..5_300).contains(&twice), "{lost} {twice}");
+        assert!((4_700..5_300).contains(&lost), "{lost} {twice}");
+        assert!((4_700..5_300).contains(&twice), "{lost} {twice}");
         let minutes = Weather { minutes_ppm: 1_000_000, ..Weather::default() };
         assert!(matches!(minutes.turn(&mut rng), Turn::Later(micros) if micros >= MINUTES_MICROS_MIN));
     }

@@ -30,6 +30,7 @@ impl DataClients {
             7 => Action::Put(self.value(0)),
             _ => Action::PutWithTtl(self.value(0), ttl),
         };
+
         let condition = match self.rng.u32(..3) {
             0 if !matches!(action, Action::Increment(..)) => Condition::RevisionIs(self.revision_of(&key)),
             _ => Condition::Always,
@@ -101,15 +102,18 @@ impl World {
 
     /// Adds to one or two counters in a transaction, which may overflow. A renewal of the first may share its entry.
     fn begin_increments(&mut self, client: usize) {
-        let (last, rng) = (self.data.last, &mut self.data.rng);
-        let (tag, by) = (rng.usize(..KEYS.0), if rng.u32(..10) == 0 { i64::MAX - last as i64 } else { last as i64 });
+        let last = self.data.last;
+        let rng = &mut self.data.rng;
+        let tag = rng.usize(..KEYS.0);
+        let by = if rng.u32(..10) == 0 { i64::MAX - last as i64 } else { last as i64 };
         let mut increments = vec![(key(tag, 0), by)];
         if rng.u32(..100) < self.plan.data.spread_percent {
             increments.push((key((tag + rng.usize(1..KEYS.0)) % KEYS.0, 0), -by));
         }
         let ttl = Ttl::from_millis(rng.u64(1..=self.plan.data.ttl_millis_max)).expect("the plan's times are short");
         self.transact(client, Transaction { increments, ..Transaction::default() });
-        let (action, condition) = (Action::Renew(ttl), Condition::Always);
+        let action = Action::Renew(ttl);
+        let condition = Condition::Always;
         let write = Write { key: key(tag, 0), action, condition, return_previous: false, session: None };
         self.data.last += 1;
         self.call(client, Operation::Write { write, durability: Some(Durability::Sync) });
@@ -126,7 +130,8 @@ impl World {
 
     /// Sends a write or a transaction, unless the same was sent before. Returns whether it did.
     pub(crate) fn call(&mut self, client: usize, operation: Operation) -> bool {
-        let (at, number) = (self.observer.own_moment(), self.data.last);
+        let at = self.observer.own_moment();
+        let number = self.data.last;
         let is_new = self.data.atomic.called(&command_of(&operation), at);
         if is_new {
             self.trace.tell(self.now, || format!("c{client} asks data {number}: {operation:?}"));

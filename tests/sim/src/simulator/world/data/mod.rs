@@ -215,7 +215,9 @@ impl World {
     pub(crate) fn take_effects(&mut self) {
         let rate_ppm =
             if self.plan.bursts.change_rates() { RATE_PPM_MAX } else { TRUE_RATE_PPM + self.plan.drift_ppm_max };
-        let (mut timed, mut is_spread) = (Vec::new(), false);
+
+        let mut timed = Vec::new();
+        let mut is_spread = false;
         for (at, effect) in self.observer.take_effects() {
             match &effect {
                 Effect::Ran(Command::Transact(ran), CommandOutcome::Transacted(outcome)) => {
@@ -231,6 +233,7 @@ impl World {
                 Effect::Changed(change) | Effect::Freed(_, Some(change)) => self.judge_topic_change(change),
                 _ => {}
             }
+
             match effect {
                 Effect::OnTopic(run) => self.judge_topic_run(&run, at.micros, rate_ppm),
                 Effect::ExpiredInTopic(partition, step) => {
@@ -283,9 +286,11 @@ impl World {
         if self.plan.data.operations_per_second == 0 {
             return;
         }
+
         self.end_topics();
         let limit = self.now + self.plan.quiet_micros_max;
         self.end_transactions(limit);
+
         let limit = self.now + self.plan.quiet_micros_max;
         let waits =
             |world: &Self| world.observer.key_with_deadline().map(|key| format!("{key:?} still has a deadline"));
@@ -294,7 +299,9 @@ impl World {
             self.take_effects();
             self.wait_for(limit, watch::NAME, Self::untold);
         }
-        let (tables, limit) = (std::mem::take(&mut self.data.tables), self.now + self.plan.quiet_micros_max);
+
+        let tables = std::mem::take(&mut self.data.tables);
+        let limit = self.now + self.plan.quiet_micros_max;
         let held = |_: &Self| {
             let count = tables.iter().filter(|table| table.strong_count() > 0).count();
             (count > 0).then(|| format!("{count} frozen tables are still in memory"))

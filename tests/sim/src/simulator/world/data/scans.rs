@@ -29,23 +29,28 @@ pub(crate) struct Scanning {
 
 impl World {
     pub(super) fn begin_scan(&mut self, client: usize) {
-        let (data, began) = (&mut self.data, self.observer.own_moment());
+        let data = &mut self.data;
+        let began = self.observer.own_moment();
         let Some(map) = self.clients[client].router.map() else { return };
         let consistency = match data.rng.u32(..6) {
             0 => Consistency::Stale,
             1 => Consistency::Bounded { age_micros_max: data.rng.u64(10_000..3_000_000) },
             _ => Consistency::Linearizable,
         };
+
         let tag = data.rng.usize(..KEYS.0);
         let single = (data.rng.u32(..3) == 0).then(|| data.key_in(tag));
         let range = single.as_ref().map_or_else(|| data.range(), KeyRange::key);
         let scan = Scan { range, reverse: data.rng.bool(), keys_only: data.rng.u32(..4) == 0 };
         let limit = (single.is_none() && data.rng.u32(..3) == 0).then(|| data.rng.u64(..20));
+
         let merge = single.is_none().then(|| Merge::new(scan.clone(), limit, map));
         let began = (consistency == Consistency::Linearizable).then_some(began);
         let scanned = Scanned { scan, limit, began, found: Vec::new(), is_complete: false };
-        let (number, count_max) = (data.last, [2, 5, 1_000][data.rng.usize(..3)]);
+        let number = data.last;
+        let count_max = [2, 5, 1_000][data.rng.usize(..3)];
         data.scans.insert(number, Scanning { client, consistency, merge, count_max, unanswered: 0, scanned });
+
         match single {
             Some(key) => self.ask_for_scan(number, client, Operation::GetTtl { key, consistency }),
             None => self.go_on_scanning(number),
@@ -54,7 +59,8 @@ impl World {
 
     /// Begins a linearizable scan of a whole range.
     pub(crate) fn scan_all(&mut self, range: KeyRange) {
-        let (scan, began) = (Scan { range, ..Scan::default() }, Some(self.observer.own_moment()));
+        let scan = Scan { range, ..Scan::default() };
+        let began = Some(self.observer.own_moment());
         let merge = Some(Merge::new(scan.clone(), None, &self.membership.map));
         let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
         let consistency = Consistency::Linearizable;
@@ -66,7 +72,8 @@ impl World {
 
     /// Begins a linearizable read of one key.
     pub(super) fn read_key(&mut self, client: usize, key: Key) {
-        let (scan, consistency) = (Scan { range: KeyRange::key(&key), ..Scan::default() }, Consistency::Linearizable);
+        let scan = Scan { range: KeyRange::key(&key), ..Scan::default() };
+        let consistency = Consistency::Linearizable;
         let began = Some(self.observer.own_moment());
         let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
         self.data.last += 1;
@@ -95,8 +102,11 @@ impl World {
                 requests => break requests,
             }
         };
+
         scanning.unanswered = requests.len();
-        let (client, consistency, count_max) = (scanning.client, scanning.consistency, scanning.count_max);
+        let client = scanning.client;
+        let consistency = scanning.consistency;
+        let count_max = scanning.count_max;
         for request in requests {
             let request = Box::new(PageRequest { count_max: request.count_max.min(count_max), ..request });
             self.ask_for_scan(number, client, Operation::Page { request, consistency });

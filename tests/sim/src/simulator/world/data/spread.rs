@@ -18,13 +18,16 @@ impl DataClients {
     /// Two to five keys. One in six of such transactions only reads.
     fn draw_spread(&mut self, ttl_millis_max: u64) -> Transaction {
         let ttl = Ttl::from_millis(self.rng.u64(1..=ttl_millis_max)).expect("the plan's times are short");
-        let (mut transaction, writes) = (Transaction::default(), self.rng.u32(..6) > 0);
+        let mut transaction = Transaction::default();
+        let writes = self.rng.u32(..6) > 0;
         let first_tag = self.rng.usize(..KEYS.0);
+
         for number in 0..self.rng.usize(2..=5) {
             let step = if number == 1 { self.rng.usize(1..KEYS.0) } else { number * self.rng.usize(..KEYS.0) };
             let key = self.key_in((first_tag + step) % KEYS.0);
             let is_written = transaction.mutations.iter().any(|mutation| mutation.key == key);
             let writes = writes && !is_written && self.rng.u32(..4) > 0;
+
             if self.rng.u32(..4) == 0 {
                 transaction.requirements.push((key.clone(), self.revision_of(&key)));
             }
@@ -48,7 +51,8 @@ impl World {
 
     /// Sends a transaction, unless a like one was sent before. Returns whether it did.
     pub(super) fn call_spread(&mut self, client: usize, transaction: Transaction, deadline: u64) -> bool {
-        let (at, number) = (self.observer.own_moment(), self.data.last);
+        let at = self.observer.own_moment();
+        let number = self.data.last;
         let is_new = self.data.spread.called(&transaction, at);
         if is_new {
             self.trace.tell(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
@@ -83,9 +87,12 @@ impl World {
         if self.plan.data.spread_percent == 0 {
             return;
         }
+
         let left = |world: &Self| world.observer.left_of_a_transaction();
         self.wait_for(limit, nothing_left_over::NAME, left);
-        let (commits, can_commit) = (self.data.commits, self.observer.level(META_SHARD) >= Some(Level::MEMBERS));
+
+        let commits = self.data.commits;
+        let can_commit = self.observer.level(META_SHARD) >= Some(Level::MEMBERS);
         while can_commit && !self.data.is_after_loss && self.data.commits == commits && self.failure.is_none() {
             if self.now >= limit {
                 return self.fail(atomic::NAME, "in quiet, no transaction over shards commits".to_owned());
@@ -93,14 +100,17 @@ impl World {
             self.data.last += 1;
             let put = |tag| Mutation { key: key(tag, 1), put: Some((self.data.value(tag), Lifetime::Forever)) };
             // The read of a key that is never written makes each try differ.
-            let (reads, mutations) = (vec![key(0, KEYS.1 + self.data.last as usize)], (0..KEYS.0).map(put).collect());
+            let reads = vec![key(0, KEYS.1 + self.data.last as usize)];
+            let mutations = (0..KEYS.0).map(put).collect();
             self.call_spread(0, Transaction { reads, mutations, ..Transaction::default() }, self.now + 5_000_000);
             self.run_until(self.now + 1_000_000);
         }
+
         self.wait_for(limit, nothing_left_over::NAME, left);
         if self.data.is_after_loss {
             return;
         }
+
         self.take_effects();
         if let Some(owed) = self.data.spread.owed() {
             self.fail(atomic::NAME, format!("{owed:?} is committed, and no lock is left to do it"));

@@ -55,7 +55,8 @@ impl Watching {
 
 impl World {
     pub(super) fn draw_watch(&mut self) {
-        let (range, is_initial) = (self.data.range(), self.data.rng.bool());
+        let range = self.data.range();
+        let is_initial = self.data.rng.bool();
         let is_on_topic = self.plan.data.partitions > 0 && self.data.watches.is_empty();
         let range = if is_on_topic { KeyRange { from: TOPICS.into(), to: None } } else { range };
         self.add_watch(range, is_initial, self.plan.faults_micros / 4);
@@ -94,6 +95,7 @@ impl World {
         if let Some(map) = newest.filter(|map| watching.map.as_ref().is_none_or(|own| own.map() != *map)) {
             watching.map = CheckedMap::new(map.clone()).ok().or(watching.map.take());
         }
+
         if self.now < watching.paused_until {
             return;
         }
@@ -106,6 +108,7 @@ impl World {
             let news = watching.watcher.insert(watcher.expect("range and token are the watch's own")).started();
             return self.tell_watch(number, news);
         };
+
         for ask in watcher.asks(map, watching.near) {
             self.data.last += 1;
             let id = RequestId(WATCHES | self.data.last);
@@ -132,6 +135,7 @@ impl World {
         let Some((number, id)) = self.data.asked.remove(&request).filter(|_| !self.data.is_after_loss) else { return };
         self.take_effects();
         *self.counts.operations.entry(("changes", if result.is_ok() { "ok" } else { "failed" })).or_default() += 1;
+
         let result = match result {
             Ok(Answer::Changes(changes)) => Ok(changes.map(|changes| *changes)),
             Ok(other) => return self.fail(watch::NAME, format!("a watch is answered with {other:?}")),
@@ -141,6 +145,7 @@ impl World {
             Ok(Some(changes)) => self.judge_silence(number, changes),
             _ => self.ask_for_map(self.data.watches[number].client),
         }
+
         let watching = &mut self.data.watches[number];
         let (Some(watcher), Some(map)) = (&mut watching.watcher, &watching.map) else { return };
         match watcher.answered(id, result, map, Time(self.now)) {
@@ -178,6 +183,7 @@ impl World {
         let percent = if self.quiet || news.is_empty() { 0 } else { self.plan.data.interrupted_percent };
         let is_interrupted = self.data.rng.u32(..100) < percent;
         let breaks_off = is_interrupted && self.data.rng.bool();
+
         for (news, token) in news {
             self.trace.tell(self.now, || format!("watch {number} is told {news:?} with {token:?}"));
             let now = self.observer.own_moment();
@@ -187,6 +193,7 @@ impl World {
                 Err(what) => return self.fail(watch::NAME, format!("watch {number}: {what}")),
             }
         }
+
         if breaks_off {
             self.restart_watch(number);
         } else if is_interrupted {
@@ -205,7 +212,8 @@ impl World {
         token: WatchToken,
         (may_break_off, now): (bool, Moment),
     ) -> Result<bool, String> {
-        let (watching, versions) = (&mut self.data.watches[number], &self.data.versions);
+        let watching = &mut self.data.watches[number];
+        let versions = &self.data.versions;
         match news {
             News::Started => watching.judge.started(now),
             News::HistoryLost => {
@@ -226,6 +234,8 @@ impl World {
                 }
             }
         }
+
+        // The token goes through its encoding, so that a watch resumes only from what a stored token keeps.
         watching.start = Start::After(WatchToken::decode(&token.encode()).map_err(|error| error.to_string())?);
         Ok(true)
     }

@@ -13,6 +13,7 @@ impl World {
         if self.plan.operated.away == 0 || !self.all_are_founded() {
             return;
         }
+
         let mut rng = self.plan.stream("away");
         let mut nodes: Vec<usize> = (0..self.machines.len()).collect();
         rng.shuffle(&mut nodes);
@@ -25,6 +26,7 @@ impl World {
                 self.trace.mark(self.now, Some(node), || "stays away".to_owned());
             }
         }
+
         for node in self.away.clone() {
             if self.plan.operated.away_cut_off {
                 let links = self.links_of(node);

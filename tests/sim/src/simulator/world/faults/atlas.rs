@@ -56,7 +56,8 @@ impl Atlas {
 
     /// Takes the groups as they are now. With `is_closed` no further damage is allowed.
     pub fn take_groups(&mut self, groups: BTreeMap<ShardId, Group>, is_closed: bool) {
-        (self.shards, self.is_closed) = (groups, is_closed);
+        self.shards = groups;
+        self.is_closed = is_closed;
     }
 
     /// Whether a shard may get voters on these nodes: a majority of them must be whole.
@@ -180,15 +181,20 @@ mod tests {
     #[test]
     fn a_minority_of_logs_may_be_damaged_and_again() {
         let mut atlas = atlas(3, 3);
-        assert!(atlas.admits_log(1) && atlas.admits_log(1) && !atlas.admits_log(2));
-        assert!(atlas.has_damaged_log(1) && !atlas.has_damaged_log(2));
-        assert!(!atlas.admits_files(0, ShardId(1), 1) && atlas.admits_files(1, ShardId(1), 1));
+        assert!(atlas.admits_log(1));
+        assert!(atlas.admits_log(1));
+        assert!(!atlas.admits_log(2));
+        assert!(atlas.has_damaged_log(1));
+        assert!(!atlas.has_damaged_log(2));
+        assert!(!atlas.admits_files(0, ShardId(1), 1));
+        assert!(atlas.admits_files(1, ShardId(1), 1));
     }
 
     #[test]
     fn a_wrong_state_is_proven_by_no_start_before_it_is_right_again() {
         let mut atlas = atlas(3, 3);
-        assert!(atlas.admits_wrong_state(0, ShardId(1)) && atlas.admits_files(0, ShardId(1), 3));
+        assert!(atlas.admits_wrong_state(0, ShardId(1)));
+        assert!(atlas.admits_files(0, ShardId(1), 3));
         atlas.proven(0, ShardId(1), 9);
         assert!(!atlas.admits_files(1, ShardId(1), 9));
         atlas.is_right_again(0, ShardId(1), 9);
@@ -199,9 +205,12 @@ mod tests {
     #[test]
     fn each_shard_is_counted_by_itself() {
         let mut atlas = atlas(3, 3);
-        assert!(atlas.admits_files(0, ShardId(1), 1) && atlas.admits_files(1, ShardId(2), 1));
-        assert!(!atlas.admits_files(1, ShardId(1), 1) && !atlas.admits_log(2));
-        assert!(!atlas.admits_all_files(2, 1) && atlas.admits_files(2, ShardId(3), 1));
+        assert!(atlas.admits_files(0, ShardId(1), 1));
+        assert!(atlas.admits_files(1, ShardId(2), 1));
+        assert!(!atlas.admits_files(1, ShardId(1), 1));
+        assert!(!atlas.admits_log(2));
+        assert!(!atlas.admits_all_files(2, 1));
+        assert!(atlas.admits_files(2, ShardId(3), 1));
     }
 
     #[test]
@@ -209,8 +218,10 @@ mod tests {
         let mut atlas = atlas(3, 3);
         assert!(atlas.admits_files(0, ShardId(1), 4));
         atlas.proven(0, ShardId(1), 4);
-        assert!(atlas.has_damaged_files(0, ShardId(1)) && !atlas.has_damaged_files(0, ShardId(2)));
-        assert!(!atlas.admits_files(1, ShardId(1), 9) && !atlas.has_damaged_files(1, ShardId(1)));
+        assert!(atlas.has_damaged_files(0, ShardId(1)));
+        assert!(!atlas.has_damaged_files(0, ShardId(2)));
+        assert!(!atlas.admits_files(1, ShardId(1), 9));
+        assert!(!atlas.has_damaged_files(1, ShardId(1)));
         atlas.proven(0, ShardId(1), 5);
         assert!(!atlas.has_damaged_files(0, ShardId(1)));
         assert!(atlas.admits_files(1, ShardId(1), 9));
@@ -223,15 +234,22 @@ mod tests {
             let voters: Vec<BTreeSet<usize>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
             BTreeMap::from([(ShardId(1), Group { replicas: BTreeMap::new(), voters })])
         };
+
         atlas.take_groups(group(&[&[0, 1, 2], &[2, 3, 4]]), false);
-        assert!(atlas.admits_log(0) && atlas.admits_log(3));
-        assert!(!atlas.admits_log(1) && !atlas.admits_log(2) && !atlas.admits_log(4));
-        assert!(
-            !atlas.admits_voters(ShardId(1), &[0, 3, 4].into()) && atlas.admits_voters(ShardId(1), &[0, 1, 4].into())
-        );
+        assert!(atlas.admits_log(0));
+        assert!(atlas.admits_log(3));
+        assert!(!atlas.admits_log(1));
+        assert!(!atlas.admits_log(2));
+        assert!(!atlas.admits_log(4));
+        assert!(!atlas.admits_voters(ShardId(1), &[0, 3, 4].into()));
+        assert!(atlas.admits_voters(ShardId(1), &[0, 1, 4].into()));
+
         // The group has moved to both damaged nodes all the same: neither may be damaged once more.
         atlas.take_groups(group(&[&[0, 3, 4]]), false);
-        assert!(!atlas.admits_log(0) && !atlas.admits_log(3) && atlas.has_damaged_log(0));
+        assert!(!atlas.admits_log(0));
+        assert!(!atlas.admits_log(3));
+        assert!(atlas.has_damaged_log(0));
+
         atlas.take_groups(group(&[&[0, 1, 2]]), false);
         assert!(atlas.admits_log(0));
     }

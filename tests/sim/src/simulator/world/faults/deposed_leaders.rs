@@ -227,6 +227,7 @@ impl World {
         let keys = self.keys.in_shard(shard);
         let number = self.unaware.drawn;
         let election_micros = self.plan.election_micros();
+
         let hows: &[How] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
         let how = hows[rng.usize(..hows.len())];
         let late = |rng: &mut Rng| [0, 5_000, 50_000, election_micros][rng.usize(..4)];
@@ -239,6 +240,7 @@ impl World {
         };
         let order_late_micros =
             if how == How::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
+
         let spell = Spell {
             number,
             shard,
@@ -259,11 +261,13 @@ impl World {
             is_deposed: false,
             rng,
         };
+
         self.counts.unaware += 1;
         self.trace.tell(self.now, || format!("UNAWARE {spell:?}"));
         self.trace.mark(self.now, Some(node), || format!("unaware {number}: {how:?}, the leader of s{shard}"));
         self.unaware.spells.push(spell);
         self.go_on_with_spell(number);
+
         match how {
             How::HandsOver | How::HandsOverLate => {
                 self.queue.push(self.now + hands_over_after, Event::Unaware(Unaware::HandsOver { number }));
@@ -289,7 +293,9 @@ impl World {
     /// Asks the leader to transfer its leadership to another replica.
     fn hand_over_unheard(&mut self, number: u64) {
         let Some(spell) = self.unaware.spells.iter_mut().find(|spell| spell.number == number) else { return };
-        let (node, shard, random) = (spell.node, spell.shard, spell.rng.usize(..));
+        let node = spell.node;
+        let shard = spell.shard;
+        let random = spell.rng.usize(..);
         let stands = |other: &usize| *other != node && self.machines[*other].shard_status(shard).is_some();
         let others: Vec<usize> = (0..self.machines.len()).filter(stands).collect();
         if !others.is_empty() {
@@ -310,18 +316,26 @@ impl World {
     /// leads.
     fn go_on_with_spell(&mut self, number: u64) {
         let Some(spell) = self.unaware.spell(number) else { return };
-        let (shard, node, key, period) = (spell.shard, spell.node, spell.key.clone(), spell.period);
-        let (reads, until, term) = (spell.reads < READS_MAX, spell.until, spell.term);
+        let shard = spell.shard;
+        let node = spell.node;
+        let key = spell.key.clone();
+        let period = spell.period;
+        let reads = spell.reads < READS_MAX;
+        let until = spell.until;
+        let term = spell.term;
         let is_left_alone = spell.how == How::Unanswered;
+
         let status = self.machines[node].shard_status(shard);
         let leads = status.is_some_and(|status| status.role == Role::Leader && status.term == term);
         if !leads || self.now >= until {
             return self.end_spell(number);
         }
+
         if reads {
             self.unaware.spell(number).expect("it goes on").reads += 1;
             self.read_directly(node, shard, key.clone(), number);
         }
+
         let newest = self.newest_leader(shard).filter(|(other, _)| *other != node || is_left_alone);
         if let Some((other, _)) = newest {
             let spell = self.unaware.spell(number).expect("it goes on");
@@ -332,6 +346,7 @@ impl World {
                 self.write_directly(other, shard, key, number);
             }
         }
+
         self.queue.push((self.now + period).min(until), Event::Unaware(Unaware::Goes { number }));
     }
 
@@ -364,8 +379,10 @@ impl World {
         if self.unaware.spells.is_empty() || self.quiet {
             return;
         }
+
         let mut later = Vec::new();
-        let (now, machines) = (self.now, &self.machines);
+        let now = self.now;
+        let machines = &self.machines;
         for spell in self.unaware.spells.iter_mut().filter(|spell| spell.node == from || spell.node == to) {
             let heard = machines[spell.node].shard_status(spell.shard).map(|status| status.term);
             messages.retain(|message| match spell.turn(now, from, to, message, heard) {
@@ -377,11 +394,13 @@ impl World {
                 }
             });
         }
+
         let connection = if later.is_empty() { None } else { self.connection(from, to) };
         for (at, message) in later {
             let at = at + self.plan.links.delay_micros_min;
             if self.network.is_open(from, to) {
-                let (build, connection) = (self.machines[to].build, connection.clone());
+                let build = self.machines[to].build;
+                let connection = connection.clone();
                 self.queue.push(at, Event::Envelope { from, to, build, messages: vec![message], connection });
             }
         }
@@ -405,8 +424,10 @@ mod tests {
         let (report, _) = run(plan, Trace::new(None));
         assert!(report.failure.is_none(), "{:?}", report.failure);
         let counts = &report.counts;
-        assert!(counts.unaware >= 10 && counts.unaware_deposed >= 3, "{} {}", counts.unaware, counts.unaware_deposed);
-        assert!(counts.operations[&("get", "ok")] > 0 && counts.operations[&("get", "failed")] > 0);
+        assert!(counts.unaware >= 10, "{} {}", counts.unaware, counts.unaware_deposed);
+        assert!(counts.unaware_deposed >= 3, "{} {}", counts.unaware, counts.unaware_deposed);
+        assert!(counts.operations[&("get", "ok")] > 0);
+        assert!(counts.operations[&("get", "failed")] > 0);
     }
 
     fn with_leases(seed: u64, clock_rate_bursts: f64) -> Report {

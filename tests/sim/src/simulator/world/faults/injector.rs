@@ -168,6 +168,7 @@ impl World {
         self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
         let number = self.injector.drawn;
         self.trace.mark(self.now, kind.node(node), || format!("fault {number}: {kind:?}"));
+
         match kind {
             Kind::Crash => self.host_with(node).into_iter().for_each(|node| self.crash_for_a_while(node, false)),
             Kind::CrashInRecovery => self.crash_for_a_while(node, true),
@@ -187,6 +188,7 @@ impl World {
                 let lasts = self.injector.lasts();
                 self.host_with(node).into_iter().for_each(|node| self.machines[node].paused_until = self.now + lasts);
             }
+
             Kind::Partition => self.partition(true),
             Kind::PartitionOneWay => self.partition(false),
             Kind::Link => {
@@ -195,6 +197,7 @@ impl World {
                     self.cut_for_a_while(vec![(node, other)]);
                 }
             }
+
             Kind::SlowDisk => {
                 let factor = [10, 100, 1_000][self.injector.rng.usize(..3)];
                 self.machines[node].slow_factor = factor;
@@ -209,6 +212,7 @@ impl World {
             }
             Kind::RotLog | Kind::RotFile => self.rot(node, kind),
             Kind::StoreLost | Kind::StoreAltered => self.damage_store(node, kind),
+
             Kind::Transfer => {
                 let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
                 let to = NodeId(self.injector.rng.u64(1..=self.plan.machines()));
@@ -283,7 +287,8 @@ impl World {
         let node = self.leader_of(shard).unwrap_or(otherwise);
         let election_micros = self.plan.election_micros();
         let rng = &mut self.injector.rng;
-        let (before, pause) = (rng.u64(..200_000), election_micros + rng.u64(..2_000_000));
+        let before = rng.u64(..200_000);
+        let pause = election_micros + rng.u64(..2_000_000);
         let held = before + pause + rng.u64(..election_micros);
         for other in (0..self.machines.len()).filter(|other| *other != node) {
             self.network.hold(other, node, self.now + held);

@@ -62,6 +62,7 @@ impl World {
         // If the disk was bound to the lowest member, messages from that time may still be under way and get it named.
         // The lowest member itself is named only by its own record.
         let may_be_named = node > 0 && on_disk.is_some_and(|file| file.lowest.is_some());
+
         // A member that is bound to the lowest member's old disk and has no record yet gets another incarnation when it
         // is asked to bind anew. The record of the others then no longer names it.
         let is_left_out = |machine: &Machine| {
@@ -75,12 +76,15 @@ impl World {
         let left_out =
             (1..self.plan.nodes as usize).filter(|other| lowest_is_named && is_left_out(&self.machines[*other]));
         let left_out: Vec<usize> = left_out.collect();
+
+        // The atlas records each loss that it admits. A copy is asked, so that a refusal leaves none of them recorded.
         let mut atlas = self.atlas().clone();
         if left_out.into_iter().any(|other| !atlas.admits_log(other))
             || ((is_named || may_be_named) && !atlas.admits_log(node))
         {
             return;
         }
+
         self.injector.atlas = atlas;
         self.counts.wiped += 1;
         self.stop(node, true, "loses its disk");
@@ -97,6 +101,7 @@ impl World {
             // Two nodes with the same wrong settings would be right together.
             return;
         }
+
         let Some(member) = &mut self.machines[node].member else { return };
         let mut settings = member.settings().clone();
         if self.founding_rng.bool() || settings.members.len() < 3 {
@@ -106,6 +111,7 @@ impl World {
             let other = if other == node + 1 { other - 1 } else { other };
             settings.members.remove(&NodeId(other as u64));
         }
+
         // A node that is its own only member would found a cluster, and keep it.
         if settings.members.len() > 1 {
             member.otherwise = Some(settings);

@@ -31,8 +31,9 @@ impl Machine {
         let record = self.record();
         match &self.process {
             Some(_) => {
-                let (cluster, incarnation, life) =
-                    (record.cluster_id(), member.incarnation(), member.starts.cluster_incarnation());
+                let cluster = record.cluster_id();
+                let incarnation = member.incarnation();
+                let life = member.starts.cluster_incarnation();
                 let own = Identity { cluster, node: self.id(), incarnation, cluster_incarnation: life };
                 Some(Greeted::Founded { own, record })
             }
@@ -44,7 +45,8 @@ impl Machine {
     fn hello(&self) -> Option<Hello> {
         let member = self.member.as_ref()?;
         let cluster = self.process.as_ref().map(|_| self.record().cluster_id());
-        let (incarnation, life) = (member.incarnation(), member.starts.cluster_incarnation());
+        let incarnation = member.incarnation();
+        let life = member.starts.cluster_incarnation();
         Some(Hello { protocol: PEER_PROTOCOL, cluster, node: self.id(), incarnation, cluster_incarnation: life })
     }
 }
@@ -62,11 +64,13 @@ impl World {
             let event = FoundingEvent::Message { from, to, connection, message };
             return self.queue.push(until, Event::Founding(event));
         }
+
         self.counts.founding_messages += 1;
         self.founding_place_reached();
         if self.admit(from, to, &connection).is_none() {
             return;
         }
+
         self.trace.note([self.now, from as u64, to as u64, message.encode().len() as u64]);
         self.trace.tell(self.now, || format!("n{} hears of n{}: {}", to + 1, from + 1, short(&message)));
         let message = FoundingMessage::decode(message.encode());
@@ -93,6 +97,7 @@ impl World {
         if receiver.start != connection.to_start {
             return None;
         }
+
         let greeted = identity::greet(receiver.standing()?, NodeId(to as u64 + 1), &connection.hello);
         let met = greeted.and_then(|admission| match admission {
             // A message may arrive long after the greeting of its connection, which was judged at the time.
@@ -100,6 +105,7 @@ impl World {
             Admission::Member => self.meet(to, from, &connection.introduction).map(|()| admission),
             Admission::FoundingOnly => Ok(admission),
         });
+
         match met {
             Ok(admission) => {
                 if let Some(member) = &mut self.machines[from].member {
@@ -135,6 +141,7 @@ impl World {
         if to >= self.plan.nodes as usize || !self.machines[to].runs() {
             return;
         }
+
         let connection = self.connection(from, to).expect("who sends it is a member");
         let event = || {
             Event::Founding(FoundingEvent::Message {

@@ -143,6 +143,7 @@ impl Machine {
         })?;
         let (log, recovered) = self.open_log(settings, on_disk.is_some())?;
         let footers = newest_footers(&mut files).map_err(|error| StartError::Disk(format!("{error:?}")))?;
+
         let record = on_disk.as_ref().and_then(|file| file.record.clone());
         let is_used = on_disk.is_some();
         let id = self.id();
@@ -159,11 +160,13 @@ impl Machine {
         let (founder, first) =
             Founder::new(start).map_err(|error| StartError::Otherwise(error.message().to_owned()))?;
         member.founder = Some(founder);
+
         let run = member.starts_rng.u64(..);
         member.starts = Starts::start(&mut files, is_used, run).map_err(|error| match error {
             IdentityError::Disk(error) => StartError::Disk(error.to_string()),
             damage => StartError::Corrupt(damage.to_string()),
         })?;
+
         let directory = Directory { log, recovered, footers };
         match record {
             Some(record) => {

@@ -108,19 +108,22 @@ impl World {
 
     /// Introduces the start of another node to this one.
     pub(crate) fn meet(&mut self, node: usize, other: usize, met: &Introduction) -> Result<(), Refusal> {
-        let (id, now) = (NodeId(other as u64 + 1), self.now);
+        let id = NodeId(other as u64 + 1);
+        let now = self.now;
         let known = self.member(node).starts.known(id);
         let silent = self.member(other).silent;
         let answers =
             silent.is_some_and(|silent| now < silent.until && Some(silent.run) == known.map(|start| start.run));
         let mut starts = self.member(node).starts.clone();
         let is_new = starts.meet(id, met, answers)?;
+
         // A node whose own disk is an older copy has forgotten whom it met; no node listens to it.
         let is_heard = !self.is_put_back(node);
         if is_heard && self.is_put_back(other) && met.start.run == self.member(other).starts.own().start.run {
             let what = format!("node {} listens to node {}, whose disk was put back", node + 1, other + 1);
             self.fail("an older copy takes no part", what);
         }
+
         if is_new {
             // If the disk is full, the node remembers the start only while its process runs.
             self.member(node).starts = starts.clone();
@@ -158,6 +161,7 @@ impl World {
         if !is_founded || !self.all_are_founded() || self.is_put_back(node) || self.machines[node].refused.is_some() {
             return;
         }
+
         let remembered = |disk: &crate::disk::SimDisk| {
             let copy = disk.fork();
             copy.kill();
@@ -177,6 +181,7 @@ impl World {
                     known.is_some_and(|known| known.number >= next)
                 })
         });
+
         let Some(copy) = copy.filter(|_| is_noticed) else {
             let copy = self.machines[node].disk.fork();
             copy.kill();
@@ -186,6 +191,7 @@ impl World {
             }
             return;
         };
+
         if !self.atlas().admits_log(node) {
             return;
         }
@@ -194,14 +200,17 @@ impl World {
         self.machines[node].disk = copy;
         self.membership.users.judge.disk_replaced(node);
         self.machines[node].store.lose();
+
         if self.copies_rng.u8(..4) == 0 {
             self.machines[node].disk.lose_file(STARTS_PATH);
             self.machines[node].bound_free_bytes(Some(0));
             let lasts = self.copies_rng.u64(..FULL_MICROS_MAX);
             self.schedule_fix(lasts, Fix::DiskFull(node));
         }
+
         let member = self.member(node);
-        (member.copy, member.is_put_back) = (None, true);
+        member.copy = None;
+        member.is_put_back = true;
         let after = self.restart_delay();
         self.schedule_start(node, after);
     }

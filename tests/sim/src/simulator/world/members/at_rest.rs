@@ -34,6 +34,7 @@ impl World {
         if self.plan.members.newest() < Level::MEMBERS {
             return;
         }
+
         let mut moves = MovesEnd::within(self.plan.quiet_micros_max);
         let mut operations_at = self.now;
         while self.failure.is_none() {
@@ -46,6 +47,7 @@ impl World {
             if self.now >= limit {
                 return self.fail(property, what);
             }
+
             if self.now >= operations_at {
                 self.give_last_operations();
                 operations_at = self.now + OPERATIONS_MICROS;
@@ -59,6 +61,7 @@ impl World {
         if let Some(what) = self.still_joining() {
             return Some(("who joins is a member", what));
         }
+
         let newest = self.plan.members.newest();
         let lower = self.shards().into_iter().find(|shard| self.observer.level(*shard) != Some(newest));
         if let Some(shard) = lower {
@@ -69,9 +72,11 @@ impl World {
             );
             return Some(("in quiet, the level is raised", what));
         }
+
         if let Some(what) = self.lacks_users() {
             return Some((rights::NAME, what));
         }
+
         let map = self.observer.map()?;
         if let Some((shard, split)) = map.members.splits.first_key_value() {
             return Some((moves_end::NAME, format!("shard {shard} is still being split: {split:?}")));
@@ -79,6 +84,7 @@ impl World {
         if let Some(shard) = self.shards().into_iter().find(|shard| self.observer.has_leftovers(*shard)) {
             return Some((nothing_left_over::NAME, format!("shard {shard} has records of one that was split off")));
         }
+
         if let Err(what) = self.check_settings() {
             return Some((settings_hold::NAME, what));
         }
@@ -89,6 +95,7 @@ impl World {
         if let Err(what) = map_is_state::check(&map, groups) {
             return Some((map_is_state::NAME, what));
         }
+
         let holdings: Vec<Holding> = self.machines.iter().filter_map(Machine::holding).collect();
         let left = nothing_left_over::check(&map, groups, &holdings).err();
         let left = left.or_else(|| (0..self.machines.len()).find_map(|node| self.dropped_on_disk(node)))?;
@@ -140,7 +147,7 @@ impl World {
 }
 
 impl Machine {
-    /// What the node holds, if it runs.
+    /// The replicas and files that the node holds, if it runs.
     fn holding(&self) -> Option<Holding> {
         let status = self.process.as_ref()?.node.status();
         let mut files = self.disk.files();

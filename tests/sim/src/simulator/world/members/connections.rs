@@ -1,4 +1,4 @@
-//! What the shell tells the core about its connections, and what it keeps from peers with older builds.
+//! The shell reports its connections to the core, and refuses those of peers whose builds are too old.
 //!
 //! A node has a main connection to each other member. The core hears when one is made, with the level of the peer's build,
 //! and when it is gone. When the core requires a level, connections with peers below it are closed in both directions, and
@@ -133,6 +133,7 @@ impl World {
             && self.network.is_open(node, other)
             && self.network.is_open(other, node);
         let is_dark = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];
+
         let contact = self.membership.contacts.of(node, other);
         if let Some(known) = contact {
             known.silent_looks = if answers { 0 } else { known.silent_looks + 1 };
@@ -147,6 +148,7 @@ impl World {
                 self.give(node, Input::Contact { peer, level: None });
             }
         }
+
         if answers {
             *self.membership.contacts.of(node, other) = Some(Contact { starts, silent_looks: 0 });
             self.give(node, Input::Contact { peer, level: Some(self.machines[other].build) });

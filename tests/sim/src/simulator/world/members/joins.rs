@@ -109,9 +109,11 @@ impl World {
         if here.host.is_some() && self.membership.map.members.level < Level::GENERATIONS {
             return self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
         }
+
         here.asked += 1;
         // It does not know its id yet, and stands where the last machine would.
-        let (place, contact) = (self.plan.nodes as usize + joiner, here.asked % self.plan.nodes as usize);
+        let place = self.plan.nodes as usize + joiner;
+        let contact = here.asked % self.plan.nodes as usize;
         let newcomer = command::Newcomer {
             incarnation: here.incarnation,
             peer_address: here.claims.clone().unwrap_or_else(|| format!("joins-{joiner}:7201")),
@@ -120,6 +122,7 @@ impl World {
             weight: 1,
             host: here.host,
         };
+
         let operation = AdminOperation::new(ClusterCommand::Join(newcomer)).by_joiner(joiner);
         if let Fate::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
             self.push_operation(at - self.now, contact, operation);
@@ -154,17 +157,20 @@ impl World {
         if here.node.is_some() || here.was_removed {
             return;
         }
+
         let named = map.nodes.iter().find(|known| known.node == id && known.incarnation == here.incarnation);
         let Some(description) = named.cloned().filter(|_| node < self.machines.len()) else {
             let what = format!("a machine joined as node {id}, and the map with the answer has {:?}", map.nodes);
             return self.fail("who joins is a member", what);
         };
+
         here.node = Some(node);
         let machine = &mut self.machines[node];
         let is_taken = machine.newcomer.as_ref().is_some_and(|known| known.description.incarnation != here.incarnation);
         if is_taken || id.0 <= self.plan.nodes {
             return self.fail("who joins is a member", format!("node {id} is another machine already"));
         }
+
         machine.found(record);
         machine.newcomer = Some(Newcomer { description, map: Some(map) });
         self.counts.joined += 1;

@@ -220,11 +220,15 @@ impl World {
         if operation.joiner.is_some_and(|joiner| self.membership.joiners[joiner].was_removed) {
             return;
         }
+
         let is_up = self.machines[node].process.is_some() && self.machines[node].build >= Level::MEMBERS;
         if !is_up && matches!(operation.command, ClusterCommand::Split { .. }) {
             return self.split_refused();
         }
-        if let (ClusterCommand::Join(newcomer), Some(joiner), true) = (&operation.command, operation.joiner, is_up)
+
+        if is_up
+            && let ClusterCommand::Join(newcomer) = &operation.command
+            && let Some(joiner) = operation.joiner
             && self.membership.joiners[joiner].claims.is_some()
         {
             self.give(node, Input::Claim(Box::new(newcomer.clone())));
@@ -243,6 +247,7 @@ impl World {
         let Some(operation) = self.membership.operations.remove(&request) else { return };
         self.trace
             .tell(self.now, || format!("n{} answers the operation {:?}: {result:?}", node + 1, operation.command));
+
         match result {
             Ok(Answer::ClusterChanged(outcome)) => self.operation_done(node, &operation, outcome),
             Ok(other) => {
@@ -256,12 +261,10 @@ impl World {
                 if let Some(leader) = leader.filter(|_| !operation.is_passed_on && !may_be_split)
                     && let Fate::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
                 {
-                    return self.push_operation(
-                        at - self.now,
-                        leader,
-                        AdminOperation { is_passed_on: true, ..operation },
-                    );
+                    let passed_on = AdminOperation { is_passed_on: true, ..operation };
+                    return self.push_operation(at - self.now, leader, passed_on);
                 }
+
                 if let Some(joiner) = operation.joiner {
                     return self.join_refused(joiner, &error);
                 }

@@ -37,7 +37,8 @@ impl World {
         if map.members.level < Level::MEMBERS || rows.is_empty() {
             return self.push_member_event(AGAIN_MICROS, MemberEvent::Split);
         }
-        let (row, node) = (rows[rng.usize(..rows.len())], rng.usize(..self.machines.len()));
+        let row = rows[rng.usize(..rows.len())];
+        let node = rng.usize(..self.machines.len());
         let command = ClusterCommand::Split { shard: row.shard, epoch: row.epoch };
         self.trace.mark(self.now, None, || format!("operation: {command:?}"));
         self.push_operation(0, node, AdminOperation::new(command));

@@ -38,7 +38,9 @@ fn counts_of(seed: u64, members: Members) -> Counts {
 fn machines_join_and_replicas_move_among_all() {
     let counts = counts(Members { joins: 2, moves: 30.0, ..Members::default() });
     assert_eq!(counts.joined, 2);
-    assert!(counts.moves > 5 && counts.replicas_created > 5 && counts.replicas_removed > 3, "{counts:?}");
+    assert!(counts.moves > 5, "{counts:?}");
+    assert!(counts.replicas_created > 5, "{counts:?}");
+    assert!(counts.replicas_removed > 3, "{counts:?}");
 }
 
 #[test]
@@ -57,7 +59,8 @@ fn nodes_are_drained_removed_and_taken_back() {
 #[test]
 fn nodes_get_a_new_build_one_by_one_and_some_go_back() {
     let counts = counts(Members { older: 3, upgrades: 40.0, back_percent: 40, ..Members::default() });
-    assert!(counts.upgraded >= 3 && counts.went_back > 0, "{counts:?}");
+    assert!(counts.upgraded >= 3, "{counts:?}");
+    assert!(counts.went_back > 0, "{counts:?}");
 }
 
 #[test]
@@ -80,7 +83,9 @@ fn a_message_that_an_older_build_cannot_read_is_found() {
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(5_000_000);
     assert_eq!((world.failure.take(), world.membership.map.members.level), (None, Level::FIRST));
-    let (shard, replica, configuration) = (ShardId(1), ReplicaId(9), Configuration::default());
+    let shard = ShardId(1);
+    let replica = ReplicaId(9);
+    let configuration = Configuration::default();
     let message = PeerMessage::CreateReplica { shard, replica, configuration };
     world.check_readable(0, 1, &message);
     assert_eq!(world.failure, None, "node 2 has the newest build");
@@ -108,7 +113,9 @@ fn a_piece_of_a_file_that_an_older_build_cannot_read_is_found() {
 /// The number of shards after a run in which the cluster may split by itself. It begins with four on three nodes.
 fn shards_after(joins: u64, split_bytes: u64) -> usize {
     let mut plan = plan(Members { joins, own_splits: 20, ..Members::default() });
-    (plan.settings.split_bytes, plan.settings.checkpoint_ticks, plan.settings.silence_ticks) = (split_bytes, 40, 40);
+    plan.settings.split_bytes = split_bytes;
+    plan.settings.checkpoint_ticks = 40;
+    plan.settings.silence_ticks = 40;
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(90_000_000);
     let shards = world.membership.map.shards.len() - 1;

@@ -56,7 +56,8 @@ impl UserChanges {
         self.last += 1;
         let token = TokenHash(std::array::from_fn(|_| self.rng.u8(..)));
         let user = |name: &str| User::new(UserId(self.last), name, Rights::all(), token);
-        let (kind, revoked) = (self.rng.u32(..4), self.rng.choice(&self.revoked));
+        let kind = self.rng.u32(..4);
+        let revoked = self.rng.choice(&self.revoked);
         let change = match self.added.pop_if(|_| kind < 2 && self.is_on) {
             Some(name) => UserChange::Revoke(name),
             None if self.is_on => UserChange::Add(user(&format!("u{}", self.last))),
@@ -84,7 +85,8 @@ impl World {
             return;
         }
         let operations = &mut self.membership.users;
-        let (node, command) = (operations.rng.usize(..self.machines.len()), operations.draw());
+        let node = operations.rng.usize(..self.machines.len());
+        let command = operations.draw();
         if let Some((after, ())) = chance::next_of(&mut operations.rng, &[((), self.plan.members.users)]) {
             self.push_member_event(after, MemberEvent::Users);
         }

@@ -32,11 +32,13 @@ impl World {
         if self.is_put_back(node) {
             return;
         }
+
         let mut facts = std::mem::take(&mut self.facts);
         let untold = std::mem::take(&mut self.observer.untold[node]);
         for record in batch.records.iter().filter(|record| untold.contains(&record.shard())) {
             self.recorded(node, record, &mut facts);
         }
+
         let mut synced: BTreeMap<Place, Vec<SyncedRecord>> = BTreeMap::new();
         for record in &batch.records {
             let (_, logged) = self.observer.logged(node, record.shard());
@@ -49,6 +51,7 @@ impl World {
                 facts.push(Fact::Removed { place });
             }
         }
+
         facts.extend(synced.into_iter().map(|(place, records)| Fact::Synced { place, records }));
         self.tell(&mut facts);
         self.facts = facts;
@@ -59,6 +62,7 @@ impl World {
         if self.is_put_back(node) {
             return;
         }
+
         let mut facts = std::mem::take(&mut self.facts);
         let start = self.machines[node].start;
         let mut untold = std::mem::take(&mut self.observer.untold[node]);
@@ -75,6 +79,7 @@ impl World {
                 facts.push(if is_removed { Fact::Removed { place } } else { Fact::NotFound { place } });
             }
         }
+
         for (shard, found) in &recovered.shards {
             let last_index = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
             let place = place_of(node, *shard, found.replica);
@@ -83,7 +88,8 @@ impl World {
             if untold.contains(shard) || (self.plan.nodes == 1 && !has_grown && !is_back.contains(shard)) {
                 // A write that the crash cut short may be complete on the disk, though its records were never reported.
                 if self.observer.logged(node, *shard).0 != found.replica {
-                    let (replica, boundary) = (found.replica, found.boundary.clone());
+                    let replica = found.replica;
+                    let boundary = found.boundary.clone();
                     let hard_state = HardState { commit: boundary.index, ..found.hard_state };
                     self.recorded(node, &Record::Create { shard: *shard, replica, hard_state, boundary }, &mut facts);
                 }
@@ -93,6 +99,7 @@ impl World {
                     facts.push(Fact::Appended { place, entry: mark(entry) });
                 }
             }
+
             let known = self.observer.known(node, *shard);
             *known = Known { appended: last_index, committed: found.hard_state.commit, ..Known::default() };
             known.view.place = place;
@@ -107,6 +114,7 @@ impl World {
                 entries: found.entries.iter().map(mark).collect(),
             });
         }
+
         self.tell(&mut facts);
         self.facts = facts;
     }
@@ -115,6 +123,7 @@ impl World {
         if let Record::Entry { shard, entry } = record {
             self.observer.note_change(*shard, entry);
         }
+
         let (logged, _) = self.observer.logged(node, record.shard());
         if let Record::Create { replica, .. } = record {
             *logged = *replica;
@@ -125,6 +134,7 @@ impl World {
             // The replica was removed, and another one is there already.
             return;
         }
+
         match record {
             Record::Create { shard, replica, boundary, hard_state } => {
                 let place = place_of(node, *shard, *replica);
@@ -148,7 +158,9 @@ impl World {
                 known.appended = install.index;
                 known.committed = known.committed.max(install.index);
                 let place = known.view.place;
-                let (index, term, digest) = (install.index, install.term, install.digest);
+                let index = install.index;
+                let term = install.term;
+                let digest = install.digest;
                 facts.push(Fact::Installed { place, index, term, digest });
                 self.counts.installs += 1;
                 let shard = place.shard;

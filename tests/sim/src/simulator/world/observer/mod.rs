@@ -95,6 +95,7 @@ impl Observer {
             uncommitted_bytes_max: plan.settings.async_bytes_max as u64,
             sessions: plan.settings.session_bounds,
         };
+
         let layout = founding_record(plan).layout();
         let checkers = Checkers::new(bounds, &layout);
         let machines = plan.machines() as usize;
@@ -154,7 +155,7 @@ impl Observer {
         &mut self.logged[node * self.shards + shard.0 as usize]
     }
 
-    /// What is known of a replica. It is nothing if the node had another replica of the shard before.
+    /// The known facts about a replica. They are reset if the node had another replica of the shard before.
     fn known_as(&mut self, place: Place) -> &mut Known {
         let known = self.known(place.node.0 as usize - 1, place.shard);
         if known.view.place != place {

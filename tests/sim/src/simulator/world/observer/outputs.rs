@@ -27,11 +27,13 @@ impl World {
         if self.is_put_back(node) {
             return;
         }
+
         let mut facts = std::mem::take(&mut self.facts);
         let mut statuses = std::mem::take(&mut self.statuses);
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         statuses.extend(process.node.changed_shards().iter().filter_map(|shard| process.node.shard_status(*shard)));
         self.roles(node, &statuses, &mut facts);
+
         for output in outputs {
             match output {
                 Output::LogBatch(batch) => self.observe_batch(node, batch, &mut facts),
@@ -41,7 +43,9 @@ impl World {
                     self.promised(node, *shard, message, &mut facts);
                 }
                 Output::Send { message: PeerMessage::SnapshotOffer { shard, manifest, .. }, .. } => {
-                    let (place, index, digest) = (self.observer.place(node, *shard), manifest.index, manifest.digest);
+                    let place = self.observer.place(node, *shard);
+                    let index = manifest.index;
+                    let digest = manifest.digest;
                     facts.push(Fact::Offered { place, index, digest });
                 }
                 Output::Send { to, message } => {
@@ -60,6 +64,7 @@ impl World {
                 _ => {}
             }
         }
+
         self.applied(node, &statuses, &mut facts);
         for output in outputs {
             if let Output::Notice(Notice::StateLost { shard, .. }) = output {
@@ -70,6 +75,7 @@ impl World {
                 self.answered(node, *request, answer, &mut facts);
             }
         }
+
         self.looks(node, &statuses, &mut facts);
         self.tell(&mut facts);
         self.facts = facts;
@@ -122,6 +128,7 @@ impl World {
         if self.divergence.is_altered(node, *shard) {
             return;
         }
+
         let place = self.observer.place(node, *shard);
         match (answer, operation) {
             (Answer::Got { entry, revision, age_micros }, Operation::Get { key, consistency }) => {
@@ -132,7 +139,8 @@ impl World {
                         Consistency::Bounded { age_micros_max } => Some(*age_micros_max),
                         _ => None,
                     };
-                    let (told_micros, at) = (*age_micros, *revision);
+                    let told_micros = *age_micros;
+                    let at = *revision;
                     let current_at_micros = age_micros.map(|age| self.machines[node].micros_before_turn(age));
                     facts.push(Fact::AnsweredOldRead { place, at, asked_micros_max, told_micros, current_at_micros });
                 }
@@ -164,6 +172,7 @@ impl World {
             let status = statuses.iter().find(|status| status.shard == entry.shard);
             let term = status.map_or(entry.term, |status| status.term);
             self.commit(node, entry.shard, entry.index, term, facts);
+
             let (commands, change) = match contents(&entry) {
                 Ok(contents) => contents,
                 Err(what) => {
@@ -171,7 +180,11 @@ impl World {
                 }
             };
             let told = applied_commands(&commands, &entry);
-            let (shard, index, term) = (entry.shard, entry.index, entry.term);
+            let shard = entry.shard;
+            let index = entry.index;
+            let term = entry.term;
+
+            // Only the first replica to apply an entry reports it as the shard's next one.
             let committed = &mut self.observer.committed[shard.0 as usize];
             if index == committed.next() {
                 *committed = index;
@@ -182,6 +195,7 @@ impl World {
                     self.split_off(&split, index, facts);
                 }
             }
+
             let entry = EntryMark { index, term, hash: hash_entry(entry.kind as u8, &entry.data) };
             if self.divergence.is_altered(node, shard) {
                 self.divergence.repaired.keep(node, Unheard { place, entry, commands: told });
@@ -242,7 +256,8 @@ impl World {
 
     /// Reports the first configuration of a shard that was split off, unless that was done before.
     fn split_off(&mut self, split: &Split, at: LogIndex, facts: &mut Vec<Fact>) {
-        let (shard, groups) = (split.child, &mut self.observer.groups);
+        let shard = split.child;
+        let groups = &mut self.observer.groups;
         if groups.newest(shard).is_none() {
             let row = ShardRow { shard, arc: None, epoch: split.epoch, replicas: split.replicas.clone() };
             let fact = Fact::Configured { shard, index: at, configuration: founding::configuration(&row) };
@@ -262,6 +277,7 @@ impl World {
                 let what = format!("{} requests wait for shard {shard} on node {}", status.waiting, node + 1);
                 self.fail("queues stay within their bounds", what);
             }
+
             let mut view = view(node, status);
             if !status.live {
                 // While a replica loads its state, its applied index is unknown.
@@ -269,6 +285,7 @@ impl World {
             }
             // Behind the persisted entries the log may hold some that are about to be overwritten.
             self.commit(node, shard, view.commit.min(status.persisted), status.term, facts);
+
             let known = self.observer.known(node, shard);
             if known.view != view {
                 if known.view.role != view.role {

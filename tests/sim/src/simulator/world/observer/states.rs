@@ -21,6 +21,7 @@ impl World {
         if self.is_put_back(node) {
             return;
         }
+
         let is_here = |shard: ShardId, replica: ReplicaId| {
             let status = self.machines[node].shard_status(shard);
             status.is_some_and(|status| status.replica == replica)
@@ -36,7 +37,8 @@ impl World {
             }
             CheckpointEvent::SplitCopied { shard, replica, footer } => {
                 let place = Place { node: NodeId(node as u64 + 1), shard: *shard, replica: *replica };
-                let (index, digest) = (footer.header.index, footer.digest);
+                let index = footer.header.index;
+                let digest = footer.digest;
                 self.counts.split_children += 1;
                 self.tell_one(&Fact::Checkpointed { place, index, digest });
                 return self.tell_one(&Fact::Held { place, index, digest });
@@ -60,6 +62,7 @@ impl World {
             }
             _ => return,
         };
+
         if footer.header.level > self.machines[node].build {
             let what = format!("node {} has a state of level {} of shard {shard}", node + 1, footer.header.level);
             self.fail("an older build is sent nothing that it can't read", what);
@@ -69,6 +72,7 @@ impl World {
             let what = if matches!(event, CheckpointEvent::Durable { .. }) { "checkpointed" } else { "loaded" };
             format!("n{} {what} shard {shard} at {} with digest {}", node + 1, footer.header.index, footer.digest)
         });
+
         let loaded = matches!(event, CheckpointEvent::Loaded { .. });
         let place = self.observer.place(node, shard);
         if let CheckpointEvent::Loaded { checkpoints, .. } = event {
@@ -80,6 +84,7 @@ impl World {
             self.wrote_checkpoint(node, shard, footer.header.index, footer.digest);
             self.tell_one(&Fact::Checkpointed { place, index: footer.header.index, digest: footer.digest });
         }
+
         self.is_right_again(node, shard, footer.header.index, footer.digest, loaded);
         // A checkpoint of such a replica may be wrong, and the marks have to find that. The replica's running state is
         // compared as ever.
@@ -120,7 +125,8 @@ impl World {
 
         let shards = self.shards();
         self.observer.looked_at = (self.observer.looked_at + 1) % (self.machines.len() * shards.len());
-        let (node, shard) = (self.observer.looked_at / shards.len(), shards[self.observer.looked_at % shards.len()]);
+        let node = self.observer.looked_at / shards.len();
+        let shard = shards[self.observer.looked_at % shards.len()];
         // A read that is about to fail must fail for the node, not for the observer.
         if !self.machines[node].store.is_about_to_fail()
             && let Some((index, digest)) = self.machines[node].state_digest(shard)

@@ -66,12 +66,14 @@ struct User {
 
 impl TopicUsers {
     pub(super) fn new(plan: &Plan) -> Self {
-        let (mut rng, mut users) = (plan.stream("topic users"), Vec::new());
+        let mut rng = plan.stream("topic users");
+        let mut users = Vec::new();
         let mut styles = plan.stream("topic styles");
         // The name decides the positions on the ring, and so whether a split takes a partition along.
         let topic = Name::new(format!("t{}", rng.u8(..))).expect("it is a name");
         for number in 0..plan.data.partitions {
-            let (partition, groups) = (Partition::new(&topic, number).expect("a plan has few"), rng.usize(1..=3));
+            let partition = Partition::new(&topic, number).expect("a plan has few");
+            let groups = rng.usize(1..=3);
             let style = Style::draw(&mut styles, plan);
             let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
             let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
@@ -143,6 +145,7 @@ impl World {
         if !self.has_topics() && self.data.topics.rng.u32(..10) > 0 {
             return self.schedule_topic_user(user, 500_000);
         }
+
         self.take_effects();
         self.data.last += 1;
         let (role, mut draw) = self.role_of(user);
@@ -150,14 +153,17 @@ impl World {
             self.data.topics.users[user].rests = true;
             return;
         };
+
         // Where a shard remembers few sessions, several clients could evict each other for ever.
-        let (number, client) = (self.data.last, if is_draining { 0 } else { user % self.clients.len() });
+        let number = self.data.last;
+        let client = if is_draining { 0 } else { user % self.clients.len() };
         self.data.topics.open.insert(number, (user, client));
         let wait_millis = if let Operation::AwaitMessages(wait) = &operation { wait.millis } else { 0 };
         let Operation::Transact(transaction) = operation else {
             let deadline = self.now + self.plan.workload.deadline_micros + 1_000 * wait_millis;
             return self.open(client, operation, deadline, (None, Some(number)), None);
         };
+
         transaction.topic.iter().for_each(|command| self.data.topic_judge.called(command, self.now));
         if !self.transact(client, *transaction) {
             self.data.topics.open.remove(&number);
@@ -175,6 +181,7 @@ impl World {
         let Some((user, _)) = self.data.topics.open.remove(&number) else { return false };
         let now = self.now;
         let (role, mut draw) = self.role_of(user);
+
         let is_idle = |ledger: &&Ledger| {
             ledger.last_micros + OVERSLEPT_MICROS < now && ledger.longest_wait() <= 1_000 * TIME_MILLIS_MAX
         };
@@ -185,6 +192,7 @@ impl World {
             }
             _ => role.answered(operation, result.as_ref().ok(), &draw),
         };
+
         let pause = role.pause_micros(&mut draw) + if result.is_ok() { 0 } else { 200_000 };
         self.demand(judged);
         self.schedule_topic_user(user, pause);

@@ -56,7 +56,8 @@ impl Role {
             Self::Publisher | Self::Operator | Self::Ended => return None,
             Self::Consumer { group, held, .. } if !held.is_empty() => draw.settle(group, held),
             Self::Consumer { group, may_have_more: true, .. } => {
-                let (count, visibility) = (draw.count(), draw.time());
+                let count = draw.count();
+                let visibility = draw.time();
                 draw.command(TopicAction::Claim { group: group.clone(), count, visibility })
             }
             Self::Consumer { group, .. } => return Some(draw.wait(Awaited::Claimable(group.clone()))),
@@ -101,6 +102,7 @@ impl Role {
                     *head = entry.clone().and_then(|entry| Head::decode(entry).ok()).map(Box::new);
                     *may_have_more = false;
                 }
+
                 if let Some(ended) = head.take_if(|head| head.stored.count_from(*next) == 0) {
                     ledger.received(std::mem::replace(next, ended.next), ended.next, None)?;
                 }

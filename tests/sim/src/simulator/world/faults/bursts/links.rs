@@ -35,11 +35,13 @@ pub type Cut = (End, End);
 impl World {
     /// Cuts the network into a shape for a while.
     pub(crate) fn cut_shape(&mut self, burst: Burst, node: usize) {
-        let (nodes, clients) = (self.machines.len(), self.clients.len());
+        let nodes = self.machines.len();
+        let clients = self.clients.len();
         let node = if burst == Burst::IsolateLeader { self.some_leader().unwrap_or(node) } else { node };
         let rng = &mut self.bursts.rng;
         let mut order: Vec<usize> = (0..nodes).collect();
         rng.shuffle(&mut order);
+
         let mut cuts: Vec<Cut> = match burst {
             Burst::Bridge => bridge(&order),
             Burst::Ring => ring(&order),
@@ -49,17 +51,20 @@ impl World {
                 between(nodes, |one| order.iter().position(|other| *other == one).is_some_and(|place| place < few))
             }
         };
+
         if rng.bool() {
             for client in nodes..nodes + clients {
                 let cut_off = order[rng.usize(..nodes)];
                 cuts.extend([(client, cut_off), (cut_off, client)]);
             }
         }
+
         match rng.u32(..4) {
             0 => cuts.retain(|(from, to)| from < to),
             1 => cuts.retain(|_| rng.bool()),
             _ => {}
         }
+
         let lasts = self.bursts.lasts();
         if burst == Burst::Flap {
             let period = self.bursts.rng.u64(5_000..800_000);
@@ -184,7 +189,9 @@ mod tests {
         let bridge = bridge(&order);
         assert_eq!(joined(&bridge, 5, 3), 5);
         assert!([1, 4, 0, 2].iter().all(|node| joined(&bridge, 5, *node) == 3));
-        assert!(bridge.contains(&(1, 0)) && bridge.contains(&(0, 1)) && !bridge.contains(&(1, 4)));
+        assert!(bridge.contains(&(1, 0)));
+        assert!(bridge.contains(&(0, 1)));
+        assert!(!bridge.contains(&(1, 4)));
         let alone = between(5, |node| node == 2);
         assert_eq!((alone.len(), joined(&alone, 5, 2), joined(&alone, 5, 0)), (8, 1, 4));
         let three = super::ring(&[0, 1, 2]);

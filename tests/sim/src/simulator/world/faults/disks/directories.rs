@@ -57,7 +57,8 @@ impl World {
             return;
         }
         let rng = &mut self.name_faults.rng;
-        let (node, before) = (rng.usize(..self.machines.len()), rng.u64(..=NAMES_BEFORE_MAX));
+        let node = rng.usize(..self.machines.len());
+        let before = rng.u64(..=NAMES_BEFORE_MAX);
         if self.all_are_founded() {
             *self.counts.disk_faults.entry(FAILED_NAMES).or_default() += 1;
             self.trace

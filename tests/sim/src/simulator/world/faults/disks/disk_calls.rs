@@ -62,6 +62,7 @@ impl World {
         let node = self.disk_injector.rng.usize(..self.machines.len());
         *self.counts.disk_faults.entry(name).or_default() += 1;
         self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
+
         // During the founding the fault would count as damage to members that have no data yet.
         let is_founded = self.all_are_founded();
         let shards = self.shards();
@@ -69,6 +70,7 @@ impl World {
         let rng = &mut self.disk_injector.rng;
         let machine = &mut self.machines[node];
         let start = machine.start;
+
         match kind {
             DiskFault::Stalled => machine.stalled_until = self.now + rng.u64(10_000_000..=30_000_000),
             DiskFault::FailedWrite => machine.disk.fail_next_write(),
@@ -88,8 +90,10 @@ impl World {
                     machine.disk.fail_next_read();
                 }
             }
+
             DiskFault::TreeLost => machine.store.lose(),
             DiskFault::TreeFails => machine.store.fail_read_after(rng.u64(..20)),
+
             DiskFault::RotRunning => {
                 let what = self.damage_file(node, ANY_REPLICA, true);
                 self.trace.tell(self.now, || format!("rot on running node {}: {what:?}", node + 1));
@@ -105,6 +109,7 @@ impl World {
             }
             DiskFault::RotBadly => self.rot_log_badly(node),
         }
+
         self.schedule_disk_fault();
     }
 

@@ -43,7 +43,8 @@ const BLOCK_HEADER_BYTES: usize = 48;
 type Stamp = (u64, u32);
 
 fn stamp(sector: &[u8]) -> Stamp {
-    let (epoch, number) = (sector[..8].try_into(), sector[8..12].try_into());
+    let epoch = sector[..8].try_into();
+    let number = sector[8..12].try_into();
     (epoch.map_or(0, u64::from_le_bytes), number.map_or(0, u32::from_le_bytes))
 }
 
@@ -92,12 +93,14 @@ impl World {
         if self.machines[node].refused.is_some() {
             return;
         }
+
         let disk = self.machines[node].disk.clone();
         // Damage accumulates until a start checks the log: two flipped bits may look like a torn block where each alone
         // would be refused.
         let before = self.machines[node].before_damage.get_or_insert_with(|| disk.fork()).fork();
         let what = damage(&disk, &mut self.injector.rng);
         self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
+
         let settings = self.plan.log_settings();
         match judge_damage(&before, &disk, &settings) {
             Damage::Harmless | Damage::Refused => {}
@@ -115,7 +118,8 @@ impl World {
     /// replica.
     pub(crate) fn damage_file(&mut self, node: usize, prefix: &str, may_lose: bool) -> Option<String> {
         self.atlas();
-        let (machine, rng) = (&self.machines[node], &mut self.injector.rng);
+        let machine = &self.machines[node];
+        let rng = &mut self.injector.rng;
         let disk = &machine.disk;
         let mut paths = disk.paths();
         paths.retain(|path| path.starts_with(prefix) && disk.content(path).is_some_and(|bytes| !bytes.is_empty()));
@@ -199,6 +203,7 @@ pub(crate) fn damage_log_badly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mu
         let written = written(disk);
         let (path, sector, _) = rng.choice(&written)?.clone();
         let (other, from, _) = rng.choice(&written)?.clone();
+
         told.push(match rng.u32(..12) {
             0..5 => damage_log(disk, rng)?,
             5..8 => {
@@ -226,6 +231,7 @@ pub(crate) fn damage_log_badly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mu
             }
         });
     }
+
     Some(told.join(", "))
 }
 
@@ -275,6 +281,7 @@ pub(crate) fn ends_in_the_hole(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk
     // In the order of their places: a stamp may have rotted before without harm.
     let mut blocks: Vec<Stamp> = sectors.iter().map(|(_, _, stamp)| *stamp).collect();
     blocks.dedup();
+
     let stamp_of = |disk, (path, sector, _): &Written| {
         sector_of(disk, path, *sector).map(|mut bytes| {
             bytes.truncate(STAMP_BYTES);
@@ -282,7 +289,9 @@ pub(crate) fn ends_in_the_hole(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk
         })
     };
     let is_lost = |sector: &Written| stamp_of(before, sector) != stamp_of(after, sector);
-    let (mut ends, cut) = (Vec::new(), before.fork());
+
+    let mut ends = Vec::new();
+    let cut = before.fork();
     for block in blocks.into_iter().rev() {
         let of_block: Vec<&Written> = sectors.iter().filter(|(_, _, stamp)| *stamp == block).collect();
         let lost = of_block.iter().filter(|sector| is_lost(sector)).count();

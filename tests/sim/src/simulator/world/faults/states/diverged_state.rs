@@ -104,11 +104,14 @@ impl World {
         if self.quiet {
             return;
         }
+
         let node = self.divergence.rng.usize(..self.machines.len());
         let shards: BTreeSet<ShardId> = self.keys.shards().into_values().collect();
         let shards = Vec::from_iter(shards);
-        let (pick, random) = (self.divergence.rng.usize(..), self.divergence.rng.u64(..));
+        let pick = self.divergence.rng.usize(..);
+        let random = self.divergence.rng.u64(..);
         let shard = shards.get(pick % shards.len().max(1)).copied().filter(|_| self.machines[node].process.is_some());
+
         self.divergence.drawn += 1;
         self.counts.divergences_drawn = self.divergence.drawn;
         let shard = shard.filter(|_| self.plan.divergences.kept.keeps(self.divergence.drawn));
@@ -121,6 +124,7 @@ impl World {
                 _ => self.alter(node, shard, random),
             };
         }
+
         self.schedule_divergence();
     }
 
@@ -163,11 +167,13 @@ impl World {
         if loaded && self.observer.digest_at(shard, index) == Some(digest) {
             self.divergence.doubtful.remove(&(node, shard));
         }
+
         let Some(since) = self.divergence.altered.get(&(node, shard)).copied() else { return };
         // The digest of a checkpoint that was frozen before the change proves nothing.
         if self.observer.digest_at(shard, index) != Some(digest) || (!loaded && index <= since) {
             return;
         }
+
         self.divergence.altered.remove(&(node, shard));
         self.injector.atlas.is_right_again(node, shard, self.machines[node].start);
         self.trace.tell(self.now, || format!("n{} is right again about shard {shard}", node + 1));
@@ -206,6 +212,7 @@ impl World {
                 }
                 continue;
             }
+
             let Some((index, digest)) = self.machines[node].state_digest(shard) else {
                 return Some(format!("node {} has no state of shard {shard}", node + 1));
             };
@@ -216,6 +223,7 @@ impl World {
             if right.map(|(_, right)| right).or_else(|| self.observer.digest_at(shard, index)) != Some(digest) {
                 return Some(format!("node {} holds a wrong state of shard {shard} at {index}", node + 1));
             }
+
             self.divergence.altered.remove(&(node, shard));
             self.divergence.doubtful.insert((node, shard));
             self.tell_unheard(node, shard, index, false);
@@ -284,11 +292,13 @@ mod tests {
     fn without_a_majority_the_shard_stops_and_says_so_until_there_is_one() {
         let mut world = calm();
         let wrong = leader(&world);
-        let (right, away) = ((wrong + 1) % 3, (wrong + 2) % 3);
+        let right = (wrong + 1) % 3;
+        let away = (wrong + 2) % 3;
         world.stop(away, true, "is taken away");
         assert!(world.alter(wrong, SHARD, 7));
         go_on(&mut world, 12);
-        assert!(disputed(&world, wrong) && disputed(&world, right), "one voice against one");
+        assert!(disputed(&world, wrong), "one voice against one");
+        assert!(disputed(&world, right), "one voice against one");
         assert_eq!(world.counts.discarded, 0);
         world.schedule_start(away, 0);
         go_on(&mut world, 30);

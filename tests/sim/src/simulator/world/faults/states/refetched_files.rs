@@ -58,7 +58,8 @@ impl Refetches {
         }
         match (self.stage, event) {
             (Stage::Waits, CheckpointEvent::Verified { replica, .. }) => {
-                (self.stage, self.at) = (Stage::Taken, (node, *replica));
+                self.stage = Stage::Taken;
+                self.at = (node, *replica);
             }
             (Stage::Taken, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
                 self.stage = Stage::Switched;
@@ -88,6 +89,7 @@ impl World {
         if *left == 0 || self.quiet || node != at.0 {
             return;
         }
+
         let own = format!("files/r{}/", at.1);
         let (next, power) = match *stage {
             Stage::Waits | Stage::Taken => return,
@@ -114,10 +116,12 @@ impl World {
             }
             Stage::Loaded => return,
         };
+
         self.refetches.stage = next;
         if next == Stage::Waits && !power {
             return;
         }
+
         self.stop(node, power, "lost while files came again");
         let after = self.refetches.rng.u64(..=RESTART_MICROS_MAX);
         self.schedule_start(node, after);

@@ -150,8 +150,11 @@ mod tests {
         let (wrong, right) = ((LogIndex(7), Digest(1)), (LogIndex(9), Digest(2)));
         let mut repaired = RepairedStates::default();
         repaired.spoil(0, SHARD, wrong.0, wrong.1);
-        assert!(!repaired.loads(0, SHARD, &[wrong, right], right.0) && repaired.has_spoiled(0, SHARD));
-        assert!(repaired.loads(0, SHARD, &[wrong], wrong.0) && repaired.has_spoiled(0, SHARD));
-        assert!(!repaired.loads(0, SHARD, &[right], right.0) && !repaired.has_spoiled(0, SHARD));
+        assert!(!repaired.loads(0, SHARD, &[wrong, right], right.0));
+        assert!(repaired.has_spoiled(0, SHARD));
+        assert!(repaired.loads(0, SHARD, &[wrong], wrong.0));
+        assert!(repaired.has_spoiled(0, SHARD));
+        assert!(!repaired.loads(0, SHARD, &[right], right.0));
+        assert!(!repaired.has_spoiled(0, SHARD));
     }
 }
