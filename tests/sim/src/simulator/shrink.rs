@@ -42,15 +42,19 @@ pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> b
         search.leave_kinds_out();
         search.make_smaller();
         search.shorten();
+
         let plan = &search.best.report.plan;
-        let (faults, divergences) = (plan.faults_kept.clone(), plan.divergences.kept.clone());
-        let (losses, unaware) = (plan.losses.kept.clone(), plan.unaware.kept.clone());
+        let faults = plan.faults_kept.clone();
+        let divergences = plan.divergences.kept.clone();
+        let losses = plan.losses.kept.clone();
+        let unaware = plan.unaware.kept.clone();
         let operations = plan.members.kept.clone();
         search.leave_some_out("faults_kept", faults, |counts| counts.faults.iter().sum());
         search.leave_some_out("divergences.kept", divergences, |counts| counts.divergences_drawn);
         search.leave_some_out("losses.kept", losses, |counts| counts.losses_drawn);
         search.leave_some_out("unaware.kept", unaware, |counts| counts.unaware_drawn);
         search.leave_some_out("members.kept", operations, |counts| counts.operations_drawn);
+
         if search.best.report.plan.to_text() == before {
             return search.best;
         }
@@ -160,6 +164,7 @@ impl Search<'_> {
                 .map(|(name, _)| format!("{name}=0"))
                 .collect()
         };
+
         // Tries to leave out all kinds at once, then each half, and so on down to single kinds.
         let mut pieces = 1;
         loop {

@@ -26,6 +26,7 @@ impl Plan {
         if options.light {
             return Self::light(seed, options);
         }
+
         let nodes = match rng.u32(..20) {
             0 => 1,
             1..=13 => 3,
@@ -33,6 +34,7 @@ impl Plan {
         };
         let nodes = draw_nodes(seed, nodes);
         let replication = if nodes >= 5 && rng.bool() { 5 } else { nodes.min(3) };
+
         let (raise_ticks, silence_ticks) = draw_patience(seed);
         let settings = Settings {
             waiting_requests_max: draw_waiting(seed),
@@ -44,6 +46,7 @@ impl Plan {
         // A batch must fit into a segment, and may hold all entries that a follower was missing.
         let segment_bytes = [256, 512, 1_024][rng.usize(..3)] * 1024;
         let faults_secs = options.sim_secs.unwrap_or_else(|| rng.u64(30..=120));
+
         let mut plan = Self {
             seed,
             faults_kept: Kept::All,
@@ -84,6 +87,7 @@ impl Plan {
             clients: Clients::draw(seed),
             settings: draw_session_bounds(seed, settings),
         };
+
         let has_faults = plan.faults.happen();
         plan.divergences = Divergences::draw(seed, replication.min(nodes), has_faults);
         plan.draw_losses();
@@ -97,6 +101,7 @@ impl Plan {
         plan.draw_growth();
         plan.draw_data();
         plan.draw_leases();
+
         // At 50 records a second a single checkpoint takes a minute, and a move needs several.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
             plan.quiet_micros_max *= 3;

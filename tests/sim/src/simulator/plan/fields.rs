@@ -95,11 +95,13 @@ impl Plan {
             names: often trees_go_back;
             storage: compression_percent small_blocks_percent merge_room_percent random_values_percent;
         );
+
         let bounds = &mut self.settings.session_bounds;
         visit("settings.sessions_max", &mut bounds.sessions_max);
         visit("settings.session_bytes_max", &mut bounds.bytes_max);
         visit("settings.session_open_max", &mut bounds.open_max);
         visit("settings.outcome_bytes_max", &mut bounds.outcome_bytes_max);
+
         // Seed files call bursts `storms`.
         visit("storms.lasts_micros", &mut self.bursts.lasts_micros);
         let names: Vec<_> = self.bursts.kinds().map(|(name, _)| name).collect();

@@ -28,7 +28,7 @@ impl fmt::Display for Plan {
 
 impl Plan {
     fn show_work_and_network(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (work, links) = (&self.workload, &self.links);
+        let work = &self.workload;
         writeln!(
             f,
             "  clients: {} with up to {} open, {} operations a second on {} keys, values up to {} B, deadline {} ms; {} % reads \
@@ -45,6 +45,8 @@ impl Plan {
             work.conditions_percent,
             work.async_percent
         )?;
+
+        let links = &self.links;
         writeln!(
             f,
             "  network: {} us + {} us, {}, lost {} ppm ({} % reported), twice {} ppm, late {} ppm by up to {} ms; clocks within {} ppm{}",
@@ -90,7 +92,8 @@ impl Plan {
     }
 
     fn show_clients(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (clients, bounds) = (&self.clients, self.settings.session_bounds);
+        let clients = &self.clients;
+        let bounds = self.settings.session_bounds;
         writeln!(
             f,
             "  clients: {}, {}, {}, answers within {} ms, requests held up to {} ms but {} %, {} % of writes in new sessions; {} sessions \
@@ -166,6 +169,7 @@ impl Plan {
         if self.full_merges > 0 {
             writeln!(f, "  merges that find the disk full: {}", self.full_merges)?;
         }
+
         if self.losses.often > 0.0 {
             let cut_millis = self.losses.cut_micros_max / 1_000;
             writeln!(
@@ -177,6 +181,7 @@ impl Plan {
         if self.unaware.often > 0.0 {
             writeln!(f, "  leaders kept from hearing that they are deposed {:.1} times a minute", self.unaware.often)?;
         }
+
         let members = &self.members;
         if members.older > 0 {
             writeln!(
@@ -198,6 +203,7 @@ impl Plan {
                 members.joins, members.splits, members.own_splits, members.moves, members.stands
             )?;
         }
+
         if let data @ super::Data { operations_per_second: 1.., .. } = self.data {
             writeln!(
                 f,
@@ -209,6 +215,7 @@ impl Plan {
                 data.partitions
             )?;
         }
+
         let operated = &self.operated;
         if operated.async_by_default || operated.stops > 0.0 || operated.away > 0 {
             writeln!(

@@ -211,6 +211,7 @@ impl fmt::Display for Report {
             counts.refused_starts,
             counts.fail_stops
         )?;
+
         if counts.founding_messages > 0 {
             writeln!(
                 f,
@@ -222,8 +223,11 @@ impl fmt::Display for Report {
                 counts.ended_by_themselves
             )?;
         }
+
         if counts.diverged > 0 {
-            let (diverged, discarded, disputes) = (counts.diverged, counts.discarded, counts.disputes);
+            let diverged = counts.diverged;
+            let discarded = counts.discarded;
+            let disputes = counts.disputes;
             writeln!(f, "  {diverged} states made to differ, {discarded} thrown away, {disputes} disputes")?;
         }
         if counts.streams_cut > 0 {
@@ -239,11 +243,15 @@ impl fmt::Display for Report {
             writeln!(f, "  {} leaders lost with what they had just acknowledged", counts.losses)?;
         }
         if counts.unaware > 0 {
-            let (unaware, deposed) = (counts.unaware, counts.unaware_deposed);
+            let unaware = counts.unaware;
+            let deposed = counts.unaware_deposed;
             writeln!(f, "  {unaware} leaders kept from hearing of others, {deposed} of them deposed meanwhile")?;
         }
+
         if counts.upgraded + counts.went_back > 0 {
-            let (new, back, refused) = (counts.upgraded, counts.went_back, counts.builds_refused);
+            let new = counts.upgraded;
+            let back = counts.went_back;
+            let refused = counts.builds_refused;
             writeln!(f, "  {new} nodes upgraded, {back} back, {refused} of these refused by their directory")?;
         }
         if counts.operations_drawn + counts.joined > 0 {
@@ -267,9 +275,11 @@ impl fmt::Display for Report {
             )?;
         }
         if counts.asked_to_stop + counts.away > 0 {
-            let (stopped, away) = (counts.asked_to_stop, counts.away);
+            let stopped = counts.asked_to_stop;
+            let away = counts.away;
             writeln!(f, "  {stopped} nodes asked to stop, {away} away in quiet until all was served")?;
         }
+
         write!(f, "  faults:")?;
         for ((name, _), count) in self.plan.faults.kinds().iter().zip(counts.faults).filter(|(_, count)| *count > 0) {
             write!(f, " {name} {count}")?;
@@ -280,6 +290,7 @@ impl fmt::Display for Report {
         for (name, count) in &counts.disk_faults {
             write!(f, " {name} {count}")?;
         }
+
         write!(
             f,
             "\n  operations ({} attempts, {} sessions expired, {} maps):",

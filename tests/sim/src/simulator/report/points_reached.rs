@@ -141,13 +141,16 @@ impl fmt::Display for Reach {
         let of = |point: Point| self.seeds.get(point as usize).copied().unwrap_or_default();
         let mut points = Point::ALL.to_vec();
         points.sort_by_key(|point| (of(*point).0, self.times.of(*point)));
+
         write!(
             f,
             "{:<26} {:>10} {:>6} {:>9}  what happened, in {} runs",
             "point", "times", "runs", "first", self.runs
         )?;
         for point in points {
-            let (name, sentence, (runs, first)) = (point.name(), point.sentence(), of(point));
+            let name = point.name();
+            let sentence = point.sentence();
+            let (runs, first) = of(point);
             match (self.times.of(point), elsewhere(point)) {
                 (0, None) => write!(f, "\n{name:<26} {:>10} {:>6} {:>9}  {sentence}", "never", "", "")?,
                 (0, Some(elsewhere)) => {

@@ -28,11 +28,13 @@ pub fn table(entries: &[Entry], nodes: usize, until: u64) -> String {
     let mut rows: Vec<&Entry> = entries.iter().filter(|entry| entry.at <= until).collect();
     let left_out = rows.len().saturating_sub(ROWS_MAX);
     rows.drain(..left_out);
+
     let mut out = format!("{:>12}", "seconds");
     for node in 1..=nodes {
         let _ = write!(out, "  {:<COLUMN_CHARS$}", format!("node {node}"));
     }
     out = out.trim_end().to_owned();
+
     if left_out > 0 {
         let _ = write!(out, "\n{:>12}  {left_out} earlier rows are in the trace", "...");
     }
@@ -69,6 +71,8 @@ mod tests {
     fn of_a_long_timeline_the_end_is_shown() {
         let entries: Vec<_> = (0..100).map(|at| Entry { at, node: Some(0), what: format!("event {at}") }).collect();
         let text = table(&entries, 1, 100);
-        assert!(text.contains("60 earlier rows") && text.contains("event 99") && !text.contains("event 59\n"));
+        assert!(text.contains("60 earlier rows"));
+        assert!(text.contains("event 99"));
+        assert!(!text.contains("event 59\n"));
     }
 }

@@ -112,12 +112,14 @@ impl fmt::Display for Digraph {
 pub fn all() -> Vec<Digraph> {
     // The link that each renaming maps a link to.
     let renamings: Vec<[u8; LINKS]> = permutations().into_iter().map(links_renamed).collect();
+
     let mut seen = vec![false; 1 << LINKS];
     let mut kinds = Vec::new();
     for number in 0..1_u32 << LINKS {
         if seen[number as usize] {
             continue;
         }
+
         kinds.push(Digraph(number));
         for renaming in &renamings {
             let mut same = 0;
@@ -179,7 +181,9 @@ mod tests {
     fn a_star_and_a_ring_are_owed_a_leader_and_a_one_way_ring_is_not() {
         let of = |links: &[(usize, usize)]| Digraph(links.iter().map(|(from, to)| 1 << link(*from, *to)).sum());
         let star = of(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
-        assert!(star.is_owed_a_leader() && star.has_majority(0) && !star.has_majority(1));
+        assert!(star.is_owed_a_leader());
+        assert!(star.has_majority(0));
+        assert!(!star.has_majority(1));
         assert_eq!(star.to_string(), "ab ac");
         let one_way = of(&[(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)]);
         assert!(!one_way.is_owed_a_leader());

@@ -64,7 +64,9 @@ fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
 #[test]
 fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_afterwards() {
     let mut plan = calm(60);
-    (plan.nodes, plan.replication, plan.shards) = (1, 1, 2);
+    plan.nodes = 1;
+    plan.replication = 1;
+    plan.shards = 2;
     plan.workload.operations_per_second = 200;
     plan.segment_bytes = 32 * 1024;
     plan.log_bytes_max = 4 * plan.segment_bytes;
@@ -73,8 +75,10 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
     plan.settings.log_bytes_max = 8 * plan.segment_bytes;
     let most = plan.settings.log_bytes_max;
     let segment_bytes = plan.segment_bytes;
+
     let mut world = World::new(plan, Trace::new(None));
     world.run_until(3_000_000);
+
     // The checkpoint thread stands still. There are no checkpoints, and all shards keep the oldest segment.
     world.machines[0].process.as_mut().unwrap().step_scheduled = true;
     world.run_until(15_000_000);
@@ -84,6 +88,7 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
     world.run_until(20_000_000);
     assert!(used(&world) * segment_bytes <= most + 3 * segment_bytes, "{} segments", used(&world));
     let reads = served(&world) - before;
+
     world.machines[0].process.as_mut().unwrap().step_scheduled = false;
     world.schedule_step(0);
     // Clients whose requests were refused for a long time return slowly.
@@ -91,7 +96,8 @@ fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_aft
     let before = served(&world);
     world.run_until(45_000_000);
     let all = served(&world) - before;
-    assert!(all > 3 * reads / 2 && all > 500, "{all} operations served, and {reads} while writes were refused");
+    assert!(all > 3 * reads / 2, "{all} operations served, and {reads} while writes were refused");
+    assert!(all > 500, "{all} operations served, and {reads} while writes were refused");
     assert!(used(&world) <= 6, "{} segments", used(&world));
     end(world);
 }

@@ -84,14 +84,17 @@ fn run(nodes: u64, place: Option<Place>) -> World {
     plan.workload.keys = 1;
     plan.workload.clients = 1;
     plan.founding = Founding::calm();
+
     let mut world = World::new(plan, Trace::new(None));
     match place {
         Some(Place { node, step: Step::Disk(number), what: What::Cut(cut) }) => {
             let member = world.machines[node].member.as_mut().expect("all are members");
-            (member.countdown, member.cut) = (Some(number), cut);
+            member.countdown = Some(number);
+            member.cut = cut;
         }
         other => world.place = other,
     }
+
     world.run_until(world.plan.faults_micros);
     world.quieten();
     world.settle();
@@ -140,22 +143,21 @@ mod tests {
     #[test]
     fn a_cluster_of_one_is_founded_whatever_happens_at_each_step() {
         let outcomes = all_hold(1);
-        assert!(outcomes.len() > 30 && outcomes.iter().all(|outcome| outcome.was_reached), "{}", outcomes.len());
+        assert!(outcomes.len() > 30, "{}", outcomes.len());
+        assert!(outcomes.iter().all(|outcome| outcome.was_reached), "{}", outcomes.len());
     }
 
     #[test]
     fn a_cluster_of_three_is_founded_whatever_happens_at_each_step() {
         let outcomes = all_hold(3);
         let reached = outcomes.iter().filter(|outcome| outcome.was_reached).count();
-        assert!(outcomes.len() > 300 && reached == outcomes.len(), "{reached} of {} reached", outcomes.len());
+        assert!(outcomes.len() > 300, "{reached} of {} reached", outcomes.len());
+        assert_eq!(reached, outcomes.len(), "{reached} of {} reached", outcomes.len());
         // If a disk is lost before the record names it, nothing follows from that. Later its node can't come back,
         // except for the lowest member while no other has adopted its record.
         let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == What::Cut(Cut::Disk));
         let away = wiped().filter(|outcome| !outcome.away.is_empty()).count();
-        assert!(
-            away > 5 && wiped().count() - away > 5,
-            "{away} of {} nodes with a lost disk are away",
-            wiped().count()
-        );
+        assert!(away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());
+        assert!(wiped().count() - away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());
     }
 }

@@ -97,7 +97,8 @@ impl Figures {
             broken.push(format!("of {offered} operations a second, which can be borne, {goodput} were answered"));
         }
         if self.overload.goodput * 100 < self.peak.goodput * GOODPUT_PERCENT_MIN {
-            let (left, peak) = (self.overload.goodput, self.peak.goodput);
+            let left = self.overload.goodput;
+            let peak = self.peak.goodput;
             broken.push(format!("goodput fell from {peak} to {left} operations a second"));
         }
         if self.overload.elections > 0 {
@@ -204,6 +205,7 @@ fn plan(seed: u64, operations_per_second: u64) -> Plan {
     let light = Plan::draw(seed, Options { light: true, ..Options::default() });
     let real = Limits::default();
     let slower = SLOWER as usize;
+
     Plan {
         shards: 3,
         costs: Costs { turn_micros: 100, input_micros: INPUT_MICROS, ..light.costs },

@@ -109,10 +109,12 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
         plan.members = Members { splits: 3, ..Members::default() };
         plan.faults_micros = plan.faults_micros.min(8_000_000);
     }
+
     let mut world = World::new(plan, trace);
     world.observer.keep_committed();
     // Half of the runs with splits end soon after one is planned.
-    let (mut now, mut end) = (0, world.plan.faults_micros);
+    let mut now = 0;
+    let mut end = world.plan.faults_micros;
     let after_a_split = rng.bool().then(|| rng.u64(..3_000_000));
     // A random moment seldom has such logs, so half of the runs end as soon as there are some.
     let awaits_divergence = world.plan.stream("recovery of diverged logs").bool();
@@ -126,12 +128,14 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     if let Some(violation) = &world.failure {
         return Err(violation.to_string());
     }
+
     world.quieten();
     let places = world.newest_revisions();
     let left = world.lose_nodes(&mut rng);
     if left.is_empty() {
         return Ok((None, Told::default()));
     }
+
     // A running node soon repairs rot, so a recovery would hardly ever meet any.
     if world.plan.stream("recovery of rotten files").u32(..3) == 0 {
         for node in &left {
@@ -139,16 +143,19 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
             world.trace.tell(world.now, || format!("rot on node {}: {what:?}", node + 1));
         }
     }
+
     let mut told = Told::default();
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
     let leap = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
     world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
     let (recovery, remains) = world.recover(&left, leap, &mut rng, &mut told)?;
+
     world.membership.users.recovered(&left);
     world.data.forget();
     // The recovery may have undone a split that a client knows. A real client has lost all its streams by now, so it
     // gets the map when it connects again, whether or not its router wants one.
     world.plan.clients.pushes = true;
+
     world.begin_incarnation(&recovery, &remains, &mut told)?;
     world.settle();
     places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
@@ -209,10 +216,12 @@ impl World {
                 left.push(node);
             }
         }
+
         rng.shuffle(&mut left);
         let most = left.len().max(1);
         left.truncate(rng.usize(1..=most));
         left.sort_unstable();
+
         self.give_up_joining(|node| !left.contains(&node));
         self.leave_lost_hosts(|node| !left.contains(&node));
         for node in (0..self.machines.len()).filter(|node| !left.contains(node)) {
@@ -244,6 +253,7 @@ impl World {
         if let Some(Remains { node, truncated, .. }) = first.iter().find(|remains| !remains.truncated.is_empty()) {
             return Err(format!("a log reaches its checkpoints does not hold: node {node}, shards {truncated:?}"));
         }
+
         let mut first_recovery = None;
         for attempt in 1.. {
             let remains = self.read_all_remains(left, &settings)?;
@@ -251,6 +261,7 @@ impl World {
             let map = maps.max_by_key(|map| map.version);
             let record = self.machines[left[0]].record().clone();
             let recovery = Recovery::plan(&record, map.as_ref(), &remains).at(leap);
+
             let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
             if is_interrupted {
                 let victim = left[rng.usize(..left.len())];
@@ -262,6 +273,7 @@ impl World {
             });
             let life = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
             let carried_out = carry_out(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
+
             let kept: Vec<_> = recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
             let first_recovery = first_recovery.get_or_insert(recovery);
             let kept_first: Vec<_> = first_recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
@@ -272,6 +284,7 @@ impl World {
             if let Some((now, before)) = differs {
                 return Err(format!("the interrupted recovery had kept {before:?}, and the next one keeps {now:?}"));
             }
+
             match carried_out {
                 Ok(()) if left.iter().all(|node| !self.machines[*node].disk.is_off()) => break,
                 Err(error) if !is_interrupted => return Err(format!("the recovery fails: {error}")),
@@ -283,12 +296,14 @@ impl World {
                 if machine.disk.is_off() { machine.disk.crash(rng) } else { machine.disk.kill() }
             }
         }
+
         left.iter().for_each(|node| self.machines[*node].disk.kill());
         let mut recovery = first_recovery.expect("there was an attempt");
         let now = self.read_all_remains(left, &settings)?;
         if let Some(damaged) = now.iter().flat_map(|remains| remains.damaged.values().flatten()).next() {
             return Err(format!("a kept replica starts from whole files does not hold: it has {damaged:?}"));
         }
+
         // Shards of which nothing was left may have begun on another node after an interruption.
         for shard in recovery.shards.iter_mut().filter(|shard| shard.left == Left::Nothing) {
             let here = now.iter().find_map(|remains| {
@@ -307,6 +322,7 @@ impl World {
         let left: Vec<usize> = before.iter().map(|remains| remains.node.0 as usize - 1).collect();
         let layout = self.machines[left[0]].record().layout();
         keeps_every_shard(recovery, before)?;
+
         let mut models = Model::default();
         for kept in &recovery.shards {
             // A shard that was split off began from all that the older shards had committed, whatever is left of those.
@@ -316,6 +332,7 @@ impl World {
                     model.commit(older, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
                 }
             }
+
             let node = kept.place.node.0 as usize - 1;
             let log = Log::read(&mut self.machines[node].disk.log(), &settings).map_err(|error| error.to_string())?;
             let found = log.shards.get(&kept.shard).filter(|found| found.replica == kept.place.replica);
@@ -339,6 +356,7 @@ impl World {
                 }
                 _ => *(if is_whole { &mut told.whole } else { &mut told.shortened }) += 1,
             }
+
             let early = committed.iter().filter(|entry| entry.index <= found.boundary.index);
             for entry in early.filter(|_| kept.left != Left::Nothing) {
                 model.commit(kept.shard, (entry.index, entry.term), &entry.commands, entry.change.as_ref())?;
@@ -354,6 +372,7 @@ impl World {
                 ));
             }
         }
+
         self.observer.begin_incarnation(&recovery.map, models);
         left.iter().for_each(|node| self.schedule_start(*node, 0));
         Ok(())

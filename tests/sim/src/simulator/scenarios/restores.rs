@@ -91,6 +91,7 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
         })),
     };
     let (Some(mut lost), Some(mut restored)) = (future(0)?, future(1)?) else { return Ok(None) };
+
     if let Some((survivor, newcomer)) = lost.serve_a_consumer(0).zip(restored.serve_a_consumer(1)) {
         restored.judge_consumer(&survivor, &newcomer);
     }
@@ -99,6 +100,7 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
     if let Some((survivor, newcomer)) = survivor.zip(newcomer) {
         restored.judge_survivor(how, &survivor, &newcomer);
     }
+
     match lost.failure.or(restored.failure) {
         Some(violation) => Err(format!("{violation}; {how:?}")),
         None => Ok(Some(how)),
@@ -134,6 +136,7 @@ impl World {
         let Answer::SessionOpened(session) = self.ask_leader(|_| Operation::OpenSession(UserId::NOBODY, None))? else {
             return None;
         };
+
         let mut first_write = None;
         for _ in 0..writes {
             // The checkers want each value to be put once.
@@ -151,6 +154,7 @@ impl World {
             let Answer::Written { revision, .. } = self.ask_leader(put)? else { return None };
             first_write.get_or_insert(revision);
         }
+
         let Answer::Changes(Some(place)) = self.ask_leader(|_| changes_after(None))? else { return None };
         Some(Survivor { session, first_write: first_write?, place: *place })
     }
@@ -202,6 +206,7 @@ impl World {
             let (new, old) = (newcomer.first_write, survivor.place.revision);
             return self.fail(NAME, format!("the second recovery gives revision {new}, and the first one gave {old}"));
         }
+
         let shard = newcomer.place.shard;
         // Released clients know no generations. They are told only while their place is ahead.
         let ahead = Changes { generation: None, revision: Revision(u64::MAX / 2), ..survivor.place.clone() };

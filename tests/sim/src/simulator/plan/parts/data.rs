@@ -77,6 +77,7 @@ impl Plan {
         self.shards = rng.u64(1..=3);
         self.members = Members { splits: rng.u64(..=5), moves: self.members.moves.min(6.0), ..Members::default() };
         self.workload.operations_per_second = self.workload.operations_per_second.min(20);
+
         self.data = Data {
             operations_per_second: [10, 40][rng.usize(..2)],
             watches: rng.usize(4..=8),
@@ -88,13 +89,16 @@ impl Plan {
         };
         self.settings.watch_history_bytes = [1 << 10, 4 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
+
         // A shard refuses more watches than requests may wait, and those would never start.
         self.settings.waiting_requests_max = Settings::default().waiting_requests_max;
+
         if self.stream("clocks that jump").u32(..4) == 0 {
             self.bursts.often[Burst::ClockForward as usize] = 30.0;
             self.bursts.lasts_micros = 8_000_000;
             self.settings.read_lease = false;
         }
+
         if rng.u32(..4) == 0 && self.nodes > 1 {
             self.faults_micros = 60_000_000;
             self.faults = Faults { partition: 4.0, lasts_micros: 30_000_000, ..Faults::default() };
@@ -119,7 +123,8 @@ impl Plan {
         self.clients.churn_percent = [0, 30][rng.usize(..2)];
         self.links.duplicate_ppm = [0, 100_000][rng.usize(..2)];
         self.links.drop_ppm = [0, 20_000][rng.usize(..2)];
-        (self.links.late_ppm, self.links.late_micros_max) = ([0, 50_000][rng.usize(..2)], 200_000);
+        self.links.late_ppm = [0, 50_000][rng.usize(..2)];
+        self.links.late_micros_max = 200_000;
         self.faults.kill = self.faults.kill.max([0.0, 20.0][rng.usize(..2)]);
         self.faults.transfer = self.faults.transfer.max([0.0, 30.0][rng.usize(..2)]);
         self.faults.pause = self.faults.pause.max([0.0, 20.0][rng.usize(..2)]);

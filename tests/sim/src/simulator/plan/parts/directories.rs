@@ -18,7 +18,8 @@ impl Names {
     /// Draws these choices; a run without faults has none of them.
     pub(crate) fn draw(seed: u64, has_faults: bool) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "name faults"));
-        let (fails, back) = (rng.u32(..3) == 0 && has_faults, rng.bool() && has_faults);
+        let fails = rng.u32(..3) == 0 && has_faults;
+        let back = rng.bool() && has_faults;
         Self { often: if fails { 0.5 + 4.0 * rng.f64() } else { 0.0 }, trees_go_back: back }
     }
 }

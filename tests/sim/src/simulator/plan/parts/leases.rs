@@ -35,8 +35,11 @@ impl Plan {
         self.workload.operations_per_second = 5;
         self.links.jitter_micros = self.links.jitter_micros.min(1_000);
         self.members = Members { moves: self.members.moves.min(6.0), ..Members::default() };
-        (self.founding, self.data, self.bursts) = (Founding::default(), Data::default(), Bursts::default());
-        (self.operated, self.divergences) = Default::default();
+        self.founding = Founding::default();
+        self.data = Data::default();
+        self.bursts = Bursts::default();
+        self.operated = Default::default();
+        self.divergences = Default::default();
         let Faults { kill, pause, zombie, .. } = self.faults;
         self.faults = Faults { kill, pause, zombie, transfer: 6.0, lasts_micros: 300_000, ..Faults::default() };
     }

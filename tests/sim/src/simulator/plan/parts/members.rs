@@ -74,16 +74,21 @@ impl Members {
     /// and go from the beginning.
     pub(crate) fn draw(seed: u64, nodes: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "members"));
-        let (is_mixed, is_calm) = (rng.u32(..3) == 0, rng.u32(..4) == 0);
+        let is_mixed = rng.u32(..3) == 0;
+        let is_calm = rng.u32(..4) == 0;
         let joins = if rng.bool() { rng.u64(1..=3) } else { 0 };
-        let (moves, stands) = (4.0 + 26.0 * rng.f64(), 4.0 * rng.f64());
-        let (older, upgrades) = (rng.u64(1..=nodes), 6.0 + 30.0 * rng.f64());
+        let moves = 4.0 + 26.0 * rng.f64();
+        let stands = 4.0 * rng.f64();
+        let older = rng.u64(1..=nodes);
+        let upgrades = 6.0 + 30.0 * rng.f64();
         let back_percent = [0, 20, 60][rng.usize(..3)];
+
         let joins = if is_calm { 0 } else { joins };
         let others = nodes + joins > 1 && !is_calm;
         let splits = Rng::with_seed(mix(seed, "splits")).u64(..7);
         let own_splits = Rng::with_seed(mix(seed, "own splits")).u64(..9);
         let has_settings = others && Rng::with_seed(mix(seed, "has settings")).u32(..5) < 2;
+
         Self {
             older: if is_mixed { older } else { 0 },
             second: if is_mixed { [0, 1, nodes, nodes][Rng::with_seed(mix(seed, "second")).usize(..4)] } else { 0 },

@@ -27,10 +27,12 @@ impl Plan {
         if rng.u32(..3) > 0 {
             return;
         }
+
         let mut chosen = || rng.u32(..4) == 0;
         let mut apply = Rng::with_seed(mix(self.seed, "applied in a turn"));
         let [sync, block, log, tables, node, stream, turn, wait, large] = std::array::from_fn(|_| chosen());
         let settings = &mut self.settings;
+
         if apply.u32(..4) == 0 {
             // One entry of each shard, or a few.
             settings.apply_bytes_max = [1, 2_000][apply.usize(..2)];
@@ -41,6 +43,7 @@ impl Plan {
         if block {
             settings.block_bytes_max = [512, 4_096, 16_384][rng.usize(..3)];
         }
+
         if log {
             // The core's setting gets the same bound as the log, as in production. If it were a little lower, a log
             // could exceed it with nothing left to give up.
@@ -52,6 +55,7 @@ impl Plan {
             self.log_bytes_max = self.segment_bytes * rng.u64(2..=4);
             settings.log_bytes_max = self.log_bytes_max;
         }
+
         if tables {
             settings.tables_bytes_max = [4, 16][rng.usize(..2)] * 1024;
         }
@@ -62,6 +66,7 @@ impl Plan {
             // A stream must be able to end: a file takes some steps of the checkpoint thread on both nodes.
             settings.stream_ticks_max = rng.u64(60..=200);
         }
+
         if turn {
             self.inbox.turn_inputs_max = rng.usize(4..=24);
             self.inbox.turn_bytes_max = [2, 16][rng.usize(..2)] * 1024;
@@ -69,6 +74,7 @@ impl Plan {
         if wait {
             self.inbox.wait_micros_max = [1_000, 20_000][rng.usize(..2)];
         }
+
         if large {
             // More than a session remembers of a write that asked for the previous entry.
             self.workload.value_bytes_max = 6_000;

@@ -10,8 +10,11 @@ use super::stage::{Reached, SECOND, SHARD, Stage};
 use crate::simulator::{plan::Plan, world::World};
 
 pub(super) fn three_members(plan: &mut Plan) {
-    (plan.shards, plan.members.joins, plan.members.hosted) = (6, 2, 2);
-    (plan.settings.silence_ticks, plan.settings.shards_per_node) = (20, 0);
+    plan.shards = 6;
+    plan.members.joins = 2;
+    plan.members.hosted = 2;
+    plan.settings.silence_ticks = 20;
+    plan.settings.shards_per_node = 0;
 }
 
 /// An operator tries to put a whole shard on the host. Then it fails, with three of eight nodes.

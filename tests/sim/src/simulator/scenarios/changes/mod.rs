@@ -112,7 +112,9 @@ pub fn run(seed: u64, trace: Trace) -> Played {
     plan.settings.block_bytes_max = 64 * 1024;
     plan.members.splits = 1;
     plan.storage = Storage::MIXED;
-    (plan.workload.operations_per_second, plan.workload.keys, plan.workload.reads_percent) = (30, 24, 20);
+    plan.workload.operations_per_second = 30;
+    plan.workload.keys = 24;
+    plan.workload.reads_percent = 20;
     adjust(&mut plan);
     let mut world = World::new(plan, trace);
     let mut stage = Stage::new(&mut world);
@@ -143,12 +145,14 @@ fn small_blocks(plan: &mut Plan) {
 }
 
 fn short_log(plan: &mut Plan) {
-    (plan.settings.kept_bytes_max, plan.settings.checkpoint_ticks) = (2 * 1024, 10);
+    plan.settings.kept_bytes_max = 2 * 1024;
+    plan.settings.checkpoint_ticks = 10;
 }
 
 /// With so many keys, an altered record is not overwritten before the next mark.
 fn frequent_marks(plan: &mut Plan) {
-    (plan.settings.checkpoint_ticks, plan.workload.keys) = (20, 200);
+    plan.settings.checkpoint_ticks = 20;
+    plan.workload.keys = 200;
 }
 
 fn short_minutes(plan: &mut Plan) {
@@ -156,6 +160,7 @@ fn short_minutes(plan: &mut Plan) {
 }
 
 fn busy(plan: &mut Plan) {
-    (plan.workload.operations_per_second, plan.workload.async_percent) = (200, 70);
+    plan.workload.operations_per_second = 200;
+    plan.workload.async_percent = 70;
     plan.settings.checkpoint_ticks = 20;
 }

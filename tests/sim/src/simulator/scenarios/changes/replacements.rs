@@ -73,7 +73,8 @@ pub(super) fn paused(stage: &mut Stage) -> Reached {
 /// The first replacement is lost too, at any step of its filling.
 pub(super) fn lost_twice(stage: &mut Stage) -> Reached {
     let mut rng = stage.world.plan.stream("partitions");
-    let (lost, successor) = (stage.nodes(SHARD)[rng.usize(..3)], 6);
+    let lost = stage.nodes(SHARD)[rng.usize(..3)];
+    let successor = 6;
     stage.lose(lost);
     claim(stage, 0, lost);
     for _ in 0..rng.u32(..5) {

@@ -16,9 +16,13 @@ use crate::{
 
 /// Writes come at about a quarter of the rate of moves, and a node keeps their entries for two seconds.
 pub(super) fn little_memory(plan: &mut Plan) {
-    (plan.workload.keys, plan.workload.value_bytes_max, plan.workload.deletes_percent) = (1_000, 1_000, 0);
-    (plan.settings.kept_bytes_max, plan.settings.kept_node_bytes_max) = (12 * 1024, 32 * 1024);
-    (plan.settings.move_bytes_per_second, plan.chunk_bytes_max) = (48 * 1024, 1024);
+    plan.workload.keys = 1_000;
+    plan.workload.value_bytes_max = 1_000;
+    plan.workload.deletes_percent = 0;
+    plan.settings.kept_bytes_max = 12 * 1024;
+    plan.settings.kept_node_bytes_max = 32 * 1024;
+    plan.settings.move_bytes_per_second = 48 * 1024;
+    plan.chunk_bytes_max = 1024;
 
     // The rate counts stored bytes. Compressed files might arrive before the log has outrun them.
     plan.storage = Storage::default();
@@ -33,8 +37,11 @@ pub(super) fn short_streams(plan: &mut Plan) {
 /// The same with enough memory, but with a log on disk that the move would fill.
 pub(super) fn little_log(plan: &mut Plan) {
     little_memory(plan);
-    (plan.settings.kept_node_bytes_max, plan.settings.block_bytes_max) = (1024 * 1024, 8 * 1024);
-    (plan.segment_bytes, plan.log_bytes_max, plan.settings.log_bytes_max) = (64 * 1024, 192 * 1024, 192 * 1024);
+    plan.settings.kept_node_bytes_max = 1024 * 1024;
+    plan.settings.block_bytes_max = 8 * 1024;
+    plan.segment_bytes = 64 * 1024;
+    plan.log_bytes_max = 192 * 1024;
+    plan.settings.log_bytes_max = 192 * 1024;
 }
 
 /// The move has to end and to send one base, while the leader's log stays within its bound.

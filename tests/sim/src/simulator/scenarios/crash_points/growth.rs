@@ -33,7 +33,8 @@ pub(super) const NODE: usize = 3;
 /// The plan: one shard, of which the planner gives the new node no share.
 pub(super) fn plan(seed: u64) -> Plan {
     let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..story::plan(seed) };
-    (plan.members.joins, plan.members.splits) = (1, 1);
+    plan.members.joins = 1;
+    plan.members.splits = 1;
     plan.settings.checkpoint_ticks = 10;
     plan.settings.kept_bytes_max = 4 * 1024;
     plan
@@ -88,7 +89,9 @@ pub(super) fn parts(moments: &[(Image, Promise)]) -> Result<Vec<Part>, String> {
         }),
         ("move away", |names, log| log.tombstones.keys().any(|ReplicaId(gone)| !names.contains(&format!("r{gone}")))),
     ];
-    let (mut parts, mut from) = (Vec::new(), 0);
+
+    let mut parts = Vec::new();
+    let mut from = 0;
     for (name, shows) in results {
         let is_done = |(image, promise): &(Image, Promise)| {
             shows(&image.disk().files().list("").unwrap_or_default(), &promise.settled)

@@ -129,8 +129,11 @@ pub fn run(effort: Effort) -> Summary {
                 summary: &mut summary,
             };
             let failure = crasher.crash_everywhere(&story).err();
-            let (compared, not_seen) = (crasher.restarter.compared, crasher.restarter.not_seen);
-            (summary.compared, summary.not_seen, summary.failure) = (compared, not_seen, failure);
+            let compared = crasher.restarter.compared;
+            let not_seen = crasher.restarter.not_seen;
+            summary.compared = compared;
+            summary.not_seen = not_seen;
+            summary.failure = failure;
             if summary.failure.is_none() {
                 summary.failure = cluster::go_on(&story, effort.clusters, &mut summary.clusters).err();
             }
@@ -165,17 +168,20 @@ impl Crasher<'_> {
             let promise = &self.with_an_older_tree(story, number as usize, promise);
             self.kill_first(image, promise, self.states / 8 * (number + 1) / steps)
                 .map_err(|what| format!("step {number}, killed: {what}"))?;
+
             let left = (self.states / 2).saturating_sub(self.summary.first);
             let most = left / (steps - number) + u64::from(self.rng.u64(..steps - number) < left % (steps - number));
             if most == 0 {
                 continue;
             }
+
             let unsynced = image.unsynced();
             let (chosen, complete) = subsets(unsynced.count(), most as usize, &mut self.rng);
             self.summary.complete += u64::from(complete);
             for part in self.summary.parts.iter_mut().filter(|part| part.steps.contains(&(number as usize))) {
                 part.states += chosen.len() as u64;
             }
+
             for subset in chosen {
                 let disk = image.after_power_loss(&unsynced, |number| subset.has(number));
                 self.summary.first += 1;
@@ -224,7 +230,8 @@ impl Crasher<'_> {
         self.restarter.write_another(&told, bytes, &mut tape)?;
         let shards: Vec<_> = told.shards.keys().copied().collect();
         let moments = tape.end(promise.clone(), &shards)?;
-        let (mut in_recovery, mut same_block) = (0, 0);
+        let mut in_recovery = 0;
+        let mut same_block = 0;
         for (number, (image, promise)) in moments.iter().enumerate() {
             let is_recovery = number < recovered;
             let most = if is_recovery { RECOVERY_SUBSETS } else { SAME_BLOCK_SUBSETS };

@@ -69,6 +69,7 @@ impl<'a> Restarter<'a> {
         self.machine.store = promise.tree.fork();
         self.outputs.clear();
         self.inputs.clear();
+
         self.judge_durable(promise)?;
         let told = match self.machine.open(&self.story.plan, NOW_MICROS, &mut self.outputs) {
             Ok(Opened::Node(recovered)) => recovered,
@@ -81,9 +82,11 @@ impl<'a> Restarter<'a> {
         if !promise.allows(&told) {
             return Err(format!("the log says {told:?}, and promised was {:?}", promise.settled));
         }
+
         if let Some(tape) = &mut tape {
             tape.note(self.node, || Note::Told(told.clone()));
         }
+
         self.settle(tape)?;
         self.judge_states(promise, &told)?;
         Ok(told)
@@ -97,7 +100,9 @@ impl<'a> Restarter<'a> {
         let last = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
         let term = found.hard_state.term.next();
         let hard_state = HardState { term, vote: ReplicaId(0), commit: found.hard_state.commit };
-        let (kind, context, data) = (EntryKind::Commands, bytes::Bytes::new(), vec![7; bytes].into());
+        let kind = EntryKind::Commands;
+        let context = bytes::Bytes::new();
+        let data = vec![7; bytes].into();
         let entry = LogEntry { index: last.next(), term, kind, context, data };
         let records = vec![Record::HardState { shard: *shard, hard_state }, Record::Entry { shard: *shard, entry }];
         let batch = LogBatch { number: BatchNumber(u64::MAX), records, ..LogBatch::default() };
@@ -128,6 +133,7 @@ impl<'a> Restarter<'a> {
                     _ => {}
                 }
             }
+
             if let Some(batch) = &process.writing {
                 if let Some(tape) = &mut tape {
                     tape.note(self.node, || Note::Begun(batch.clone()));
@@ -138,6 +144,7 @@ impl<'a> Restarter<'a> {
                 }
                 self.inputs.push(Input::Synced(report));
             }
+
             let (events, idle) = process.step();
             for event in events {
                 if let CheckpointEvent::DiskFailed { reason } = event {
@@ -145,6 +152,7 @@ impl<'a> Restarter<'a> {
                 }
                 self.inputs.push(Input::Checkpoint(Box::new(event)));
             }
+
             if idle && self.inputs.is_empty() {
                 return Ok(());
             }
@@ -154,6 +162,7 @@ impl<'a> Restarter<'a> {
                 panicked.map_err(|words| format!("the node panics: {words}"))?;
             }
         }
+
         Err(format!("the node is not at rest after {ROUNDS_MAX} rounds"))
     }
 
@@ -177,6 +186,7 @@ impl<'a> Restarter<'a> {
         if let Some(replica) = told.tombstones.keys().find(|replica| directories.contains(&format!("r{replica}"))) {
             return Err(format!("replica {replica} was removed, and still has files"));
         }
+
         let is_founder = self.story.newcomer.is_none();
         let is_here = |shard: &ShardId| is_founder || told.shards.contains_key(shard);
         for shard in (0..=self.story.plan.shards_max()).map(ShardId).filter(is_here) {
@@ -190,6 +200,7 @@ impl<'a> Restarter<'a> {
                 }
                 return Err(format!("the state of shard {shard} is not proven"));
             }
+
             let committed = told.shards.get(&shard).map_or(LogIndex(1), |found| found.hard_state.commit);
             if status.applied < committed {
                 return Err(format!("shard {shard} stands at {}, and {committed} is committed", status.applied));

@@ -128,11 +128,13 @@ pub(super) fn plan(seed: u64) -> Plan {
 
 fn play(world: &mut World) {
     world.run_until(3_000_000);
+
     let links = world.peer_links_of(NODE);
     world.network.cut_all(&links);
     world.run_until(5_500_000);
     world.network.fix_all(&links);
     world.run_until(7_500_000);
+
     world.stop(NODE, false, "killed");
     if let Some(tape) = &mut world.tape {
         tape.note(NODE, || Note::Damaged);
@@ -147,6 +149,7 @@ fn play(world: &mut World) {
     }
     world.schedule_start(NODE, 100_000);
     world.run_until(9_500_000);
+
     world.stop(NODE, true, "crashed");
     world.schedule_start(NODE, 100_000);
     world.run_until(12_000_000);
@@ -158,13 +161,15 @@ impl Story {
     /// # Errors
     /// If a property fails even without a crash, or the run lacks one of its parts.
     pub(super) fn record(kind: Kind, seed: u64) -> Result<Self, String> {
-        let (plan, node) = (if kind == Kind::Growth { growth::plan(seed) } else { plan(seed) }, kind.node());
+        let plan = if kind == Kind::Growth { growth::plan(seed) } else { plan(seed) };
+        let node = kind.node();
         let mut world = World::new(plan.clone(), Trace::new(None));
         world.tape = Some(Tape::new(node, &world.machines[node].disk));
         kind.play(&mut world);
         if let Some(violation) = world.failure.take() {
             return Err(violation.to_string());
         }
+
         let mut looks = Looks {
             checkpoints: world.counts.checkpoints,
             installs: world.counts.installs,
@@ -172,6 +177,7 @@ impl Story {
             recycled: world.machines[node].segments_recycled(),
             ..Looks::default()
         };
+
         let tape = world.tape.take().expect("it was put in above");
         let shards: Vec<ShardId> = (0..=plan.shards).map(ShardId).collect();
         let moments = tape.end(Promise::default(), &shards)?;
@@ -180,6 +186,7 @@ impl Story {
             image.disk().paths().iter().any(|path| path.contains("base-") && path.ends_with(".new"))
         };
         looks.merges = moments.windows(2).filter(|two| !is_merging(&two[0]) && is_merging(&two[1])).count();
+
         let (parts, newcomer) = match kind {
             Kind::Faults => (vec![Part { name: "faults", steps: 0..moments.len(), states: 0 }], None),
             Kind::Growth => (growth::parts(&moments)?, growth::newcomer(&world, &moments)),

@@ -65,12 +65,16 @@ mod tests {
     fn few_things_are_taken_in_all_ways_and_many_in_the_telling_ones() {
         let mut rng = Rng::with_seed(1);
         let (all, complete) = subsets(4, 16, &mut rng);
-        assert!(complete && all.len() == 16);
+        assert!(complete);
+        assert_eq!(all.len(), 16);
         let (some, complete) = subsets(10, 100, &mut rng);
-        assert!(!complete && some.len() == 100);
+        assert!(!complete);
+        assert_eq!(some.len(), 100);
         let shape = |subset: &Subset| (0..10).map(|at| u32::from(subset.has(at)) << at).sum::<u32>();
         let shapes: std::collections::BTreeSet<u32> = some.iter().map(shape).collect();
-        assert!(shapes.len() > 60 && shapes.contains(&0) && shapes.contains(&0b11_1111_1111), "{}", shapes.len());
+        assert!(shapes.len() > 60, "{}", shapes.len());
+        assert!(shapes.contains(&0), "{}", shapes.len());
+        assert!(shapes.contains(&0b11_1111_1111), "{}", shapes.len());
         assert!((0..10).all(|at| shapes.contains(&(1 << at)) && shapes.contains(&(0b11_1111_1111 ^ 1 << at))));
     }
 }

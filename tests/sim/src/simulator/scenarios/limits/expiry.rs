@@ -112,7 +112,8 @@ fn pass_with_loss(stage: &mut Stage, micros: u64, timed: &Cell<LogIndex>) -> u64
 /// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
 /// throughout, and no restart loses time. Every second leader is back before the others miss it.
 pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
-    let (mut due, timed) = (write_lasting(stage)?, Cell::default());
+    let mut due = write_lasting(stage)?;
+    let timed = Cell::default();
     for round in 0..6 {
         due += pass_with_loss(stage, 2 * SECOND, &timed);
         stage.until("the shard has a leader", |world| world.leader_of(SHARD).is_some())?;
@@ -197,7 +198,8 @@ pub(crate) fn many_at_once(stage: &mut Stage) -> Reached {
     }
     judge_gone_at(stage, stage.world.now + 2 * SECOND + SECOND / 2);
 
-    let (all, mut counts) = (KeyRange::default(), BTreeMap::new());
+    let all = KeyRange::default();
+    let mut counts = BTreeMap::new();
     for version in stage.world.data.versions.within(&all).flat_map(|(_, versions)| versions) {
         *counts.entry(version.at).or_default() += usize::from(version.change.kind == EventKind::Expired);
     }

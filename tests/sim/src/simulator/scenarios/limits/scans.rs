@@ -21,7 +21,8 @@ const DELETED: std::ops::Range<usize> = 100..196;
 const TURN_BYTES_MAX: usize = VALUE_BYTES + (2 << 20) + ((1 << 20) + 2 * VALUE_BYTES);
 
 pub(crate) fn small_turns(plan: &mut Plan) {
-    (plan.settings.apply_bytes_max, plan.settings.checkpoint_ticks) = (VALUE_BYTES, 100);
+    plan.settings.apply_bytes_max = VALUE_BYTES;
+    plan.settings.checkpoint_ticks = 100;
 }
 
 /// The key index still holds many keys that are deleted. Pages end among them without an entry, and the scan has to find the
@@ -41,7 +42,8 @@ pub(crate) fn deleted_keys(stage: &mut Stage) -> Reached {
     stage.world.call(0, Operation::Transact(Box::new(Transaction { mutations, ..Transaction::default() })));
     until_answered(stage)?;
 
-    let (world, mut all_bytes) = (&mut *stage.world, 0);
+    let world = &mut *stage.world;
+    let mut all_bytes = 0;
     world.machines[leader].store.take_scanned_bytes();
     world.scan_all(KeyRange::prefix(b"{t0}"));
     while let Some(next) = world.queue.next_at().filter(|_| !world.data.scans.is_empty() && world.failure.is_none()) {

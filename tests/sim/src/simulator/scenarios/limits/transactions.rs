@@ -29,18 +29,22 @@ pub(crate) fn two_shards(plan: &mut Plan) {
 /// each second.
 pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
     let mut rng = stage.world.plan.stream("callers");
-    let (callers, writes, node) = ([8, 32][rng.usize(..2)], rng.u32(..3) > 0, leader(stage)?);
+    let callers = [8, 32][rng.usize(..2)];
+    let writes = rng.u32(..3) > 0;
+    let node = leader(stage)?;
     let nodes = [node, (node + rng.usize(..2)) % 3];
     if let Some(other) = stage.world.leader_of(OTHER_SHARD).filter(|other| *other != nodes[1]) {
         stage.world.ask_for_transfer(other, OTHER_SHARD, NodeId(nodes[1] as u64 + 1));
     }
     stage.until("the chosen nodes lead the shards", |world| world.leader_of(OTHER_SHARD) == Some(nodes[1]))?;
     stage.pass(SECOND / 10);
+
     let world = &mut *stage.world;
     let [one, other] = tags(world)?;
     let orders = [[one, other], [other, one]];
     let call = |world: &mut World, caller: usize| send(world, nodes[caller % 2], orders[caller % 2], writes);
     let mut calls: Vec<_> = (0..callers).map(|caller| call(world, caller)).collect();
+
     for second in 0..4 {
         let commits = world.data.commits;
         for _ in 0..1_000 {
@@ -53,6 +57,7 @@ pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
                 }
             }
         }
+
         if world.data.commits == commits {
             world.fail("of transactions that meet, some commit", format!("none has committed in second {second}"));
         }
@@ -104,8 +109,10 @@ pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
 
 /// The commits of one writer and of so many readers in four seconds. Half of the readers have each key as their primary shard.
 fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str> {
-    let ([one, other], end) = (tags(world)?, world.now + 4 * SECOND);
-    let (mut open, mut commits) = (vec![None; 1 + readers], [0; 2]);
+    let [one, other] = tags(world)?;
+    let end = world.now + 4 * SECOND;
+    let mut open = vec![None; 1 + readers];
+    let mut commits = [0; 2];
     while world.failure.is_none() && (world.now < end || open.iter().any(Option::is_some)) {
         for (caller, open) in open.iter_mut().enumerate() {
             if let Some((id, transaction)) = open

@@ -16,7 +16,8 @@ use crate::{
 const HISTORY_BYTES: usize = 8 * 1024;
 
 pub(crate) fn short_history(plan: &mut Plan) {
-    (plan.settings.watch_history_bytes, plan.workload.operations_per_second) = (HISTORY_BYTES, 100);
+    plan.settings.watch_history_bytes = HISTORY_BYTES;
+    plan.workload.operations_per_second = 100;
 }
 
 /// Other keys change for much longer than the history lasts, and the watch keeps its place. So it does when it begins
@@ -33,6 +34,7 @@ pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
             stage.world.fail("a watch that is read keeps its place", format!("its token is at {place}: {status:?}"));
         }
     }
+
     let losses = stage.world.data.watches[0].losses;
     if losses > 0 {
         stage.world.fail("a watch that is read keeps its place", format!("it has lost its history {losses} times"));
@@ -41,6 +43,7 @@ pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
     if !(1..status.revision.0 / 2).contains(&status.history_revisions) {
         stage.world.fail(watch::NAME, format!("the history has about a second, and its node says {status:?}"));
     }
+
     stage.world.pause_watch(0, 12 * SECOND);
     pass(stage, 6);
     write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
