@@ -11,11 +11,14 @@ pub fn add(recovered: &mut Recovered, batch: &LogBatch) {
     for record in &batch.records {
         let shard = record.shard();
         if let Record::Create { replica, hard_state, boundary, .. } = record {
-            let (replica, hard_state, boundary) = (*replica, *hard_state, boundary.clone());
+            let replica = *replica;
+            let hard_state = *hard_state;
+            let boundary = boundary.clone();
             let created = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
             recovered.shards.insert(shard, created);
             continue;
         }
+
         let found = recovered.shards.get_mut(&shard).expect("a record follows its shard's creation");
         match record {
             Record::Entry { entry, .. } => {
@@ -30,8 +33,8 @@ pub fn add(recovered: &mut Recovered, batch: &LogBatch) {
             }
             Record::Install { install, .. } => {
                 found.entries.clear();
-                let (index, term, configuration) = (install.index, install.term, install.configuration.clone());
-                found.boundary = Boundary { index, term, configuration };
+                found.boundary =
+                    Boundary { index: install.index, term: install.term, configuration: install.configuration.clone() };
                 found.install = Some(install.clone());
             }
             Record::Tombstone { replica, .. } => {

@@ -51,6 +51,7 @@ impl Image {
             name += 1;
             keep(name - 1)
         };
+
         let mut at = 0;
         let keep_sector = |path: &str, sector: u64| {
             // Sectors come file by file, but the files may come in another order. Sectors whose loss would not show are
@@ -65,6 +66,7 @@ impl Image {
             at += 1;
             keep(unsynced.names + at - 1)
         };
+
         disk.crash_keeping(keep_name, keep_sector);
         disk
     }

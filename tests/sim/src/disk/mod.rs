@@ -145,7 +145,8 @@ impl SimDisk {
     /// Simulates a loss of power: any subset of the unsynced data is lost.
     pub fn crash(&self, random: &mut fastrand::Rng) {
         // Often all or nothing survives, so that long runs of sectors do so too.
-        let (name_percent, sector_percent) = (chance(random), chance(random));
+        let name_percent = chance(random);
+        let sector_percent = chance(random);
         let mut random_name = random.fork();
         self.crash_keeping(|| random_name.u8(0..100) < name_percent, |_, _| random.u8(0..100) < sector_percent);
     }
@@ -303,14 +304,19 @@ impl SimDisk {
 
 impl Inner {
     fn revive(&mut self) {
-        (self.fail_sync, self.fail_write, self.fail_read, self.fail_segment) = (false, false, false, false);
-        (self.fail_names_after, self.steps_left) = (None, None);
+        self.fail_sync = false;
+        self.fail_write = false;
+        self.fail_read = false;
+        self.fail_segment = false;
+        self.fail_names_after = None;
+        self.steps_left = None;
     }
 
     /// Counts a changing step, and fails if the power is off.
     fn step(&mut self) -> Result<(), DiskError> {
         if self.off_at == Some(self.steps) {
-            (self.off_at, self.steps_left) = (None, Some(0));
+            self.off_at = None;
+            self.steps_left = Some(0);
         }
         if self.steps_left != Some(0) {
             self.steps += 1;
@@ -375,11 +381,13 @@ impl Inner {
         }
         self.counters.writes += 1;
         self.counters.bytes_written += bytes.len() as u64;
+
         let size = self.tree.file(path).ok_or_else(|| not_found(path))?.content().len() as u64;
         let growth = (offset + bytes.len() as u64).saturating_sub(size);
         if growth > 0 && self.bytes_max.is_some_and(|bytes_max| self.bytes_used() + growth > bytes_max) {
             return Err(DiskError::new(DiskErrorKind::Full, format!("{path}: no space left")));
         }
+
         let failed = std::mem::take(&mut self.fail_write);
         // The kernel accepts whole pages or none, so a failed write ends between two sectors.
         let sector = SECTOR_BYTES as u64;

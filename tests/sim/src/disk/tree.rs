@@ -131,6 +131,7 @@ impl Tree {
                 position += 1;
                 continue;
             }
+
             let done = self.pending.remove(position);
             for earlier in &mut self.pending[..position] {
                 let overtaken = |change: &(Inode, String, _)| {
@@ -142,6 +143,7 @@ impl Tree {
             }
             unnamed |= self.make_durable(done);
         }
+
         if unnamed {
             self.forget_unreachable();
         }
@@ -174,11 +176,13 @@ impl Tree {
         self.walk_inodes(ROOT, "", &mut |path, inode| {
             paths.insert(inode, path.to_owned());
         });
+
         for operation in std::mem::take(&mut self.pending) {
             if keep_name() {
                 self.make_durable(operation);
             }
         }
+
         for (inode, object) in &mut self.inodes {
             match object {
                 Object::Directory { names, durable } => names.clone_from(durable),

@@ -24,7 +24,8 @@ struct Tokens<'a> {
 impl<'a> Tokens<'a> {
     fn of(text: &'a str) -> Self {
         let is_word = |sign: char| sign.is_alphanumeric() || sign == '_';
-        let (mut tokens, mut starts) = (Vec::new(), Vec::new());
+        let mut tokens = Vec::new();
+        let mut starts = Vec::new();
         let mut rest = text.trim_start();
         while let Some(first) = rest.chars().next() {
             let length = if rest.starts_with("//") {
@@ -92,13 +93,17 @@ pub(super) fn apply<'a>(
             )),
         }
     }
+
     let mut changed = BTreeMap::new();
     for (path, mut changes) in changes {
         changes.sort_by_key(|change| (change.tokens.start, change.tokens.end));
         for pair in changes.windows(2).filter(|pair| pair[0].tokens.end > pair[1].tokens.start) {
             errors.push(format!("{} and {} replace the same code; make one an insertion", pair[0].bug, pair[1].bug));
         }
-        let (file, mut text, mut done) = (&files[path], String::new(), 0);
+
+        let file = &files[path];
+        let mut text = String::new();
+        let mut done = 0;
         for change in changes {
             let span = file.span(&change.tokens);
             text.push_str(&file.text[done..span.start.max(done)]);
@@ -107,6 +112,7 @@ pub(super) fn apply<'a>(
         }
         changed.insert(path.clone(), text + &file.text[done..]);
     }
+
     if errors.is_empty() { Ok(changed) } else { Err(errors.join("\n")) }
 }
 

@@ -88,11 +88,13 @@ impl Bug {
                 _ => return Err(format!("`{line}` is no `what`, `hint`, `tests`, or `search` among {SEARCHES:?}")),
             }
         }
+
         for part in parts {
             let (find, replace) = part.split_once("--- replace\n").ok_or("a `--- find` has no `--- replace`")?;
             let replace = replace.replace("planted!()", &format!("planted!({name:?})"));
             bug.edits.push(Edit { bug: name.to_owned(), find: find.to_owned(), replace });
         }
+
         if bug.what.is_empty() || bug.search.is_empty() || bug.edits.is_empty() {
             return Err("a bug needs `what`, `search` and at least one edit".to_owned());
         }
@@ -156,10 +158,12 @@ pub fn plant(root: &Path, bugs: &[Bug], copy: &Path) -> Result<(), String> {
         let bytes = fs::read(root.join(&path)).map_err(failed(&path))?;
         wanted.entry(path).or_insert(bytes);
     }
+
     fs::create_dir_all(copy).map_err(failed(copy))?;
     for stale in files(copy, Path::new(""))?.iter().filter(|path| !wanted.contains_key(*path)) {
         fs::remove_file(copy.join(stale)).map_err(failed(stale))?;
     }
+
     for (path, bytes) in wanted {
         let path = copy.join(path);
         if fs::read(&path).ok().as_ref() != Some(&bytes) {
@@ -217,7 +221,8 @@ mod tests {
 
     #[test]
     fn a_malformed_bug_is_refused() {
-        let (head, edit) = ("what: it breaks\nsearch: seeds\n", "--- find\na\n--- replace\nplanted!()\n");
+        let head = "what: it breaks\nsearch: seeds\n";
+        let edit = "--- find\na\n--- replace\nplanted!()\n";
         assert_eq!(Bug::parse("log", "b", &format!("{head}{edit}")).unwrap().edits[0].replace, "planted!(\"b\")\n");
         for text in [head, edit, &format!("{head}--- find\na\n"), &format!("what: it\nsearch: luck\n{edit}")] {
             assert!(Bug::parse("log", "b", text).is_err(), "{text}");

@@ -141,6 +141,7 @@ impl Cluster {
             weight: 1,
             host: None,
         };
+
         let command = Box::new(ClusterCommand::Join(newcomer));
         let id = self.ask(through, META_SHARD, None, 5_000, Operation::ChangeCluster(command));
         self.settle();
@@ -148,6 +149,7 @@ impl Cluster {
             return Err(format!("{:?}", self.answers.get(&id)));
         };
         let node = *node;
+
         let known = self.host(through);
         let map = known.process.as_ref().map(|process| process.node.map().clone());
         let mut host = Host::new(node, known.record().clone(), known.settings().clone());
@@ -228,12 +230,14 @@ impl Cluster {
                 self.arrive(from, to, messages);
             }
         }
+
         for node in self.nodes() {
             if let Some(outputs) = self.host(node).turn() {
                 has_moved = true;
                 self.perform(node, outputs);
             }
         }
+
         for node in self.nodes() {
             if !self.held_disks.contains(&node) {
                 has_moved |= self.sync(node);
@@ -307,12 +311,14 @@ impl Cluster {
                 self.notice(node, &notice);
             }
         }
+
         let applied = self.hosts.get_mut(&node).and_then(|host| host.process.as_mut());
         for entry in applied.map(|process| process.node.take_applied()).unwrap_or_default() {
             if let Some(words) = self.formatter.applied(&entry) {
                 self.tell(node, words);
             }
         }
+
         for output in in_order(outputs) {
             match output {
                 Output::Send { to, message } => self.send(node, to, message),

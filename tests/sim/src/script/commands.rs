@@ -85,6 +85,7 @@ impl Script {
             Some(line) => (true, line),
             None => (false, line),
         };
+
         if let Some(rest) = line.strip_prefix("expect ") {
             self.has_expected = true;
             return match (&self.cluster, &self.founders) {
@@ -93,6 +94,7 @@ impl Script {
                 (None, None) => Err("there is no cluster yet".to_owned()),
             };
         }
+
         for command in line.split(';') {
             let words: Vec<&str> = command.split_whitespace().collect();
             match (words.first(), &mut self.founders) {
@@ -102,6 +104,7 @@ impl Script {
                 _ => command_of(self.cluster()?, &words)?,
             }
         }
+
         let told = match (&mut self.cluster, &mut self.founders) {
             (_, Some(founders)) => founders.settle(),
             (Some(cluster), _) => {
@@ -123,8 +126,8 @@ impl Script {
     fn begin(&mut self, words: &[&str]) -> Result<(), String> {
         // The traces of the scripts depend on early checkpoints.
         // A join splits no shard here, so that a trace shows only what its script asks for.
-        let (mut settings, mut shards) =
-            (Settings { checkpoint_percent: 50, shards_per_node: 0, ..Settings::default() }, 1);
+        let mut settings = Settings { checkpoint_percent: 50, shards_per_node: 0, ..Settings::default() };
+        let mut shards = 1;
         for word in &words[2..] {
             let (name, value) = word.split_once('=').ok_or_else(|| format!("{word}: a setting is name=value"))?;
             let value: u64 = value.parse().map_err(|_| format!("{word}: not a number"))?;
@@ -186,10 +189,12 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     if cluster.status(node).is_none() {
         return Err(format!("node {node} is down"));
     }
+
     let what = words.get(2).copied().unwrap_or_default();
     let options = words.get(3..).unwrap_or_default();
     let option = |name: &str| options.iter().find_map(|option| option.strip_prefix(name)?.strip_prefix('='));
     let parse = |name: &str| option(name).map(|value| value.parse::<u64>().map_err(|_| format!("{name}={value}")));
+
     let operation = match words[0] {
         "put" | "del" => write(words[0], what, options)?,
         "get" => {
@@ -204,6 +209,7 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         "wait" => Operation::WaitDurable { token: token(what)? },
         _ => Operation::TransferLeader { to: NodeId(number(words, 2)?) },
     };
+
     let shard = parse("shard").transpose()?.map_or(SHARD, ShardId);
     let millis = parse("within").transpose()?.unwrap_or(DEADLINE_MILLIS);
     cluster.ask(node, shard, parse("epoch").transpose()?.map(Epoch), millis, operation);
@@ -234,6 +240,7 @@ fn change_members(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         }
         _ => return Err("what?".to_owned()),
     };
+
     let operation = Operation::ChangeCluster(Box::new(command));
     cluster.ask(node(words, 1)?, META_SHARD, None, DEADLINE_MILLIS, operation);
     Ok(())
@@ -245,6 +252,7 @@ fn write(command: &str, what: &str, options: &[&str]) -> Result<Operation, Strin
         None if command == "del" => (what, Action::Delete),
         _ => return Err(format!("{command} {what}: it is put N key=value, or del N key")),
     };
+
     let mut write =
         Write { key: key(name)?, action, condition: Condition::Always, return_previous: false, session: None };
     let mut durability = Durability::Sync;
@@ -257,18 +265,24 @@ fn write(command: &str, what: &str, options: &[&str]) -> Result<Operation, Strin
             ("session", stamp) => {
                 let numbers = stamp.split('/').map(parsed).collect::<Result<Vec<_>, _>>()?;
                 let [session, sequence, floor] = numbers[..] else { return Err(format!("{option}: session/no/floor")) };
-                let (session, sequence, floor) = (SessionId(session), Sequence(sequence), Sequence(floor));
+                let session = SessionId(session);
+                let sequence = Sequence(sequence);
+                let floor = Sequence(floor);
                 write.session = Some(SessionStamp { session, sequence, floor, user: UserId::NOBODY });
             }
             ("epoch" | "within" | "shard", _) => {}
             _ => return Err(format!("there is no option {option}")),
         }
     }
+
     Ok(Operation::Write { write, durability: Some(durability) })
 }
 
 fn fill(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
-    let (at, count, bytes) = (node(words, 1)?, number(words, 2)?, number(words, 3)?);
+    let at = node(words, 1)?;
+    let count = number(words, 2)?;
+    let bytes = number(words, 3)?;
+
     let told = cluster.trace.len();
     cluster.number_from(Some(UNNUMBERED));
     for round in 0..count {
@@ -281,17 +295,21 @@ fn fill(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             Some(Ok(Answer::Written { .. })) => {}
             other => return Err(format!("write {round} was answered with {other:?}\n{}", cluster.trace.join("\n"))),
         }
+
         // Time passes, so that work which depends on the clock, such as a mark, happens meanwhile.
         let nodes = cluster.nodes();
         cluster.tick(&nodes);
     }
+
     cluster.number_from(None);
     cluster.trace.truncate(told);
     Ok(())
 }
 
 fn crowd(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
-    let (at, count, told) = (node(words, 1)?, number(words, 2)?, cluster.trace.len());
+    let at = node(words, 1)?;
+    let count = number(words, 2)?;
+    let told = cluster.trace.len();
     cluster.number_from(Some(UNNUMBERED));
     for opened in 1..=count {
         cluster.ask(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY, None));
@@ -331,6 +349,7 @@ fn happen(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         }
         return Ok(());
     }
+
     let node = node(words, 1)?;
     match words[0] {
         "stall" => cluster.host(node).wait(number(words, 2)? * 1_000),
@@ -351,10 +370,12 @@ fn hold(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
                 cluster.step(node(words, 1)?);
             }
         }
+
         ["hold", "disk", _] => drop(cluster.held_disks.insert(node(words, 2)?)),
         ["release", "disk", _] => drop(cluster.held_disks.remove(&node(words, 2)?)),
         ["hold", "files", _] => drop(cluster.held_files.insert(node(words, 2)?)),
         ["release", "files", _] => drop(cluster.held_files.remove(&node(words, 2)?)),
+
         ["heal"] => cluster.cut.clear(),
         [command, link] => {
             for link in links(&cluster.nodes(), link)? {

@@ -21,6 +21,7 @@ pub fn parse(text: &str) -> Result<Vec<Block>, String> {
     if !text.starts_with("# ") || !text.lines().next().is_some_and(|line| line.ends_with('.')) {
         return Err("the first line says in one sentence what the script shows: # ...".to_owned());
     }
+
     let mut blocks = vec![Block::default()];
     let mut in_output = false;
     for (number, line) in text.lines().enumerate() {
@@ -31,6 +32,7 @@ pub fn parse(text: &str) -> Result<Vec<Block>, String> {
             in_output = false;
             continue;
         }
+
         let block = blocks.last_mut().expect("there is one");
         if in_output {
             block.output.push(line.to_owned());
@@ -43,6 +45,7 @@ pub fn parse(text: &str) -> Result<Vec<Block>, String> {
             }
         }
     }
+
     blocks.retain(|block| *block != Block::default());
     Ok(blocks)
 }

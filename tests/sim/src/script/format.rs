@@ -94,12 +94,14 @@ impl Formatter {
                 format!("{}: {index}", self.probe(*probe))
             }
             PeerMessage::ReadProbeAnswer { probe, index: None, .. } => format!("{}: don't know", self.probe(*probe)),
+
             PeerMessage::StateAsk { at_least, at_most, .. } => {
                 format!("give me a state of {at_least} to {at_most}")
             }
             PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
                 let purpose = if message.is_some() { "snapshot" } else { "state" };
-                let (stream, files) = (self.stream(*stream), manifest.files.len());
+                let stream = self.stream(*stream);
+                let files = manifest.files.len();
                 format!("{purpose} {}@{} in {files} files, stream {stream}", manifest.index, manifest.term)
             }
             PeerMessage::SnapshotWant { stream, file, .. } if *file == KEEP_STREAM => {
@@ -114,6 +116,7 @@ impl Formatter {
             PeerMessage::SnapshotChunk { stream, file, .. } => {
                 format!("{}: piece of file {file}", self.stream(*stream))
             }
+
             PeerMessage::Marks { report, .. } => {
                 let held: Vec<_> = report.checkpoints.iter().map(|mark| mark.index.to_string()).collect();
                 let asks = if report.wants_answer { ", and you?" } else { "" };
@@ -152,6 +155,7 @@ impl Formatter {
                 continue;
             }
             parts.extend(span(&std::mem::take(&mut run)));
+
             match record {
                 Record::HardState { hard_state, .. } => {
                     let vote = (hard_state.term, hard_state.vote);
@@ -166,6 +170,7 @@ impl Formatter {
                 Record::Create { .. } | Record::Entry { .. } | Record::Tombstone { .. } => {}
             }
         }
+
         parts.extend(span(&run));
         (!parts.is_empty()).then(|| parts.join(", "))
     }
@@ -317,11 +322,13 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
                 if *revision == Revision(0) { "nothing to do".to_owned() } else { format!("revision {revision}") };
             format!("written{at}, {done}{previous}")
         }
+
         Ok(Answer::Accepted { token: at }) => format!("accepted at {}", token(*at)),
         Ok(Answer::SessionOpened(session)) => format!("session {session}"),
         Ok(Answer::Durable) => "durable".to_owned(),
         Ok(Answer::Lost) => "lost".to_owned(),
         Ok(Answer::Forgotten) => "too old to be known".to_owned(),
+
         Ok(Answer::Backup(answer)) => format!("{answer:?}"),
         Ok(Answer::TransferBegun) => "transfer begun".to_owned(),
         Ok(Answer::ClusterChanged(ClusterOutcome::Joined(node))) => format!("joined as node {node}"),
@@ -329,6 +336,7 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
         Ok(other) => format!("{other:?}"),
         Err(error) => refusal(error),
     };
+
     format!("c{request}: {what}")
 }
 

@@ -59,7 +59,8 @@ impl Host {
         settings.block_bytes_max = settings.block_bytes_max.min(SEGMENT_BYTES / 2);
         // The clocks of different nodes are unrelated.
         let micros = id.0 * 1_000_000;
-        let (disk, store) = (SimDisk::new(), MemoryStore::default());
+        let disk = SimDisk::new();
+        let store = MemoryStore::default();
         Self { id, record, settings, map: None, starts: 0, micros, disk, store, process: None }
     }
 
@@ -99,6 +100,7 @@ impl Host {
             Log::open(self.disk.log(), settings)
         };
         let (log, recovered) = opened.map_err(|error| error.to_string())?;
+
         let mut files = self.disk.files();
         let footers = newest_footers(&mut files).map_err(|error| error.to_string())?;
         let opening = Opening {
@@ -114,13 +116,14 @@ impl Host {
             run: (self.id.0 << 32) + (self.starts << 16),
             now: self.now(),
         };
+
         let mut outputs = Vec::new();
         self.store.begin(&self.disk, AMPLE_PLAN);
         let mut node = Node::open(opening, self.store.clone(), &mut outputs).map_err(|error| error.to_string())?;
         node.watch_applied();
+
         let worker = Worker::new(files, self.store.clone());
-        let (inbox, writing) = (Vec::new(), None);
-        self.process = Some(Process { node, inbox, writing, is_working: false, log, worker });
+        self.process = Some(Process { node, inbox: Vec::new(), writing: None, is_working: false, log, worker });
         Ok(outputs)
     }
 

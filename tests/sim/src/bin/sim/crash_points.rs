@@ -12,7 +12,9 @@ const STATES_PER_CLUSTER: u64 = 5_000;
 
 /// Visits about `states` disk states for each of `runs` seeds, half of them in each kind of recorded run.
 pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bool) -> ExitCode {
-    let (mut failed, began) = (false, super::cpu_seconds());
+    let mut failed = false;
+    let began = super::cpu_seconds();
+
     for (seed, kind) in (seed..seed.saturating_add(runs)).flat_map(|seed| [(seed, Kind::Growth), (seed, Kind::Faults)])
     {
         let before = super::cpu_seconds();
@@ -23,6 +25,7 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
             "story {seed}, {kind:?}: {summary}\n{seconds:.1} s of CPU, {:.0} states a second",
             summary.states() as f64 / seconds
         ));
+
         if let Some(what) = summary.failure {
             failed = true;
             say(format_args!("story {seed}: FAILED\n  {}", shortened(&what)));
@@ -34,6 +37,7 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
             }
         }
     }
+
     say(format_args!("{} failed; {:.2} s of CPU", u32::from(failed), super::cpu_seconds() - began));
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }

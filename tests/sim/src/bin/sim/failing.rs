@@ -16,7 +16,8 @@ use crate::{
 
 /// Shrinks a failed run and explains it, with the command that repeats it.
 pub(crate) fn tell(arguments: &Arguments, failed: Ended) {
-    let (began, most) = (seeds::cpu_seconds(), arguments.shrink_secs);
+    let began = seeds::cpu_seconds();
+    let most = arguments.shrink_secs;
     let whole = failed.report.plan.clone();
     let shrunk = shrink::shrink(failed.report, failed.history, &mut || seeds::cpu_seconds() - began < most);
     let plan = shrunk.report.plan;
@@ -31,21 +32,22 @@ pub(crate) fn tell(arguments: &Arguments, failed: Ended) {
             plan.faults_micros as f64 / 1e6
         ));
     }
+
+    // The run is repeated because the explanation needs a timeline.
     let again = seeds::run_one(plan.clone(), Trace::new(None).with_timeline());
     for line in failure::explain(&again.report, &again.history).lines() {
         say(format_args!("  {line}"));
     }
+
     say(format_args!("  again: {}", command(arguments, &plan)));
     if plan.to_text() != whole.to_text() {
         say(format_args!("  before it was cut down: {}", command(arguments, &whole)));
     }
+
     if let Some(name) = &arguments.save {
         let why = arguments.why.clone().unwrap_or_else(|| {
-            again
-                .report
-                .failure
-                .as_ref()
-                .map_or_else(String::new, |violation| format!("{} did not hold", violation.property))
+            let failure = again.report.failure.as_ref();
+            failure.map_or_else(String::new, |violation| format!("{} did not hold", violation.property))
         });
         save(name, &why, &plan);
     }

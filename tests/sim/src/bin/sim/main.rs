@@ -155,12 +155,14 @@ fn main() -> ExitCode {
     if arguments.mutants {
         return mutants::find_all(&arguments.only).unwrap_or_else(|reason| refuse(&reason));
     }
+
     match &arguments.mutant {
         _ if mutants::is_planted() => {}
         Some(bug) => return mutants::run_with(bug).unwrap_or_else(|reason| refuse(&reason)),
         None if cfg!(debug_assertions) => {}
         None => eprintln!("this build does not check the core's assertions: build it with `--profile sim`"),
     }
+
     if arguments.crash_points {
         let Arguments { seed, runs, states, keep_going, .. } = arguments;
         return crash_points::crash_everywhere(seed, runs, states, keep_going);
@@ -183,6 +185,7 @@ fn main() -> ExitCode {
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);
     }
+
     run_all(&arguments)
 }
 
@@ -219,6 +222,7 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
         }
         None => Plan::draw(seed, Options { sim_secs: arguments.sim_secs, light: arguments.light }),
     };
+
     if arguments.data {
         plan.aim_at_data();
     }
@@ -234,6 +238,7 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     if arguments.leases {
         plan.aim_at_leases();
     }
+
     arguments.set.iter().try_for_each(|setting| plan.set(setting))?;
     Ok(plan)
 }
@@ -261,6 +266,7 @@ impl Told {
             eprintln!("the history can't be written to {}: {error}", path.display());
         }
         print_report(arguments, &run.report, run.seconds);
+
         let mut goes_on = true;
         if let Some(campaign) = &mut self.campaign
             && let Err(reason) = campaign.add(&run.report)
@@ -269,6 +275,7 @@ impl Told {
             goes_on = false;
         }
         goes_on &= arguments.days.is_none_or(|days| (self.simulated_micros as f64) < days * DAY_MICROS);
+
         if run.report.failure.is_some() {
             self.failed += 1;
             // The first failure is explained in full; for later ones the seed is enough.
@@ -279,6 +286,7 @@ impl Told {
         } else if let Some(name) = arguments.save.as_ref().filter(|_| arguments.runs == 1) {
             failing::save(name, arguments.why.as_deref().unwrap_or("kept by hand"), &run.report.plan);
         }
+
         goes_on && arguments.cpu_secs.is_none_or(|most| cpu_seconds() - self.began <= most)
     }
 

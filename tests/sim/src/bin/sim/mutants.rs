@@ -58,9 +58,12 @@ pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
 pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     let variant = Variant::build(only)?;
     let bugs: Vec<_> = variant.bugs.iter().filter(|bug| only.is_empty() || only.contains(&bug.name)).collect();
+
     row(["bug", "what is planted", "found", "CPU s", "seed", "by which check"]);
     row(["---", "---", "---", "---:", "---:", "---"]);
     let mut failed = 0;
+
+    // A search that fails without any bug would seem to find every bug.
     if only.is_empty() {
         for search in SEARCHES {
             let searched = variant.search(search, None);
@@ -70,6 +73,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
             row(["-", &format!("no bug, in runs of `{search}`"), found, &searched.unwrap_or_default().seconds, "", ""]);
         }
     }
+
     for bug in &bugs {
         let Searched { by, seed, seconds } = variant.search(&bug.search, Some(bug)).unwrap_or_default();
         let found = match &bug.tests {
@@ -83,6 +87,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
         let name = format!("[{0}](../sim/bugs/{1}/{0}.bug)", bug.name, bug.area);
         row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed, &by.unwrap_or_default()]);
     }
+
     say(format_args!("\n{} bugs looked for, {failed} failed", bugs.len()));
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -14,14 +14,19 @@ use super::{Arguments, cpu_seconds, out::say, trace};
 
 /// Runs the networks that the arguments select.
 pub(super) fn bear_all(arguments: &Arguments) -> ExitCode {
-    let (mut run, mut owed, mut stalled, mut broken) = (0, 0, 0, 0);
+    let mut run = 0;
+    let mut owed = 0;
+    let mut stalled = 0;
+    let mut broken = 0;
     let mut simulated_micros = 0;
     let began = cpu_seconds();
+
     for (number, network) in digraphs::all().into_iter().enumerate().skip(arguments.from).take(arguments.count) {
         let borne = bear(number, network, trace(arguments));
         run += 1;
         owed += usize::from(network.is_owed_a_leader());
         simulated_micros += borne.report.simulated_micros;
+
         if !borne.is_live() {
             stalled += 1;
             let known = if is_excepted(number) { "known" } else { "NEW" };
@@ -39,10 +44,12 @@ pub(super) fn bear_all(arguments: &Arguments) -> ExitCode {
                 break;
             }
         }
+
         if arguments.cpu_secs.is_some_and(|most| cpu_seconds() - began > most) {
             break;
         }
     }
+
     let seconds = cpu_seconds() - began;
     say(format_args!(
         "{broken} failed; {run} networks, {owed} owed a leader, {} of these live, {stalled} stalled; {:.0} simulated \

@@ -10,8 +10,10 @@ use super::{Arguments, cpu_seconds, out::say, trace};
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
 pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
     let mut sum = recovery::Told::default();
-    let (mut failed, mut restores) = (0, 0);
+    let mut failed = 0;
+    let mut restores = 0;
     let began = cpu_seconds();
+
     for seed in arguments.seed..arguments.seed + arguments.runs {
         let restored = restores::run(seed, || trace(arguments));
         restores += u64::from(matches!(restored, Ok(Some(_))));
@@ -26,10 +28,12 @@ pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
                 }
             }
         }
+
         if arguments.cpu_secs.is_some_and(|most| cpu_seconds() - began > most) {
             break;
         }
     }
+
     let recovery::Told { anew, shortened, whole, interrupted } = sum;
     say(format_args!(
         "{failed} failures; {whole} shards kept everything, {shortened} lost their last entries, {anew} began anew; {interrupted} \

@@ -8,7 +8,11 @@ use super::{Arguments, cpu_seconds, out::say, trace};
 
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
 pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> Played) -> ExitCode {
-    let (mut runs, mut failed, mut in_vain, began) = (0, 0, 0, cpu_seconds());
+    let mut runs = 0;
+    let mut failed = 0;
+    let mut in_vain = 0;
+    let began = cpu_seconds();
+
     for seed in arguments.seed..arguments.seed.saturating_add(arguments.runs) {
         let Played { name, failure, missed } = run(seed, trace(arguments));
         runs += 1;
@@ -22,11 +26,13 @@ pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) 
         } else if !arguments.brief {
             say(format_args!("seed {seed}: holds ({name})"));
         }
+
         let is_late = arguments.cpu_secs.is_some_and(|most| cpu_seconds() - began > most);
         if is_late || (failed > 0 && !arguments.keep_going) {
             break;
         }
     }
+
     say(format_args!(
         "{runs} runs, {failed} failed, {in_vain} missed their step; {:.2} s of CPU",
         cpu_seconds() - began

@@ -41,11 +41,16 @@ pub(crate) fn run_each(
         (0..).map_while(&plans).all(|plan| take(run_one(plan, trace())));
         return;
     }
-    let (next, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+
+    let next = AtomicU64::new(0);
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let (tell, ended) = mpsc::sync_channel(ENDED_WAITING_MAX);
         for _ in 0..jobs {
-            let (tell, next, stop, plans) = (tell.clone(), &next, &stop, &plans);
+            let tell = tell.clone();
+            let next = &next;
+            let stop = &stop;
+            let plans = &plans;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let number = next.fetch_add(1, Ordering::Relaxed);
@@ -56,8 +61,13 @@ pub(crate) fn run_each(
                 }
             });
         }
+
+        // The loop below ends only when all senders are gone, this one included.
         drop(tell);
-        let (mut waiting, mut turn) = (BTreeMap::new(), 0);
+
+        // Runs end in any order, so each result waits here until those with lower numbers are taken.
+        let mut waiting = BTreeMap::new();
+        let mut turn = 0;
         for (number, run) in ended {
             waiting.insert(number, run);
             while let Some(run) = waiting.remove(&turn) {
