@@ -88,6 +88,7 @@ fn shard_map() {
     let few = ShardMap { nodes: vec![description(1)], ..ShardMap::default() };
     let seeds =
         [map.encode(), next.encode(), few.encode(), changed_map().encode()].map(|bytes| bytes.to_vec()).to_vec();
+
     let target = Target { name: "shard_map", runs: 80_000, bytes_max: BYTES_MAX, seeds };
     let known = CheckedMap::new(map).unwrap();
     target.run(|input| {
@@ -97,15 +98,18 @@ fn shard_map() {
             Err(error) => return error.to_string(),
         };
         assert_eq!(map.encode(), bytes, "one map has two encodings");
+
         let mut known = known.clone();
         let taken = format!("{:?}", known.take_map(&map));
         for row in &map.shards {
             let _ = known.take_row(row);
             let _ = row.arc.map(|arc| (known.row_at(arc.first).is_some(), known.row_at(arc.last).is_some()));
         }
+
         match CheckedMap::new(map) {
             Ok(map) => {
-                assert!(map.row_at(Position(0)).is_some() && map.row_at(Position(u64::MAX)).is_some());
+                assert!(map.row_at(Position(0)).is_some());
+                assert!(map.row_at(Position(u64::MAX)).is_some());
                 taken
             }
             Err(error) => error.to_string() + &taken,
@@ -146,8 +150,10 @@ fn founding() {
         FoundingMessage::Unfounded(unfounded),
         FoundingMessage::Refusal { incarnation: Incarnation(9), reason },
     ];
+
     let mut seeds = vec![with_mode(16, &record.encode()), with_mode(17, &identity.encode())];
     seeds.extend(messages.iter().map(|message| with_mode(2, &message.encode())));
+
     let target = Target { name: "founding", runs: 150_000, bytes_max: BYTES_MAX, seeds };
     target.run(|input| {
         let (mode, rest) = mode(input);
@@ -157,6 +163,7 @@ fn founding() {
             let start = if mode % 4 == 2 { rest.len().min(3) } else { 0 };
             seal(&mut rest[start..]);
         }
+
         let bytes = Bytes::from(rest);
         let length = input.len();
         let decoded = match mode % 4 {
@@ -239,14 +246,17 @@ fn state() {
         strays_since: LogIndex(33),
         time: LogTime(9),
     };
+
     let mut footer = Vec::new();
     encode_footer(&Footer { header: header.clone(), digest: Digest(5) }, &mut footer);
     let mut with_dropped = Vec::new();
     let notes = BackupNotes { backup_seconds: 9, restore: Restore { number: 1, backup: 7, progress: 2 } };
     let newest = StateHeader { level: Level::NEWEST, dropped: vec![DROPPED], notes, ..header.clone() };
     encode_footer(&Footer { header: newest, digest: Digest(5) }, &mut with_dropped);
+
     let mut node = Vec::new();
     description(2).encode(&mut node);
+
     let mut session = Vec::new();
     session.extend_from_slice(&[9, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 5, 0, 0, 0]);
     for (sequence, tag) in [(2_u64, 1_u8), (3, 3), (9, 5), (10, 6), (11, 12)] {
@@ -264,12 +274,14 @@ fn state() {
             session.extend_from_slice(b"past");
         }
     }
+
     // A refusal, and a commit with the result of an append.
     let mut of_topic = [&session[..20], &2_u32.to_le_bytes()].concat();
     for (sequence, tag, number) in [(2_u64, 14, 5_u64), (3, 11 + 128, 0)] {
         of_topic.extend([&sequence.to_le_bytes()[..], &[tag], &number.to_le_bytes()].concat());
     }
     of_topic.extend([1; 9]);
+
     let seeds = vec![
         with_mode(0, &footer),
         with_mode(1, &of_topic),
@@ -283,6 +295,7 @@ fn state() {
         ),
         with_mode(3, &encode_entry(Revision(300), &Value::new("value").unwrap())),
     ];
+
     let target = Target { name: "state", runs: 150_000, bytes_max: BYTES_MAX, seeds };
     target.run(|input| {
         let (mode, rest) = mode(input);

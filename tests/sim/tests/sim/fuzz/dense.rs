@@ -103,11 +103,17 @@ fn a_log_of_the_smallest_records() {
         boundary: Boundary::default(),
     };
     let entry = |index| {
-        let (term, kind, index) = (Term(0), EntryKind::Commands, LogIndex(index));
-        let (context, data) = (Bytes::new(), Bytes::new());
-        Record::Entry { shard, entry: LogEntry { index, term, kind, context, data } }
+        let entry = LogEntry {
+            index: LogIndex(index),
+            term: Term(0),
+            kind: EntryKind::Commands,
+            context: Bytes::new(),
+            data: Bytes::new(),
+        };
+        Record::Entry { shard, entry }
     };
     let gone = |number| [create(number), Record::Tombstone { shard: ShardId(number), replica: ReplicaId(number) }];
+
     let cases: [(&str, u64, Vec<Record>); 4] = [
         ("entries", LOG_ENTRY_TIMES, (1..=32_769).map(entry).collect()),
         ("hard states", 2, vec![Record::HardState { shard, hard_state: HardState::default() }; 60_000]),
@@ -120,11 +126,13 @@ fn a_log_of_the_smallest_records() {
         spares_max: 2,
         ..LogSettings::default()
     };
+
     for (what, times, records) in cases {
         let mut disk = Segments::default();
         let mut log = Log::create(disk.clone(), settings.clone()).unwrap();
         log.append(&LogBatch { number: BatchNumber(1), records: vec![create(1)], ..LogBatch::default() }).unwrap();
         log.append(&LogBatch { number: BatchNumber(2), records, ..LogBatch::default() }).unwrap();
+
         assert_eq!(disk.segments().unwrap().len(), 1, "{what}");
         let recovered = bounded(times, SEGMENT_BYTES, || Log::open(disk.clone(), settings.clone())).unwrap().1;
         assert!(recovered.shards.contains_key(&shard), "{what}");

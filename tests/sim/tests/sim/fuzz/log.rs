@@ -104,6 +104,7 @@ fn batches() -> Vec<Vec<Record>> {
     let map = founding_record(3, 1, 3).layout();
     let own: Vec<(ShardId, ReplicaId)> =
         map.shards.iter().map(|row| (row.shard, row.replica_on(NodeId(1)).unwrap())).collect();
+
     let boundary = |shard: usize, index, term| Boundary {
         index: LogIndex(index),
         term: Term(term),
@@ -111,7 +112,8 @@ fn batches() -> Vec<Vec<Record>> {
     };
     let hard_state = |term, commit| HardState { term: Term(term), vote: ReplicaId(0), commit: LogIndex(commit) };
     let entry = |index, term, bytes: usize| {
-        let (index, term) = (LogIndex(index), Term(term));
+        let index = LogIndex(index);
+        let term = Term(term);
         let data = vec![7; bytes].into();
         Record::Entry {
             shard: own[1].0,
@@ -131,6 +133,7 @@ fn batches() -> Vec<Vec<Record>> {
         hard_state: hard_state(1, 1),
         boundary: boundary(shard, 1, 1),
     };
+
     vec![
         vec![create(0), create(1)],
         vec![entry(2, 2, 100), entry(3, 2, 700), Record::HardState { shard: own[1].0, hard_state: hard_state(2, 1) }],
@@ -186,17 +189,20 @@ fn segments(input: &[u8]) -> Segments {
 
 /// Corrects the stamps and checksums of the blocks in a segment, which begin with the magic number.
 fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
-    let (mut offset, mut number) = (0, 1_u32);
+    let mut offset = 0;
+    let mut number = 1_u32;
     while bytes.get(offset + 16..offset + 20) == Some(b"kvlg") {
         let length = u32::from_le_bytes(bytes[offset + 24..offset + 28].try_into().unwrap()) as usize;
         let sectors = (32 + length).div_ceil(SECTOR - 16);
         let end = (offset + sectors * SECTOR).min(bytes.len());
+
         let stamp = [&segment.0.to_le_bytes()[..], &number.to_le_bytes()].concat();
         let check = crc32fast::hash(&stamp).to_le_bytes();
         for sector in bytes[offset..end].chunks_exact_mut(SECTOR) {
             sector[..12].copy_from_slice(&stamp);
             sector[12..16].copy_from_slice(&check);
         }
+
         let crc = |bytes: &mut dyn Iterator<Item = &[u8]>| {
             let mut hasher = crc32fast::Hasher::new();
             hasher.update(&stamp);
@@ -205,6 +211,7 @@ fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
         };
         let parts = bytes[offset..end].chunks_exact(SECTOR).enumerate();
         let payload = crc(&mut parts.map(|(position, sector)| &sector[if position == 0 { 48 } else { 16 }..]));
+
         let header = &mut bytes[offset + 16..offset + 48];
         if let Some(previous) = *previous {
             header[20..24].copy_from_slice(&u32::to_le_bytes(previous));
@@ -212,8 +219,10 @@ fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
         header[24..28].copy_from_slice(&payload.to_le_bytes());
         let whole = crc(&mut [&header[..28]].into_iter());
         header[28..].copy_from_slice(&whole.to_le_bytes());
+
         *previous = Some(whole);
-        (offset, number) = (end, number + 1);
+        offset = end;
+        number += 1;
     }
 }
 
@@ -248,6 +257,7 @@ fn begin(recovered: Recovered) -> String {
         run: 1,
         now: Time(1),
     };
+
     let mut outputs = Vec::new();
     match Node::open(opening, MemoryStore::default(), &mut outputs) {
         Ok(mut node) => {

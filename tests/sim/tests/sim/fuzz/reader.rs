@@ -98,6 +98,7 @@ fn reader() {
     let fixed = [&[5, 0, 1, 2, 3, 4][..], &[1; 30]].concat();
     let lengths = [&[6, 7, 5, 0x35, 10, 0x1a, 0x4a][..], &[3, 9, 9, 9, 1, 2, 3, 8, 4, 2], &[7; 9]].concat();
     let seeds = vec![varints, fixed, lengths];
+
     let target = Target { name: "reader", runs: 200_000, bytes_max: BYTES_MAX, seeds };
     target.run(|input| {
         let (count, rest) = mode(input);
@@ -115,7 +116,9 @@ fn reader() {
             }
             assert_eq!(reader.remaining(), rest.len(), "step {what} of {steps:?}");
         }
-        let (is_done, due) = (reader.finish().is_ok(), rest.is_empty());
+
+        let is_done = reader.finish().is_ok();
+        let due = rest.is_empty();
         assert_eq!(is_done, due, "the end behind {steps:?}");
         format!("{last} is last, {is_done}")
     });

@@ -62,7 +62,9 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         weight: 2,
         host: None,
     };
-    let (node, shard) = (NodeId(4), ShardId(1));
+
+    let node = NodeId(4);
+    let shard = ShardId(1);
     let cluster = [
         ClusterCommand::Raise { level: Level::MEMBERS, map: record(2, 1).layout() },
         ClusterCommand::Join(newcomer),
@@ -86,6 +88,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         ClusterCommand::Settle { shard, child: ShardId(9) },
     ];
     let cluster = cluster.into_iter().map(|command| Command::Cluster(Box::new(command)));
+
     let splits = [
         Command::Split(Box::new(split())),
         Command::Settle(ShardId(9)),
@@ -93,6 +96,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         Command::Discard(vec![Bytes::from_static(b"kkey"), Bytes::from_static(b"kother")]),
         Command::Swept(LogIndex(7)),
     ];
+
     let levels = [
         Command::Raise(Level::MEMBERS),
         Command::Recover { level: Level::MEMBERS, last: Position(9), leap: None },
@@ -102,6 +106,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         Command::Restore(1, Box::default()),
         Command::Recover { level: Level::GENERATIONS, last: Position(9), leap: Some(kv_core::leap::Leap::new(0, 7)) },
     ];
+
     levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()
 }
 
@@ -117,7 +122,8 @@ pub(super) fn leader_commands() -> Vec<Command> {
 
 /// Commands with times to live, counters and transactions.
 fn data_commands() -> Vec<Command> {
-    let (key, ttl) = (|| Key::new("key").unwrap(), Ttl::from_millis(1_500).unwrap());
+    let key = || Key::new("key").unwrap();
+    let ttl = Ttl::from_millis(1_500).unwrap();
     let stamp = SessionStamp { session: SessionId(3), sequence: Sequence(9), floor: Sequence(8), user: UserId(5) };
     let transaction = Transaction {
         requirements: vec![(key(), Revision(7))],
@@ -130,6 +136,7 @@ fn data_commands() -> Vec<Command> {
         session: Some(stamp),
         ..Transaction::default()
     };
+
     let actions = [
         Action::PutWithTtl(Value::default(), ttl),
         Action::Renew(ttl),
@@ -144,13 +151,15 @@ fn data_commands() -> Vec<Command> {
         return_previous: false,
         session: None,
     });
+
     let others =
         [Command::Time(LogTime(9)), Command::Expire(vec![(LogTime(8), key())]), Command::Transact(transaction.into())];
     writes.into_iter().map(Command::Write).chain(others).collect()
 }
 
 pub(super) fn user_commands() -> Vec<Command> {
-    let (name, token) = (|| "app".to_owned(), TokenHash([7; 32]));
+    let name = || "app".to_owned();
+    let token = TokenHash([7; 32]);
     let user = User::new(UserId(5), "app", Rights::all(), token);
     let changes = [
         UserChange::Add(user.clone()),

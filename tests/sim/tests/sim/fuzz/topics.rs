@@ -46,6 +46,7 @@ fn commands(token: u64) -> [TopicCommand; 16] {
     let time = Ttl::from_millis(300).unwrap();
     let verdicts = (0..).zip([Verdict::Release, Verdict::Done, Verdict::RetryAfter(time), Verdict::Extend(time)]);
     let limits = Limits { messages_max: 2, bytes_max: 900, age_max: Some(time), is_queue: true, ..Limits::default() };
+
     let actions = [
         TopicAction::Append(vec![Value::new("message").unwrap(); 6]),
         TopicAction::Claim { group: name("g"), count: 4, visibility: time },
@@ -71,6 +72,7 @@ fn commands(token: u64) -> [TopicCommand; 16] {
             slots: vec![Slot::Timer { number: 1, bytes: 0 }, Slot::Return { group_id: 0, position: 0 }],
         },
     ];
+
     actions.map(|action| TopicCommand { partition: partition(), topic_id: 0, action })
 }
 
@@ -133,7 +135,8 @@ fn queues() -> (Vec<Entries>, u64) {
     let limits = Limits { messages_max: 8, attempts_max: 1, drops_oldest: true, is_queue: true, ..Limits::default() };
     let mut entries =
         Entries::from([(partition().head().clone(), entry(&Head { limits, ..Head::default() }.encode()))]);
-    let (mut queues, mut token) = (Vec::new(), 0);
+    let mut queues = Vec::new();
+    let mut token = 0;
     for step in 0..3 {
         let Plan { writes, result } = plan(&commands(token)[step], &entries);
         if let TopicResult::Claimed(claimed) = result.unwrap() {
@@ -152,25 +155,32 @@ fn outcome(command: &TopicCommand, entries: &Entries) -> String {
 /// A head or a group, by the first byte.
 #[test]
 fn topic_records() {
-    let ((queues, token), partition) = (queues(), partition());
-    let (keys, commands) = ([partition.head().clone(), partition.group(&name("g"))], commands(token));
+    let (queues, token) = queues();
+    let partition = partition();
+    let keys = [partition.head().clone(), partition.group(&name("g"))];
+    let commands = commands(token);
     let records =
         |entries: &Entries| [0, 1].map(|mode| with_mode(mode, entries[&keys[usize::from(mode)]].value.as_bytes()));
     let seeds = queues[1..].iter().flat_map(records).collect();
+
     Target { name: "topic_records", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
-        let (kind, record) = (usize::from(mode % 2), entry(rest));
+        let kind = usize::from(mode % 2);
+        let record = entry(rest);
         let decoded = bounded(RECORD_TIMES, input.len(), || match kind {
             0 => Head::decode(record.clone()).map(|head| assert_eq!(head.encode(), rest, "one head has two encodings")),
             _ => Group::decode(record.clone()).map(drop),
         });
+
         let mut entries = queues[2].clone();
         entries.insert(keys[kind].clone(), record);
         if let Err(error) = decoded {
             let claim = plan(&commands[1], &entries);
-            assert!(claim.result.is_err() && claim.writes.is_empty(), "a damaged record gives {claim:?}");
+            assert!(claim.result.is_err(), "a damaged record gives {claim:?}");
+            assert!(claim.writes.is_empty(), "a damaged record gives {claim:?}");
             return error.to_string();
         }
+
         expire(&entries, &[partition.message(3)]);
         Awaited::Claimable(name("g")).outlook(&partition, 0, MOMENT, &mut |key| entries.get(key).cloned());
         commands.iter().map(|command| outcome(command, &entries)).collect()
@@ -258,6 +268,7 @@ fn topic_commands() {
         let transaction = Transaction { increments, topic: Some(Box::new(command)), ..Transaction::default() };
         seeds.push(with_mode(0, &encode_batch(&[Command::Transact(Box::new(transaction))])));
     }
+
     Target { name: "topic_commands", runs: 60_000, bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
         let bytes = Bytes::copy_from_slice(rest);

@@ -49,6 +49,7 @@ fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
         files.push(bytes[..length].to_vec());
         rest = &bytes[length..];
     }
+
     if what & 2 != 0 {
         let _ = seal_digests(&mut files);
     }
@@ -57,6 +58,7 @@ fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
             let _ = seal(file);
         }
     }
+
     let name = |file: &Vec<u8>| {
         let kind = if file.get(7) == Some(&b'b') { "base" } else { "delta" };
         format!("{kind}-{}", footer(file).map_or(3, |(_, footer)| footer.header.index.0))
@@ -66,7 +68,9 @@ fn files(input: &[u8]) -> Vec<(String, Vec<u8>)> {
 
 fn load_from(disk: &Files) -> Vec<CheckpointEvent> {
     let mut worker = worker(disk);
-    let (shard, replica, at_least) = (SHARD, REPLICA, LogIndex(1));
+    let shard = SHARD;
+    let replica = REPLICA;
+    let at_least = LogIndex(1);
     worker.submit(CheckpointJob::Load { shard, replica, at_least, install: None, initial: None });
     run(&mut worker)
 }
@@ -121,13 +125,16 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         term: newest.header.term,
         digest: newest.digest,
     };
-    let (replica, staging): (_, StagingId) = (REPLICA, manifest.staging());
+
+    let replica = REPLICA;
+    let staging: StagingId = manifest.staging();
     let disk = Files::default();
     let mut worker = worker(&disk);
     let mut events = bounded(TIMES, bytes, || {
         worker.submit(CheckpointJob::Stage { replica, manifest });
         run(&mut worker)
     });
+
     let mut is_damaged = false;
     for (file, (_, bytes)) in (0..).zip(files) {
         // In one input of four, one bit is changed on the way.
@@ -144,6 +151,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
         worker.submit(CheckpointJob::WritePiece { replica, staging, file, offset: 0, bytes: bytes.into() });
         events.append(&mut run(&mut worker));
     }
+
     events.append(&mut bounded(TIMES, bytes, || {
         worker.submit(CheckpointJob::Verify { replica, staging, bytes_max: u64::MAX });
         run(&mut worker)

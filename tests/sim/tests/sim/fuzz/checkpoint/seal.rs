@@ -119,12 +119,14 @@ pub(super) fn seal_digests(files: &mut [Vec<u8>]) -> Option<()> {
                 None => state.remove(&key),
             };
         }
+
         let mut sum = RecordSum::default();
         state.iter().for_each(|(key, value)| sum.add(key, value));
         footer.digest = sum.digest(&footer.header);
         let mut end = Vec::new();
         encode_footer(&footer, &mut end);
         file[start..start + end.len()].copy_from_slice(&end);
+
         if let Some(before) = &before {
             let mut reader = Reader::new(Bytes::copy_from_slice(&file[start + end.len()..]));
             if reader.bool().ok()? && reader.varint().ok()? == before.header.index.0 {

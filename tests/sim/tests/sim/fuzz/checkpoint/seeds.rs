@@ -71,7 +71,8 @@ pub(super) fn input(mode: u8, files: &[Vec<u8>]) -> Vec<u8> {
 fn written_chains(levels: [Level; 3], value_bytes: usize) -> Vec<Vec<Vec<u8>>> {
     let files = Files::default();
     let mut worker = worker(&files).with_compression(BLOCK_BYTES);
-    let (shard, replica) = (SHARD, REPLICA);
+    let shard = SHARD;
+    let replica = REPLICA;
     let initial = Some(header(1, Level::FIRST));
     worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial });
     assert!(matches!(run(&mut worker)[..], [CheckpointEvent::Loaded { .. }]));

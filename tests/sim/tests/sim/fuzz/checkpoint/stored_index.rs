@@ -53,7 +53,8 @@ impl Chain {
         let store = MemoryStore::default();
         store.begin(&disk, PLAN);
         let mut worker = Worker::new(disk.files(), store.clone()).with_compression(BLOCK_BYTES);
-        let (shard, replica) = (SHARD, REPLICA);
+        let shard = SHARD;
+        let replica = REPLICA;
         let initial = Some(header(1, level));
         worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial });
         run(&mut worker);
@@ -94,7 +95,8 @@ impl Chain {
         let record_bytes: usize = self.records.iter().map(|(key, value)| key.len() + value.len()).sum();
         let read = bounded(TIMES, index.len() + record_bytes, || {
             let mut worker = Worker::new(disk.files(), store.clone());
-            let (shard, replica) = (SHARD, REPLICA);
+            let shard = SHARD;
+            let replica = REPLICA;
             worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial: None });
             let events = run(&mut worker);
             assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");

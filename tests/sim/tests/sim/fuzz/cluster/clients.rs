@@ -151,6 +151,7 @@ impl Clients {
         self.reads_judged += 1;
         let register = self.registers.entry(asked.shard).or_default();
         register.note(revision, by);
+
         let due = match wanted {
             Consistency::Linearizable => asked.known,
             Consistency::Bounded { age_micros_max } => {
@@ -161,6 +162,7 @@ impl Clients {
             Consistency::Stale => age_micros.map_or(Revision(0), |age| register.known_before(now.minus_micros(age))),
         };
         assert!(revision >= due, "{asked:?} saw revision {revision} where {due} was known");
+
         if wanted == Consistency::Linearizable {
             register.learn(revision, now);
         }

@@ -120,12 +120,15 @@ impl Cluster {
         let Some(leader) = self.leader(shard, asked) else { return };
         let others: Vec<NodeId> = asked.iter().filter(|node| **node != leader).copied().collect();
         let behind = others[script.below(others.len())];
+
         self.hold_back(leader, behind);
         self.write(leader, shard, 64);
         self.settle();
+
         let age_micros_max = 10_000 * (1 + u64::from(script.byte()));
         self.read(behind, shard, Consistency::Bounded { age_micros_max });
         self.driver.round();
+
         let message = match script.below(4) {
             0 => None,
             1 | 2 => Some(self.probe_answer(behind, shard, script)),
@@ -156,6 +159,7 @@ impl Cluster {
         let number = u64::from(script.byte());
         let other = ShardId(script.number(shard.0));
         let asked = if script.byte() < 230 { shard } else { other };
+
         match script.below(24) {
             0 => PeerMessage::ReadProbe { shard: asked, probe: number, is_watched: number % 2 == 1 },
             1 => self.probe_answer(node, asked, script),
@@ -194,6 +198,7 @@ impl Cluster {
                 stream: script.number(node.0 << 32),
                 complete: number & 1 == 0,
             },
+
             9 => PeerMessage::MapAsk { have: MapVersion(script.number(0)) },
             10 => {
                 let mut map = self.driver.nodes[&node].map().clone();
@@ -217,6 +222,7 @@ impl Cluster {
                 own.zone = "z".repeat(4 * usize::from(script.byte()));
                 PeerMessage::DescribeNode(own)
             }
+
             12..15 => PeerMessage::Marks { shard: asked, report: self.marks_lie(node, shard, script) },
             15 | 16 => self.leadership_ask(node, shard, script),
             17 | 18 => self.leadership_answer(node, shard, script),
@@ -234,11 +240,13 @@ impl Cluster {
             let own = digest.filter(|_| script.byte() < 64);
             MarkDigest { index, digest: own.unwrap_or(Digest(u128::from(script.byte() & 3))) }
         };
+
         let mut checkpoints: Vec<_> = (0..script.below(MARKS_TOLD_MAX + 2)).map(|_| mark(script)).collect();
         if script.byte() < 230 {
             checkpoints.sort_by_key(|mark| mark.index);
             checkpoints.dedup_by_key(|mark| mark.index);
         }
+
         let flags = script.byte();
         MarkReport {
             number: script.number(LIAR.0 << 32),
@@ -254,6 +262,7 @@ impl Cluster {
         let term = script.number(term);
         let mut index = script.number(last);
         let log_term = script.number(term);
+
         let first = index;
         let count = if script.byte() < 128 { 0 } else { script.below(4) };
         let entries = (0..count)
@@ -278,6 +287,7 @@ impl Cluster {
                 }
             })
             .collect();
+
         RaftMessage {
             kind: KINDS[script.below(KINDS.len())],
             to: if script.byte() < 240 { to } else { ReplicaId(script.number(to.0)) },

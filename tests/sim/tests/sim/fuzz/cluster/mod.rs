@@ -99,7 +99,8 @@ fn heal(cluster: &mut Cluster) -> u64 {
 /// only now.
 fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
     // An earlier leader may be deposed only now, and the effects of earlier lies may show only now.
-    let (mut writes, mut reads): (Vec<RequestId>, Vec<(RequestId, Revision)>) = (Vec::new(), Vec::new());
+    let mut writes: Vec<RequestId> = Vec::new();
+    let mut reads: Vec<(RequestId, Revision)> = Vec::new();
     for tick in 0..HEAL_TICKS {
         let written = writes.iter().filter_map(|write| cluster.driver.hooks.clients.written.get(write)).max().copied();
         let seen = reads.iter().find_map(|(read, due)| Some((*cluster.driver.hooks.clients.read.get(read)?, *due)));
@@ -112,6 +113,7 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
         {
             return false;
         }
+
         if let Some(leader) = cluster.leader(shard, &HONEST).filter(|_| tick % 4 == 0) {
             match written {
                 None => writes.extend(cluster.write(leader, shard, 10)),
@@ -123,6 +125,7 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
         }
         cluster.tick(1);
     }
+
     let status = HONEST.map(|node| cluster.driver.nodes[&node].shard_status(shard));
     panic!("shard {shard} takes no writes, or answers no reads: {status:#?}");
 }
@@ -153,10 +156,12 @@ fn run(input: &[u8], sums: &Sums) -> String {
         cluster.step(&mut script, spared.as_ref());
     }
     cluster.settle();
+
     if let Some(spared) = &spared {
         spared.check(&mut cluster);
     }
     let healed = heal(&mut cluster);
+
     Sums::add(&sums.runs, 1);
     Sums::add(&sums.plain_lies, cluster.driver.hooks.plain_lies);
     if let Some(spared) = &spared {
@@ -165,6 +170,7 @@ fn run(input: &[u8], sums: &Sums) -> String {
     Sums::add(&sums.reads_judged, cluster.driver.hooks.clients.reads_judged);
     Sums::add(&sums.healed, healed);
     Sums::add(&sums.out_of_service, cluster.driver.hooks.quarantined.len() as u64);
+
     // Each line counts as news as a whole.
     let out: Vec<_> =
         cluster.driver.hooks.quarantined.iter().map(|((_, shard), reason)| (*shard == ShardId(0), reason)).collect();
@@ -183,6 +189,7 @@ fn three_nodes() {
         |first: u8| std::iter::once(first).chain((0..8 * u16::from(first)).map(|_| random.u8(..))).collect();
     let seeds = (1..=40).map(&mut script).collect();
     let target = Target { name: "cluster", runs: 2_500, bytes_max: 1_024, seeds };
+
     let sums = Sums::default();
     target.run(|input| {
         let mut said = String::new();
@@ -191,6 +198,7 @@ fn three_nodes() {
         sums.held_bytes_max.set(sums.held_bytes_max.get().max(info.bytes_max));
         said
     });
+
     let [runs, plain_lies, reads, healed, out, held] =
         [&sums.runs, &sums.plain_lies, &sums.reads_judged, &sums.healed, &sums.out_of_service, &sums.held_bytes_max]
             .map(Cell::get);
@@ -201,15 +209,16 @@ fn three_nodes() {
          whose {reads} reads were right; {plain_lies} plain lies were refused and counted, {out} replicas went out of service, \
          {healed} shards took writes afterwards; at most {held} bytes were held"
     );
+
     // An input that is run alone need not reach these totals.
     if runs > 100 {
-        assert!(plain_lies > runs && healed > runs / 4 && out > 0, "the runs prove little");
-        assert!(
-            // Inputs that lead to news are mutated most, whatever they spare. After a million inputs the rarest kind is
-            // one in 46.
-            silent.min(harmless).min(foreign) > runs / 100 && reads > runs / 2,
-            "the runs prove little of what is spared"
-        );
+        assert!(plain_lies > runs, "the runs prove little");
+        assert!(healed > runs / 4, "the runs prove little");
+        assert!(out > 0, "the runs prove little");
+        // Inputs that lead to news are mutated most, whatever they spare. After a million inputs the rarest kind is one
+        // in 46.
+        assert!(silent.min(harmless).min(foreign) > runs / 100, "the runs prove little of what is spared");
+        assert!(reads > runs / 2, "the runs prove little of what is spared");
     }
 }
 
@@ -219,6 +228,7 @@ fn an_honest_cluster_refuses_nothing() {
         let (mut cluster, spared) = Spared::begin(mode);
         let shards = cluster.map().shards.len() as u64;
         (1..shards).for_each(|shard| cluster.driver.hooks.clients.judge(ShardId(shard)));
+
         for round in 0..60 {
             let shard = ShardId(1 + round % (shards - 1));
             for node in NODES {
@@ -229,6 +239,7 @@ fn an_honest_cluster_refuses_nothing() {
             cluster.tick(usize::from(round % 4 != 0));
         }
         cluster.settle();
+
         spared.unwrap().check(&mut cluster);
         heal(&mut cluster);
         let clients = &cluster.driver.hooks.clients;
@@ -282,9 +293,11 @@ fn a_spared_shard_that_is_not_left_alone_is_found() {
 #[test]
 fn each_of_the_plainest_lies_is_refused_and_counted() {
     let mut cluster = Cluster::start(&EVERYWHERE);
-    let (node, shard) = (NodeId(1), ShardId(1));
+    let node = NodeId(1);
+    let shard = ShardId(1);
     let (to, _, term, last, _) = cluster.truth(node, shard);
     let honest = heartbeat(&cluster, node, shard);
+
     let entry = |index, entry_term| LogEntry {
         index: LogIndex(index),
         term: Term(entry_term),
@@ -307,12 +320,14 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
         RaftMessage { entries: vec![entry(1, term + 1)], log_term: Term(1), ..append.clone() },
         RaftMessage { kind: RaftMessageKind::Snapshot, ..honest },
     ];
+
     for (number, message) in (1..).zip(lies) {
         let shown = format!("{message:?}");
         cluster.give(node, from_liar(shard, message));
         cluster.settle();
         assert_eq!(cluster.driver.hooks.refused.values().sum::<u64>(), number, "{shown}");
     }
+
     let unknown = PeerMessage::ReadProbe { shard: ShardId(77), probe: 1, is_watched: false };
     let other = PeerMessage::DescribeNode(cluster.driver.nodes[&node].map().nodes[0].clone());
     let mut map = cluster.driver.nodes[&node].map().clone();
@@ -322,6 +337,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     let claimed = ClaimedLeadership { shard, replica: to, term: Term(u64::MAX) };
     let ask = |leaderships| PeerMessage::LeadershipAsk { round, leaderships };
     let answer = PeerMessage::LeadershipAnswer { round, shards: Vec::new(), promise_micros: 0 };
+
     let all: u64 = cluster.driver.hooks.refused.values().sum();
     let lies = [unknown, other, PeerMessage::MapTell(map), ask(Vec::new()), ask(vec![claimed; 5]), answer];
     let count = lies.len() as u64;
@@ -330,6 +346,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     }
     cluster.settle();
     assert_eq!(cluster.driver.hooks.refused.values().sum::<u64>(), all + count, "{:?}", cluster.driver.hooks.refused);
+
     heal(&mut cluster);
     assert!(cluster.driver.hooks.quarantined.is_empty());
 }
@@ -343,10 +360,12 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
         let shard = spared.unwrap().shard;
         let leader = cluster.leader(shard, &HONEST).unwrap();
         let behind = HONEST.into_iter().find(|node| *node != leader).unwrap();
+
         cluster.hold_back(leader, behind);
         let write = cluster.write(leader, shard, 10).unwrap();
         cluster.settle();
         assert!(cluster.driver.hooks.clients.written.contains_key(&write));
+
         let read = cluster.read(behind, shard, Consistency::Bounded { age_micros_max: 1_000_000 }).unwrap();
         cluster.driver.round();
         if lie {
@@ -354,10 +373,12 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
             cluster.say(behind, LIAR, PeerMessage::ReadProbeAnswer { shard, probe, index: Some(LogIndex(1)) });
         }
         cluster.settle();
+
         assert_eq!(
             (cluster.driver.hooks.clients.read.get(&read), cluster.driver.hooks.plain_lies),
             (None, u64::from(lie))
         );
+
         cluster.tick(1);
         assert_eq!(cluster.driver.hooks.clients.read.get(&read), cluster.driver.hooks.clients.written.get(&write));
         assert_eq!(cluster.driver.hooks.clients.reads_judged, 1);

@@ -75,6 +75,7 @@ pub(super) fn lies(at: &Node<MemoryTrees>, map: &ShardMap, mut asked: Asked, inp
             _ => false,
         };
         asked.end(input);
+
         let Input::Peer { from, message } = input else { continue };
         let (is_lie, about) = match message {
             PeerMessage::LeadershipAsk { leaderships, .. } => {
@@ -105,6 +106,7 @@ pub(super) fn check(at: &Node<MemoryTrees>, lies: &Lies, outputs: &[Output]) -> 
         };
         outputs.iter().filter(is_theirs).count() as u64
     };
+
     let heard = || lies.iter().filter(|((_, about), _)| hears(at, *about));
     for ((from, about), told) in heard() {
         let (told, refused) = match about {
@@ -163,6 +165,7 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
         }
         // A node can't check another's measurements or verdicts.
         (PeerMessage::Ping(_) | PeerMessage::Pong(_), _) => false,
+
         (_, None) => true,
         (PeerMessage::ReadProbeAnswer { index, .. }, _) => index.is_some_and(|index| index.0 > INDEX_MAX),
         (PeerMessage::Raft { message, .. }, Some(row)) => {

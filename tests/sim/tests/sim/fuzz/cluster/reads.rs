@@ -59,7 +59,8 @@ impl Cluster {
 
     /// An answer to a question that a node has sent to the leader, or to one that it never sent.
     pub(super) fn probe_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
-        let (asked, near) = (self.driver.hooks.probes.get(&(node, shard)).copied(), self.truth(node, shard).3);
+        let asked = self.driver.hooks.probes.get(&(node, shard)).copied();
+        let near = self.truth(node, shard).3;
         let probe = if script.byte() < 200 { asked.unwrap_or(1) } else { script.number(asked.unwrap_or(1)) };
         let index = (script.byte() < 200).then(|| LogIndex(script.number(near)));
         PeerMessage::ReadProbeAnswer { shard, probe, index }

@@ -103,6 +103,7 @@ impl Spared {
         assert_eq!(stands, self.stood, "shard {shard}, of which nobody lied, has another leader");
         let out = cluster.driver.hooks.quarantined.keys().find(|(_, other)| *other == shard);
         assert_eq!(out, None, "a replica of which nobody lied is out of service");
+
         let leader = cluster.leader(shard, &NODES).expect("a leader that did not change is there");
         if cluster.needs_files(shard, &holders(cluster.map(), shard)) {
             return;
@@ -110,6 +111,7 @@ impl Spared {
         let Some(is_written) = takes_a_write(cluster, leader, shard) else { return };
         let status = || NODES.map(|node| cluster.driver.nodes[&node].shard_status(shard));
         assert!(is_written, "shard {shard}, of which nobody lied, takes no writes: {:#?}", status());
+
         let reads: Vec<RequestId> = holders(cluster.map(), shard)
             .into_iter()
             .filter_map(|node| {
@@ -120,6 +122,7 @@ impl Spared {
         let are_read =
             |cluster: &Cluster| reads.iter().all(|read| cluster.driver.hooks.clients.read.contains_key(read));
         assert!(within(cluster, SPARED_TICKS, are_read), "shard {shard}, of which nobody lied, answers no reads");
+
         // A follower that was behind asks again if the answer has become too old in the meantime.
         let are_answered = |cluster: &Cluster| cluster.driver.hooks.clients.open(shard) == 0;
         assert!(

@@ -155,12 +155,14 @@ impl Hooks for Wiretap {
             CheckpointJob::Load { shard, replica, .. } => {
                 CheckpointEvent::LoadFailed { shard, replica, reason: "there are no files".to_owned() }
             }
+
             CheckpointJob::Offer { stream, .. } | CheckpointJob::Keep { stream, .. } => {
                 CheckpointEvent::OfferFailed { stream }
             }
             CheckpointJob::ReadPiece { stream, file, offset } => {
                 CheckpointEvent::PieceRead { stream, file, offset, bytes: Bytes::new() }
             }
+
             // A staged offer lacks all its files, accepts every piece, and is whole if its index is even.
             CheckpointJob::Stage { replica, manifest } => {
                 let staging = manifest.staging();
@@ -179,6 +181,7 @@ impl Hooks for Wiretap {
                 }
                 _ => CheckpointEvent::StageFailed { replica, staging, reason: "not what was offered".to_owned() },
             },
+
             CheckpointJob::Destroy { replica } => CheckpointEvent::Destroyed { replica },
             CheckpointJob::Prepare { to, split, .. } => CheckpointEvent::Prepared { shard: split.child, replica: to },
             CheckpointJob::SplitCopy { to, split_child, .. } => CheckpointEvent::SplitCopyFailed {
@@ -186,6 +189,7 @@ impl Hooks for Wiretap {
                 shard: split_child.shard(),
                 reason: "there are no files".to_owned(),
             },
+
             CheckpointJob::Write { .. }
             | CheckpointJob::Confirmed { .. }
             | CheckpointJob::Free { .. }
@@ -318,7 +322,8 @@ impl Cluster {
         self.release();
         // Both nodes first get everything that clients have written by now.
         self.settle();
-        (self.driver.hooks.held_link, self.driver.hooks.held_written_bytes) = (Some((from, to)), 0);
+        self.driver.hooks.held_link = Some((from, to));
+        self.driver.hooks.held_written_bytes = 0;
     }
 
     /// Delivers the messages that were held back.
