@@ -8,9 +8,15 @@ fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
     println!("{summary}");
     assert_eq!(summary.failure, None);
     let looks = summary.looks;
-    assert!(looks.checkpoints > 100 && looks.merges > 0 && looks.recycled > 5, "{looks:?}");
-    assert!(looks.installs > 0 && looks.states_lost > 0, "{looks:?}");
-    assert!(summary.first > 500 && summary.in_recovery > 100 && summary.same_block > 50 && summary.after_kill > 50);
+    assert!(looks.checkpoints > 100, "{looks:?}");
+    assert!(looks.merges > 0, "{looks:?}");
+    assert!(looks.recycled > 5, "{looks:?}");
+    assert!(looks.installs > 0, "{looks:?}");
+    assert!(looks.states_lost > 0, "{looks:?}");
+    assert!(summary.first > 500);
+    assert!(summary.in_recovery > 100);
+    assert!(summary.same_block > 50);
+    assert!(summary.after_kill > 50);
     assert!(summary.compared > 10 * summary.not_seen);
 }
 

@@ -53,7 +53,8 @@ impl Run {
     fn start(&mut self, host: usize) -> Verdict {
         let start = start(host, ["a:1", "b:1", "c:1"], self.hosts[host].file.clone(), self.rng.u128(..));
         let (founder, outputs) = Founder::listed(start, self.cluster_id, TICK_MICROS).unwrap();
-        (self.hosts[host].founder, self.hosts[host].told_of) = (Some(founder), self.cluster_id);
+        self.hosts[host].founder = Some(founder);
+        self.hosts[host].told_of = self.cluster_id;
         self.perform(host, outputs)
     }
 
@@ -71,7 +72,8 @@ impl Run {
             }
             FounderOutput::Persist(file) => {
                 self.judge(host, &file)?;
-                (self.hosts[host].member_of, self.hosts[host].file) = (file.record.clone(), Some(file));
+                self.hosts[host].member_of = file.record.clone();
+                self.hosts[host].file = Some(file);
                 self.call(host, Founder::persisted)
             }
             FounderOutput::Stop(_) => Err("a node with the right command line ends"),
@@ -101,17 +103,21 @@ impl Run {
     /// A member and a node without a cluster connect to each other.
     fn meet(&mut self, member: usize, other: usize) {
         let Some(record) = self.hosts[member].member_of.clone() else { return };
-        let (cluster, host) = (record.cluster_id(), &mut self.hosts[other]);
+        let cluster = record.cluster_id();
+        let host = &mut self.hosts[other];
         let Some(founder) = &mut host.founder else {
             self.replacements += u32::from(member < LISTED && other < LISTED);
             host.member_of = Some(record).filter(|_| member < LISTED);
             return;
         };
+
         host.told_of.get_or_insert(cluster);
         if !self.ignores_greetings {
             founder.greeted_by(cluster);
         }
-        let (incarnation, cluster_incarnation) = (founder.identity().incarnation, ClusterIncarnation::default());
+
+        let incarnation = founder.identity().incarnation;
+        let cluster_incarnation = ClusterIncarnation::default();
         let hello = Hello { protocol: PEER_PROTOCOL, cluster: None, node: id(other), incarnation, cluster_incarnation };
         let own = Identity { cluster, node: id(member), incarnation: Incarnation(0), cluster_incarnation };
         if member < LISTED && check_listed(Greeted::Founded { own, record: &record }, &hello).is_err() {
@@ -122,7 +128,8 @@ impl Run {
 
     fn tick(&mut self) -> Verdict {
         (0..LISTED).try_for_each(|host| self.call(host, Founder::tick))?;
-        let (member, other) = (self.rng.usize(..=LISTED), self.rng.usize(..=LISTED));
+        let member = self.rng.usize(..=LISTED);
+        let other = self.rng.usize(..=LISTED);
         if self.reaches(member, other) && self.hosts[other].member_of.is_none() {
             self.meet(member, other);
         }

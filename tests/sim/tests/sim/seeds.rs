@@ -64,7 +64,10 @@ fn clusters_that_lost_a_majority_go_on() {
         })
     });
     let told = told.reduce(Told::and).unwrap();
-    assert!(told.whole > 0 && told.shortened > 0 && told.anew > 0 && told.interrupted > 0, "{told:?}");
+    assert!(told.whole > 0, "{told:?}");
+    assert!(told.shortened > 0, "{told:?}");
+    assert!(told.anew > 0, "{told:?}");
+    assert!(told.interrupted > 0, "{told:?}");
 }
 
 #[test]

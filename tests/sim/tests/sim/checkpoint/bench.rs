@@ -113,6 +113,7 @@ impl Bench {
         let mut durable = None;
         for number in numbers {
             self.submit_write(history, number);
+
             let mut inserted = false;
             let mut events: VecDeque<_> = self.run().into();
             while let Some(event) = events.pop_front() {
@@ -138,12 +139,14 @@ impl Bench {
             }
             assert!(inserted);
         }
+
         Written { durable, failed: None }
     }
 
     /// Tells the worker that a majority agrees with this checkpoint.
     pub(crate) fn confirm(&mut self, footer: &Footer) {
-        let (index, digest) = (footer.header.index, footer.digest);
+        let index = footer.header.index;
+        let digest = footer.digest;
         self.worker.submit(CheckpointJob::Confirmed { shard: SHARD, replica: REPLICA, index, digest });
     }
 

@@ -49,9 +49,11 @@ pub(crate) fn a_checkpoint_that_is_durable_outlives_a_crash_at_any_step_after_it
         let written = bench.write(&history, 1..=CHECKPOINTS);
         let is_whole = written.failed.is_none();
         bench.disk.crash(&mut random);
+
         let mut bench = bench.restart();
         wrong_the_tree(&bench, &mut random);
         let index = load_and_check(&mut bench, &history, written.durable);
+
         // The worker continues from there: the next checkpoints build on the loaded one.
         let number = history.points.iter().position(|point| point.footer.header.index == index).unwrap();
         let last = (number + 2).min(CHECKPOINTS);
@@ -59,11 +61,13 @@ pub(crate) fn a_checkpoint_that_is_durable_outlives_a_crash_at_any_step_after_it
         let mut bench = bench.restart();
         let loaded = bench.load(history.index(last), None, (last == 0).then(|| history.initial()));
         bench.check(&history, loaded);
+
         if is_whole {
             break;
         }
         crashes += 1;
     }
+
     assert!(crashes > 200, "the history has enough steps to be crashed at: {crashes}");
 }
 
@@ -91,11 +95,13 @@ fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=MERGE_WIDTH);
     let begun = bench.disk.fork();
+
     let mut steps_max = 0;
     for steps in 0.. {
         let mut bench = Bench::on(begun.fork(), kv_sim::disk::MemoryStore::default());
         let loaded = bench.load(history.index(MERGE_WIDTH), None, None);
         bench.check(&history, loaded);
+
         bench.submit_write(&history, MERGE_WIDTH + 1);
         let mut durable = history.index(MERGE_WIDTH);
         for _ in 0..steps {
@@ -107,14 +113,17 @@ fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
             }
         }
         let is_done = bench.worker.is_idle();
+
         bench.disk.kill();
         let mut bench = bench.restart();
         assert!(load_and_check(&mut bench, &history, Some(durable)) >= durable);
+
         steps_max = steps;
         if is_done {
             break;
         }
     }
+
     assert!(steps_max > 12, "writing and merging take many steps: {steps_max}");
 }
 

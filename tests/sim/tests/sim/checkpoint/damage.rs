@@ -182,10 +182,12 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
     for reads in 0..25 {
         let mut bench = Bench::found(&history);
         bench.write(&history, 1..=3);
+
         bench.submit_write(&history, 4);
         bench.store.fail_read_after(reads);
         let events = bench.run();
         bench.store.fail_read_after(u64::MAX);
+
         if events.iter().any(|event| matches!(event, CheckpointEvent::TreeFailed { .. })) {
             failures += 1;
             assert_eq!(events.len(), 1, "a checkpoint that failed is not durable");
@@ -195,15 +197,18 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
                 matches!(refused[..], [CheckpointEvent::TreeFailed { .. }]),
                 "nothing is written on a tree not proven"
             );
+
             let loaded = bench.load(history.index(3), None, None);
             assert_eq!(bench.check(&history, loaded), history.index(3));
             assert!(bench.disk.paths().iter().all(|path| !path.ends_with(".new")));
             bench.write(&history, [4]);
         }
+
         let mut bench = bench.restart();
         let loaded = bench.load(history.index(4), None, None);
         assert_eq!(bench.check(&history, loaded), history.index(4));
     }
+
     assert!(failures > 10);
 }
 
@@ -212,11 +217,13 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
 #[test]
 fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
     let history = History::new(10, MERGE_WIDTH + 2, 20, 30);
-    let (mut refused, mut merges_refused) = (0, 0);
+    let mut refused = 0;
+    let mut merges_refused = 0;
     for seed in 0..40 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut bench = Bench::found(&history);
         let lie_at = random.usize(2..MERGE_WIDTH);
+
         for number in 1..=MERGE_WIDTH + 1 {
             if number == lie_at {
                 bench.store.flip_in(REPLICA, &mut random);
@@ -231,6 +238,7 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
                 }
             }
         }
+
         match bench.load(LogIndex(1), None, None) {
             Load::Failed(_) => panic!("what was written before the lie is still good"),
             // A missed delete leaves files that add up. The digest tells the other replicas that this one differs.
@@ -244,6 +252,7 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
             }
         }
     }
+
     assert!(refused > 10, "{refused} lies mattered");
     assert_eq!(merges_refused, refused, "and the merge found each of them first");
 }

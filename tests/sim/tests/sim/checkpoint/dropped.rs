@@ -51,13 +51,18 @@ fn summed(bench: &mut Bench) -> Option<DroppedChild> {
 fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
     let dropped = summed(&mut leader().bench).unwrap();
     let commands = [up_to_the_cut(), vec![Command::Drop(Box::new(dropped))]].concat();
-    let (mut random, mut unmerged) = (fastrand::Rng::with_seed(1), 0);
+    let mut random = fastrand::Rng::with_seed(1);
+    let mut unmerged = 0;
+
     let mut whole = Parent::new(300);
     whole.checkpoint(&commands);
-    let (header, kept) = (whole.state.header(), whole.bench.tree());
-    assert!(kept.len() > 100 && !kept.keys().any(|key| header.is_dropped(key)));
+    let header = whole.state.header();
+    let kept = whole.bench.tree();
+    assert!(kept.len() > 100);
+    assert!(!kept.keys().any(|key| header.is_dropped(key)));
     let digest = whole.state.digest_of_all(&Tree::new(&whole.bench.store, REPLICA)).unwrap();
     let size: u64 = kept.iter().map(|(key, value)| data_bytes(key, value)).sum();
+
     for (steps, has_indexes) in (0..).flat_map(|steps| [(steps, true), (steps, false)]) {
         let mut parent = Parent::new(300);
         parent.bench.disk.power_off_after(steps);
@@ -65,6 +70,7 @@ fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
         if !parent.bench.disk.is_off() {
             break;
         }
+
         parent.bench.disk.crash(&mut random);
         let mut bench = if has_indexes { parent.bench.restart() } else { parent.bench.fork() };
         let at_least = LogIndex(2);
@@ -77,6 +83,7 @@ fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
         });
         let events = bench.run();
         let [CheckpointEvent::Loaded { footer, data_bytes, confirmed, .. }] = &events[..] else { panic!("{events:?}") };
+
         if footer.header.index == at_least {
             assert_eq!(bench.tree().len(), 300);
             continue;
@@ -86,10 +93,13 @@ fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
             bench.confirm(footer);
             bench.run();
         }
+
         unmerged += usize::from(bench.tree() != kept);
-        assert!(bench.scrub(8).is_empty() && bench.worker.is_proven(REPLICA));
+        assert!(bench.scrub(8).is_empty());
+        assert!(bench.worker.is_proven(REPLICA));
         assert_eq!((bench.tree(), bench.checkpoint_files().len()), (kept.clone(), 1));
     }
+
     assert!(unmerged > 2, "{unmerged}");
 }
 
@@ -124,7 +134,8 @@ fn files_that_do_not_add_up_to_their_digest_give_no_sum() {
 #[test]
 fn a_merge_deletes_nothing_on_a_wrong_sum() {
     let mut leader = leader();
-    let (dropped, before) = (summed(&mut leader.bench).unwrap(), leader.bench.tree());
+    let dropped = summed(&mut leader.bench).unwrap();
+    let before = leader.bench.tree();
     leader.checkpoint(&[Command::Drop(Box::new(DroppedChild { sum: dropped.sum ^ 1, ..dropped }))]);
     assert!(!leader.bench.worker.is_proven(REPLICA));
     assert_eq!(leader.bench.tree(), before);

@@ -60,7 +60,9 @@ fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
     let history = History::new(31, 3, 20, 40);
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=3);
-    let (mut bench, at_least, mut events) = (bench.restart(), history.index(1), Vec::new());
+    let mut bench = bench.restart();
+    let at_least = history.index(1);
+    let mut events = Vec::new();
     bench.worker.submit(CheckpointJob::Load { shard: SHARD, replica: REPLICA, at_least, install: None, initial: None });
     while !bench.worker.is_idle() {
         bench.store.fail_read_after(0);

@@ -53,6 +53,7 @@ impl History {
                 });
                 table.set(&key, value.as_deref());
             }
+
             for (key, value) in table.sorted() {
                 match value {
                     Some(value) => records.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)),

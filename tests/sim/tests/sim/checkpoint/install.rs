@@ -63,6 +63,7 @@ pub(crate) fn gather(
         Ok(sent) => sent,
         Err(end) => return end,
     };
+
     receiver.worker.submit(CheckpointJob::Verify {
         replica: REPLICA,
         staging: manifest.staging(),
@@ -94,13 +95,15 @@ pub(crate) fn send(
         Some(CheckpointEvent::DiskFailed { .. }) => return Err(Gathered::DiskFailed),
         other => panic!("{other:?}"),
     };
+
     for (file, offset) in &lacking {
         let mut offset = *offset;
         while offset < manifest.files[*file as usize].bytes {
             let mut bytes = piece(sender, STREAM, *file, offset).to_vec();
             assert!(!bytes.is_empty());
             spoil(*file, &mut bytes);
-            let (replica, file) = (REPLICA, *file);
+            let replica = REPLICA;
+            let file = *file;
             receiver.worker.submit(CheckpointJob::WritePiece { replica, staging, file, offset, bytes: bytes.into() });
             match receiver.run().pop() {
                 Some(CheckpointEvent::PieceWritten { next_offset, .. }) => offset = next_offset,
@@ -110,6 +113,7 @@ pub(crate) fn send(
             }
         }
     }
+
     Ok(lacking.len())
 }
 
@@ -170,16 +174,19 @@ fn a_crash_at_any_step_leaves_the_old_state_or_once_it_is_logged_the_new() {
     let manifest = offer(&mut sender, STREAM).unwrap();
     let install = install_of(&manifest);
     let mut random = fastrand::Rng::with_seed(12);
+
     for steps in 0.. {
         let mut receiver = Bench::on(receiver.disk.fork(), kv_sim::disk::MemoryStore::default());
         let loaded = receiver.load(history.index(3), None, None);
         receiver.check(&history, loaded);
+
         receiver.disk.power_off_after(steps);
         let is_logged = matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(_));
         let mut is_whole = false;
         if is_logged {
             is_whole = matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Loaded(..));
         }
+
         receiver.disk.crash(&mut random);
         let mut receiver = receiver.restart();
         let (at_least, install) =
@@ -188,6 +195,7 @@ fn a_crash_at_any_step_leaves_the_old_state_or_once_it_is_logged_the_new() {
         assert_eq!(receiver.check(&history, loaded), at_least, "after {steps} steps");
         let names = receiver.disk.paths();
         assert!(names.iter().all(|path| !path.contains("staging")), "{names:?}");
+
         if is_whole {
             assert!(steps > 20, "{steps}");
             break;
@@ -205,15 +213,18 @@ pub(crate) fn files_that_were_fetched_again_and_never_proven_are_not_taken_for_t
     receiver.take(&mut sender, &manifest);
     let loaded = receiver.load(manifest.index, Some(install.clone()), None);
     assert_eq!(receiver.check(&history, loaded), manifest.index);
+
     // A file rots, and the same files are fetched again, under the name that the log's install still has.
     receiver.disk.damage_any("files/r7/set-1/delta", &mut fastrand::Rng::with_seed(1)).unwrap();
     let mut receiver = receiver.restart();
     assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Failed(_)));
     assert!(send(&mut sender, &mut receiver, &manifest, |_, _| {}).is_ok());
+
     // The process is killed before the files are synced. The page cache still shows them as a whole.
     receiver.disk.kill();
     let mut receiver = receiver.restart();
     assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Failed(_)));
+
     receiver.take(&mut sender, &manifest);
     receiver.disk.crash_keeping(|| false, |_, _| false);
     let mut receiver = receiver.restart();
@@ -304,6 +315,7 @@ fn lists_that_can_not_be_a_checkpoint_are_refused() {
         change(&mut manifest);
         manifest
     };
+
     let lists = [
         bad(&|manifest| manifest.files.clear()),
         bad(&|manifest| drop(manifest.files.remove(0))),
@@ -313,6 +325,7 @@ fn lists_that_can_not_be_a_checkpoint_are_refused() {
         bad(&|manifest| manifest.index = LogIndex(80)),
         bad(&|manifest| manifest.files = vec![manifest.files[0].clone(); 65]),
     ];
+
     let paths = receiver.disk.paths();
     for manifest in lists {
         assert!(
@@ -321,6 +334,7 @@ fn lists_that_can_not_be_a_checkpoint_are_refused() {
         );
         assert_eq!(receiver.disk.paths(), paths);
     }
+
     let other_digest = bad(&|manifest| manifest.digest.0 ^= 1);
     assert!(matches!(gather(&mut sender, &mut receiver, &other_digest, |_, _| {}), Gathered::Failed(_)));
 }
@@ -347,6 +361,7 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
     let mut receiver = Bench::new();
     receiver.worker.submit(CheckpointJob::Stage { replica: REPLICA, manifest: manifest.clone() });
     receiver.run();
+
     let write = |receiver: &mut Bench, file, offset, bytes: bytes::Bytes| {
         receiver.worker.submit(CheckpointJob::WritePiece { replica: REPLICA, staging, file, offset, bytes });
         match receiver.run().pop() {
@@ -354,6 +369,7 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
             other => panic!("{other:?}"),
         }
     };
+
     let first = piece(&mut sender, STREAM, 0, 0);
     let _before = points::take();
     assert_eq!(write(&mut receiver, 0, 0, first.clone()), first.len() as u64);
@@ -362,10 +378,12 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
     assert_eq!(write(&mut receiver, 1, 7, second.slice(7..)), 0, "nor one that leaves a gap");
     assert_eq!(write(&mut receiver, 1, 0, second.slice(..9)), 9);
     assert_eq!(points::take().of(Point::PieceElsewhere), 2);
+
     assert!(matches!(
         gather(&mut sender, &mut receiver, &manifest, |file, _| assert_ne!(file, 0)),
         Gathered::Verified(7)
     ));
+
     receiver.worker.submit(CheckpointJob::Discard { replica: REPLICA, staging });
     assert!(receiver.run().is_empty());
     assert!(receiver.disk.paths().is_empty());
@@ -374,7 +392,8 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
 /// Stages the offered checkpoint, and sends the first `whole` of the missing files and all but the last byte of the
 /// next one. Returns the files that were missing, or `None` if the disk failed.
 fn gather_some(sender: &mut Bench, receiver: &mut Bench, manifest: &Manifest, whole: usize) -> Option<Vec<(u32, u64)>> {
-    let (replica, staging) = (REPLICA, manifest.staging());
+    let replica = REPLICA;
+    let staging = manifest.staging();
     receiver.worker.submit(CheckpointJob::Stage { replica, manifest: manifest.clone() });
     let Some(CheckpointEvent::Staged { lacking, .. }) = receiver.run().pop() else { return None };
     for (number, (file, offset)) in lacking.iter().copied().take(whole + 1).enumerate() {
@@ -397,10 +416,12 @@ fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do
     let (mut sender, _) = pair(&history);
     let first = offer(&mut sender, STREAM).unwrap();
     let mut receiver = Bench::new();
+
     assert_eq!(gather_some(&mut sender, &mut receiver, &first, 3).unwrap().len(), 8);
     let left = first.files[3].bytes - 1;
     let lacking = gather_some(&mut sender, &mut receiver, &first, 0).unwrap();
     assert_eq!((lacking.len(), lacking[0]), (5, (3, left)), "it goes on in the middle of a file");
+
     sender.pin(first.index);
     sender.worker.submit(CheckpointJob::Release { stream: STREAM });
     sender.run();
@@ -410,6 +431,7 @@ fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do
     assert_eq!((lacking.len(), lacking[0]), (7, (3, left)), "two files more, and what they share is here");
     assert_eq!(stagings(&receiver), 1, "what the first stream left alone is gone");
     receiver.take(&mut sender, &second);
+
     for keeps in [false, true] {
         let disk = receiver.disk.fork();
         disk.crash_keeping(|| keeps, |_, _| keeps);
@@ -417,6 +439,7 @@ fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do
         let loaded = crashed.load(second.index, Some(install_of(&second)), None);
         assert_eq!(crashed.check(&history, loaded), history.index(10), "what was moved is there after a loss of power");
     }
+
     let loaded = receiver.load(second.index, Some(install_of(&second)), None);
     assert_eq!(receiver.check(&history, loaded), history.index(10));
     assert_eq!(stagings(&receiver), 0);
@@ -442,27 +465,32 @@ fn a_crash_at_any_step_of_a_stream_that_goes_on_leaves_the_old_state() {
     let history = history();
     let (mut sender, receiver) = pair(&history);
     let first = offer(&mut sender, STREAM).unwrap();
+
     let mut later = sender.fork();
     let loaded = later.load(history.index(8), None, None);
     later.check(&history, loaded);
     later.pin(first.index);
     later.write(&history, 9..=10);
     let second = offer(&mut later, STREAM).unwrap();
+
     let mut random = fastrand::Rng::with_seed(14);
     for steps in 0.. {
         let mut receiver = Bench::on(receiver.disk.fork(), kv_sim::disk::MemoryStore::default());
         let loaded = receiver.load(history.index(3), None, None);
         receiver.check(&history, loaded);
+
         receiver.disk.power_off_after(steps);
         let is_over = gather_some(&mut sender, &mut receiver, &first, 2).is_some()
             && gather_some(&mut sender, &mut receiver, &first, 1).is_some()
             && gather_some(&mut later, &mut receiver, &second, 1).is_some();
+
         receiver.disk.crash(&mut random);
         let mut receiver = receiver.restart();
         let loaded = receiver.load(history.index(3), None, None);
         assert_eq!(receiver.check(&history, loaded), history.index(3), "after {steps} steps");
         assert_eq!(stagings(&receiver), 0, "{:?}", receiver.disk.paths());
         receiver.take(&mut later, &second);
+
         if is_over {
             assert!(steps > 10, "{steps}");
             break;

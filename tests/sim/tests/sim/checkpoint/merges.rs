@@ -18,7 +18,8 @@ fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
 
 #[test]
 fn a_crash_at_any_step_of_a_small_merge_loses_nothing() {
-    let (history, mut random) = (History::of(&changes(50, DUE)), fastrand::Rng::with_seed(1));
+    let history = History::of(&changes(50, DUE));
+    let mut random = fastrand::Rng::with_seed(1);
     for attempt in 0.. {
         let mut bench = Bench::found(&history);
         bench.write(&history, 1..DUE);
@@ -33,7 +34,8 @@ fn a_crash_at_any_step_of_a_small_merge_loses_nothing() {
         let mut bench = bench.restart();
         let loaded = bench.load(written.durable.unwrap_or(history.index(DUE - 1)), None, None);
         bench.check(&history, loaded);
-        assert!(bench.confirmed >= Some(history.index(DUE - 1)) && bench.scrub(8).is_empty());
+        assert!(bench.confirmed >= Some(history.index(DUE - 1)));
+        assert!(bench.scrub(8).is_empty());
     }
 }
 
@@ -51,7 +53,8 @@ fn an_offer_at_any_step_of_a_small_merge_gives_whole_files() {
         Bench::new().take(&mut bench, &manifest);
     }
     let points = points::take();
-    assert!(points.of(Point::MergeGaveWay) > 2 && points.of(Point::SimilarDeltasMerged) > 0);
+    assert!(points.of(Point::MergeGaveWay) > 2);
+    assert!(points.of(Point::SimilarDeltasMerged) > 0);
 }
 
 #[test]

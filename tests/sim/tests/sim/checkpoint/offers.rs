@@ -42,7 +42,8 @@ fn offered_files_stay_until_they_are_released_and_are_merged_then() {
     assert!(bench.run().is_empty());
     assert_eq!(read_all(&mut bench, 2, &manifest), before, "another stream still needs them");
     assert!(piece(&mut bench, 1, 0, 0).is_empty(), "a stream that has ended reads nothing");
-    assert!(piece(&mut bench, 2, 99, 0).is_empty() && piece(&mut bench, 2, 0, 1 << 40).is_empty());
+    assert!(piece(&mut bench, 2, 99, 0).is_empty());
+    assert!(piece(&mut bench, 2, 0, 1 << 40).is_empty());
     bench.worker.submit(CheckpointJob::Release { stream: 2 });
     assert!(bench.scrub(2).is_empty());
     assert_eq!(bench.checkpoint_files().len(), 1, "{:?}", bench.disk.paths());
@@ -61,6 +62,7 @@ fn an_offered_file_that_rotted_is_found_by_its_sender() {
             "its end" => bench.disk.replace(&path, bench.disk.content(&path).unwrap()[..100].to_vec()),
             _ => bench.disk.lose_file(&path),
         }
+
         let mut read = |file| {
             bench.worker.submit(CheckpointJob::ReadPiece { stream: 1, file, offset: 0 });
             bench.run()
@@ -72,6 +74,7 @@ fn an_offered_file_that_rotted_is_found_by_its_sender() {
         };
         assert!(reason.contains(&manifest.files[1].name), "{reason}");
         assert!(matches!(read(1)[..], [CheckpointEvent::PieceRead { .. }]), "it is told once");
+
         bench.submit_write(&history, 4);
         assert!(matches!(bench.run()[..], [CheckpointEvent::TreeFailed { .. }]), "nothing more is built on it");
     }

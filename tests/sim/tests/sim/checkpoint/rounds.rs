@@ -64,7 +64,8 @@ impl Round {
 #[test]
 fn the_first_round_reads_the_base_once_and_the_second_neither_reads_nor_writes_it() {
     let mut round = Round::second(Bench::new());
-    let (base_bytes, work) = (round.first.files[0].bytes, round.receiver.disk.take_counters());
+    let base_bytes = round.first.files[0].bytes;
+    let work = round.receiver.disk.take_counters();
     assert!((base_bytes..base_bytes * 11 / 10).contains(&work.bytes_read), "{work:?}");
     assert!(matches!(round.gather(), Gathered::Verified(3)));
     let loaded = round.load();
@@ -89,7 +90,8 @@ fn a_crash_at_any_step_of_a_further_round_leaves_the_state_that_the_log_names() 
     let logged = round.receiver.disk.images_taken();
     round.load();
     for (step, image) in round.receiver.disk.take_images().iter().enumerate() {
-        let (unsynced, named) = (image.unsynced(), if step < logged { &round.first } else { &round.second });
+        let unsynced = image.unsynced();
+        let named = if step < logged { &round.first } else { &round.second };
         // Every subset of the changes that are at risk.
         for kept in 0..1_u32 << unsynced.count() {
             let disk = image.after_power_loss(&unsynced, |change| kept >> change & 1 == 1);
@@ -118,7 +120,8 @@ fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
     let path = "files/r7/set-1/delta-51";
     let mut bytes = round.sender.disk.content(path).unwrap();
     bytes[30] ^= 1;
-    let (payload, hashed) = (16..16 + usize::from(bytes[8]), bytes.len() - 16);
+    let payload = 16..16 + usize::from(bytes[8]);
+    let hashed = bytes.len() - 16;
     let checksum = crc32fast::hash(&[&8_u64.to_le_bytes(), &bytes[payload]].concat());
     bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     round.second.files[4].hash = xxhash_rust::xxh3::xxh3_128(&bytes[..hashed]);
@@ -171,7 +174,8 @@ fn a_large_file_is_synced_while_it_comes() {
     let mut sender = Bench::found(&history);
     sender.worker = sender.worker.with_chunks_of(512);
     sender.write(&history, [1]);
-    let (manifest, mut receiver) = (offer(&mut sender, STREAM).unwrap(), Bench::new());
+    let manifest = offer(&mut sender, STREAM).unwrap();
+    let mut receiver = Bench::new();
     let disk = receiver.disk.clone();
     assert!(send(&mut sender, &mut receiver, &manifest, |_, _| assert!(disk.unsynced().len() < 8)).is_ok());
 }

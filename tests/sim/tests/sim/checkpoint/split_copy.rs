@@ -32,7 +32,9 @@ pub(super) fn split(child: u64, cut: u64) -> Box<Split> {
 
 impl Parent {
     pub(super) fn new(keys: usize) -> Self {
-        let (index, term, arc) = (LogIndex(1), Term(1), ring::arcs(1).pop());
+        let index = LogIndex(1);
+        let term = Term(1);
+        let arc = ring::arcs(1).pop();
         let header = StateHeader {
             index,
             term,
@@ -66,7 +68,8 @@ impl Parent {
 
     /// Applies an entry and confirms a checkpoint of it, while other jobs go on.
     pub(super) fn checkpoint(&mut self, commands: &[Command]) {
-        let (tree, index) = (Tree::new(&self.bench.store, REPLICA), self.state.applied().0.next());
+        let tree = Tree::new(&self.bench.store, REPLICA);
+        let index = self.state.applied().0.next();
         self.state.apply(&tree, index, Term(1), commands, &mut Vec::new()).expect("the tree works");
         let (table, header) = self.state.freeze();
         self.bench.worker.submit(CheckpointJob::Write { shard: SHARD, replica: REPLICA, table, header });
@@ -96,17 +99,22 @@ impl Parent {
             install: None,
             initial: None,
         };
-        let (mut records, mut events) = (0, Vec::new());
+
+        let mut records = 0;
+        let mut events = Vec::new();
         for job in [split_copy, load()] {
             self.bench.worker.submit(job);
             while !self.bench.worker.is_idle() {
                 let step = self.bench.step();
-                (records, events) = (records + step.records, step.events);
+                records += step.records;
+                events = step.events;
             }
         }
         assert!(matches!(events[..], [CheckpointEvent::Loaded { .. }]), "{events:?}");
+
         let own = self.keys.iter().filter(|key| split_child.arc().contains(ring::position(key.as_bytes())));
         assert_eq!(self.bench.store.range(NEW, b"k", usize::MAX).expect("the tree is there").len(), own.count());
+
         self.bench.worker.submit(load());
         assert_eq!(
             format!("{:?}", self.bench.run()),
@@ -163,7 +171,8 @@ fn a_search_for_leftovers_that_fails_reports_those_that_it_has_passed() {
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
     parent.bench.store.fail_read_after(2);
-    let (mut found, mut from) = (Vec::new(), Some(bytes::Bytes::new()));
+    let mut found = Vec::new();
+    let mut from = Some(bytes::Bytes::new());
     while let Some(key) = from {
         let header = Box::new(parent.state.header().clone());
         parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from: key });
@@ -172,7 +181,9 @@ fn a_search_for_leftovers_that_fails_reports_those_that_it_has_passed() {
         from = next;
         parent.bench.load(parent.state.applied().0, None, None);
     }
-    assert!(found.len() == 2 && found[0] > 0 && found[0] + found[1] == 700, "{found:?}");
+    assert_eq!(found.len(), 2, "{found:?}");
+    assert!(found[0] > 0, "{found:?}");
+    assert_eq!(found[0] + found[1], 700, "{found:?}");
 }
 
 #[test]
@@ -181,7 +192,8 @@ fn a_search_for_leftovers_does_not_end_in_a_tree_that_lacks_one() {
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
     parent.bench.store.flip_in(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
-    let (header, from) = (Box::new(parent.state.header().clone()), bytes::Bytes::new());
+    let header = Box::new(parent.state.header().clone());
+    let from = bytes::Bytes::new();
     parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from });
     let events = parent.bench.run();
     assert!(

@@ -31,9 +31,11 @@ fn a_start_reads_only_the_ends_of_files_and_the_proof_reads_the_rest() {
     let (mut bench, read) = start(bench, &history);
     assert!(read < bench.disk.bytes_used() / 100, "{read}");
     assert_eq!(bench.worker.unproven_replicas(), 1);
-    assert!(bench.scrub(5).is_empty() && bench.worker.is_proven(REPLICA));
+    assert!(bench.scrub(5).is_empty());
+    assert!(bench.worker.is_proven(REPLICA));
 
-    let (all, mut rebuilt_alone) = (bench.disk.bytes_used(), 0);
+    let all = bench.disk.bytes_used();
+    let mut rebuilt_alone = 0;
     for lost in bench.store.indexed_files() {
         bench.store.retain_indexes(REPLICA, |hash| hash != lost);
         let read;
@@ -60,8 +62,10 @@ fn indexes_of_a_larger_budget_are_rebuilt() {
 fn rot_that_a_start_does_not_see_is_never_served_or_merged_and_the_proof_finds_it() {
     let fill = |from: usize| (from..from + 30).map(|key| (key, Some(300))).collect();
     let history = History::of(&(0..=MERGE_WIDTH).map(|number| fill(30 * number)).collect::<Vec<_>>());
-    let (mut whole, newest) = (Bench::found(&history), &history.points[MERGE_WIDTH]);
+    let mut whole = Bench::found(&history);
+    let newest = &history.points[MERGE_WIDTH];
     whole.write(&history, 1..=MERGE_WIDTH);
+
     let mut unseen = 0;
     for path in whole.checkpoint_files() {
         for bit in (0..whole.disk.content(&path).unwrap().len() as u64 * 8).step_by(4_001) {
@@ -69,9 +73,11 @@ fn rot_that_a_start_does_not_see_is_never_served_or_merged_and_the_proof_finds_i
             bench.disk.flip_bit(&path, bit);
             let Load::Loaded(..) = bench.load(newest.footer.header.index, None, None) else { continue };
             unseen += 1;
+
             for (key, value) in &newest.records {
                 assert!(bench.store.get(REPLICA, key).ok().is_none_or(|found| found.as_ref() == Some(value)));
             }
+
             let events = if bit % 2 == 0 {
                 // The scrub is at another replica, so only the proof can find it.
                 (0..5).for_each(|_| bench.pass_second());
@@ -82,11 +88,13 @@ fn rot_that_a_start_does_not_see_is_never_served_or_merged_and_the_proof_finds_i
                 bench.confirm(&history.points[MERGE_WIDTH + 1].footer);
                 [written, bench.run()].concat()
             };
+
             assert!(matches!(events.last(), Some(CheckpointEvent::TreeFailed { .. })), "{events:?}");
             assert!(bench.checkpoint_files().contains(&path), "no merge has replaced it");
             assert!(matches!(bench.load(newest.footer.header.index, None, None), Load::Failed(_)));
             assert!(bench.store.indexed_files().is_empty(), "the next start trusts nothing either");
         }
     }
+
     assert!(unseen > 100, "{unseen}");
 }

@@ -100,6 +100,7 @@ pub(crate) fn a_state_that_is_loaded_again_and_again_ends_as_one_that_never_was(
         let mut shaken = Shard::load(Bench::new(), LogIndex(1));
         let mut log: Vec<Vec<Command>> = Vec::new();
         let mut newest = LogIndex(1);
+
         for _ in 0..60 {
             let commands: Vec<Command> = (0..random.u8(0..5)).map(|_| command(&mut random)).collect();
             assert_eq!(steady.apply(&commands), shaken.apply(&commands));
@@ -107,6 +108,7 @@ pub(crate) fn a_state_that_is_loaded_again_and_again_ends_as_one_that_never_was(
             if random.u8(0..4) == 0 {
                 newest = shaken.checkpoint();
             }
+
             if random.u8(0..8) == 0 {
                 shaken.bench.disk.crash(&mut random);
                 if random.bool() {
@@ -120,6 +122,7 @@ pub(crate) fn a_state_that_is_loaded_again_and_again_ends_as_one_that_never_was(
                 }
             }
         }
+
         assert_eq!(steady.digest(), shaken.digest());
     }
 }

@@ -28,17 +28,20 @@ fn a_step_handles_no_more_than_a_slice() {
             bench.disk.take_counters();
             let step = bench.step();
             let done = bench.disk.take_counters();
-            assert!(step.records <= SLICE_RECORDS_MAX && step.bytes <= SLICE_BYTES_MAX + 10_000, "{step:?}");
+            assert!(step.records <= SLICE_RECORDS_MAX, "{step:?}");
+            assert!(step.bytes <= SLICE_BYTES_MAX + 10_000, "{step:?}");
             assert!(done.bytes_written <= 2 * SLICE_BYTES_MAX as u64, "{done:?}");
             assert!(done.syncs <= 8);
             steps += 1;
         }
         steps
     };
+
     for number in 1..=3 {
         bench.submit_write(&history, number);
         assert!(step_and_check(&mut bench) > 10);
     }
+
     let mut bench = Bench::on(bench.disk.fork(), kv_sim::disk::MemoryStore::default());
     let loaded = bench.load(history.index(3), None, None);
     assert_eq!(bench.check(&history, loaded), history.index(3));
@@ -64,10 +67,14 @@ fn a_failed_sync_or_write_stops_the_worker_and_costs_nothing_durable() {
         } else {
             bench.disk.fail_next_write()
         }
+
         let written = bench.write(&history, [3]);
-        assert!(written.failed.is_some() && written.durable.is_none());
+        assert!(written.failed.is_some());
+        assert!(written.durable.is_none());
         bench.submit_write(&history, 3);
-        assert!(bench.worker.is_idle() && bench.step().events.is_empty(), "it does nothing any more");
+        assert!(bench.worker.is_idle(), "it does nothing any more");
+        assert!(bench.step().events.is_empty(), "it does nothing any more");
+
         bench.disk.kill();
         let mut bench = bench.restart();
         let loaded = bench.load(history.index(2), None, None);
@@ -80,11 +87,13 @@ fn a_full_disk_puts_a_checkpoint_off_but_not_for_a_merge() {
     let history = History::new(18, MERGE_WIDTH + 4, 20, 200);
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=MERGE_WIDTH);
+
     // There is room for the next delta, but not for a new base.
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 3_500));
     let written = bench.write(&history, [MERGE_WIDTH + 1]);
     assert_eq!(written.durable, Some(history.index(MERGE_WIDTH + 1)), "{:?}", written.failed);
     assert_eq!(bench.checkpoint_files().len(), MERGE_WIDTH + 1, "what was begun of a base is gone");
+
     for room in [0, 100, 600, 1_000] {
         bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + room));
         bench.submit_write(&history, MERGE_WIDTH + 2);
@@ -98,6 +107,7 @@ fn a_full_disk_puts_a_checkpoint_off_but_not_for_a_merge() {
         let loaded = restarted.load(history.index(MERGE_WIDTH + 1), None, None);
         restarted.check(&history, loaded);
     }
+
     bench.disk.set_bytes_max(None);
     bench.scrub(20);
     bench.write(&history, [MERGE_WIDTH + 2]);
@@ -110,18 +120,20 @@ fn a_disk_that_does_not_read_back_what_was_written_stops_the_worker() {
     let mut bench = Bench::found(&history);
     bench.write(&history, [1]);
     bench.submit_write(&history, 2);
+
     let mut is_spoiled = false;
     let mut events = Vec::new();
     while !bench.worker.is_idle() {
         events.append(&mut bench.step().events);
         let unfinished = bench.disk.paths().into_iter().find(|path| path.ends_with(".new"));
-        if let (Some(path), false) = (unfinished, is_spoiled) {
+        if !is_spoiled && let Some(path) = unfinished {
             is_spoiled = bench.disk.unsynced().is_empty();
             if is_spoiled {
                 bench.disk.flip_bit(&path, 333);
             }
         }
     }
+
     assert!(is_spoiled);
     assert!(matches!(events[..], [CheckpointEvent::DiskFailed { .. }]), "{events:?}");
     let mut bench = bench.restart();
@@ -135,9 +147,14 @@ fn a_load_has_its_turn_however_many_checkpoints_are_made() {
     let history = History::new(20, 30, 4, 40);
     let mut bench = Bench::found(&history);
     bench.submit_write(&history, 1);
-    let (shard, replica, initial) = (ShardId(2), ReplicaId(8), Some(history.initial()));
+    let shard = ShardId(2);
+    let replica = ReplicaId(8);
+    let initial = Some(history.initial());
     bench.worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial });
-    let (mut submitted, mut inserted, mut inserted_before_the_load) = (1, 0, None);
+
+    let mut submitted = 1;
+    let mut inserted = 0;
+    let mut inserted_before_the_load = None;
     while inserted < 30 {
         // There is always another checkpoint that waits.
         if submitted < 30 && submitted < inserted + 2 {
@@ -153,6 +170,7 @@ fn a_load_has_its_turn_however_many_checkpoints_are_made() {
             }
         }
     }
+
     let waited = inserted_before_the_load.expect("it is loaded");
     assert!(waited <= 2, "{waited} checkpoints went before it");
 }
@@ -168,20 +186,24 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
         let durable = events.iter().any(|event| matches!(event, CheckpointEvent::Durable { .. }));
         assert!(durable, "{number}: {events:?}");
     };
+
     for number in 5..=FILES_MAX {
         newest_only(&mut bench, number);
     }
     assert_eq!(points::take().of(Point::DeltasMerged), 1);
     assert_eq!(bench.checkpoint_files().len(), 2, "a base of the confirmed ones: {:?}", bench.checkpoint_files());
+
     let given = |bench: &mut Bench| offer(bench, 1).map(|manifest| manifest.index);
     assert_eq!(given(&mut bench), Some(history.index(4)), "there is still something to give");
     bench.worker.submit(CheckpointJob::Release { stream: 1 });
     bench.run();
+
     newest_only(&mut bench, FILES_MAX + 1);
     let mut restarted = bench.fork();
     let loaded = restarted.load(history.index(4), None, None);
     assert_eq!(restarted.check(&history, loaded), history.index(FILES_MAX + 1));
     assert_eq!(given(&mut restarted), Some(history.index(4)), "and after a start too");
+
     // Checkpoints that were merged into the one delta no longer exist, except for the newest of them.
     bench.confirm(&history.points[FILES_MAX - 1].footer);
     assert!(bench.run().is_empty());
@@ -203,23 +225,28 @@ fn a_checkpoint_confirmed_while_it_is_merged_is_not_taken_away() {
                 bench.step();
             }
         }
+
         for _ in 0..steps {
             bench.step();
         }
         let is_over = bench.worker.is_idle();
         bench.confirm(&history.points[FILES_MAX - 5].footer);
         let noted = bench.run().iter().any(|event| matches!(event, CheckpointEvent::Confirmed { .. }));
+
         let expected = history.index(if noted { FILES_MAX - 5 } else { 2 });
         let manifest = offer(&mut bench, 1).unwrap();
         assert_eq!(manifest.index, expected, "after {steps} steps");
         let mut receiver = Bench::new();
         receiver.take(&mut bench, &manifest);
+
         let mut bench = bench.restart();
         let loaded = bench.load(expected, None, None);
         assert_eq!(bench.check(&history, loaded), history.index(FILES_MAX));
         assert_eq!(offer(&mut bench, 1).map(|manifest| manifest.index), Some(expected));
+
         if is_over {
-            assert!(steps > 10 && !noted);
+            assert!(steps > 10);
+            assert!(!noted);
             break;
         }
     }

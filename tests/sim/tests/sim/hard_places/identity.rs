@@ -22,11 +22,13 @@ fn what_a_start_has_read_of_an_identity_outlives_a_loss_of_power() {
             disk.power_off_after(steps);
             let is_whole = identity(2).store(&mut disk.files()).is_ok();
             disk.kill();
+
             let seen = load(&disk);
             disk.crash_keeping(|| false, |_, _| false);
             assert_eq!(load(&disk), seen, "killed after {steps} steps");
             if is_whole {
-                assert!(steps > 3 && seen == Some(identity(2)));
+                assert!(steps > 3);
+                assert_eq!(seen, Some(identity(2)));
                 break;
             }
         }

@@ -47,6 +47,7 @@ fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
     for _ in 0..INSTALL_TICKS {
         cluster.tick(&nodes);
     }
+
     // A process that only reads does not notice the loss of power, but serves nothing.
     let has_crashed = cluster.host(node).process.is_none() || cluster.host(node).disk.is_off();
     if has_crashed {
@@ -60,14 +61,17 @@ fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
         assert!(saw(&cluster, "n3 syncs install"), "what is crashed is an install");
         cluster.host(node).disk.kill();
     }
+
     cluster.settle();
     for _ in 0..RECOVERY_TICKS {
         cluster.tick(&nodes);
     }
+
     let states: Vec<_> = nodes.iter().map(|node| cluster.state(*node)).collect();
     let trace = || cluster.trace[cluster.trace.len().saturating_sub(40)..].join("\n");
+    assert!(states[0].is_some(), "after {steps} steps of node {node}, all kept: {keeps_all}: {states:?}\n{}", trace());
     assert!(
-        states[0].is_some() && states.iter().all(|state| *state == states[0]),
+        states.iter().all(|state| *state == states[0]),
         "after {steps} steps of node {node}, all kept: {keeps_all}: {states:?}\n{}",
         trace()
     );

@@ -53,6 +53,7 @@ fn every_subset_of_a_torn_block_is_cut_twice_at_the_same_place() {
     let sizes = [300, 900, 1_400, 2_400];
     let second_sizes = [200, 1_000, 1_900];
     let mut states = 0;
+
     for bytes in sizes {
         let first = batch(vec![entry(1, 4, 1, bytes), vote(1, 2, 11, 1)]);
         let torn = begun.fork();
@@ -63,10 +64,12 @@ fn every_subset_of_a_torn_block_is_cut_twice_at_the_same_place() {
             crash_keeping(&disk, subset);
             let whole = subset == (1 << sectors) - 1;
             let expected = if whole { after(&model, &first) } else { model.clone() };
+
             let again = disk.fork();
             let (_, recovered) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
             assert_eq!(recovered, expected.recovered(), "{bytes} bytes, subset {subset:b}");
             states += 1;
+
             for bytes in second_sizes {
                 let index = if whole { 5 } else { 4 };
                 let second = batch(vec![entry(1, index, 3, bytes)]);
@@ -85,6 +88,7 @@ fn every_subset_of_a_torn_block_is_cut_twice_at_the_same_place() {
             }
         }
     }
+
     println!("{states} states");
 }
 
@@ -112,6 +116,7 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
         for steps in 0.. {
             let (disk, mut model) = begun();
             let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
+
             disk.power_off_after(steps);
             let mut in_flight = None;
             for records in story() {
@@ -124,6 +129,7 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
             }
             let Some(in_flight) = in_flight else { break };
             disk.crash(&mut random);
+
             // The recovery is interrupted too. Whatever one recovery has found, the later ones find again.
             let mut told = None;
             for steps in [0, 1, 2, 3, 4, u64::MAX] {
@@ -134,11 +140,13 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
                 }
                 disk.crash(&mut random);
             }
+
             let told = told.expect("the last try was not cut short");
             assert!(told == model.recovered() || told == in_flight.recovered(), "seed {seed}, step {steps}");
             states += 1;
         }
     }
+
     println!("{states} states");
 }
 
@@ -146,13 +154,16 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
 /// from some batch on, or else the log is refused. Everything that the log returns was written.
 #[test]
 fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
-    let (mut shorter, mut refused) = (0, 0);
+    let mut shorter = 0;
+    let mut refused = 0;
     for seed in 0..300 {
         let mut random = fastrand::Rng::with_seed(seed);
         let (disk, mut model) = begun();
         let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
         let story = story();
-        let (lies_from, ends) = (random.usize(..story.len()), random.usize(1..=story.len()));
+        let lies_from = random.usize(..story.len());
+        let ends = random.usize(1..=story.len());
+
         let mut told = vec![model.recovered()];
         for (number, records) in story.into_iter().take(ends).enumerate() {
             if number == lies_from {
@@ -164,6 +175,7 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
             model.apply(&batch);
             told.push(model.recovered());
         }
+
         disk.lie_about_syncs(false);
         disk.crash(&mut random);
         match Log::open(disk.log(), settings(SEGMENT_BYTES)) {
@@ -178,7 +190,9 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
             }
         }
     }
-    assert!(shorter > 10 && refused > 10, "{shorter} shorter, {refused} refused");
+
+    assert!(shorter > 10, "{shorter} shorter, {refused} refused");
+    assert!(refused > 10, "{shorter} shorter, {refused} refused");
 }
 
 #[test]
@@ -187,19 +201,23 @@ fn what_is_told_after_a_failed_sync_survives_the_power() {
         let (disk, model) = begun();
         let failed = batch(vec![entry(1, 4, 1, 900)]);
         let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
+
         disk.fail_next_sync();
         assert!(matches!(log.append(&failed), Err(LogError::Disk(_))));
         assert!(matches!(log.append(&failed), Err(LogError::Refused(_))), "a failed log takes nothing any more");
+
         // The process has ended. The cache shows the block, but the disk does not hold it.
         disk.kill();
         let (mut log, recovered) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
         assert_eq!(recovered, after(&model, &failed).recovered());
+
         let mut expected = after(&model, &failed);
         if keep_cache_of_second {
             let next = batch(vec![entry(1, 5, 1, 900)]);
             log.append(&next).unwrap();
             expected.apply(&next);
         }
+
         disk.crash_keeping(|| false, |_, _| false);
         let (_, recovered) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
         assert_eq!(recovered, expected.recovered());

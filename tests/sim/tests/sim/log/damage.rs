@@ -55,7 +55,8 @@ fn a_missing_segment_is_noticed() {
 #[test]
 pub(crate) fn every_flipped_bit_is_harmless_or_refused() {
     let sample = Sample::new();
-    let (mut states, mut refused) = (0, 0);
+    let mut states = 0;
+    let mut refused = 0;
     for path in sample.disk.paths() {
         for bit in 0..SAMPLE_SEGMENT_BYTES as u64 * 8 {
             let disk = sample.disk.fork();
@@ -75,7 +76,8 @@ pub(crate) fn every_flipped_bit_is_harmless_or_refused() {
 #[test]
 fn every_rotten_stamp_is_seen_through() {
     let sample = Sample::new();
-    let (last, used) = (sample.segments().pop().unwrap(), sample.ends.last().unwrap().0);
+    let last = sample.segments().pop().unwrap();
+    let used = sample.ends.last().unwrap().0;
     for path in sample.segments() {
         for sector in 0..if path == last { used } else { SECTORS } {
             for bit in 0..128 {
@@ -93,19 +95,25 @@ pub(crate) fn zeros_in_the_midst_of_the_log_are_refused() {
     let last_segment = sample.segments().pop().unwrap();
     let [.., (last_begins, _), (last_ends, _)] = sample.ends[..] else { panic!("two blocks") };
     let mut states = 0;
+
     for path in sample.segments() {
         for sector in 0..SECTORS {
             if path == last_segment && sector >= last_begins {
                 continue;
             }
+
             let disk = sample.disk.fork();
             disk.zero_sector(&path, sector);
             let written = sample.disk.content(&path).unwrap()[sector as usize * 512..][..512] != [0; 512];
             match sample.open(&disk) {
-                Ok(recovered) => assert!(!written && recovered == *sample.recovered(), "{path}, sector {sector}"),
+                Ok(recovered) => {
+                    assert!(!written, "{path}, sector {sector}");
+                    assert_eq!(recovered, *sample.recovered(), "{path}, sector {sector}");
+                }
                 Err(error) => assert!(matches!(error, LogError::Corrupt { .. }), "{path}, sector {sector}: {error}"),
             }
             states += 1;
+
             if path != last_segment {
                 (sector..SECTORS).for_each(|sector| disk.zero_sector(&path, sector));
                 let opened = sample.open(&disk);
@@ -114,12 +122,14 @@ pub(crate) fn zeros_in_the_midst_of_the_log_are_refused() {
             }
         }
     }
+
     for sector in last_ends..SECTORS {
         let disk = sample.disk.fork();
         disk.zero_sector(&last_segment, sector);
         assert_eq!(sample.open(&disk).as_ref(), Ok(sample.recovered()));
         states += 1;
     }
+
     println!("{states} states");
 }
 
@@ -156,7 +166,8 @@ fn garbage_never_panics_and_never_lies() {
         let disk = sample.disk.fork();
         let path = &paths[random.usize(0..paths.len())];
         let mut content = disk.content(path).unwrap();
-        let (at, length) = (random.usize(0..content.len()), random.usize(1..600));
+        let at = random.usize(0..content.len());
+        let length = random.usize(1..600);
         content.iter_mut().skip(at).take(length).for_each(|byte| *byte = random.u8(..));
         disk.replace(path, content);
         if let Ok(recovered) = sample.open(&disk) {

@@ -37,6 +37,7 @@ pub(crate) fn run(seed: u64) {
             1 => disk.fail_next_write(),
             _ => disk.power_off_after(random.u64(0..60)),
         }
+
         let mut in_flight = None;
         for _ in 0..30 {
             let batch = random_batch(&model, &mut random);
@@ -51,6 +52,7 @@ pub(crate) fn run(seed: u64) {
                 }
             }
         }
+
         drop(log);
         (log, model) = restart(&disk, model, in_flight, &mut random);
     }
@@ -61,6 +63,7 @@ fn restart(disk: &SimDisk, model: Model, in_flight: Option<LogBatch>, random: &m
     if let Some(batch) = &in_flight {
         with.apply(batch);
     }
+
     loop {
         if random.u8(0..3) == 0 {
             disk.kill();
@@ -70,6 +73,7 @@ fn restart(disk: &SimDisk, model: Model, in_flight: Option<LogBatch>, random: &m
         if random.u8(0..3) == 0 {
             disk.power_off_after(random.u64(0..8));
         }
+
         match Log::open(disk.log(), settings(SEGMENT_BYTES)) {
             Ok((log, recovered)) => {
                 assert!(
@@ -100,11 +104,14 @@ fn random_records(model: &Model, shard: u64, random: &mut fastrand::Rng, records
         }
         return;
     };
-    let (hard_state, first) = (state.hard_state, state.boundary.index.0);
+
+    let hard_state = state.hard_state;
+    let first = state.boundary.index.0;
     let last = state.entries.last().map_or(first, |entry| entry.index.0);
     let term_at = |index: u64| {
         state.entries.iter().find(|entry| entry.index.0 == index).map_or(state.boundary.term.0, |entry| entry.term.0)
     };
+
     match random.u8(0..10) {
         0 => records.push(vote(shard, hard_state.term.0 + 1, random.u64(0..4), hard_state.commit.0)),
         1..4 => {
@@ -113,8 +120,10 @@ fn random_records(model: &Model, shard: u64, random: &mut fastrand::Rng, records
             records.push(boundary(shard, index, term_at(index)));
         }
         4 if random.u8(0..10) == 0 => {
-            let (index, term) = (LogIndex(last + random.u64(1..10)), Term(hard_state.term.0.max(term_at(last))));
-            let (staging, digest) = (StagingId(random.u128(..)), Digest(random.u128(..)));
+            let index = LogIndex(last + random.u64(1..10));
+            let term = Term(hard_state.term.0.max(term_at(last)));
+            let staging = StagingId(random.u128(..));
+            let digest = Digest(random.u128(..));
             let install = Install { index, term, configuration: Configuration::default(), staging, digest };
             records.push(Record::Install { shard: ShardId(shard), install });
             records.push(vote(shard, term.0 + 1, 0, index.0));
@@ -131,6 +140,7 @@ fn random_records(model: &Model, shard: u64, random: &mut fastrand::Rng, records
             } else {
                 hard_state.term.0.max(term_at(last))
             };
+
             if term > hard_state.term.0 {
                 records.push(vote(shard, term, 0, hard_state.commit.0));
             }

@@ -60,6 +60,7 @@ fn idle_shards_keep_their_votes_installs_and_tombstones() {
     };
     world.append(vec![Record::Install { shard: ShardId(3), install }, vote(3, 3, 0, 50), entry(3, 51, 3, 10)]);
     world.append(vec![Record::Boundary { shard: ShardId(3), boundary: at(50) }]);
+
     let first = world.disk.paths()[0].clone();
     for index in 2..400 {
         world.append(vec![entry(1, index, 1, 1_000)]);
@@ -75,6 +76,7 @@ fn idle_shards_keep_their_votes_installs_and_tombstones() {
             world.reopen();
         }
     }
+
     world.reopen();
     assert!(!world.disk.paths().contains(&first));
     assert!(world.disk.paths().len() <= 6, "{:?}", world.disk.paths());
@@ -135,12 +137,14 @@ fn many_segments_freed_at_once_are_used_again_in_their_turn() {
         }
         next - 1
     };
+
     let last = write(&mut world, 16);
     assert!(world.disk.paths().len() > SPARES + 3);
     world.append(vec![boundary(1, last, 1)]);
     world.append(vec![]);
     let kept = world.disk.paths();
     assert_eq!(kept.len(), 1 + SPARES, "the current one and those that wait");
+
     world.reopen();
     assert_eq!(world.disk.paths(), kept, "a start keeps them");
     for _ in 0..SPARES - 1 {
@@ -148,6 +152,7 @@ fn many_segments_freed_at_once_are_used_again_in_their_turn() {
         assert_eq!(world.disk.paths().len(), kept.len(), "none is made anew while some wait");
         world.reopen();
     }
+
     write(&mut world, 6);
     assert!(world.disk.paths().len() > kept.len(), "then they are");
     world.reopen();

@@ -87,11 +87,13 @@ pub(crate) const SAMPLE_SEGMENT_BYTES: usize = 4096;
 
 impl Sample {
     pub(crate) fn new() -> Self {
-        let (disk, settings) = (SimDisk::new(), settings(SAMPLE_SEGMENT_BYTES));
+        let disk = SimDisk::new();
+        let settings = settings(SAMPLE_SEGMENT_BYTES);
         let mut log = Log::create(disk.log(), settings.clone()).unwrap();
         let mut model = Model::default();
         let mut ends = Vec::new();
         let mut segment = String::new();
+
         for records in sample_batches() {
             let before = model.clone();
             let batch = batch(records);
@@ -104,12 +106,14 @@ impl Sample {
             }
             ends.push((stamped_sectors(&disk, &segment), model.recovered()));
         }
+
         let sample = Self { disk, ends, settings };
         assert_eq!(sample.segments().len(), 3, "used segments");
         let paths = sample.disk.paths();
         assert_eq!(paths.len(), 4, "one segment waits: {:?} of {paths:?}", sample.segments());
         let [_, _, .., before, last] = &sample.ends[..] else { panic!("too few blocks in the last segment") };
-        assert!(last.0 - before.0 >= 3 && last.0 < 8, "{:?}", sample.ends.iter().map(|end| end.0).collect::<Vec<_>>());
+        assert!(last.0 - before.0 >= 3, "{:?}", sample.ends.iter().map(|end| end.0).collect::<Vec<_>>());
+        assert!(last.0 < 8, "{:?}", sample.ends.iter().map(|end| end.0).collect::<Vec<_>>());
         sample
     }
 
@@ -130,7 +134,8 @@ impl Sample {
         let before = content(disk);
         let opened = Log::open(disk.log(), self.settings.clone());
         if opened.is_err() {
-            assert!(content(disk) == before && disk.unsynced().is_empty(), "a refused log was changed");
+            assert!(content(disk) == before, "a refused log was changed");
+            assert!(disk.unsynced().is_empty(), "a refused log was changed");
         }
         opened.map(|(_, recovered)| recovered)
     }
