@@ -173,6 +173,8 @@ pub enum CheckpointJob {
         replica: ReplicaId,
         /// Whether the disk has no room for puts, so that merges should free what they can.
         is_disk_full: bool,
+        /// The free space on the disk, which tells when a merge without room may fit.
+        free_bytes: u64,
     },
     /// Lists the files of the newest confirmed checkpoint for a stream, and keeps them until `Release`. Ends in
     /// `Offered` or `OfferFailed`.

@@ -115,7 +115,7 @@ impl<S: StateStore> Node<S> {
         coordinator.tick(&mut shards, &mut cx);
 
         self.surroundings.pressure.tick_full_log(&mut self.surroundings.outbox.batcher);
-        self.upkeep.scrub(&self.replicas, self.surroundings.pressure.is_disk_full(), outputs);
+        self.upkeep.scrub(&self.replicas, &self.surroundings.pressure.disk, outputs);
     }
 
     fn tick_members(&mut self, outputs: &mut Vec<Output>) {

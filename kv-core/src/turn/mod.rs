@@ -12,7 +12,7 @@
 
 pub(crate) mod batcher;
 mod budget;
-mod disk_room;
+pub(crate) mod disk_room;
 pub(crate) mod fetch;
 pub mod inbox;
 pub mod io;

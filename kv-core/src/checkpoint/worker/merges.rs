@@ -11,6 +11,7 @@ use crate::{
     checkpoint::{
         chain::{
             ChainFile,
+            known::ReplicaFiles,
             merge_policy::{DiskState, Due, MERGE_FILES, MergeBounds},
         },
         job::CheckpointEvent,
@@ -27,6 +28,8 @@ use crate::{
 /// Number of scrub slices after which a merge without room is tried again. A replica has a slice each second, or, with
 /// more replicas on its node, one in as many seconds as there are replicas.
 const SCRUBS_WITHOUT_ROOM: u32 = 16;
+/// A merge without room is tried sooner only if the disk has gained at least so many bytes.
+const GAINED_BYTES_MIN: u64 = 64 * 1024;
 /// Number of scrub slices, and so of seconds, for which proofs leave the disk to loads and to the replay of the log.
 const SCRUBS_BEFORE_PROOFS: u32 = 4;
 
@@ -89,14 +92,41 @@ pub(super) struct MergeLane {
     without_room: BTreeMap<ReplicaId, NoRoom>,
     /// Whether the node refuses puts for lack of room.
     pub(super) is_disk_full: bool,
+    /// The free space on the disk, as of the last scrub.
+    pub(super) free_bytes: u64,
 }
 
 /// A merge that has filled the disk.
 struct NoRoom {
+    shard: ShardId,
     /// It is tried again after so many scrub slices.
     scrubs_left: u32,
     /// Or as soon as deletes have brought the confirmed state below this size, since it may then fit.
     retry_below_bytes: u64,
+    /// Or as soon as the disk has this much free space, which is more than the merge found.
+    retry_at_free_bytes: Option<u64>,
+}
+
+impl NoRoom {
+    fn of(failed: &Running, free_bytes: u64) -> Self {
+        let (live_bytes, written_bytes) = match &failed.task {
+            Task::Merge(merge) => (merge.live_bytes(), merge.written_bytes()),
+            Task::Proof(_) => (0, 0),
+        };
+
+        // Under a quota the disk reports space that the node can't use. Retries by that figure would never end.
+        let more_bytes = written_bytes + (written_bytes / 10).max(GAINED_BYTES_MIN);
+        let retry_at_free_bytes = (free_bytes < more_bytes).then_some(more_bytes);
+
+        let retry_below_bytes = live_bytes / 10 * 9;
+        Self { shard: failed.shard, scrubs_left: SCRUBS_WITHOUT_ROOM, retry_below_bytes, retry_at_free_bytes }
+    }
+
+    /// Whether another attempt has a better chance than the one that failed.
+    fn may_fit(&self, known: &ReplicaFiles, free_bytes: u64) -> bool {
+        let has_shrunk = known.confirmed_size().live_bytes < self.retry_below_bytes;
+        has_shrunk || self.retry_at_free_bytes.is_some_and(|bytes| free_bytes >= bytes)
+    }
 }
 
 impl MergeLane {
@@ -111,6 +141,7 @@ impl MergeLane {
             scrubs_before_proofs: SCRUBS_BEFORE_PROOFS,
             without_room: BTreeMap::new(),
             is_disk_full: false,
+            free_bytes: u64::MAX,
         }
     }
 
@@ -169,6 +200,7 @@ impl MergeLane {
             }
             return Ok(true);
         }
+
         if self.small.running.is_none()
             && let Some((shard, replica)) = self.small.queued.pop_front()
         {
@@ -179,10 +211,13 @@ impl MergeLane {
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
         }
+
+        // The slots take turns, so that small merges keep up with checkpoints while a long task runs.
         self.was_long = self.long.running.is_some() && (self.small.running.is_none() || !self.was_long);
         let slot = if self.was_long { &mut self.long } else { &mut self.small };
         let Some(running) = &mut slot.running else { return Ok(false) };
-        let (shard, replica) = (running.shard, running.replica);
+        let Running { shard, replica, .. } = *running;
+
         let is_in_the_way = running.is_in_the_way(cx, splits);
         point!(MergeGaveWay if is_in_the_way);
         let result = match &mut running.task {
@@ -190,6 +225,7 @@ impl MergeLane {
             Task::Merge(task) => task.step(cx, step),
             Task::Proof(task) => task.step(cx, step),
         };
+
         match result {
             Ok(Progress::More) => {}
             Ok(Progress::Done) => {
@@ -200,9 +236,8 @@ impl MergeLane {
             // waits for a while, since each attempt fills the disk.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(MergeHadNoRoom);
-                let live_bytes = if let Task::Merge(merge) = &running.task { merge.live_bytes() } else { 0 };
+                let no_room = NoRoom::of(running, self.free_bytes);
                 slot.abandon(&mut cx.files, replica)?;
-                let no_room = NoRoom { scrubs_left: SCRUBS_WITHOUT_ROOM, retry_below_bytes: live_bytes / 10 * 9 };
                 self.without_room.insert(replica, no_room);
             }
             Err(failure) => {
@@ -255,9 +290,7 @@ impl MergeLane {
     fn due<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, replica: ReplicaId) -> Due {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Due::default() };
         let disk = match self.without_room.get(&replica) {
-            Some(no_room) if known.confirmed_size().live_bytes >= no_room.retry_below_bytes => {
-                DiskState::NoRoomForMerge
-            }
+            Some(no_room) if !no_room.may_fit(known, self.free_bytes) => DiskState::NoRoomForMerge,
             _ if self.is_disk_full => DiskState::NoRoomForPuts,
             _ => DiskState::Ample,
         };
@@ -306,6 +339,16 @@ impl MergeLane {
                 self.without_room.insert(replica, NoRoom { scrubs_left: no_room.scrubs_left - 1, ..no_room });
             }
             _ => self.queue_if_due(cx, splits, shard, replica),
+        }
+
+        // The scrub may not come to these replicas for minutes, while the node refuses puts. A checkpoint of deletes
+        // doesn't always queue the merge either: it may have been confirmed while the failing attempt still ran.
+        let hopeful = self.without_room.iter().filter(|(replica, no_room)| {
+            cx.replicas.get(replica).is_some_and(|known| no_room.may_fit(known, self.free_bytes))
+        });
+        let retries: Vec<_> = hopeful.map(|(replica, no_room)| (no_room.shard, *replica)).collect();
+        for (shard, replica) in retries {
+            self.queue_if_due(cx, splits, shard, replica);
         }
     }
 

@@ -119,8 +119,9 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
     /// Takes a job; [`Worker::step`] works on it.
     pub fn submit(&mut self, job: CheckpointJob) {
         let queue = match &job {
-            CheckpointJob::Scrub { shard, replica, is_disk_full } => {
+            CheckpointJob::Scrub { shard, replica, is_disk_full, free_bytes } => {
                 self.merges.is_disk_full = *is_disk_full;
+                self.merges.free_bytes = *free_bytes;
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));
                 self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);

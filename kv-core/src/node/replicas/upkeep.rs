@@ -13,7 +13,7 @@ use crate::{
     replica::Replica,
     state::ShardState,
     storage::disk::StateStore,
-    turn::{Context, io::Output, settings::Settings},
+    turn::{Context, disk_room::DiskRoom, io::Output, settings::Settings},
 };
 
 /// A slice of the scrub is read so often: at most 1 MiB, or some hundred records.
@@ -34,7 +34,7 @@ pub(crate) struct Upkeep {
 impl Upkeep {
     /// Each tick: has a slice of the next replica's files and key index read again, so slowly that callers don't
     /// notice.
-    pub(crate) fn scrub(&mut self, replicas: &Replicas, is_disk_full: bool, outputs: &mut Vec<Output>) {
+    pub(crate) fn scrub(&mut self, replicas: &Replicas, disk: &DiskRoom, outputs: &mut Vec<Output>) {
         self.ticks_since_scrub += 1;
         if self.ticks_since_scrub < SCRUB_TICKS {
             return;
@@ -43,7 +43,12 @@ impl Upkeep {
         let mut live = replicas.iter().filter(|replica| replica.state().is_some());
         if let Some(next) = live.clone().find(|replica| replica.shard() > self.scrubbed).or_else(|| live.next()) {
             self.scrubbed = next.shard();
-            let job = CheckpointJob::Scrub { shard: next.shard(), replica: next.id(), is_disk_full };
+            let job = CheckpointJob::Scrub {
+                shard: next.shard(),
+                replica: next.id(),
+                is_disk_full: disk.is_full(),
+                free_bytes: disk.free_bytes(),
+            };
             outputs.push(Output::Checkpoint(Box::new(job)));
         }
     }

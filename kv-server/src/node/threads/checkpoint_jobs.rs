@@ -82,8 +82,12 @@ mod tests {
     #[test]
     fn only_one_scrub_slice_waits_but_all_other_jobs() {
         let (sender, receiver) = channel();
-        let scrub =
-            |shard| CheckpointJob::Scrub { shard: ShardId(shard), replica: ReplicaId(shard), is_disk_full: false };
+        let scrub = |shard| CheckpointJob::Scrub {
+            shard: ShardId(shard),
+            replica: ReplicaId(shard),
+            is_disk_full: false,
+            free_bytes: 0,
+        };
         for round in 0..3 {
             for shard in 1..1_000 {
                 sender.send(scrub(shard)).unwrap();

@@ -177,13 +177,18 @@ impl Bench {
 
     /// Lets a second pass in which the scrub reads nothing.
     pub(crate) fn pass_second(&mut self) {
-        self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: ReplicaId(0), is_disk_full: false });
+        self.submit_scrub(ReplicaId(0), false, u64::MAX);
+    }
+
+    /// Asks for a slice of the scrub, which also tells the worker about the disk.
+    pub(crate) fn submit_scrub(&mut self, replica: ReplicaId, is_disk_full: bool, free_bytes: u64) {
+        self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica, is_disk_full, free_bytes });
     }
 
     /// Lets so many seconds pass, with a slice of the scrub in each, and returns the events.
     pub(crate) fn scrub(&mut self, slices: usize) -> Vec<CheckpointEvent> {
         let slice = |_| {
-            self.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full: false });
+            self.submit_scrub(REPLICA, false, u64::MAX);
             self.run()
         };
         (0..slices).flat_map(slice).collect()

@@ -49,7 +49,7 @@ fn files_that_had_no_room_to_be_merged_are_merged_when_there_is_whatever_is_writ
     assert_eq!(bench.checkpoint_files().len(), 2, "there is no room for a base of ten values");
     bench.disk.set_bytes_max(None);
     for _ in 0..20 {
-        bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full: false });
+        bench.submit_scrub(REPLICA, false, u64::MAX);
         assert!(bench.run().is_empty());
     }
     assert_eq!(bench.checkpoint_files().len(), 1);

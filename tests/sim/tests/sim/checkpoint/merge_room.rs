@@ -3,13 +3,14 @@
 use std::ops::Range;
 
 use kv_core::{
-    checkpoint::job::{CheckpointEvent, CheckpointJob},
+    checkpoint::job::CheckpointEvent,
     points::{self, Point},
+    types::ReplicaId,
 };
 use kv_sim::disk::AMPLE_PLAN;
 
 use crate::checkpoint::{
-    bench::{Bench, REPLICA, SHARD},
+    bench::{Bench, REPLICA},
     history::History,
     levels::{COMPRESSED, RAW, deletes, history, noise, record_bytes, texts},
 };
@@ -18,7 +19,7 @@ const VALUE_BYTES: usize = 64 * 1024;
 
 /// Asks for a slice of the scrub, and lets the worker go on until it reports the room for merges or is idle.
 fn scrub(bench: &mut Bench, is_disk_full: bool) -> Option<u64> {
-    bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full });
+    bench.submit_scrub(REPLICA, is_disk_full, u64::MAX);
     while !bench.worker.is_idle() {
         match bench.worker.step().events[..] {
             [] => {}
@@ -76,6 +77,70 @@ fn a_merge_without_room_is_tried_again_as_soon_as_deletes_have_shrunk_the_state(
     bench.write(&history, [4]);
     assert_eq!(bench.checkpoint_files().len(), 1, "three values fit");
     assert_eq!(bench.tree(), history.points[4].records);
+}
+
+/// Lets a second pass in which the scrub reads another replica, and returns the number of merges that found no room.
+fn failures_after_a_second(bench: &mut Bench, free_bytes: u64) -> u64 {
+    bench.submit_scrub(ReplicaId(0), true, free_bytes);
+    bench.run();
+    points::take().of(Point::MergeHadNoRoom)
+}
+
+#[test]
+fn deletes_that_are_confirmed_during_a_failing_merge_bring_a_retry_within_a_second() {
+    let history = values_and_deletes(100, &[0..80, 80..97]);
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    bench.write(&history, [1]);
+    for number in [2, 3] {
+        bench.submit_write(&history, number);
+        bench.run();
+    }
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 10 * VALUE_BYTES as u64));
+
+    let _before = points::take();
+    bench.confirm(&history.points[2].footer);
+    let used_bytes = bench.disk.bytes_used();
+    while bench.disk.bytes_used() < used_bytes + VALUE_BYTES as u64 {
+        assert!(!bench.worker.is_idle(), "a merge begins");
+        bench.step();
+    }
+    bench.confirm(&history.points[3].footer);
+    bench.run();
+    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+
+    assert_eq!(failures_after_a_second(&mut bench, u64::MAX), 0);
+    assert_eq!(bench.checkpoint_files().len(), 1, "three values fit");
+}
+
+#[test]
+fn a_merge_without_room_is_tried_again_as_soon_as_the_disk_has_more() {
+    let history = values_and_deletes(100, &[0..40, 40..80]);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, 1..=2);
+    let free_bytes = 5 * VALUE_BYTES as u64;
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + free_bytes));
+    failures_after_a_second(&mut bench, free_bytes);
+    bench.write(&history, [3]);
+    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+
+    assert_eq!(failures_after_a_second(&mut bench, free_bytes), 0, "nothing has changed");
+
+    bench.disk.set_bytes_max(None);
+    assert_eq!(failures_after_a_second(&mut bench, 10 * free_bytes), 0);
+    assert_eq!(bench.checkpoint_files().len(), 1);
+}
+
+#[test]
+fn free_space_behind_a_quota_brings_no_retry() {
+    let history = values_and_deletes(100, &[0..40, 40..80]);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, 1..=2);
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 5 * VALUE_BYTES as u64));
+    failures_after_a_second(&mut bench, 1 << 40);
+    bench.write(&history, [3]);
+    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+
+    assert_eq!(failures_after_a_second(&mut bench, 1 << 40), 0);
 }
 
 #[test]

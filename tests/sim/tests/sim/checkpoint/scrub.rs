@@ -1,10 +1,7 @@
 //! The scrub finds data that rots under a running worker, and takes nothing else for rot.
 
 use kv_core::{
-    checkpoint::{
-        MERGE_FILES,
-        job::{CheckpointEvent, CheckpointJob},
-    },
+    checkpoint::{MERGE_FILES, job::CheckpointEvent},
     disk::StateStore,
     points::{self, Point},
 };
@@ -61,7 +58,7 @@ fn checkpoints_and_merges_in_the_midst_of_a_pass_are_not_taken_for_damage() {
         }
         while !bench.worker.is_idle() {
             if random.u8(..3) == 0 {
-                bench.worker.submit(CheckpointJob::Scrub { shard: SHARD, replica: REPLICA, is_disk_full: false });
+                bench.submit_scrub(REPLICA, false, u64::MAX);
             }
             let events = bench.step().events;
             assert!(!events.iter().any(|event| matches!(event, CheckpointEvent::TreeFailed { .. })), "{events:?}");
