@@ -68,7 +68,7 @@ members *parts:
     cargo build --profile dist -p kv-server -p kv-client
     tests/bench/scripts/members {{parts}}
 
-# Data far larger than memory, beside etcd; rewrites docs/large-*.md. `just large long start gets` runs two parts on one set of data.
+# Data far larger than memory. `just large --page` rewrites its table in docs/benchmarks.md; tests/bench/README.md has the other parts.
 [positional-arguments]
 large *args:
     cargo build --profile dist -p kv-server -p kv-client
@@ -76,6 +76,7 @@ large *args:
     python3 -B tests/bench/scripts/large "$@"
 
 # Compression, deletes, expiry, many shards and repair with public data, beside RocksDB: `just real-data sizes cpu --older DIR`.
+# `just real-data --page` rewrites the tables of compression in docs/benchmarks.md.
 [positional-arguments]
 real-data *args:
     cargo build --profile dist -p kv-server -p kv-client

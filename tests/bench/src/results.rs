@@ -123,11 +123,16 @@ impl Results {
         Ok(Self { setup: setup.ok_or("no line has the setup")?, commands, series })
     }
 
-    /// The median of a figure's runs, if it was measured.
-    pub(crate) fn median(&self, workload: &str, system: Kind, figure: &str) -> Option<f64> {
+    /// The value of a figure in each run, if it was measured.
+    pub(crate) fn runs(&self, workload: &str, system: Kind, figure: &str) -> Option<&[f64]> {
         let is_it =
             |series: &&Series| series.workload == workload && series.system == system && series.figure == figure;
-        quantile(&self.series.iter().find(is_it)?.runs, 0.5)
+        Some(self.series.iter().find(is_it)?.runs.as_slice())
+    }
+
+    /// The median of a figure's runs, if it was measured.
+    pub(crate) fn median(&self, workload: &str, system: Kind, figure: &str) -> Option<f64> {
+        quantile(self.runs(workload, system, figure)?, 0.5)
     }
 }
 

@@ -1,9 +1,9 @@
-"""Measures kv with data far larger than its memory, beside etcd, and rewrites the tables of docs/large-*.md.
+"""Measures kv with data far larger than its memory, beside etcd, and rewrites the tables of tests/bench/README.md.
 
+With --page it measures only the short table of docs/benchmarks.md.
 A set of data is written once for all its parts. It needs Linux, a C compiler, and a disk (not tmpfs) with 30 GB free.
 """
 
-import json
 import os
 import shutil
 import signal
@@ -18,6 +18,7 @@ from typing import Any
 
 import backups
 import changes
+import pages
 import results
 import storage
 from etcd import Etcd
@@ -31,31 +32,42 @@ SETS: dict[str, list[Part]] = {
     "short": ONE_NODE,
     "shard": [storage.trickle],
     "cluster": [storage.elections, changes.move],
-    "tight": [changes.join],
-    "whole": [changes.split, changes.busy_split],
-    "copied": [storage.start, storage.gets, changes.member, backups.backup],
-    "little": [storage.in_turn],
+    "slow-moves": [changes.join],
+    "unsplit": [changes.split, changes.busy_split],
+    "like-etcd": [storage.start, storage.gets, changes.member, backups.backup],
+    "in-memory": [storage.in_turn],
     "etcd": [Etcd.start, Etcd.gets, backups.backup, Etcd.member],
 }
+# What --page runs, and its sizes. They keep it within about ten minutes on two slow cores.
+PAGE_SETS: dict[str, list[Part]] = {"like-etcd": SETS["like-etcd"], "unsplit": [changes.busy_split]}
+PAGE_DEFAULTS = {"size": "large", "etcd_mib": 2048, "split_mib": 512, "budget_mib": 256}
 
 
 def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
     scale = options.scale / (10 if size == "small" else 1)
     if name == "etcd":
         return Etcd(options, round(1024 * scale * (options.mib if size == "small" else options.etcd_mib)))
+
     # A join would otherwise split shards too.
-    usual, tight = (f"--shards-per-node 0 --memory-bytes {mib * MIB}" for mib in (512, 128))
+    common = "--shards-per-node 0"
+    # `kv bench` gives all keys the same value, so compression would shrink the data to a fraction.
+    if "--no-compression" in output(options.server, "serve", "--help"):
+        common += " --no-compression"
+
+    usual = f"{common} --memory-bytes {options.budget_mib * MIB}"
     alone = f"{usual} --replication 1 --move-bytes-per-second 0"
-    tight += f" --shards {changes.JOIN_SHARDS} --move-bytes-per-second {options.move_mib * MIB:.0f}"
+    slow_moves = f"{common} --memory-bytes {128 * MIB} --shards {changes.JOIN_SHARDS}"
+    slow_moves += f" --move-bytes-per-second {options.move_mib * MIB:.0f}"
+
     founders, flags, keys, value_bytes = {
         "long": (1, alone, options.mib * 1024, 1024),
         "short": (1, alone, options.short_keys, 128),
         "shard": (1, f"{alone} --shards 1", 424 * 1024, 1024),
         "cluster": (3, usual, 1024 * 1024, 1024),
-        "tight": (3, tight, 320 * 1024, 1024),
-        "whole": (3, f"{usual} --shards 1", 1024 * 1024, 1024),
-        "copied": (1, alone, options.etcd_mib * 1024, 1024),
-        "little": (3, "", 100_000, 128),
+        "slow-moves": (3, slow_moves, 320 * 1024, 1024),
+        "unsplit": (3, f"{usual} --shards 1", options.split_mib * 1024, 1024),
+        "like-etcd": (1, alone, options.etcd_mib * 1024, 1024),
+        "in-memory": (3, "", 100_000, 128),
     }[name]
     return Cluster(options, name, founders, flags, max(1, round(keys * scale)), value_bytes)
 
@@ -64,8 +76,8 @@ def named(part: Part) -> str:
     return part.__name__.replace("_", "-")
 
 
-def parse() -> Namespace:
-    listed = "".join(f"\n  {name:9}{' '.join(map(named, parts))}" for name, parts in SETS.items())
+def command_line() -> ArgumentParser:
+    listed = "".join(f"\n  {name:12}{' '.join(map(named, parts))}" for name, parts in SETS.items())
     parser = ArgumentParser("just large", None, __doc__, f"sets and parts:{listed}", [], RawDescriptionHelpFormatter)
 
     def option(name: str, kind: type, default: object, text: str) -> None:
@@ -74,6 +86,7 @@ def parse() -> Namespace:
     target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
     parser.add_argument("names", nargs="*", metavar="SET|PART", help="only these sets, and only these parts")
     parser.add_argument("--size", choices=["large", "small"], help="only this size; small is a tenth")
+    parser.add_argument("--page", action="store_true", help="measure the table of docs/benchmarks.md, with its sizes")
     parser.add_argument("--render", action="store_true", help="only rewrite the pages from the saved results")
     option("--server", Path, target / "dist/kv-server", "the server to measure")
     option("--baseline", Path, None, "the server that `in-turn` compares it with; without one that part is left out")
@@ -81,10 +94,12 @@ def parse() -> Namespace:
     option("--peers", Path, target / "release/peers", "etcd's client")
     option("--flags", str, "", "further flags for every kv-server")
     option("--data", Path, None, "keep kv's data here, for later runs; otherwise they are below TMPDIR, and deleted")
-    option("--results", Path, None, "append results to this file and write the pages beside it, not into docs/")
+    option("--results", Path, None, "save the results in this file, and leave the pages alone")
     option("--mib", int, 8192, "MiB of values in the set `long`")
     option("--short-keys", int, 20_000_000, "keys in the set `short`")
-    option("--etcd-mib", int, 5120, "MiB of values in the sets `etcd` and `copied`")
+    option("--etcd-mib", int, 5120, "MiB of values in the sets `etcd` and `like-etcd`")
+    option("--split-mib", int, 1024, "MiB of values in the set `unsplit`")
+    option("--budget-mib", int, 512, "the memory budget of a node, except in `slow-moves` and `in-memory`")
     option("--scale", float, 1, "a factor for the sizes of all sets, to try the setup")
     option("--move-mib", float, 4, "the move rate of `join`, in MiB a second")
     option("--overwrite-share", float, 0.6, "puts for each key in `overwrite`")
@@ -92,15 +107,26 @@ def parse() -> Namespace:
     option("--fill-secs", int, 360, "after this time a set goes on with the keys that it has")
     option("--overwrite-secs", int, 150, "after this time `overwrite` stops writing")
     option("--limit-secs", int, 240, "a part fails after this time, beyond those two")
+    return parser
+
+
+def parse() -> Namespace:
+    parser = command_line()
+    if parser.parse_intermixed_args().page:
+        parser.set_defaults(**PAGE_DEFAULTS)
     options = parser.parse_intermixed_args()
-    parts = {named(part) for parts in SETS.values() for part in parts}
-    if unknown := set(options.names) - parts - set(SETS):
+
+    known = PAGE_SETS if options.page else SETS
+    parts = {named(part) for parts in known.values() for part in parts}
+    if unknown := set(options.names) - parts - set(known):
         parser.error(f"no such set or part: {', '.join(unknown)}")
+
     parts = (parts & set(options.names) or parts) - (set() if options.baseline else {"in-turn"})
-    sets = [name for name in options.names if name in SETS] or list(SETS)
-    options.plan = {name: some for name in sets if (some := [part for part in SETS[name] if named(part) in parts])}
+    sets = [name for name in options.names if name in known] or list(known)
+    options.plan = {name: some for name in sets if (some := [part for part in known[name] if named(part) in parts])}
     if not options.plan:
         parser.error("these sets have none of these parts, or `in-turn` lacks --baseline")
+
     programs = [options.server, options.kv, options.baseline] if set(options.plan) != {"etcd"} else []
     for program in ["cc", *programs, *(["etcd", "etcdctl", options.peers] if "etcd" in options.plan else [])]:
         if program and not options.render and not shutil.which(program):
@@ -157,34 +183,41 @@ def measure(part: Part, subject: Cluster | Etcd, options: Namespace) -> dict[str
 
 def main() -> None:
     options = parse()
-    raw = options.results or results.RESULTS
-    results.render(raw)
     if options.render:
+        pages.render()
         return
+
     # Settings in the environment would change what is measured, or whom `kv` asks.
     for variable in [variable for variable in os.environ if variable.startswith(("KV_", "ETCD_"))]:
         del os.environ[variable]
     signal.signal(signal.SIGALRM, out_of_time)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    is_kept, has_failed, began = bool(options.data), False, time.monotonic()
+
+    is_kept = bool(options.data)
     options.data = Path(options.data or tempfile.mkdtemp(prefix="kv-large-")).resolve()
     options.data.mkdir(parents=True, exist_ok=True)
     options.shim = options.data / "slow_reads.so"
     output("cc", "-O2", "-shared", "-fPIC", "-o", options.shim, Path(__file__).with_name("slow_reads.c"), "-ldl")
+
+    raw = options.results or (results.LARGE if options.page else results.LARGE_SECONDARY)
     sizes = [options.size] if options.size else ["large", "small"]
-    for size, name in ((size, name) for size in sizes for name in options.plan if (size, name) != ("small", "little")):
+    subjects = [(size, name) for size in sizes for name in options.plan if (size, name) != ("small", "in-memory")]
+    has_failed = False
+    began = time.monotonic()
+    for size, name in subjects:
         with closing(system(name, size, options)) as subject:
             try:
                 for part in options.plan[name]:
                     print(f"[{time.monotonic() - began:.0f} s] {name}, {size}: {named(part)}", flush=True)
                     run = {"set": name, "size": size} | measure(part, subject, options)
                     has_failed |= "failed" in run["figures"]
-                    with raw.open("a") as file:
-                        print(json.dumps(run, ensure_ascii=False, separators=(",", ":")), file=file)
-                    results.render(raw)
+                    results.save(raw, run)
+                    if not options.results:
+                        pages.render()
             finally:
                 if not is_kept:
                     subject.wipe()
+
     if has_failed:
         sys.exit(f"a part has failed; the servers' output is in {options.data}")
     if not is_kept:

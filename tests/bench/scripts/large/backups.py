@@ -1,4 +1,4 @@
-"""The part on backups, beside `etcdctl snapshot`. docs/large-moves.md has its method."""
+"""The part on backups, beside `etcdctl snapshot`. tests/bench/README.md has its method."""
 
 import json
 import os

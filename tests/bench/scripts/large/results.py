@@ -1,15 +1,19 @@
-"""The raw results, a line of JSON for each run of a part, and the tables that are made of them."""
+"""The raw results: files with a line of JSON for the last run of each part."""
 
 import json
 import math
-import re
+import statistics
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[4]
-PAGES = [ROOT / "docs/large-data.md", ROOT / "docs/large-moves.md"]
-RESULTS = ROOT / "docs/benchmarks/large.jsonl"
+# The results that docs/benchmarks.md shows. `just benchmarks` writes the first file.
+PEERS = ROOT / "docs/benchmarks/results.jsonl"
+LARGE = ROOT / "docs/benchmarks/large.jsonl"
+REAL_DATA = ROOT / "docs/benchmarks/real-data.jsonl"
+# The results that tests/bench/README.md shows.
+LARGE_SECONDARY = ROOT / "tests/bench/results/large.jsonl"
 
 # What a part yields: the rows of its table, as soon as they are known.
 Figures = Iterator[tuple[str, float]]
@@ -23,34 +27,26 @@ def cell(figure: float | str | None) -> str:
     return f"{rounded:,.0f}" if abs(rounded) >= 100 else f"{round(rounded, 3):g}"
 
 
+def median(runs: list[float]) -> str:
+    """The median, with the lowest and the highest run."""
+    if not runs:
+        return ""
+    middle = cell(statistics.median(runs))
+    lowest = cell(min(runs))
+    highest = cell(max(runs))
+    return middle if lowest == highest else f"{middle} ({lowest} to {highest})"
+
+
 def stored(figure: float) -> float | None:
     return None if math.isnan(figure) else round(figure, 4)
 
 
-def table(runs: list[Any]) -> str:
-    names = dict.fromkeys(name for run in runs for name in run["figures"])
-    rows = [["", *(run["column"] for run in runs)], ["---"] * (len(runs) + 1)]
-    rows += [[name, *(cell(run["figures"].get(name)) for run in runs)] for name in names]
-    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+def read(path: Path) -> list[Any]:
+    return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def setup(runs: list[Any]) -> str:
-    machines, servers = ("; ".join(dict.fromkeys(run[name] for run in runs)) for name in ("machine", "server"))
-    failed = sum(sum(report["errors"].values()) for run in runs for report in run["reports"])
-    return f"- Machine: {machines}.\n- Servers: {servers}.\n- Failed operations: {failed:,}.\n"
-
-
-def render(results: Path) -> None:
-    """Rewrites the pages with the last run of each part, set and size. Other results get their pages beside them."""
-    lines = results.read_text().splitlines() if results.exists() else []
-    last = {(run["set"], run["size"], run["part"]): run for run in map(json.loads, lines)}
-    runs = sorted(last.values(), key=lambda run: (run["set"] == "etcd", run["set"], run["size"] == "large"))
-
-    def fill(found: re.Match[str]) -> str:
-        shown = [run for run in runs if found[2] in ("setup", run["part"])]
-        text = (setup if found[2] == "setup" else table)(shown) if shown else "Not measured.\n"
-        return f"{found[1]}{text}<!-- end -->"
-
-    for page in PAGES:
-        text = re.sub(r"(<!-- measured: (\S+) -->\n).*?<!-- end -->", fill, page.read_text(), flags=re.DOTALL)
-        (page if results == RESULTS else Path(f"{results}.{page.name}")).write_text(text)
+def save(path: Path, run: dict[str, Any]) -> None:
+    """Adds a run to the file, in place of an earlier run of the same set, size and part."""
+    last = {(each.get("set"), each.get("size"), each["part"]): each for each in [*read(path), run]}
+    lines = (json.dumps(each, ensure_ascii=False, separators=(",", ":")) for each in last.values())
+    path.write_text("".join(f"{line}\n" for line in lines))

@@ -1,4 +1,4 @@
-"""The parts on writes, starts and reads. docs/large-data.md has their method."""
+"""The parts on writes, starts and reads. tests/bench/README.md has their method."""
 
 import os
 import re
@@ -28,7 +28,6 @@ def put_figures(report: Any, used: Mapping[str, float], cluster: Cluster) -> Fig
     yield "p99, ms", ms(report, "put", "p99")
     yield "CPU per put, µs", used["cpu"] * 1e6 / report["operations"]
     yield "bytes to checkpoint files per byte put", used[WRITTEN] / put_bytes
-    yield "bytes to the device per byte put, with the log", used["write_bytes"] / put_bytes
 
 
 def fill(cluster: Cluster) -> Figures:
@@ -94,7 +93,6 @@ def trickle(cluster: Cluster) -> Figures:
     cluster.settle()
     used = cluster.counts() - before
     yield "MiB to checkpoint files", used[WRITTEN] / MIB
-    yield "MiB to the device, with the log", used["write_bytes"] / MIB
 
 
 def start(cluster: Cluster) -> Figures:

@@ -1,5 +1,6 @@
 """Measures compression, deletes, expiry, many shards and repair with public data, and prints Markdown tables.
 
+With --page it measures the tables of docs/benchmarks.md, saves their results, and rewrites them.
 It needs an idle Linux machine, and a disk (not tmpfs) below TMPDIR. The part `sizes` also needs Debian's package lists.
 With the default sizes each part takes a minute or two on two cores, and longer with --older.
 """
@@ -16,6 +17,8 @@ from argparse import ArgumentParser, ArgumentTypeError, Namespace, RawDescriptio
 from collections.abc import Callable
 from pathlib import Path
 
+import pages
+import results
 from host import Failure, machine, output
 
 from . import cpu, data, deletes, large_nodes, shards, sizes
@@ -37,6 +40,7 @@ PARTS: dict[str, Part] = {
     "memory": large_nodes.memory,
 }
 GROUPS = {"cpu": ["puts", "random-puts", "gets", "restore"], "shards": ["shard-puts", "shard-scans"]}
+PAGE_PARTS = ["sizes", "puts", "restore"]
 
 
 def positive(kind: type) -> Callable[[str], object]:
@@ -58,6 +62,7 @@ def command_line() -> ArgumentParser:
 
     built = Path(os.environ.get("CARGO_TARGET_DIR", "target"), "dist")
     parser.add_argument("names", nargs="*", metavar="PART", help="only these parts")
+    parser.add_argument("--page", action="store_true", help=f"save and render the parts {', '.join(PAGE_PARTS)}")
     parser.add_argument("--programs", type=Path, default=built, metavar="DIR", help="kv and kv-server (%(default)s)")
     parser.add_argument("--older", type=Path, metavar="DIR", help="an older kv and kv-server, which run in turn")
     parser.add_argument("--flags", default="", help="further flags for every kv-server, as in --flags='--tick-ms 20'")
@@ -85,9 +90,10 @@ def parse() -> Namespace:
     parser = command_line()
     options = parser.parse_intermixed_args()
 
-    options.parts = [part for name in options.names or PARTS for part in GROUPS.get(name, [name])]
-    if unknown := [part for part in options.parts if part not in PARTS]:
-        parser.error(f"no such part: {', '.join(unknown)}")
+    known = PAGE_PARTS if options.page else list(PARTS)
+    options.parts = [part for name in options.names or known for part in GROUPS.get(name, [name])]
+    if unknown := [part for part in options.parts if part not in known]:
+        parser.error(f"no such part{' on the page' if options.page else ''}: {', '.join(unknown)}")
 
     options.programs = options.programs.resolve()
     options.older = options.older and options.older.resolve()
@@ -115,6 +121,22 @@ def out_of_time(*_: object) -> None:
     raise Failure("not done within --limit-secs")
 
 
+def save(name: str, table: Table, options: Namespace) -> None:
+    figures = {
+        row: {column: list(map(results.stored, runs)) for column, runs in columns.items()}
+        for row, columns in table.rows.items()
+    }
+    measured = {
+        "part": name,
+        "server": output(options.programs / "kv-server", "--version").splitlines()[0],
+        "machine": machine(options.data),
+        "setup": table.setup,
+        "figures": figures,
+    }
+    results.save(results.REAL_DATA, measured)
+    pages.render()
+
+
 def run(name: str, options: Namespace) -> bool:
     """Prints the table of a part, or why it has failed. Returns whether it has a table."""
     part = PARTS[name]
@@ -123,7 +145,10 @@ def run(name: str, options: Namespace) -> bool:
     began = time.monotonic()
     signal.alarm(options.limit_secs)
     try:
-        print(part(options).markdown(), flush=True)
+        table = part(options)
+        print(table.markdown(), flush=True)
+        if options.page:
+            save(name, table, options)
         return True
     except Failure as failure:
         print(f"Failed: {failure}", flush=True)

@@ -3,7 +3,7 @@
 import math
 import statistics
 
-from results import Figures, cell
+from results import Figures, cell, median
 
 
 class Table:
@@ -37,15 +37,6 @@ class Table:
 
         table = "\n".join(f"| {' | '.join(line)} |" for line in lines)
         return f"{self.setup}\n\n{table}" if self.setup else table
-
-
-def median(runs: list[float]) -> str:
-    if not runs:
-        return ""
-    middle = cell(statistics.median(runs))
-    lowest = cell(min(runs))
-    highest = cell(max(runs))
-    return middle if lowest == highest else f"{middle} ({lowest} to {highest})"
 
 
 def ratio(runs: list[float], others: list[float]) -> str:

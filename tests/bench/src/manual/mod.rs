@@ -1,7 +1,7 @@
-//! Writes the tables and plots of docs/benchmarks.md and docs/scaling.md, and the figures of the README, from the saved results.
+//! Writes the tables and plots of docs/benchmarks.md, tests/bench/README.md and the README from the saved results.
 //!
-//! `peers --manual` measures and saves [`RESULTS`]. This module reads nothing else, so `peers --render` can change the
-//! look of a table without a new measurement.
+//! `peers --manual` measures and saves [`RESULTS`], or with `--secondary` [`SECONDARY`]. This module reads nothing else,
+//! so `peers --render` can change the look of a table without a new measurement.
 
 mod tables;
 
@@ -16,10 +16,13 @@ use crate::{
     workload,
 };
 
-/// The raw results of the last complete measurement. Like all paths here, it starts at the root of the repository.
+/// The raw results of puts, gets and failover. Like all paths here, it starts at the root of the repository.
 pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
-/// The pages that have tables, each between `<!-- measured: NAME -->` and `<!-- end -->`.
-const PAGES: [&str; 3] = ["docs/benchmarks.md", "docs/scaling.md", "README.md"];
+/// The raw results of the other measurements, which only tests/bench/README.md shows. They have a setup of their own.
+pub const SECONDARY: &str = "tests/bench/results/secondary.jsonl";
+/// The pages that have tables. A table of [`RESULTS`] follows `<!-- measured: NAME -->`, and a table of [`SECONDARY`]
+/// follows `<!-- secondary: NAME -->`. Both end at `<!-- end -->`.
+const PAGES: [&str; 3] = ["docs/benchmarks.md", "tests/bench/README.md", "README.md"];
 /// The plots that the manual shows, in docs/benchmarks.
 const PLOTS: [&str; 3] = ["puts.svg", "gets.svg", "cpu.svg"];
 
@@ -38,11 +41,15 @@ pub fn render() -> Result<(), String> {
 fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).map_err(|error| format!("{path}: {error}"));
     let results = Results::parse(&read(RESULTS)?).map_err(|error| format!("{RESULTS}: {error}"))?;
+    let secondary = Results::parse(&read(SECONDARY)?).map_err(|error| format!("{SECONDARY}: {error}"))?;
+
     let plots = plots::files(&rows(&results)).into_iter().filter(|(name, _)| PLOTS.contains(name));
     let mut files: Vec<_> = plots.map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).collect();
     files.extend(plots::failover(&results.series).map(|svg| ("docs/benchmarks/failover.svg".to_owned(), svg)));
+
     for path in PAGES {
-        let page = with_parts(&read(path)?, "measured", |name| tables::named(name, &results));
+        let page = with_parts(&read(path)?, "measured", |name| tables::named(name, &results))
+            .and_then(|page| with_parts(&page, "secondary", |name| tables::named(name, &secondary)));
         files.push((path.to_owned(), page.map_err(|error| format!("{path}: {error}"))?));
     }
     Ok(files)

@@ -51,6 +51,9 @@ const UNPAGED: Pair = ("scan without pages: entries per CPU-second", "one range 
 /// The figures of puts and gets, each with its heading.
 const COLUMNS: [Pair; 4] = [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("CPU µs", CPU)];
 
+/// The workloads on which spread and gathered leaders are compared.
+const PLACEMENTS: [&str; 6] = ["put-64", "put-4096", "put-16-64k", "get-64", "get-256", "get-4096"];
+
 /// The part of a page with this name.
 ///
 /// # Errors
@@ -59,6 +62,9 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
     match name {
         "setup" => Ok(setup(results)),
         "headline" => headline(results),
+        "puts in brief" => brief(results, "put"),
+        "gets in brief" => brief(results, "get"),
+        "placements" => placements(results),
         "puts" => workloads(results, &["put-1", "put-64", "put-256"]),
         "long values" => workloads(results, &["put-64-1k", "put-16-64k"]),
         "async puts" => workloads(results, &["async-put-64"]),
@@ -74,8 +80,8 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "failover" => failover(results),
         "members" => members(results),
         "layouts" => layouts(results),
-        "model" => model(results),
-        "losses" => Ok(format!("{}\n{}", lost_workloads(results), lost_operations(results)?)),
+        "losses" => Ok(lost_workloads(results)),
+        "lost operations" => lost_operations(results),
         "commands" => Ok(format!(
             "```text\n{}```\n",
             results.commands.iter().map(|line| format!("peers {line}\n")).collect::<String>()
@@ -89,10 +95,11 @@ fn setup(results: &Results) -> String {
     let spread = |runs: &Vec<f64>| Some((quantile(runs, 1.0)? - quantile(runs, 0.0)?) / quantile(runs, 0.5)? * 100.0);
     let spreads: Vec<_> = of(PER_SECOND).filter_map(spread).collect();
     let [usual, widest] = [0.5, 1.0].map(|share| quantile(&spreads, share).unwrap_or(0.0));
+
     let setup = &results.setup;
     format!(
-        "- Machine: {}.\n- Disk alone: {}.\n- Servers: {}, {}.\n- The rates of a system's runs typically span \
-         {usual:.0} % of their median, at most {widest:.0} %. Failed operations: {}.\n",
+        "- Machine: {}.\n- Disk alone: {}.\n- Servers: {}, {}.\n- The fastest and the slowest run of a load \
+         typically differ by {usual:.0} % of the median, and at most by {widest:.0} %.\n- Failed operations: {}.\n",
         setup.machine,
         setup.disk.replace(" us", " µs"),
         setup.kv,
@@ -110,7 +117,7 @@ fn peers(results: &Results) -> [String; 2] {
     })
 }
 
-/// The figures of the README.
+/// The figures of the README, each with the range of its runs.
 fn headline(results: &Results) -> Result<String, String> {
     let [etcd, redis] = peers(results);
     let mut text = head(&["", "kv", &etcd, &redis]);
@@ -120,13 +127,46 @@ fn headline(results: &Results) -> Result<String, String> {
         ("one put at a time, p50 ms", "put-1", Kind::RedisWait, P50),
         ("gets per second, 256 outstanding (Valkey's are not linearizable)", "get-256", Kind::Redis, PER_SECOND),
     ] {
-        let [kv, etcd, redis] = [Kind::Kv, Kind::Etcd, redis].map(|kind| cell(results, workload, kind, figure));
+        let [kv, etcd, redis] = [Kind::Kv, Kind::Etcd, redis].map(|kind| ranged(results, workload, kind, figure));
         text += &line(&[label, &kv?, &etcd?, &redis?]);
     }
 
     let kill = Fault::Kill.figure(Kind::Kv, LONGEST);
-    let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| cell(results, Series::OPERATIONS, kind, &kill));
+    let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| ranged(results, Series::OPERATIONS, kind, &kill));
     text += &line(&["longest put when a leader is killed, ms", &kv?, &etcd?, ""]);
+    Ok(text)
+}
+
+/// The main figures of puts or gets with short values, with a row for each system.
+fn brief(results: &Results, operation: &str) -> Result<String, String> {
+    let [one, some, many] = [1, 64, 256].map(|out| format!("{operation}-{out}"));
+    let columns = [(&one, P50), (&some, PER_SECOND), (&many, PER_SECOND), (&many, P99), (&many, CPU)];
+
+    let mut text = head(&["", "1 caller: p50 ms", "64: per second", "256: per second", "256: p99 ms", "256: CPU µs"]);
+    for kind in Kind::ALL.into_iter().filter(|kind| results.median(&one, *kind, CPU).is_some()) {
+        let [p50, some_rate, many_rate, p99, cpu] =
+            columns.map(|(workload, figure)| cell(results, workload, kind, figure));
+        text += &line(&[kind.name(), &p50?, &some_rate?, &many_rate?, &p99?, &cpu?]);
+    }
+    Ok(text)
+}
+
+/// Spread leaders beside gathered leaders, with a row for each workload.
+fn placements(results: &Results) -> Result<String, String> {
+    let kinds = [Kind::Kv, Kind::KvGathered];
+    let mut text =
+        head(&["load, callers", "spread: per second", "gathered: per second", "spread: CPU µs", "gathered: CPU µs"]);
+    for workload in workload::named(&PLACEMENTS.map(String::from))? {
+        let size = match workload.value_bytes / 1_024 {
+            0 => String::new(),
+            kib => format!(" of {kib} KiB"),
+        };
+        let label = format!("{}s{size}, {}", workload.operation(), number(f64::from(workload.out), 0));
+
+        let [spread, gathered] = kinds.map(|kind| ranged(results, workload.name, kind, PER_SECOND));
+        let [spread_cpu, gathered_cpu] = kinds.map(|kind| cell(results, workload.name, kind, CPU));
+        text += &line(&[&label, &spread?, &gathered?, &spread_cpu?, &gathered_cpu?]);
+    }
     Ok(text)
 }
 
@@ -170,7 +210,7 @@ fn failover(results: &Results) -> Result<String, String> {
     for (fault, name) in FAILOVER {
         let [spread, gathered, etcd] = kinds.map(|kind| {
             let system = if kind.is_kv() { Kind::Kv } else { kind };
-            cell(results, Series::OPERATIONS, system, &fault.figure(kind, name))
+            ranged(results, Series::OPERATIONS, system, &fault.figure(kind, name))
         });
         text += &line(&[&fault.figure(Kind::Kv, name), &spread?, &gathered?, &etcd?]);
     }
@@ -198,21 +238,6 @@ fn layouts(results: &Results) -> Result<String, String> {
     Ok(text)
 }
 
-/// The rates of hosts with four members, if each member spends one core at a measured cost.
-fn model(results: &Results) -> Result<String, String> {
-    let mut text = head(&["model", "by the CPU of", "10 hosts, per second", "100 hosts"]);
-    for (label, source, workload) in [
-        ("puts, 2 partners", LAYOUTS[2].0, LAYOUTS[2].0),
-        ("puts, more partners", LAYOUTS[3].0, LAYOUTS[3].0),
-        ("puts in small batches", "64 puts outstanding", "put-64"),
-        ("gets", "256 gets outstanding", "get-256"),
-    ] {
-        let of_a_host = 4e6 / median(results, workload, Kind::Kv, CPU)?;
-        text += &line(&[label, source, &rounded(10.0 * of_a_host), &rounded(100.0 * of_a_host)]);
-    }
-    Ok(text)
-}
-
 /// A table of the figures of puts and gets in which a peer beats kv with its default settings and kv-client.
 fn lost_workloads(results: &Results) -> String {
     let mut text = head(&[&["workload", "peer"][..], &COLUMNS.map(|(heading, _)| heading)].concat());
@@ -233,16 +258,14 @@ fn lost_workloads(results: &Results) -> String {
 
 /// A list of the figures of other operations in which etcd beats kv.
 fn lost_operations(results: &Results) -> Result<String, String> {
-    let failover = FAILOVER.map(|(fault, name)| fault.figure(Kind::Kv, name));
-    let failover = failover.each_ref().map(|figure| (figure.as_str(), figure.as_str()));
-    let rows = [SCANS, WATCHES, TRANSACTIONS, EXPIRY, &failover].concat();
+    let rows = [SCANS, WATCHES, TRANSACTIONS, EXPIRY].concat();
 
     let mut text = String::new();
     let rows = rows.into_iter().map(|(label, figure)| (label, figure, figure));
     for (label, ours, theirs) in rows.chain([(UNPAGED.0, LATER_SCAN.1, UNPAGED.1)]) {
         let kv = median(results, Series::OPERATIONS, Kind::Kv, ours)?;
         if let Some(lost) = loss(ours, kv, median(results, Series::OPERATIONS, Kind::Etcd, theirs)?) {
-            text += &format!("- Against etcd: {label}: {lost}.\n");
+            text += &format!("- {label}: {lost}.\n");
         }
     }
     Ok(text)
@@ -262,6 +285,14 @@ fn median(results: &Results, workload: &str, kind: Kind, figure: &str) -> Result
 
 fn cell(results: &Results, workload: &str, kind: Kind, figure: &str) -> Result<String, String> {
     median(results, workload, kind, figure).map(rounded)
+}
+
+/// The median of a figure, with its lowest and its highest run.
+fn ranged(results: &Results, workload: &str, kind: Kind, figure: &str) -> Result<String, String> {
+    let middle = cell(results, workload, kind, figure)?;
+    let runs = results.runs(workload, kind, figure).unwrap_or_default();
+    let [lowest, highest] = [0.0, 1.0].map(|share| quantile(runs, share).map(rounded).unwrap_or_default());
+    Ok(if lowest == highest { middle } else { format!("{middle} ({lowest} to {highest})") })
 }
 
 /// A figure with two significant digits below 100, and three from there on. Runs differ by more than that.

@@ -61,6 +61,9 @@ pub(crate) struct Args {
     /// Runs the fixed set of measurements of docs/benchmarks.md, and rewrites its results, tables and plots
     #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts"])]
     pub(crate) manual: bool,
+    /// With --manual: runs the further measurements of tests/bench/README.md instead
+    #[arg(long, requires = "manual")]
+    pub(crate) secondary: bool,
     /// With --manual: one run of a second on a few keys, to try the setup. Rewrites nothing
     #[arg(long, requires = "manual")]
     pub(crate) smoke: bool,

@@ -1,4 +1,4 @@
-//! `peers --manual`: the fixed set of measurements that docs/benchmarks.md shows.
+//! `peers --manual`: the fixed sets of measurements that docs/benchmarks.md and tests/bench/README.md show.
 
 use std::{
     fs::{self, File},
@@ -9,7 +9,7 @@ use std::{
 
 use clap::Parser;
 use kv_bench::{
-    manual::{RESULTS, render},
+    manual::{RESULTS, SECONDARY, render},
     results::{Line, Series, Setup},
 };
 
@@ -18,8 +18,8 @@ use crate::{measure, options::Args, systems};
 /// The results of the running measurement. They stay here if it fails.
 const UNFINISHED: &str = "target/benchmarks.jsonl";
 
-/// The arguments of `peers` for each step. Together they take about twenty minutes.
-const STEPS: [&str; 14] = [
+/// The arguments of `peers` for each step. Together they take about fifteen minutes.
+const STEPS: [&str; 7] = [
     "--systems kv,kv-gathered,kv-unary,etcd,redis-wait --workloads put-1,put-64,put-256 --repeat 3 --secs 2",
     "--systems kv,kv-gathered,kv-lease,kv-unary,etcd,redis --workloads get-1,get-64,get-256 --repeat 3 --secs 1",
     "--systems kv-async,redis --workloads async-put-64 --repeat 3 --secs 2",
@@ -27,6 +27,9 @@ const STEPS: [&str; 14] = [
     "--systems kv,kv-gathered,etcd,redis-wait --workloads put-16-64k --keys 2000 --repeat 3 --secs 2",
     "--systems kv,kv-gathered --workloads put-4096,get-4096 --repeat 5 --secs 2",
     "--bounds failover --repeat 3",
+];
+/// The steps of `--secondary`.
+const SECONDARY_STEPS: [&str; 7] = [
     "--bounds scan --repeat 3",
     "--bounds watch --repeat 1",
     "--bounds transactions --repeat 3 --secs 1",
@@ -50,14 +53,20 @@ pub(crate) async fn run(
     if !Path::new(RESULTS).parent().is_some_and(Path::is_dir) {
         return Err("run this at the root of the repository".to_owned());
     }
+    let (steps, results) = if args.secondary { (SECONDARY_STEPS, SECONDARY) } else { (STEPS, RESULTS) };
+
     let failed = |error: std::io::Error| format!("{UNFINISHED}: {error}");
-    let (began, data) = (Instant::now(), systems::data(args.data.clone())?);
+    let began = Instant::now();
+    let data = systems::data(args.data.clone())?;
     let mut file = fs::create_dir_all("target").and_then(|()| File::create(UNFINISHED)).map_err(failed)?;
     let mut save = |line: Line| writeln!(file, "{}", serde_json::to_string(&line)?);
+
     let [kv, etcd, redis] = systems::versions(args.server.clone())?;
-    let (machine, disk) = (measure::machine(data.path())?, measure::disk_syncs(data.path())?);
+    let machine = measure::machine(data.path())?;
+    let disk = measure::disk_syncs(data.path())?;
     save(Line::Setup(Setup { machine, disk, kv, etcd, redis })).map_err(failed)?;
-    for step in STEPS {
+
+    for step in steps {
         println!("\n== after {} s: peers {step}", began.elapsed().as_secs());
         let directory = data.path().join("step");
         let series = measure(&step_args(step, args, &directory)?).await?;
@@ -65,10 +74,11 @@ pub(crate) async fn run(
         save(Line::Command { command: step.to_owned() }).map_err(failed)?;
         series.into_iter().map(Line::Series).try_for_each(&mut save).map_err(failed)?;
     }
+
     if args.smoke {
         return Ok(());
     }
-    fs::copy(UNFINISHED, RESULTS).map_err(|error| format!("{RESULTS}: {error}"))?;
+    fs::copy(UNFINISHED, results).map_err(|error| format!("{results}: {error}"))?;
     render()
 }
 
@@ -91,7 +101,7 @@ mod tests {
     fn every_step_is_a_valid_command_line() {
         for line in ["peers --manual", "peers --manual --smoke"] {
             let whole = Args::parse_from(line.split(' '));
-            for step in STEPS {
+            for step in STEPS.into_iter().chain(SECONDARY_STEPS) {
                 let args = step_args(step, &whole, Path::new("data")).unwrap();
                 kv_bench::workload::named(&args.workloads).unwrap();
                 assert_eq!(args.keys == 500, whole.smoke, "{step}");
