@@ -85,7 +85,8 @@ fn apply(criterion: &mut Criterion) {
         let mut random = fastrand::Rng::with_seed(keys);
         let store = MemoryStore::default();
         let mut state = state();
-        let (mut sequence, mut index) = (0, 1);
+        let mut sequence = 0;
+        let mut index = 1;
         let mut run = |state: &mut ShardState, commands: &[Command]| {
             index += 1;
             let mut outcomes = Vec::with_capacity(commands.len());
@@ -93,11 +94,13 @@ fn apply(criterion: &mut Criterion) {
             state.apply(&tree, LogIndex(index), Term(1), commands, &mut outcomes).expect("nothing is read");
             outcomes
         };
+
         run(&mut state, &[Command::OpenSession(UserId::NOBODY)]);
         for key in 0..keys {
             sequence += 1;
             run(&mut state, &[write(key, sequence)]);
         }
+
         group.bench_function(format!("{keys} keys"), |bencher| {
             bencher.iter_batched(
                 || entry_data(&mut random, keys, &mut sequence),
@@ -171,21 +174,27 @@ fn log(criterion: &mut Criterion) {
     let mut log = Log::create(Nowhere, LogSettings::default()).expect("nothing fails");
     let data = entry_data(&mut fastrand::Rng::with_seed(1), 1_000_000, &mut 0);
     let shards = (1..=12).map(ShardId);
-    let (mut number, mut index) = (0, 0);
+    let mut number = 0;
+    let mut index = 0;
     for shard in shards.clone() {
         number += 1;
-        let (hard_state, boundary) = (HardState::default(), kv_core::log::record::Boundary::default());
+        let hard_state = HardState::default();
+        let boundary = kv_core::log::record::Boundary::default();
         let records = vec![Record::Create { shard, replica: ReplicaId(shard.0), hard_state, boundary }];
         log.append(&LogBatch { number: BatchNumber(number), records, ..LogBatch::default() }).expect("nothing fails");
     }
+
     let mut group = criterion.benchmark_group("log");
     group.throughput(Throughput::Elements((4 * COMMANDS) as u64));
     group.bench_function("append", |bencher| {
         bencher.iter(|| {
-            (number, index) = (number + 1, index + 1);
+            number += 1;
+            index += 1;
+
             // A typical block of a node: entries of a third of its shards.
             let records = shards.clone().take(4).flat_map(|shard| {
-                let (kind, context) = (EntryKind::Commands, Bytes::new());
+                let kind = EntryKind::Commands;
+                let context = Bytes::new();
                 let entry = LogEntry { index: LogIndex(index), term: Term(1), kind, context, data: data.clone() };
                 let commit = LogIndex(index - 1);
                 let hard_state = HardState { term: Term(1), vote: ReplicaId(0), commit };
@@ -197,6 +206,7 @@ fn log(criterion: &mut Criterion) {
                     Record::Boundary { shard, boundary },
                 ]
             });
+
             let batch = LogBatch { number: BatchNumber(number), records: records.collect(), ..LogBatch::default() };
             log.append(&batch).expect("nothing fails")
         });
@@ -221,11 +231,13 @@ fn lookup(criterion: &mut Criterion) {
             .map(|place| ReplicaPlace { node: NodeId(place + 1), replica: ReplicaId(number * 3 + place + 1) })
             .collect(),
     };
+
     let arcs = (1..).zip(ring::arcs(12)).map(|(number, arc)| row(number, Some(arc)));
     let shards = std::iter::once(row(0, None)).chain(arcs).collect();
     let map =
         CheckedMap::new(ShardMap { version: MapVersion(1), nodes: nodes.to_vec(), shards, ..ShardMap::default() })
             .expect("it is whole");
+
     let keys: Vec<_> = (0..1_024).map(|key| format!("bench/{key:010}")).collect();
     let mut group = criterion.benchmark_group("ring");
     group.throughput(Throughput::Elements(keys.len() as u64));
@@ -241,7 +253,9 @@ fn history(operations: u64) -> History {
     let mut history = History::default();
     let key = Name::of(b"key");
     let mut open: Vec<u64> = Vec::new();
-    let (mut revision, mut value) = (0, None);
+    let mut revision = 0;
+    let mut value = None;
+
     for number in 0..operations {
         let client = number % 8;
         if open.len() == 8 {
@@ -260,6 +274,7 @@ fn history(operations: u64) -> History {
             };
             history.complete(id, answer, at(2 * number + 1));
         }
+
         let call = if number % 2 == 0 {
             let value = Some(Name::of(format!("value{number}").as_bytes()));
             let condition = Condition::Always;

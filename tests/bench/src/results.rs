@@ -112,7 +112,9 @@ impl Results {
     /// # Errors
     /// If a line is invalid, or none has the setup.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let (mut setup, mut commands, mut series) = (None, Vec::new(), Vec::new());
+        let mut setup = None;
+        let mut commands = Vec::new();
+        let mut series = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {
             match serde_json::from_str(line).map_err(|error| format!("line {number}: {error}"))? {
                 Line::Setup(found) => setup = Some(found),

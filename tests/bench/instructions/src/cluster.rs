@@ -61,10 +61,13 @@ impl Cluster {
             let log = Log::create(MemoryLog::default(), LogSettings::default()).expect("memory does not fail");
             hosts.insert(node, Host { node: node_itself, log, inputs: vec![describe], outputs });
         }
+
         let map = hosts[&NodeId(1)].node.map().clone();
         let value = Value::new(vec![b'v'; VALUE_BYTES]).expect("a small value");
-        let (sessions, opened) = (BTreeMap::new(), Vec::new());
+        let sessions = BTreeMap::new();
+        let opened = Vec::new();
         let mut cluster = Self { hosts, map, now, sessions, asked: 0, unanswered: 0, opened, value };
+
         for _ in 0..40 {
             cluster.now = cluster.now.plus_micros(50_000);
             cluster.hosts.values_mut().for_each(|host| host.inputs.push(Input::Tick));
@@ -155,6 +158,7 @@ impl Cluster {
         self.now = self.now.plus_micros(100);
         let mut has_moved = false;
         let mut sent = Vec::new();
+
         for (from, host) in &mut self.hosts {
             if host.inputs.is_empty() && host.outputs.is_empty() {
                 continue;
@@ -185,6 +189,8 @@ impl Cluster {
                 }
             }
         }
+
+        // Messages arrive only after all nodes have had their turn, so each takes one round.
         for (to, input) in sent {
             self.hosts.get_mut(&to).expect("nodes know each other").inputs.push(input);
         }

@@ -62,6 +62,7 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
     match name {
         "setup" => Ok(setup(results)),
         "headline" => headline(results),
+
         "puts in brief" => brief(results, "put"),
         "gets in brief" => brief(results, "get"),
         "placements" => placements(results),
@@ -70,6 +71,7 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "async puts" => workloads(results, &["async-put-64"]),
         "gets" => workloads(results, &["get-1", "get-64", "get-256"]),
         "saturation" => workloads(results, &["put-4096", "get-4096"]),
+
         "scans" => {
             let unpaged = cell(results, Series::OPERATIONS, Kind::Etcd, UNPAGED.1)?;
             Ok(pairs(results, SCANS)? + &line(&[UNPAGED.0, "", &unpaged]))
@@ -78,8 +80,10 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "transactions" => pairs(results, TRANSACTIONS),
         "expiry" => pairs(results, &[EXPIRY_LOAD, EXPIRY].concat()),
         "failover" => failover(results),
+
         "members" => members(results),
         "layouts" => layouts(results),
+
         "losses" => Ok(lost_workloads(results)),
         "lost operations" => lost_operations(results),
         "commands" => Ok(format!(
@@ -112,7 +116,8 @@ fn setup(results: &Results) -> String {
 fn peers(results: &Results) -> [String; 2] {
     [&results.setup.etcd, &results.setup.redis].map(|line| {
         let mut words = line.split(' ');
-        let (name, version) = (words.next().unwrap_or_default(), words.nth(1).unwrap_or_default());
+        let name = words.next().unwrap_or_default();
+        let version = words.nth(1).unwrap_or_default();
         format!("{name} {}", version.trim_start_matches("v="))
     })
 }

@@ -22,12 +22,14 @@ pub(super) fn plot(rows: &[Row]) -> Option<Plot> {
     if workloads.is_empty() {
         return None;
     }
+
     let height = TOP + ROW * workloads.len() as f64 + BOTTOM;
     let (right, bottom) = (WIDTH - RIGHT, height - BOTTOM);
     let x = Scale::of(rows.iter().map(Row::cpu_micros), LEFT, right);
     let mut svg = text(16.0, 26.0, "start", "title", "Microseconds of the servers' CPU");
     svg += &across(&x, TOP, bottom);
     svg += &text(right, height - 12.0, "end", "tick", "µs of CPU per operation");
+
     for (index, workload) in workloads.into_iter().enumerate() {
         let y = TOP + ROW * (index as f64 + 0.5);
         svg += &text(LEFT - 16.0, y + 4.0, "end", "name", &short_name(workload));
@@ -43,9 +45,11 @@ pub(super) fn plot(rows: &[Row]) -> Option<Plot> {
 fn marks(dots: &[&Row], x: &Scale, y: f64) -> String {
     // The height of the numbers above and below the line, each with the place of the last one.
     let mut lanes = [(y - 8.0, f64::NEG_INFINITY), (y + 22.0, f64::NEG_INFINITY)];
-    let (mut svg, mut last) = (String::new(), (f64::NEG_INFINITY, y));
+    let mut svg = String::new();
+    let mut last = (f64::NEG_INFINITY, y);
     for row in dots {
-        let (at, micros) = (x.at(row.cpu_micros()), short(row.cpu_micros()));
+        let at = x.at(row.cpu_micros());
+        let micros = short(row.cpu_micros());
         // A dot that would hide the one before it is drawn lower.
         last = (at, if at - last.0 < DOT { last.1 + DOT } else { y });
         svg += &dot(class(row.kind), at, last.1, &format!("{}: {micros} µs", row.kind.name()));

@@ -27,6 +27,7 @@ pub(super) fn plot(tier: Tier, rows: &[Row]) -> Option<Plot> {
     if rows.is_empty() {
         return None;
     }
+
     let title = match tier {
         Tier::QuorumDisk => "Puts, on the disks of a majority",
         Tier::LeaderMemory => "Puts, in one memory",
@@ -35,11 +36,13 @@ pub(super) fn plot(tier: Tier, rows: &[Row]) -> Option<Plot> {
     let (right, bottom) = (WIDTH - RIGHT, HEIGHT - BOTTOM);
     let x = Scale::of(rows.iter().map(|row| row.per_second()), LEFT, right);
     let y = Scale::of(rows.iter().flat_map(|row| [row.p50_ms(), row.p99_ms()]), bottom - LABEL, TOP);
+
     let mut svg = text(16.0, 26.0, "start", "title", title);
     svg += &across(&x, TOP, bottom);
     svg += &along(&y, LEFT, right);
     svg += &text(right, HEIGHT - 12.0, "end", "tick", "operations a second");
     svg += &text(WIDTH - RIGHT, 26.0, "end", "tick", "latency in ms");
+
     for kind in Kind::ALL {
         let mut points: Vec<_> = rows.iter().filter(|row| row.kind == kind).collect();
         points.sort_by_key(|row| row.workload.out);
@@ -57,7 +60,8 @@ fn curve(kind: Kind, points: &[&&Row], x: &Scale, y: &Scale) -> String {
         points.iter().map(|row| format!("{:.1},{:.1}", x.at(row.per_second()), y.at(row.p50_ms()))).collect();
     let mut svg = format!(r#"<polyline class="{class} curve" points="{}"/>"#, places.join(" "));
     for row in points {
-        let (at, p50) = (x.at(row.per_second()), y.at(row.p50_ms()));
+        let at = x.at(row.per_second());
+        let p50 = y.at(row.p50_ms());
         svg += &line(&format!("{class} hair"), (at, p50), (at, y.at(row.p99_ms())));
         let out = row.workload.out;
         let says = format!(

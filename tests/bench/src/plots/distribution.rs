@@ -22,11 +22,13 @@ pub(super) fn plot(workload: &Workload, rows: &[Row]) -> Option<Plot> {
     if rows.is_empty() {
         return None;
     }
+
     let height = TOP + ROW * rows.len() as f64 + BOTTOM;
     let (right, bottom) = (WIDTH - RIGHT, height - BOTTOM);
     // The slowest thousandth is left out, since it would compress the rest.
     let ends = rows.iter().flat_map(|row| [quantile(row, 0.0005), quantile(row, 0.999)]);
     let x = Scale::of(ends, LEFT, right);
+
     let mut svg = text(16.0, 26.0, "start", "title", &short_name(workload));
     svg += &across(&x, TOP, bottom);
     svg += &text(right, height - 12.0, "end", "tick", "latency in ms");
@@ -45,12 +47,14 @@ fn hill(row: &Row, x: &Scale, foot: f64, (left, right): (f64, f64)) -> String {
         let place = ((x.at(*ms) - left) / width) as usize;
         places[place.min(PLACES - 1)] += *count as f64;
     }
+
     let most = places.iter().copied().fold(1.0, f64::max);
     let mut path = format!("M{left:.1},{foot:.1}");
     for (index, count) in places.iter().enumerate() {
         path += &format!("L{:.1},{:.1}", left + width * (index as f64 + 0.5), foot - count / most * HILL);
     }
     path += &format!("L{right:.1},{foot:.1}Z");
+
     let class = class(row.kind);
     let mut svg = format!(r#"<path class="{class} hill" d="{path}"/>"#);
     for ms in [row.p50_ms(), row.p99_ms()] {

@@ -68,22 +68,27 @@ pub fn html(rows: &[Row], about: &About<'_>) -> String {
          runs.</p>\n"
     );
     body += &legend(rows);
+
     body += "<h2>Throughput against latency</h2>\n<p>A line for each system, a point for each number of operations \
              outstanding: further right is more, lower is sooner. The dot is the median; the hair above it reaches to \
              the 99th percentile.</p>\n<div class=\"plots\">\n";
     for tier in [Tier::QuorumDisk, Tier::Read, Tier::LeaderMemory] {
         body += &inline(curves::plot(tier, rows));
     }
+
     body += "</div>\n<h2>CPU for one operation</h2>\n<p>Of the servers alone, all nodes together. Further left is \
              cheaper.</p>\n<div class=\"plots\">\n";
     body += &inline(cost::plot(rows));
+
     body += "</div>\n<h2>How latencies are spread</h2>\n<p>The higher the hill, the more operations took about so long; \
              the marks are the median and the 99th percentile.</p>\n<div class=\"plots\">\n";
     for workload in crate::workload::ALL {
         body += &inline(distribution::plot(workload, rows));
     }
+
     body += "</div>\n<h2>All figures</h2>\n";
     body += &table(rows);
+
     body += "<h2>What was run</h2>\n<ul>\n";
     for system in about.systems {
         body += &format!("<li>{}</li>\n", escaped(system));
@@ -93,6 +98,7 @@ pub fn html(rows: &[Row], about: &About<'_>) -> String {
              in one plot; Valkey is not linearizable in any of its settings. The echo keeps nothing and promises \
              nothing: it is what client, gRPC and sockets can do at most.</p>\n";
     body += &format!("<pre>{}</pre>\n", escaped(about.command));
+
     format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
@@ -159,7 +165,8 @@ fn table(rows: &[Row]) -> String {
     let mut lines = format!("<div class=\"wide\"><table><tr><th></th><th></th>{heads}</tr>\n");
     let mut last = "";
     for row in rows {
-        let (name, begins) = (row.workload.name, row.workload.name != last);
+        let name = row.workload.name;
+        let begins = row.workload.name != last;
         last = name;
         let cells = FIGURES.iter().zip(row.figures);
         let cells: String = cells.map(|((_, digits), value)| format!("<td>{value:.digits$}</td>")).collect();
@@ -226,23 +233,32 @@ pub(crate) mod tests {
         ];
         let systems = ["kv: <1.0>".to_owned()];
         let about = About { systems: &systems, disk: "4000 a second", cores: 2, command: "peers --html a.html" };
+
         let page = html(&rows, &about);
         for kind in [Kind::Kv, Kind::Etcd, Kind::Echo, Kind::Redis] {
             assert!(page.contains(&format!("class=\"{}\"></i>{}", class(kind), kind.name())), "{}", kind.name());
         }
-        assert!(!page.contains("etcd</i>Valkey, synced") && page.contains("kv: &lt;1.0&gt;"));
+        assert!(!page.contains("etcd</i>Valkey, synced"));
+        assert!(page.contains("kv: &lt;1.0&gt;"));
         assert!(!page.contains("http"), "nothing is fetched");
-        assert!(!page.contains("NaN") && !page.contains("inf\""), "every place is a number");
+        assert!(!page.contains("NaN"), "every place is a number");
+        assert!(!page.contains("inf\""), "every place is a number");
+
         // There are two plots of throughput, one of CPU time, three of latencies, and no empty one.
         assert_eq!((page.matches("<svg").count(), page.matches("</svg>").count()), (6, 6));
         assert_eq!(page.matches(" hill\"").count(), rows.len());
+
         let files = files(&rows);
         assert_eq!(files.iter().map(|(name, _)| *name).collect::<Vec<_>>(), ["puts.svg", "gets.svg", "cpu.svg"]);
         for (name, svg) in &files {
-            assert!(svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n") && svg.contains("<style>"), "{name}");
+            assert!(svg.starts_with("<svg xmlns="), "{name}");
+            assert!(svg.ends_with("</svg>\n"), "{name}");
+            assert!(svg.contains("<style>"), "{name}");
+
             let names = |kind: Kind| svg.contains(&format!("class=\"name\">{}", kind.name()));
             assert_eq!([names(Kind::Etcd), names(Kind::Redis)], [*name != "gets.svg", *name != "puts.svg"], "{name}");
-            assert!(!svg.contains("NaN") && !svg.contains("inf\""), "{name}");
+            assert!(!svg.contains("NaN"), "{name}");
+            assert!(!svg.contains("inf\""), "{name}");
         }
     }
 }

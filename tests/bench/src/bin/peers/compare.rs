@@ -37,6 +37,7 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
         println!("{}", system.describe());
         systems.push(system);
     }
+
     let mut report = Report::new(systems.iter().map(System::describe).collect());
     // The size of the values that each system holds.
     let mut filled = BTreeMap::new();
@@ -47,11 +48,14 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
                 contenders.push((system, system.drivers(workload.out).await?));
             }
         }
+
         for (system, _) in &contenders {
             if !workload.is_new && filled.insert(system.kind, workload.value_bytes) != Some(workload.value_bytes) {
                 fill(system, workload, args.keys).await?;
             }
         }
+
+        // The systems take turns, so that other work of the machine affects all alike.
         for run in 0..args.repeat {
             for (system, drivers) in &contenders {
                 let cell = measure(system, drivers.clone(), plan(workload, args.keys, run), args.secs).await?;
@@ -60,10 +64,13 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
         }
         println!("\n{}", report.table(workload));
     }
+
+    // The servers end first, so that the disk is measured alone.
     drop(systems);
     let syncs = measure::disk_syncs(data.path())?;
     println!("\nthe disk alone: {syncs}");
     report.disk = Some(syncs);
+
     if let Some(path) = &args.json {
         write(path, &report.json(&command()))?;
     }

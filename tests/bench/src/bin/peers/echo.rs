@@ -81,6 +81,7 @@ fn layout(addresses: &[String]) -> (Bytes, v1::ShardMap) {
         durability: Durability::Sync,
     };
     let map = record.layout();
+
     let node = |node: &kv_core::shard_map::NodeDescription| v1::Node {
         node: node.node.0,
         incarnation: node.incarnation.0.to_be_bytes().to_vec().into(),
@@ -99,6 +100,7 @@ fn layout(addresses: &[String]) -> (Bytes, v1::ShardMap) {
             .map(|place| v1::ReplicaPlace { replica: place.replica.0, node: place.node.0 })
             .collect(),
     };
+
     let wire = v1::ShardMap {
         version: map.version.0,
         nodes: map.nodes.iter().map(node).collect(),
@@ -147,6 +149,7 @@ fn result_of(op: v1::Op, value: &mut Bytes) -> v1::Result {
             durability: v1::Durability::Sync.into(),
         })
     };
+
     let result = match op.operation {
         Some(Operation::Put(put)) => {
             if put.value.len() != value.len() {

@@ -34,7 +34,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
 async fn fill(member: &str, plan: &Plan, time: Duration) -> Result<Value, String> {
     let endpoint = tonic::transport::Endpoint::from_shared(member.to_owned()).map_err(|error| error.to_string())?;
     let client = KvClient::new(endpoint.connect().await.map_err(|error| error.to_string())?);
-    let (value, began) = (plan.value(), Instant::now());
+    let value = plan.value();
+    let began = Instant::now();
     let put = |number| PutRequest { key: plan.keys.key(number).into(), value: value.clone(), lease: 0 };
     let write = async |first: u64| {
         let end = plan.keys.count.min(first + BATCH_PUTS);

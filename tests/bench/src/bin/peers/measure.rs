@@ -103,7 +103,8 @@ fn read(process: u32) -> procfs::ProcResult<Usage> {
 pub(crate) fn machine(directory: &Path) -> Result<String, String> {
     let directory = directory.canonicalize().map_err(|error| format!("{}: {error}", directory.display()))?;
     let read = || {
-        let (cpus, memory) = (CpuInfo::current()?, Meminfo::current()?.mem_total);
+        let cpus = CpuInfo::current()?;
+        let memory = Meminfo::current()?.mem_total;
         let is_virtual = cpus.flags(0).is_some_and(|flags| flags.contains(&"hypervisor"));
         let mounts = procfs::mounts()?.into_iter().filter(|mount| directory.starts_with(&mount.fs_file));
         let mount = mounts.max_by_key(|mount| mount.fs_file.len());
@@ -141,7 +142,9 @@ fn sync_loop(file: &mut File) -> std::io::Result<String> {
     let block = vec![0x5a; SYNC_BLOCK_BYTES];
     file.write_all(&vec![0; SYNC_BLOCK_BYTES * SYNC_FILE_BLOCKS as usize])?;
     file.sync_all()?;
-    let (began, mut micros, mut number) = (Instant::now(), Vec::new(), 0_u64);
+    let began = Instant::now();
+    let mut micros = Vec::new();
+    let mut number = 0_u64;
     while began.elapsed() < Duration::from_secs(SYNC_SECS) {
         file.seek(SeekFrom::Start(number % SYNC_FILE_BLOCKS * SYNC_BLOCK_BYTES as u64))?;
         let sync = Instant::now();

@@ -98,15 +98,19 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
     if args.keys < BATCH_OPERATIONS as u64 {
         return Err(format!("--keys must be at least {BATCH_OPERATIONS}"));
     }
+
     let data = systems::data(args.data.clone())?;
-    let (mut nodes, mut series) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut series = Vec::new();
     for (number, members) in args.members.iter().enumerate() {
         nodes.push(start(args, *members, &data.path().join(number.to_string())).await?);
     }
+
     println!(
         "| operation | members | per second | to the first row | CPU us an operation | cores of the node | of the generator |"
     );
     println!("|---|---|---|---|---|---|---|");
+
     for (name, is_put) in [("get", false), ("put", true)] {
         let mut runs: Vec<Vec<Run>> = nodes.iter().map(|_| Vec::new()).collect();
         for _ in 0..args.repeat {
@@ -114,6 +118,7 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
                 runs.push(measure(node, map, is_put, args).await?);
             }
         }
+
         for (members, own) in args.members.iter().zip(&runs) {
             let of = |figure: &dyn Fn(&Run) -> f64| median(own.iter().map(figure));
             println!(
@@ -124,6 +129,7 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
                 of(&|run| run.cores[0]),
                 of(&|run| run.cores[1]),
             );
+
             let workload = format!("{name}-members-{members}");
             series.push(Series::new(&workload, Kind::Kv, PER_SECOND, own.iter().map(|run| run.per_second)));
             series.push(Series::new(&workload, Kind::Kv, CPU, own.iter().map(Run::cpu_micros)));
@@ -176,12 +182,14 @@ fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Byt
 }
 
 async fn measure(node: &System, map: &v1::ShardMap, is_put: bool, args: &Args) -> Result<Run, String> {
-    let (answered, mut load) = (Arc::new(AtomicU64::new(0)), JoinSet::new());
+    let answered = Arc::new(AtomicU64::new(0));
+    let mut load = JoinSet::new();
     let members: Vec<_> =
         map.nodes.iter().map(|it| (&it.client_address, messages(map, it.node, args.keys, is_put))).collect();
     for (number, (address, messages)) in members.iter().cycle().take(CONNECTIONS.max(members.len())).enumerate() {
         let (requests, mut answers, _) = connect(address).await?;
-        let (messages, answered) = (messages.clone(), Arc::clone(&answered));
+        let messages = messages.clone();
+        let answered = Arc::clone(&answered);
         load.spawn(async move {
             let mut outstanding = 0;
             for batch in messages.iter().cycle().skip(number * messages.len() / CONNECTIONS) {
@@ -196,6 +204,7 @@ async fn measure(node: &System, map: &v1::ShardMap, is_put: bool, args: &Args) -
             Ok::<_, String>(())
         });
     }
+
     let read = || {
         let used = [Usage::of(&node.processes())?, Usage::of(&[std::process::id()])?];
         Ok::<_, String>((Instant::now(), answered.load(Ordering::Relaxed), used))
@@ -204,10 +213,12 @@ async fn measure(node: &System, map: &v1::ShardMap, is_put: bool, args: &Args) -
     let (began, count, used) = read()?;
     sleep(Duration::from_secs(args.secs)).await;
     let (ended, count_now, used_now) = read()?;
+
     if let Some(failed) = load.try_join_next() {
         failed.map_err(|error| error.to_string())??;
     }
     load.shutdown().await;
+
     let seconds = (ended - began).as_secs_f64();
     let cores = [0, 1].map(|of| used_now[of].since(&used[of]).cpu.as_secs_f64() / seconds);
     Ok(Run { per_second: (count_now - count) as f64 / seconds, cores })

@@ -211,12 +211,17 @@ mod tests {
             report.add(workload, Kind::Kv, cell(operations));
         }
         report.add(workload, Kind::Etcd, cell(100));
+
         let table = report.table(workload);
         let etcd = table.lines().find(|line| line.starts_with("etcd")).unwrap();
-        assert!(etcd.contains("10.00") && table.contains("100000"), "{table}");
+        assert!(etcd.contains("10.00"), "{table}");
+        assert!(table.contains("100000"), "{table}");
         assert!(report.html("peers").contains("10.00"), "medians are on the page too");
+
         let spread = latencies(&[cell(3), cell(2)]);
-        assert!(spread.len() == 1 && spread[0].1 == 5 && (1.99..2.01).contains(&spread[0].0), "{spread:?}");
+        assert_eq!(spread.len(), 1, "{spread:?}");
+        assert_eq!(spread[0].1, 5, "{spread:?}");
+        assert!((1.99..2.01).contains(&spread[0].0), "{spread:?}");
         assert_eq!(medians(&[cell(3), cell(1), cell(2), cell(4)])[0], 2.0);
     }
 }

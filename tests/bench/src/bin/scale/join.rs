@@ -26,7 +26,8 @@ impl Meta {
     fn apply(&mut self, commands: Vec<ClusterCommand>) -> Result<ShardMap, String> {
         let Self(state, store) = self;
         let commands: Vec<_> = commands.into_iter().map(|command| Command::Cluster(Box::new(command))).collect();
-        let (tree, index) = (Tree::new(store, ReplicaId(1)), state.applied().0.next());
+        let tree = Tree::new(store, ReplicaId(1));
+        let index = state.applied().0.next();
         state.apply(&tree, index, Term(1), &commands, &mut Vec::new()).map_err(text)?;
         state.map().ok_or_else(|| "the meta shard has no map".to_owned())
     }
@@ -35,7 +36,8 @@ impl Meta {
     fn follow(&mut self, map: &ShardMap) -> Result<ShardMap, String> {
         let mut commands = Vec::new();
         for (&shard, plan) in &map.members.plans {
-            let (index, voters) = (self.0.applied().0, plan.replicas.clone());
+            let index = self.0.applied().0;
+            let voters = plan.replicas.clone();
             commands.push(ClusterCommand::Follow { shard, index, plan: plan.number, voters, others: Vec::new() });
             commands.extend(
                 plan.others.iter().map(|old| ClusterCommand::Gone { node: old.node, replicas: vec![old.replica] }),
@@ -63,16 +65,25 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
             host: Some(host_of(node)).filter(|host| *host != node),
         })
     };
+
     // Only joins make hosts. So the first node is the founder, with the rows of the whole cluster.
-    let (new, old) = (NodeId(map.nodes.len() as u64 + 1), (1..=map.nodes.len() as u64).map(NodeId));
+    let new = NodeId(map.nodes.len() as u64 + 1);
+    let old = (1..=map.nodes.len() as u64).map(NodeId);
     let founded = ShardMap { nodes: map.nodes[..1].to_vec(), ..map };
     meta.apply(vec![ClusterCommand::Raise { level: founded.members.level, map: founded }])?;
     meta.apply(old.clone().skip(1).map(join).chain(old.map(|node| ClusterCommand::Filled { node })).collect())?;
     let mut map = meta.apply((new.0..new.0 + MEMBERS).map(NodeId).map(join).collect())?;
-    let (mut node, mut client) = (CheckedMap::new(map.clone()).map_err(text)?, Router::new());
+
+    let mut node = CheckedMap::new(map.clone()).map_err(text)?;
+    let mut client = Router::new();
     client.take_map(&map).map_err(text)?;
-    let (mut rounds, mut moved, mut bytes_most, mut last_commands) = (0, 0, 0, 0);
-    let (mut planning, mut taking) = (Duration::ZERO, Duration::ZERO);
+
+    let mut rounds = 0;
+    let mut moved = 0;
+    let mut bytes_most = 0;
+    let mut last_commands = 0;
+    let mut planning = Duration::ZERO;
+    let mut taking = Duration::ZERO;
     while !map.members.standings.is_empty() {
         let began = Instant::now();
         let commands = next_commands(&Situation {
@@ -85,30 +96,37 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
         if commands.is_empty() {
             return Err("the planner does not fill the new node".to_owned());
         }
+
         let rows = commands.len() + std::mem::replace(&mut last_commands, commands.len());
         node = node.followed_by(meta.apply(commands)?).map_err(text)?;
         moved += moves_to(new, node.map())?;
+
         let changes = node.changes_since(client.map_version()).ok_or("the node tells a whole map")?;
         let bytes = changes.changed.encode().len();
         let began = Instant::now();
         client.take_changes(&changes).map_err(text)?;
         taking += began.elapsed();
+
         if client.map() != Some(node.map()) {
             return Err("the changes give the client another map than the node has".to_owned());
         }
         if bytes > (rows + 1) * BYTES_PER_ROW_MAX {
             return Err(format!("a change of {rows} rows takes {bytes} bytes"));
         }
-        (rounds, bytes_most) = (rounds + 1, bytes_most.max(bytes));
+
+        rounds += 1;
+        bytes_most = bytes_most.max(bytes);
         map = meta.follow(node.map())?;
         check_spread(&map)?;
     }
+
     println!("a change of the map takes at most {bytes_most} bytes; the whole map has {}", map.encode().len());
     println!(
         "each of {rounds} rounds takes the planner {:.1?}, and a client {:.1?}",
         planning / rounds,
         taking / rounds
     );
+
     let share = ((map.shards.len() - 1) * REPLICATION) as f64 * MEMBERS as f64 / map.nodes.len() as f64;
     println!(
         "a host that joins gets {moved} replicas, {:.3} of its share; none moves between others, and no host or zone has a majority",

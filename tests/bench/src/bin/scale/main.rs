@@ -62,7 +62,9 @@ fn map(hosts: u64, shards: u32) -> ShardMap {
         zone: zone_of(NodeId(id)).to_string(),
         weight: 1,
     };
-    let (mut rng, mut replica) = (fastrand::Rng::with_seed(1), ReplicaId(0));
+
+    let mut rng = fastrand::Rng::with_seed(1);
+    let mut replica = ReplicaId(0);
     let arcs = std::iter::once(None).chain(ring::arcs(shards).into_iter().map(Some));
     let rows = (0..).zip(arcs).map(|(shard, arc)| {
         let mut row = ShardRow { shard: ShardId(shard), arc, epoch: Epoch(1), replicas: Vec::new() };
@@ -76,6 +78,7 @@ fn map(hosts: u64, shards: u32) -> ShardMap {
         }
         row
     });
+
     let further = (1..=nodes).map(NodeId).map(|node| (node, host_of(node))).filter(|(node, host)| node != host);
     let members = Members { level: Level::NEWEST, hosts: Hosts(further.collect()), ..Members::default() };
     ShardMap { version: MapVersion(1), nodes: (1..=nodes).map(node).collect(), shards: rows.collect(), members }

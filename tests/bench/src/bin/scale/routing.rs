@@ -27,7 +27,9 @@ pub(crate) fn run(maps: &[ShardMap]) {
             runs.sort_unstable();
             runs[RUNS / 2]
         };
-        let (shards, few, many) = (map.shards.len() - 1, nanos(&keys[..1_000]), nanos(&keys));
+        let shards = map.shards.len() - 1;
+        let few = nanos(&keys[..1_000]);
+        let many = nanos(&keys);
         println!("routing with {shards} shards: {few} ns among 1,000 keys, {many} ns among 1,000,000");
     }
 }

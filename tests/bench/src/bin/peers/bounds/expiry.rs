@@ -75,16 +75,22 @@ impl Deadlines {
 
 /// One run.
 pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
-    let (cluster, options) = (run.cluster(&[]).await?, &run.args.bounds);
-    let (stores, prober) = (cluster.stores(WRITERS).await?, cluster.store().await?);
+    let cluster = run.cluster(&[]).await?;
+    let options = &run.args.bounds;
+    let stores = cluster.stores(WRITERS).await?;
+    let prober = cluster.store().await?;
     let channel = cluster.channel(cluster.leader(WATCHED).await?).await?;
     let watches = Watches::open(run.kind, channel, &[(1, Watched::Prefix(WATCHED.to_owned()))]).await?;
+
     let (keys, secs) = match run.kind {
         Kind::Etcd => (options.leases, options.lease_secs),
         _ => (options.deadlines, options.deadline_secs),
     };
     let schedule = Schedule { began: Instant::now(), keys, secs };
-    let (deadlines, is_written, is_over) = (Deadlines::default(), Cell::new(false), Cell::new(false));
+    let deadlines = Deadlines::default();
+    let is_written = Cell::new(false);
+    let is_over = Cell::new(false);
+
     let (writing, late, [writes, expiry]) = tokio::try_join!(
         async {
             write(stores, schedule, &deadlines).await?;
@@ -98,6 +104,7 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
         },
         async { Ok([probe(&prober, &is_written).await?, probe(&prober, &is_over).await?]) },
     )?;
+
     // Keys that nobody watches may be due a moment after the last watched one.
     sleep(Duration::from_secs(2)).await;
     in_time("end of the scan", prober.scan(PREFIX, &mut NoKey)).await?;
@@ -139,7 +146,8 @@ async fn write(stores: Vec<Store>, schedule: Schedule, deadlines: &Deadlines) ->
 
 /// Waits until all watched keys have gone, and returns the milliseconds by which each was late.
 async fn lateness(mut watches: Watches, schedule: Schedule, deadlines: &Deadlines) -> Result<Vec<f64>, String> {
-    let (watched, mut late) = (schedule.keys.div_ceil(10) as usize, Vec::new());
+    let watched = schedule.keys.div_ceil(10) as usize;
+    let mut late = Vec::new();
     while late.len() < watched {
         let limit = Instant::now() + Duration::from_secs(schedule.secs) + PATIENCE;
         let change = timeout_at(limit.into(), watches.next()).await;
@@ -155,7 +163,8 @@ async fn lateness(mut watches: Watches, schedule: Schedule, deadlines: &Deadline
 async fn probe(store: &Store, is_done: &Cell<bool>) -> Result<Vec<f64>, String> {
     let mut calls = Vec::new();
     for number in (0..).take_while(|_| !is_done.get()) {
-        let (key, began) = (format!("probe/{:010}", number % PROBED_KEYS), Instant::now());
+        let key = format!("probe/{:010}", number % PROBED_KEYS);
+        let began = Instant::now();
         let revision = store.put(&key, value(number)).await?;
         let written = Instant::now();
         if store.get(&key).await? != Some((revision, value(number))) {
@@ -183,7 +192,8 @@ mod tests {
     #[test]
     fn writes_are_spread_evenly_and_a_tenth_is_watched() {
         let schedule = Schedule { began: Instant::now(), keys: 6_000, secs: 60 };
-        let (mut all, mut watched) = ([0; 6], [0; 6]);
+        let mut all = [0; 6];
+        let mut watched = [0; 6];
         for (key, at) in (0..schedule.keys).map(|number| schedule.key(number)) {
             let part = (at - schedule.began + Duration::from_micros(1)).as_secs() as usize / 10;
             all[part] += 1;
@@ -195,7 +205,9 @@ mod tests {
 
     #[test]
     fn a_key_goes_once_and_never_early() {
-        let (deadlines, now, second) = (Deadlines::default(), Instant::now(), Duration::from_secs(1));
+        let deadlines = Deadlines::default();
+        let now = Instant::now();
+        let second = Duration::from_secs(1);
         deadlines.lock().extend([(bytes("a"), now), (bytes("b"), now + 2 * second)]);
         assert_eq!(deadlines.gone(b"a", now + second), Ok(second));
         assert!(deadlines.gone(b"a", now + second).unwrap_err().contains("twice"));

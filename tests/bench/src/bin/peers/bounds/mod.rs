@@ -62,8 +62,10 @@ impl Run<'_> {
 /// If a cluster does not start, a call fails, or an answer is wrong.
 pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
     let named = args.bounds.parts.as_deref().filter(|parts| !parts.is_empty());
-    let (data, mut table) = (systems::data(args.data.clone())?, Table::default());
+    let data = systems::data(args.data.clone())?;
+    let mut table = Table::default();
     let versions = RefCell::default();
+
     for part in named.unwrap_or(Part::value_variants()) {
         let rounds = if *part == Part::Expiry { 1 } else { args.repeat };
         for (round, kind) in (1..=rounds).flat_map(|round| [(round, Kind::Kv), (round, Kind::Etcd)]) {
@@ -83,6 +85,7 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
             }
         }
     }
+
     versions.take().iter().for_each(|version| println!("{version}"));
     println!("\n{table}");
     Ok(table.series())

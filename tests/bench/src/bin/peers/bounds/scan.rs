@@ -75,7 +75,8 @@ fn add(table: &mut Table, kind: Kind, name: &str, scanned: Scanned) {
 /// Writes the entries, and returns a store whose connections are open.
 async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, String> {
     let (outstanding, keys) = if cluster.system.kind == Kind::Etcd { ETCD_WRITES } else { KV_WRITES };
-    let (stores, mut writers) = (cluster.stores(outstanding).await?, JoinSet::new());
+    let stores = cluster.stores(outstanding).await?;
+    let mut writers = JoinSet::new();
     for (writer, store) in stores.iter().cloned().enumerate() {
         let share: Vec<_> = entries.chunks(keys).skip(writer).step_by(outstanding).map(<[_]>::to_vec).collect();
         writers.spawn(async move {
@@ -92,7 +93,8 @@ async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, S
 /// Scans a new cluster of kv whose checkpoints have moved all entries from the memtables to the key index.
 async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Scanned, String> {
     let cluster = run.cluster(&EARLY_CHECKPOINTS).await?;
-    let (store, client) = (fill(&cluster, entries).await?, cluster.client().await?);
+    let store = fill(&cluster, entries).await?;
+    let client = cluster.client().await?;
     let written: usize = entries.iter().map(|(key, _)| key.len() + VALUE_BYTES).sum();
     let checkpointed = async {
         loop {
@@ -126,8 +128,10 @@ async fn scan(
     read: impl AsyncFnOnce(&mut Reader<'_>) -> Result<(), String>,
 ) -> Result<Scanned, String> {
     sleep(REST).await;
-    let (processes, mut reader) = (cluster.system.processes(), Reader { left: entries, first: None });
-    let (before, began) = (cpu_of_threads(&processes)?, Instant::now());
+    let processes = cluster.system.processes();
+    let mut reader = Reader { left: entries, first: None };
+    let before = cpu_of_threads(&processes)?;
+    let began = Instant::now();
     in_time("end of the scan", read(&mut reader)).await?;
     let cpu = cpu_of_threads(&processes)?.saturating_sub(before);
     if cpu.is_zero() {
@@ -173,7 +177,9 @@ mod tests {
                 && reader.end().is_ok()
         };
         assert!(passes(&[("a", 0), ("b", 1)]));
-        assert!(!passes(&[("a", 0)]) && !passes(&[("a", 0), ("b", 1), ("b", 1)]));
-        assert!(!passes(&[("b", 1), ("a", 0)]) && !passes(&[("a", 0), ("b", 0)]));
+        assert!(!passes(&[("a", 0)]));
+        assert!(!passes(&[("a", 0), ("b", 1), ("b", 1)]));
+        assert!(!passes(&[("b", 1), ("a", 0)]));
+        assert!(!passes(&[("a", 0), ("b", 0)]));
     }
 }

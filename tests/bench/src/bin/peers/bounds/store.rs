@@ -100,7 +100,8 @@ impl Store {
             Self::Etcd(channel) => {
                 let mut request = TxnRequest::default();
                 for (key, revision) in keys {
-                    let (key, target) = (bytes(key), compare::Target::Mod.into());
+                    let key = bytes(key);
+                    let target = compare::Target::Mod.into();
                     request.compare.push(Compare { target, key: key.clone(), mod_revision: Some(*revision as i64) });
                     let put = PutRequest { key, value: value.clone(), lease: 0 };
                     request.success.push(RequestOp { request_put: Some(put) });

@@ -71,7 +71,8 @@ impl Row {
 
     /// The bound in words, and whether it is met.
     fn verdict(&self) -> (String, String) {
-        let (kv, etcd) = (quantile(&self.kv, 0.5), quantile(&self.etcd, 0.5));
+        let kv = quantile(&self.kv, 0.5);
+        let etcd = quantile(&self.etcd, 0.5);
         let word = |is_met| if is_met { "met" } else { "**missed**" };
         let (bound, verdict) = match self.bound {
             Bound::None => return Default::default(),

@@ -70,7 +70,8 @@ async fn latencies(store: &Store, time: Duration) -> Result<(f64, f64), String> 
     let mut pairs: Vec<_> = half(0).zip(half(1)).map(<[(String, u64); 2]>::from).collect();
     let mut medians = [0.0; 2];
     for (is_spread, median) in [false, true].into_iter().zip(&mut medians) {
-        let (end, mut millis) = (Instant::now() + time, Vec::new());
+        let end = Instant::now() + time;
+        let mut millis = Vec::new();
         while Instant::now() < end {
             for pair in &mut pairs {
                 let began = Instant::now();
@@ -90,7 +91,8 @@ async fn latencies(store: &Store, time: Duration) -> Result<(f64, f64), String> 
 
 /// Lets all callers write for this long. Returns the number of keys that they have written.
 async fn load(callers: &mut Vec<Caller>, write: Write, time: Duration) -> Result<usize, String> {
-    let (end, mut running) = (Instant::now() + time, JoinSet::new());
+    let end = Instant::now() + time;
+    let mut running = JoinSet::new();
     for mut caller in callers.drain(..) {
         running.spawn(async move {
             let mut written = 0;

@@ -55,12 +55,16 @@ pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String
 
 /// Milliseconds to each event from its put's acknowledgement, negative if the event came first, and from its put's call.
 async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), String> {
-    let (store, watched) = (cluster.store().await?, [(1, Watched::Prefix(PREFIX.to_owned()))]);
+    let store = cluster.store().await?;
+    let watched = [(1, Watched::Prefix(PREFIX.to_owned()))];
     let mut watches = Watches::open(cluster.system.kind, cluster.channel(node).await?, &watched).await?;
-    let (mut after_answer, mut after_call) = (Vec::new(), Vec::new());
+
+    let mut after_answer = Vec::new();
+    let mut after_call = Vec::new();
     for number in 0..PUTS {
         sleep(PAUSE).await;
-        let (key, began) = (format!("{PREFIX}{number:08}"), Instant::now());
+        let key = format!("{PREFIX}{number:08}");
+        let began = Instant::now();
         let ((revision, answered), (change, came)) =
             tokio::try_join!(async { Ok((store.put(&key, value(number)).await?, millis(began.elapsed()))) }, async {
                 Ok::<_, String>((in_time("event", watches.next()).await?, millis(began.elapsed())))
@@ -90,9 +94,12 @@ pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), Strin
 async fn growth(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usize) -> Result<u64, String> {
     let key = |id: u64| format!("watched/{id:07}/");
     let all: Vec<_> = (1..=WATCHERS).map(|id| (id, watched(key(id)))).collect();
-    let (store, node) = (cluster.store().await?, [cluster.system.processes()[0]]);
+    let store = cluster.store().await?;
+    let node = [cluster.system.processes()[0]];
     let before = Usage::of(&node)?.resident_bytes;
-    let ((sender, mut changes), mut readers) = (mpsc::channel(1), JoinSet::new());
+
+    let (sender, mut changes) = mpsc::channel(1);
+    let mut readers = JoinSet::new();
     for of_connection in all.chunks(per_stream * STREAMS_MAX) {
         let channel = cluster.channel(0).await?;
         for of_stream in of_connection.chunks(per_stream) {
@@ -101,10 +108,12 @@ async fn growth(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: u
             readers.spawn(async move { while sender.send(watches.next().await).await.is_ok() {} });
         }
     }
+
     if let Ok(news) = tokio::time::timeout(QUIET, changes.recv()).await {
         return Err(format!("a quiet watcher got {news:?}"));
     }
     let grown = Usage::of(&node)?.resident_bytes.saturating_sub(before);
+
     for id in (1..=WATCHERS).step_by(CHECKED_EVERY) {
         let revision = store.put(&key(id), value(id)).await?;
         let change = in_time("event", async { changes.recv().await.ok_or("no watcher is left")? }).await?;

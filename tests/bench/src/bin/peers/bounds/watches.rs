@@ -90,6 +90,7 @@ impl Watches {
 
     async fn receive(&mut self) -> Result<(), String> {
         const ENDED: &str = "the stream of watches has ended";
+
         match &mut self.responses {
             Responses::Kv(responses) => {
                 let response = responses.message().await.map_err(text)?.ok_or(ENDED)?;
@@ -98,6 +99,7 @@ impl Watches {
                     v1::WatchNews::Events => {}
                     other => return Err(format!("a watch got {other:?}: {:?}", response.error)),
                 }
+
                 for event in response.events {
                     let value = match event.kind() {
                         v1::EventKind::Put => Some(event.value),
@@ -117,11 +119,13 @@ impl Watches {
                 if response.canceled {
                     return Err(format!("a watch was cancelled: {}", response.cancel_reason));
                 }
+
                 self.started += usize::from(response.created);
                 for event in response.events {
                     let is_put = event.r#type() == wire::event::Type::Put;
                     let wire::KeyValue { key, mod_revision, value } = event.kv.ok_or("an event has no key")?;
-                    let (watch, revision) = (response.watch_id as u64, mod_revision as u64);
+                    let watch = response.watch_id as u64;
+                    let revision = mod_revision as u64;
                     self.changes.push_back(Change { watch, key, revision, value: is_put.then_some(value) });
                 }
             }

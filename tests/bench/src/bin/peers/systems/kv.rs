@@ -66,16 +66,19 @@ pub(super) async fn start_shaped(
     let client =
         Client::builder().endpoints(system.addresses.clone()).connect().await.map_err(|error| error.to_string())?;
     let layout = async || client.admin().layout().await.map_err(|error| error.to_string());
+
     let contact = layout().await?.nodes[0].peer_address.clone();
     for joiner in 0..shape.joiners {
         let [peer, client] = free_ports()?.map(|port| format!("127.0.0.1:{port}"));
-        let (mut command, data) = (Command::new(program(server.clone())?), place.join(format!("joiner-{joiner}")));
+        let mut command = Command::new(program(server.clone())?);
+        let data = place.join(format!("joiner-{joiner}"));
         command
             .args(["serve", "--join", &contact, "--peer", &peer, "--client", &client, "--data"])
             .arg(&data)
             .args(&settings);
         system.processes.push(Process::spawn_logged(&mut command, &data.with_extension("log"))?);
     }
+
     let members = system.processes.len() * shape.members;
     let has_its_members = async || {
         let layout = layout().await?;

@@ -80,7 +80,8 @@ impl Queue {
         let callers = (0..CONSUMERS).map(|caller| async move {
             match self {
                 Self::Kv(topic) => {
-                    let (group, mut consumer) = (topic.group("g"), topic.consume("g").batch(batch as usize).await?);
+                    let group = topic.group("g");
+                    let mut consumer = topic.consume("g").batch(batch as usize).await?;
                     while take(left, batch) > 0 {
                         let deliveries = consumer.next_batch().await.ok_or("the consumer has ended")??;
                         let late = group.settle(deliveries.iter().map(Delivery::id), Verdict::Done).await?;
@@ -94,6 +95,7 @@ impl Queue {
                         let streams: Streams = read.query_async(&mut connections[caller].clone()).await?;
                         let ids: Vec<_> =
                             streams.into_iter().flat_map(|(_, entries)| entries).map(|(id, _)| id).collect();
+
                         let mut acks = redis::pipe();
                         acks.cmd("XACK")
                             .arg(&["bench", "g"])
@@ -110,6 +112,7 @@ impl Queue {
             }
             Ok(())
         });
+
         try_join_all(callers).await.map(drop)
     }
 }
@@ -149,7 +152,8 @@ async fn put(client: &Client, prefix: &str) -> Result<()> {
 
 /// Milliseconds from the acknowledgement of a publish until a consumer, which has waited, has the message.
 async fn latency(topic: &Topic) -> Result<f64> {
-    let (mut consumer, mut samples) = (topic.consume("g").await?, Vec::new());
+    let mut consumer = topic.consume("g").await?;
+    let mut samples = Vec::new();
     for _ in 0..LATENCY_SAMPLES {
         tokio::time::sleep(Duration::from_millis(2)).await;
         let publish = async { (topic.publish(value()).await, Instant::now()) };
@@ -167,10 +171,8 @@ fn median(mut samples: Vec<f64>) -> f64 {
 }
 
 async fn redis_queue(system: &System) -> Result<Queue> {
-    let (client, config) = (
-        redis::Client::open(system.addresses[0].as_str())?,
-        redis::AsyncConnectionConfig::new().set_response_timeout(None),
-    );
+    let client = redis::Client::open(system.addresses[0].as_str())?;
+    let config = redis::AsyncConnectionConfig::new().set_response_timeout(None);
     let mut connections =
         try_join_all((0..PUBLISHERS).map(|_| client.get_multiplexed_async_connection_with_config(&config))).await?;
     redis::cmd("XGROUP").arg(&["CREATE", "bench", "g", "0", "MKSTREAM"]).exec_async(&mut connections[0]).await?;
@@ -181,10 +183,12 @@ async fn redis_queue(system: &System) -> Result<Queue> {
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let data = systems::data(args.data.clone())?;
     let start = |kind| System::start(kind, args.server.clone(), &[], data.path());
-    let (kv, redis) = (start(Kind::Kv).await?, start(Kind::RedisWait).await?);
+    let kv = start(Kind::Kv).await?;
+    let redis = start(Kind::RedisWait).await?;
     let client = Client::builder().endpoints(kv.addresses.clone()).deadline(Duration::from_secs(60)).connect().await?;
     let topic = client.topic("bench");
     topic.create(TopicOptions::queue()).await?;
+
     println!(
         "{}\n{}\nto a waiting consumer: {:.2} ms (p50)\n",
         kv.describe(),
@@ -195,6 +199,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
         "| µs of server CPU | put | put, one shard | publish | settle | settle by {BATCH} | peer: publish | settle | settle by {BATCH} |"
     );
     println!("|{}", "---|".repeat(9));
+
     let queues = [(&kv, Queue::Kv(topic)), (&redis, redis_queue(&redis).await?)];
     let small = args.keys.next_multiple_of(BATCH);
     for (added, settled, state) in [
@@ -206,6 +211,7 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
             queue.publish(added, BATCH).await?;
             queue.settle(settled, BATCH).await?;
         }
+
         let mut runs = Vec::new();
         for _ in 0..args.repeat {
             let mut costs = vec![cost(&kv, put(&client, "key")).await?, cost(&kv, put(&client, "{one}")).await?];
@@ -216,9 +222,11 @@ pub(crate) async fn run(args: &Args) -> Result<()> {
             }
             runs.push(costs);
         }
+
         let medians =
             (0..runs[0].len()).map(|at| format!("{:.1}", median(runs.iter().map(|costs| costs[at]).collect())));
         println!("| {state} | {} |", medians.collect::<Vec<_>>().join(" | "));
     }
+
     timers::run(&kv, &client, 10 * small, args.repeat).await
 }
