@@ -128,7 +128,8 @@ impl WriteTask {
             sync_names(&mut cx.files, self.replica, known.set)?;
         }
         let based_on = known.files.last().map(|file| (file.index, file.digest));
-        let writer = Box::new(FileWriter::new(directory, &self.header, based_on, cx.compressed_block_bytes));
+        let writer = FileWriter::new(directory, &self.header, based_on, cx.compressed_block_bytes);
+        let writer = Box::new(if based_on.is_some() { writer.for_fresh_delta() } else { writer });
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
         self.order = self.table.order();
         self.size = known.size();

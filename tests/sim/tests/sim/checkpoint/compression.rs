@@ -1,5 +1,7 @@
 //! Compressed files: when they are written, and that they hold the same records as raw ones.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use kv_core::{
     checkpoint::{COMPRESSED_BLOCK_BYTES, MERGE_WIDTH, SLICE_RECORDS_MAX},
@@ -35,6 +37,28 @@ fn a_file_of_level_4_shrinks() {
     assert_eq!(bench.formats(), [2]);
     assert!(bench.stored_bytes() < record_bytes / 3, "{} of {record_bytes}", bench.stored_bytes());
     assert!(points::take().of(Point::BlockCompressed) > 10);
+}
+
+#[test]
+fn a_large_fresh_delta_stays_mostly_raw_until_it_is_merged() {
+    let texts = |keys: Range<usize>| Changes::from_iter(keys.map(|key| (key, Some(b"text ".repeat(2_000)))));
+    let history =
+        history(vec![(COMPRESSED, texts(0..200)), (COMPRESSED, texts(200..500)), (COMPRESSED, texts(500..650))]);
+    let mut bench = Bench::found(&history);
+
+    bench.write(&history, [1]);
+    assert!(bench.stored_bytes() < 50_000, "all of a base is compressed: {}", bench.stored_bytes());
+
+    // Of its 3 MB only the first MiB is compressed.
+    bench.write(&history, [2]);
+    assert!((1_900_000..2_100_000).contains(&bench.stored_bytes()), "{}", bench.stored_bytes());
+    assert_eq!(bench.tree(), history.points[2].records);
+    assert_eq!(bench.checkpoint_files().len(), 2);
+
+    bench.write(&history, [3]);
+    assert_eq!(bench.checkpoint_files().len(), 1, "the deltas outweigh the base");
+    assert!(bench.stored_bytes() < 160_000, "{}", bench.stored_bytes());
+    assert_eq!(bench.tree(), history.points[3].records);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use kv_core::{
 };
 
 use crate::checkpoint::{
-    bench::{Bench, REPLICA, SHARD},
+    bench::{Bench, REPLICA},
     history::History,
 };
 
