@@ -50,9 +50,6 @@ def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
 
     # A join would otherwise split shards too.
     common = "--shards-per-node 0"
-    # `kv bench` gives all keys the same value, so compression would shrink the data to a fraction.
-    if "--no-compression" in output(options.server, "serve", "--help"):
-        common += " --no-compression"
 
     usual = f"{common} --memory-bytes {options.budget_mib * MIB}"
     alone = f"{usual} --replication 1 --move-bytes-per-second 0"

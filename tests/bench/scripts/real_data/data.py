@@ -1,7 +1,4 @@
-"""The public data sets, and values for loads, as lines for `kv import`.
-
-`kv bench` gives all its keys the same value. Short values of that kind compress to almost nothing, whatever they hold.
-"""
+"""The public data sets, and values for loads, as lines for `kv import`."""
 
 import base64
 import json
