@@ -61,7 +61,10 @@ fn is_shown_as(line: &str, shown: &str) -> bool {
 #[test]
 fn the_commands_print_what_the_page_shows() {
     let mut page = read("docs/tutorial.md");
-    for (shown, free) in PORTS.into_iter().zip(free_ports::<8>().unwrap()) {
+    // The founders get their ids in the order of their addresses, so the free ports need the order of the page's.
+    let mut ports = free_ports::<8>().unwrap();
+    ports.sort_unstable();
+    for (shown, free) in PORTS.into_iter().zip(ports) {
         page = page.replace(&format!(":{shown}"), &format!(":{free}"));
     }
     let mut steps = steps(&page);
