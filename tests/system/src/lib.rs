@@ -3,6 +3,21 @@
 pub mod harness;
 pub mod workloads;
 
+/// Runs the program of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+pub struct Readme;
+
+/// Runs the programs of the page on embedding.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/embedding.md")]
+pub struct Embedding;
+
+/// Compiles the code of the page on laying out keys.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/keys.md")]
+pub struct Keys;
+
 /// Compiles the code of the page on the Rust client.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/rust-client.md")]
