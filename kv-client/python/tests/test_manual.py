@@ -1,4 +1,4 @@
-"""The examples of the manual's two pages on Python run as they are written, but for the address."""
+"""The Python examples of the README and the manual run as they are written, but for the address."""
 
 import os
 import re
@@ -24,6 +24,11 @@ def examples(shared_cluster):
         return [block.replace(URL, shared_cluster.url) for block in blocks]
 
     return examples
+
+
+def test_the_readme(examples):
+    [script] = examples("../README.md")
+    assert run_script(script, "") == "hello\n"
 
 
 def test_the_page_of_the_client(examples, tmp_path):

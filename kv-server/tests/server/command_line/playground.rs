@@ -9,6 +9,18 @@ use std::{
 use super::{Running, SERVER, run};
 
 #[test]
+fn the_playground_prints_what_the_readme_shows() {
+    let ran = run(&["playground", "--execute", "put hello world; get hello; status"]);
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+    let printed = shape(&String::from_utf8(ran.stdout).unwrap());
+
+    let sample = readme_sample();
+    let (first, last) = sample.split_once("  ...\n").expect("the README leaves out most shards");
+    assert!(printed.starts_with(&shape(first)), "{printed:#?}");
+    assert!(printed.ends_with(&shape(last)), "{printed:#?}");
+}
+
+#[test]
 fn a_script_ends_with_the_status_of_what_failed() {
     let script = |script: &str| run(&["playground", "--nodes", "1", "--shards", "1", "--execute", script]);
     let ran = script("get nothing; put a b");
@@ -129,6 +141,13 @@ fn sample(beginning: &str) -> String {
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md")).unwrap();
     let (_, section) = page.split_once("## The playground").expect("there is such a section");
     let block = section.split("```text\n").find(|block| block.starts_with(beginning)).expect("there is such a block");
+    block.split("```").next().unwrap().to_owned()
+}
+
+/// The lines that the README shows as the output of its first command.
+fn readme_sample() -> String {
+    let readme = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
+    let (_, block) = readme.split_once("```text\n").expect("the README shows output");
     block.split("```").next().unwrap().to_owned()
 }
 

@@ -15,14 +15,15 @@ struct Page {
     text: String,
 }
 
-/// The README and the pages beside it, those of docs/, and the guide to the tests.
+/// The README and the pages beside it, those of docs/, and the guides to the tests and the benchmarks.
 fn pages() -> Vec<Page> {
     let markdown = |folder: &str| {
         let entries = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
         let names = entries.filter(|name| name.to_string_lossy().ends_with(".md"));
         names.map(|name| Path::new(folder).join(name)).collect::<Vec<_>>()
     };
-    let paths = [markdown(""), markdown("docs"), vec![PathBuf::from("tests/README.md")]].concat();
+    let guides = ["tests/README.md", "tests/bench/README.md"].map(PathBuf::from);
+    let paths = [markdown(""), markdown("docs"), guides.to_vec()].concat();
     paths.into_iter().map(|path| Page { text: fs::read_to_string(root().join(&path)).unwrap(), path }).collect()
 }
 
@@ -84,7 +85,7 @@ fn links_lead_to_files_and_headings() {
 #[test]
 fn the_readme_lists_every_page() {
     let readme = read("README.md");
-    for page in pages().iter().filter(|page| !page.path.ends_with("README.md")) {
+    for page in pages().iter().filter(|page| page.path != Path::new("README.md")) {
         assert!(readme.contains(&format!("]({})", page.path.display())), "{}", page.path.display());
     }
 }
