@@ -20,7 +20,7 @@ impl Admin {
     /// `Unsupported` below level 3, where only the servers' `--hold-level` can do that.
     pub async fn hold_upgrade(&self) -> Result<()> {
         let level = self.layout().await?.level;
-        if level < Level::GENERATIONS.0 {
+        if level < Level::POLICY.0 {
             let message = format!(
                 "a cluster at level {level} can't store a hold; start each upgraded node with --hold-level instead"
             );

@@ -92,7 +92,7 @@ impl Setting {
         match self {
             Self::SlowMs => Level::SLOW_NODES,
             Self::LeaderZone | Self::Leaders => Level::LEADER_PLACEMENT,
-            _ => Level::GENERATIONS,
+            _ => Level::CLUSTER_SETTINGS,
         }
     }
 
@@ -156,7 +156,7 @@ impl ClusterSettings {
     #[must_use]
     pub fn level(&self) -> Level {
         let set = Setting::ALL.into_iter().filter(|setting| self.get(*setting).is_some());
-        set.map(Setting::level).fold(Level::GENERATIONS, Level::max)
+        set.map(Setting::level).fold(Level::CLUSTER_SETTINGS, Level::max)
     }
 
     /// Sets or removes a value.
@@ -217,6 +217,6 @@ mod tests {
 
         settings.set(Setting::LeaderZone, None);
         assert_eq!(settings.encode(), [3, 1, 5, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(settings.level(), Level::GENERATIONS);
+        assert_eq!(settings.level(), Level::CLUSTER_SETTINGS);
     }
 }

@@ -36,12 +36,48 @@ impl Level {
     pub const FIRST: Self = Self(1);
     /// The level from which on members can change.
     pub const MEMBERS: Self = Self(2);
+
+    /// The level of release 0.1.2. A check for one of its features uses that feature's constant.
+    pub const THIRD: Self = Self(3);
     /// The level from which on a shard's state has generations.
     pub const GENERATIONS: Self = Self(3);
     /// The level from which on shards keep notes of backups and restores.
     pub const BACKUP_NOTES: Self = Self(3);
+    /// The level from which on a user can have the right to take backups.
+    pub const BACKUP_RIGHT: Self = Self(3);
+    /// The level from which on the meta shard keeps a policy, such as a hold of the level.
+    pub const POLICY: Self = Self(3);
+    /// The level from which on the policy has settings of the cluster.
+    pub const CLUSTER_SETTINGS: Self = Self(3);
+    /// The level from which on the user store records audit events that no user has requested.
+    pub const CLUSTER_EVENTS: Self = Self(3);
+    /// The level from which on a host can have several members.
+    pub const HOSTS: Self = Self(3);
+    /// The level from which on a cluster can have more than 100 members and 4,096 shards.
+    pub const LARGE_CLUSTERS: Self = Self(3);
+    /// The level from which on the founders and the planner spread each shard's replicas over the zones.
+    pub const ZONE_PLACEMENT: Self = Self(3);
+    /// The level from which on cancelling a drain or a removal also withdraws its plans.
+    pub const PLAN_WITHDRAWAL: Self = Self(3);
+    /// The level from which on one `Drop` gives up all records of a split child.
+    pub const DROPPED_CHILDREN: Self = Self(3);
+    /// The level from which on a `Recover` command states how far revisions leap.
+    pub const RECOVERY_LEAPS: Self = Self(3);
+    /// The level from which on a node with too many sessions drops old ones instead of refusing new ones.
+    pub const SESSION_TRIMMING: Self = Self(3);
+    /// The level from which on a write can keep or remove a key's deadline.
+    pub const KEPT_DEADLINES: Self = Self(3);
+    /// The level from which on replicas exchange their estimates of the shard's time.
+    pub const SHARED_TIME: Self = Self(3);
+    /// The level from which on a `Prepare` can be read-only, and then gives way to writers.
+    pub const READ_ONLY_PREPARES: Self = Self(3);
+    /// The level from which on a transaction can increment counters.
+    pub const TRANSACTION_INCREMENTS: Self = Self(3);
+    /// The level from which on a third node passes requests on to a leader that their sender does not reach.
+    pub const DETOURS: Self = Self(3);
     /// The level from which on a cluster has topics.
     pub const TOPICS: Self = Self(3);
+
     /// The level from which on topics have timers: delayed messages, and retries that hold up no other message.
     pub const TOPIC_TIMERS: Self = Self(4);
     /// The level from which on no key expires during a restore.
@@ -54,19 +90,20 @@ impl Level {
     pub const LEADER_PLACEMENT: Self = Self(4);
     /// The level from which on checkpoint files have format 2, and may have compressed blocks.
     pub const COMPRESSION: Self = Self(4);
+
     /// The level of this build.
     pub const NEWEST: Self = Self(4);
 
     /// Most members of a cluster at this level. A further one is refused.
     #[must_use]
     pub const fn members_max(self) -> usize {
-        if self.0 < Self::GENERATIONS.0 { 100 } else { 1_024 }
+        if self.0 < Self::LARGE_CLUSTERS.0 { 100 } else { 1_024 }
     }
 
     /// Most shards, without the meta shard. A further split is refused.
     #[must_use]
     pub const fn shards_max(self) -> usize {
-        if self.0 < Self::GENERATIONS.0 { 4_096 } else { 16_384 }
+        if self.0 < Self::LARGE_CLUSTERS.0 { 4_096 } else { 16_384 }
     }
 
     /// Reads a level that was written as a varint.

@@ -320,7 +320,7 @@ impl ShardState {
 
     fn note(&mut self, note: &Note) -> CommandOutcome {
         let header = &mut self.header;
-        if header.level < Level::GENERATIONS {
+        if header.level < Level::BACKUP_NOTES {
             return CommandOutcome::Misplaced;
         }
         header.notes.take(note.notes);

@@ -107,7 +107,7 @@ async fn record_one(shared: &Arc<Shared>, map: &ShardMap, what: &str) {
     let node = shared.identity.node();
     let event = AuditEvent { seconds, node, user: String::new(), from: FROM.to_owned(), what: line.what.clone() };
     shared.security.audit.begin(line).end(None);
-    if map.members.level >= Level::GENERATIONS
+    if map.members.level >= Level::CLUSTER_EVENTS
         && let Err(error) = membership::apply_to_user_store(shared, UserStoreCommand::Event(event), true, false).await
     {
         tracing::warn!(%error, what, "`kv audit` may lack an event");

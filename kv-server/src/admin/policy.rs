@@ -66,8 +66,8 @@ pub(crate) async fn change(
         Some(Change::Invite(_)) if shared.security.tls.is_none() => {
             Err(Error::invalid("a cluster without TLS needs no invitation"))
         }
-        None | Some(Change::HoldLevel(false)) if level < Level::GENERATIONS => Ok(v1::ChangePolicyResponse::default()),
-        Some(Change::Setting(_)) if level < Level::GENERATIONS => Err(Error::invalid(format!(
+        None | Some(Change::HoldLevel(false)) if level < Level::POLICY => Ok(v1::ChangePolicyResponse::default()),
+        Some(Change::Setting(_)) if level < Level::CLUSTER_SETTINGS => Err(Error::invalid(format!(
             "settings need level 3, and the cluster is at {level}; upgrade all nodes, and end any hold with `kv upgrade finish`"
         ))),
         _ => membership::apply_to_policy(shared, request).await,

@@ -30,7 +30,7 @@ fn in_zone(zones: &str, config: &mut Config) {
 async fn admin_at_level_3(cluster: &TestCluster) -> Admin {
     let admin = cluster.client().await.unwrap().admin();
     // Waits until the level is 3.
-    until_layout(&admin, |layout| layout.level >= Level::GENERATIONS.0).await;
+    until_layout(&admin, |layout| layout.level >= Level::ZONE_PLACEMENT.0).await;
     admin
 }
 

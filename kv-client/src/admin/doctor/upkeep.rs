@@ -49,7 +49,7 @@ fn certificates(evidence: &Evidence<'_>) -> Option<Finding> {
 fn backup(Evidence { layout, answers }: &Evidence<'_>) -> Option<Finding> {
     // Only this node knows of backups, and only from level 3 on.
     let leader = &answers.get(&layout.shard(META_SHARD)?.leader?)?.status;
-    leader.backups.filter(|_| layout.level >= Level::GENERATIONS.0)?;
+    leader.backups.filter(|_| layout.level >= Level::BACKUP_NOTES.0)?;
     let Some(last) = layout.last_backup else {
         let is_old = answers.values().any(|answer| Duration::from_millis(answer.status.uptime_ms) > BACKUP_AGE_MAX);
         let bytes = layout.shards.iter().filter_map(|shard| shard.data_bytes).fold(0, u64::saturating_add);

@@ -119,7 +119,7 @@ impl Submitter<'_> {
         let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
         self.stand(node, Wanted::Active).await?;
         // From level 3 on the cluster withdraws these plans by itself, in the same entry.
-        if was_to_go && layout.level < Level::GENERATIONS.0 {
+        if was_to_go && layout.level < Level::PLAN_WITHDRAWAL.0 {
             let layout = ask_all(self.cluster).await?.layout;
             let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
             for shard in layout.shards.iter().filter(|shard| drops(shard)) {

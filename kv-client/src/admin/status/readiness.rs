@@ -71,7 +71,7 @@ impl Layout {
     /// Whether the cluster will move a replica of the shard to another zone, once it may act by itself.
     pub(crate) fn is_spread_due(&self, shard: &Shard) -> bool {
         let voters = shard.nodes();
-        if self.level < Level::GENERATIONS.0 || self.crowding(&voters) <= 1 {
+        if self.level < Level::ZONE_PLACEMENT.0 || self.crowding(&voters) <= 1 {
             return false;
         }
         let is_fit =

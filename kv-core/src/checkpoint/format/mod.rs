@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_each_part() {
-        assert_eq!(&encode_head(Kind::Base, Level::GENERATIONS), b"kvckpt\x01b");
+        assert_eq!(&encode_head(Kind::Base, Level::THIRD), b"kvckpt\x01b");
         assert_eq!(&encode_head(Kind::Delta, Level::COMPRESSION), b"kvckpt\x02d");
         let mut block = Vec::new();
         put_record(&mut block, b"ka", Some(b"xy"));

@@ -143,7 +143,7 @@ pub enum Placement {
     /// By [`place`]: no node gets more than its share, even if a shard then has a majority in one zone.
     #[default]
     ByLoad,
-    /// By [`place_by_zones`]. All founders must have [`Level::GENERATIONS`](crate::model::level::Level::GENERATIONS).
+    /// By [`place_by_zones`]. All founders must have [`Level::ZONE_PLACEMENT`](crate::model::level::Level::ZONE_PLACEMENT).
     ByZones,
 }
 

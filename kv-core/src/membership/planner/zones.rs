@@ -17,7 +17,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     pub(super) fn spread(&mut self) {
         let map = self.situation.map;
         // An older build that came to lead would give the meta shard five replicas again.
-        if map.members.level < Level::GENERATIONS || map.members.awaits_acceptance || self.zones.named() == 0 {
+        if map.members.level < Level::ZONE_PLACEMENT || map.members.awaits_acceptance || self.zones.named() == 0 {
             return;
         }
         // Each aim takes a count of all hosts, and most shards have the same.

@@ -273,7 +273,8 @@ impl ClusterCommand {
         match self {
             Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
             Self::Policy(PolicyChange::Set(setting, _)) => setting.level(),
-            Self::Policy(_) | Self::Join(Newcomer { host: Some(_), .. }) => Level::GENERATIONS,
+            Self::Policy(_) => Level::POLICY,
+            Self::Join(Newcomer { host: Some(_), .. }) => Level::HOSTS,
             Self::Lead { .. } => Level::LEADER_PLACEMENT,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
             Self::UserStore(command) => command.level(),

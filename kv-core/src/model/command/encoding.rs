@@ -336,7 +336,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_RECOVER => {
             let level = Level::decode(reader)?;
             let last = Position(reader.varint()?);
-            let has_leap = level >= Level::GENERATIONS;
+            let has_leap = level >= Level::RECOVERY_LEAPS;
             let leap = if has_leap { Some(Leap { floor: reader.varint()?, step: reader.varint()? }) } else { None };
             Ok(Command::Recover { level, last, leap })
         }

@@ -107,9 +107,10 @@ impl Command {
             | Self::Discard(_)
             | Self::Swept(_) => Level::MEMBERS,
             Self::Raise(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
-            Self::BeginGeneration(_) | Self::TrimSessions(_) | Self::Drop(_) | Self::Note(_) | Self::Restore(..) => {
-                Level::GENERATIONS
-            }
+            Self::BeginGeneration(_) => Level::GENERATIONS,
+            Self::TrimSessions(_) => Level::SESSION_TRIMMING,
+            Self::Drop(_) => Level::DROPPED_CHILDREN,
+            Self::Note(_) | Self::Restore(..) => Level::BACKUP_NOTES,
             Self::Cluster(command) => command.level(),
         }
     }
@@ -244,7 +245,7 @@ impl Action {
         match self {
             Self::Put(_) | Self::Delete => Level::FIRST,
             Self::PutWithTtl(..) | Self::Renew(_) | Self::Increment(..) => Level::MEMBERS,
-            Self::PutKeepingTtl(_) | Self::Persist => Level::GENERATIONS,
+            Self::PutKeepingTtl(_) | Self::Persist => Level::KEPT_DEADLINES,
         }
     }
 

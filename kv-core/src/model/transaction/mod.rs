@@ -245,7 +245,8 @@ impl Transaction {
         let keeps = self.mutations.iter().any(|mutation| matches!(mutation.put, Some((_, Lifetime::Kept))));
         match &self.topic {
             Some(command) => command.action.level(),
-            None if keeps || self.computes() => Level::GENERATIONS,
+            None if keeps => Level::KEPT_DEADLINES,
+            None if self.computes() => Level::TRANSACTION_INCREMENTS,
             None => Level::MEMBERS,
         }
     }

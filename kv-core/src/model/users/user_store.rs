@@ -48,7 +48,7 @@ pub enum UserStoreCommand {
     /// Takes the table that the nodes have, if it is newer. That happens only after a recovery.
     Restore(Arc<Users>),
     /// Records an event that no user has requested, unless the user store has it already. It needs
-    /// [`Level::GENERATIONS`].
+    /// [`Level::CLUSTER_EVENTS`].
     Event(AuditEvent),
 }
 
@@ -56,15 +56,15 @@ impl UserStoreCommand {
     /// The level that a build needs to read it.
     #[must_use]
     pub fn level(&self) -> Level {
-        let is_newer = match self {
+        let has_backup_right = match self {
             Self::Read(..) => false,
             Self::Record(_, _, change) => {
                 change.as_ref().and_then(UserChange::rights).is_some_and(|rights| rights.backup)
             }
             Self::Restore(users) => users.iter().any(|user| user.rights.backup),
-            Self::Event(_) => true,
+            Self::Event(_) => return Level::CLUSTER_EVENTS,
         };
-        if is_newer { Level::GENERATIONS } else { Level::MEMBERS }
+        if has_backup_right { Level::BACKUP_RIGHT } else { Level::MEMBERS }
     }
 }
 

@@ -44,7 +44,7 @@ impl Detours {
         view: NodeView<'_>,
     ) -> Option<ShardId> {
         let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.hears(leader));
-        (is_cut_off && view.level() >= Level::GENERATIONS).then_some(ShardId(shard.0 | PASS_ON))
+        (is_cut_off && view.level() >= Level::DETOURS).then_some(ShardId(shard.0 | PASS_ON))
     }
 
     /// Passes a marked step on to another leader. Gives back a step that is for the replica here.

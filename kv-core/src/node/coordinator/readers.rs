@@ -48,7 +48,8 @@ impl Readers {
     /// The keys for which a transaction needs its turn: those that it must lock, if it only reads. Below level 3 no
     /// leader would tell it to give way, and readers that take turns would hold a key all the time.
     pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {
-        let takes_turns = |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::GENERATIONS;
+        let takes_turns =
+            |state: &&ShardState| transaction.is_read_only() && state.level() >= Level::READ_ONLY_PREPARES;
         let Some(arc) = primary.filter(takes_turns).and_then(ShardState::arc) else { return BTreeSet::new() };
         transaction.keys().filter(|key| !arc.contains(ring::position(key.as_bytes()))).cloned().collect()
     }

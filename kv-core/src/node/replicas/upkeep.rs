@@ -138,7 +138,7 @@ pub(crate) fn trim_sessions(replicas: &mut Replicas, view: NodeView<'_>) {
 
     let share = bound / 2 / most;
     let can_trim = |replica: &&Replica| {
-        replica.leads() && replica.state().is_some_and(|state| state.level() >= Level::GENERATIONS)
+        replica.leads() && replica.state().is_some_and(|state| state.level() >= Level::SESSION_TRIMMING)
     };
     let surplus = |replica: &Replica| (memory(replica).saturating_sub(share), replica.shard());
     let mut over: Vec<(usize, ShardId)> = replicas.iter().filter(can_trim).map(surplus).collect();

@@ -173,5 +173,5 @@ impl ShardClock {
 
 /// Whether the replicas of a shard exchange their estimates.
 fn shares_time(state: &ShardState) -> bool {
-    state.has_deadlines() && state.level() >= Level::GENERATIONS
+    state.has_deadlines() && state.level() >= Level::SHARED_TIME
 }

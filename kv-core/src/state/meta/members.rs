@@ -77,7 +77,7 @@ impl ClusterState {
         nodes: &BTreeMap<NodeId, NodeDescription>,
     ) -> Result<Standing, NotChanged> {
         match self.standing(host) {
-            _ if level < Level::GENERATIONS => Err(NotChanged::Level),
+            _ if level < Level::HOSTS => Err(NotChanged::Level),
             _ if !nodes.contains_key(&host) || self.hosts.of(host) != host => Err(NotChanged::NoNode(host)),
             Standing::Removed => Err(NotChanged::NoNode(host)),
             going @ (Standing::Draining | Standing::Leaving) => Ok(going),
@@ -111,7 +111,7 @@ impl ClusterState {
                 continue;
             }
             self.stand(member, standing, nodes, changes)?;
-            if level >= Level::GENERATIONS && is_taken_back(before, self.standing(member)) {
+            if level >= Level::PLAN_WITHDRAWAL && is_taken_back(before, self.standing(member)) {
                 self.withdraw_plans(member, version, nodes, changes);
             }
         }

@@ -15,7 +15,7 @@ impl TestCluster {
         let mut state = ClusterState::default();
         let nodes = state.found(map, &BTreeMap::new(), &mut Vec::new());
         let nodes = nodes.into_iter().map(|node| (node.node, node)).collect();
-        Self { state, nodes, version: MapVersion(1), index: LogIndex(1), level: Level::GENERATIONS }
+        Self { state, nodes, version: MapVersion(1), index: LogIndex(1), level: Level::THIRD }
     }
 
     pub(crate) fn map(&self) -> ShardMap {

@@ -341,7 +341,7 @@ fn decode_header(reader: &mut Reader) -> Result<StateHeader, CodecError> {
     let time = if format == HEADER_FORMAT_WITH_TIME { decode_times(reader, &mut split_children)? } else { LogTime(0) };
     let generations =
         if level >= Level::GENERATIONS { decode_generations(reader, &mut split_children)? } else { Vec::new() };
-    let dropped = if level >= Level::GENERATIONS { decode_dropped(reader)? } else { Vec::new() };
+    let dropped = if level >= Level::DROPPED_CHILDREN { decode_dropped(reader)? } else { Vec::new() };
     let notes = if has_notes { decode_notes(reader, level, &mut split_children)? } else { BackupNotes::default() };
 
     Ok(StateHeader {
@@ -373,7 +373,7 @@ fn decode_notes(
     for split_child in split_children {
         split_child.restore = Restore::decode(reader)?;
     }
-    let is_right = level >= Level::GENERATIONS && notes != BackupNotes::default();
+    let is_right = level >= Level::BACKUP_NOTES && notes != BackupNotes::default();
     if is_right { Ok(notes) } else { Err(CodecError("notes at level 3, or no flag for them")) }
 }
 

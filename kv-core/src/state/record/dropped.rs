@@ -40,7 +40,7 @@ impl StateHeader {
 
     /// Whether the header can list a further dropped child.
     pub(crate) fn may_drop(&self) -> bool {
-        self.level >= Level::GENERATIONS && self.dropped.len() < DROPPED_MAX
+        self.level >= Level::DROPPED_CHILDREN && self.dropped.len() < DROPPED_MAX
     }
 
     /// Settles a child and drops its records. Does nothing if it is settled already.

@@ -42,7 +42,7 @@ fn parent() -> Replica {
     let lock = Step::Prepare(Prepare { owner, part, read_bytes_max: 0, is_read_only: false });
     replica.apply(
         Term(1),
-        &[Command::Raise(Level::GENERATIONS), Command::Write(put(0, b"v")), Command::Step(Box::new(lock))],
+        &[Command::Raise(Level::DROPPED_CHILDREN), Command::Write(put(0, b"v")), Command::Step(Box::new(lock))],
     );
     replica.freeze();
     replica.insert();
@@ -99,6 +99,6 @@ fn golden_bytes() {
     let commands = [Command::Drop(Box::new(CHILD))];
     assert_eq!(hex(&encode_batch(&commands)), format!("030113{child}"));
     assert_eq!(decode_batch(&encode_batch(&commands)).unwrap(), commands);
-    let header = StateHeader { level: Level::GENERATIONS, dropped: vec![CHILD], ..StateHeader::default() };
+    let header = StateHeader { level: Level::DROPPED_CHILDREN, dropped: vec![CHILD], ..StateHeader::default() };
     assert_eq!(hex(&record::codec::encode_header_for_digest(&header)), format!("0203{}01{child}", "00".repeat(11)));
 }

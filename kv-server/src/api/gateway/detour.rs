@@ -62,7 +62,7 @@ impl Parcel {
                 && shared.peering.starts.is_answering(*node)
         };
         // Older builds pass nothing on.
-        let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::GENERATIONS);
+        let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
         let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());
 
         let mut parcel = self;

@@ -152,7 +152,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<v1::ChangePolicyRequest>,
     ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
-        if self.shared.identity.level < Level::GENERATIONS {
+        if self.shared.identity.level < Level::POLICY {
             return Err(unknown_call());
         }
         let caller = Caller::of(request.extensions());

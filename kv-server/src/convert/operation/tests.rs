@@ -42,7 +42,7 @@ fn a_node_that_ignores_the_fields_for_kept_deadlines_refuses_their_requests() {
         .map(|request| operation_from_wire(Some(request)))
     };
     for (known, ignored) in requests(true).into_iter().zip(requests(false)) {
-        assert_eq!(known.unwrap().level(), kv_core::level::Level::GENERATIONS);
+        assert_eq!(known.unwrap().level(), kv_core::level::Level::KEPT_DEADLINES);
         assert!(refused(ignored.map_err(kv_core::command::explain_older_refusal)).contains("older version"));
     }
     let both = v1::PutWithTtlRequest { put: Some(put("k")), ttl_ms: 1, keep_ttl: true };

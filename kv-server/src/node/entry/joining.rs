@@ -194,7 +194,7 @@ async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinReque
     let map = first.view.known_map()?;
     let host = first.identity.node();
     // An older leader would overlook the host, and admit a machine of its own.
-    if map.map().members.level < Level::GENERATIONS {
+    if map.map().members.level < Level::HOSTS {
         // The upgrade waits for this host to be ready, and at its end the members of all hosts join at once.
         further.lifecycle.excuse();
         let reason = "further members join once all nodes run this version, and no upgrade is held";

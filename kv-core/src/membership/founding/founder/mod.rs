@@ -483,7 +483,7 @@ impl Founder {
     }
 
     fn can_place_by_zones(&self) -> bool {
-        self.start.level >= Level::GENERATIONS
+        self.start.level >= Level::ZONE_PLACEMENT
     }
 
     fn is_lowest(&self) -> bool {

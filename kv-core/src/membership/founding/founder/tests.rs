@@ -458,7 +458,7 @@ fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
         let mut founders = BTreeMap::new();
         let mut outputs = VecDeque::new();
         for node in (1..=3).map(NodeId) {
-            let level = if node.0 == older { Level::MEMBERS } else { Level::GENERATIONS };
+            let level = if node.0 == older { Level::MEMBERS } else { Level::ZONE_PLACEMENT };
             let start = FounderStart { zone: zone.to_owned(), level, ..start(node, 3, None, node.0.into()) };
             let (founder, first) = Founder::new(start).unwrap();
             founders.insert(node, founder);

@@ -161,7 +161,7 @@ fn two_votes_on_a_host_are_refused_and_so_is_a_further_member_below_the_level() 
 #[test]
 fn the_limit_of_members_rises_with_the_level() {
     let mut cluster = Cluster::new(1, 1, 1);
-    for (level, members) in [(Level::MEMBERS, 100), (Level::GENERATIONS, 1_024)] {
+    for (level, members) in [(Level::MEMBERS, 100), (Level::LARGE_CLUSTERS, 1_024)] {
         cluster.meta.level = level;
         while cluster.ask_to_join("", 1, None) != ClusterOutcome::NotChanged(NotChanged::TooMany) {}
         assert_eq!(cluster.map().nodes.len(), members);

@@ -78,7 +78,7 @@ fn an_older_founding_is_repaired_at_level_3_once_accepted_and_only_where_it_must
     cluster.plan(&ClusterCommand::Accept);
     cluster.settle();
     assert_eq!((cluster.moved, doubled(&cluster)), (0, 3));
-    cluster.meta.level = Level::GENERATIONS;
+    cluster.meta.level = Level::ZONE_PLACEMENT;
     cluster.settle();
     assert_eq!((cluster.moved, doubled(&cluster)), (3, 0));
 }

@@ -358,7 +358,7 @@ impl Step {
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            Self::Prepare(Prepare { is_read_only: true, .. }) => Level::GENERATIONS,
+            Self::Prepare(Prepare { is_read_only: true, .. }) => Level::READ_ONLY_PREPARES,
             step => step.transaction().map_or(Level::MEMBERS, Transaction::level),
         }
     }

@@ -403,7 +403,9 @@ impl Requests {
         // A delete may need one.
         self.check_room(WriteKind::Essential, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
-        if state.level() < Level::GENERATIONS && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max() {
+        if state.level() < Level::SESSION_TRIMMING
+            && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max()
+        {
             let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
             return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
         }

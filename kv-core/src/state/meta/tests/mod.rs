@@ -186,8 +186,8 @@ fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
 #[test]
 fn an_order_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
     for (level, standing, kept) in [
-        (Level::GENERATIONS, Standing::Leaving, true),
-        (Level::GENERATIONS, Standing::Draining, true),
+        (Level::PLAN_WITHDRAWAL, Standing::Leaving, true),
+        (Level::PLAN_WITHDRAWAL, Standing::Draining, true),
         (Level::MEMBERS, Standing::Leaving, false),
     ] {
         let mut user_store = testing::TestCluster::new(&record(3, 2, 3).layout());

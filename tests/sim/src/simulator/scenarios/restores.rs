@@ -161,7 +161,7 @@ impl World {
 
     /// A client creates a topic, publishes and claims. Both futures may do so at the same revisions, but not at one time.
     fn serve_a_consumer(&mut self, future: u64) -> Option<Consumer> {
-        self.observer.map().filter(|map| map.members.level >= Level::GENERATIONS)?;
+        self.observer.map().filter(|map| map.members.level >= Level::TOPICS)?;
         let put = Some((Value::new(Head::default().encode()).ok()?, Lifetime::Forever));
         let mutations = vec![Mutation { key: partition().head().clone(), put }];
         self.transact_at_leader(|_| Transaction { mutations: mutations.clone(), ..Transaction::default() })?;

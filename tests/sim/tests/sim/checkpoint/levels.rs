@@ -21,7 +21,7 @@ use crate::checkpoint::{
 };
 
 /// The last level whose files have format 1.
-pub(crate) const RAW: Level = Level::GENERATIONS;
+pub(crate) const RAW: Level = Level::THIRD;
 /// The first level whose files have format 2.
 pub(crate) const COMPRESSED: Level = Level::COMPRESSION;
 

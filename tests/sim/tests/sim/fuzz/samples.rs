@@ -104,7 +104,11 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         Command::TrimSessions(9),
         Command::Note(Box::default()),
         Command::Restore(1, Box::default()),
-        Command::Recover { level: Level::GENERATIONS, last: Position(9), leap: Some(kv_core::leap::Leap::new(0, 7)) },
+        Command::Recover {
+            level: Level::RECOVERY_LEAPS,
+            last: Position(9),
+            leap: Some(kv_core::leap::Leap::new(0, 7)),
+        },
     ];
 
     levels.into_iter().chain(splits).chain(cluster).chain(data_commands()).collect()

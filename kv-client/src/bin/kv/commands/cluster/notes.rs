@@ -127,7 +127,7 @@ fn single_copies(layout: &Layout) -> Option<String> {
 fn crowded(layout: &Layout) -> Option<String> {
     let crowded = layout.crowded_shards();
     let shards = shards_have(layout, |shard| crowded.binary_search(&shard.shard).is_ok())?;
-    let advice = if layout.level < Level::GENERATIONS.0 {
+    let advice = if layout.level < Level::ZONE_PLACEMENT.0 {
         "Once all nodes are upgraded, the cluster spreads them as far as its zones allow."
     } else {
         "The cluster spreads them as far as its zones allow. Three replicas need three zones, and five need five nodes with at most two in a zone."

@@ -131,7 +131,7 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
 fn unjoined(detail: &ClusterDetail) -> Option<String> {
     let layout = &detail.layout;
     let level_rises = !layout.is_level_held && detail.nodes.values().all(|node| node.host_members.is_some());
-    let can_join = layout.level >= Level::GENERATIONS.0 || level_rises;
+    let can_join = layout.level >= Level::HOSTS.0 || level_rises;
     let hosts = detail.nodes.iter().filter(|(id, node)| {
         can_join && layout.host_of(**id) == **id && node.host_members > Some(layout.members_of(**id).len())
     });

@@ -117,7 +117,7 @@ impl Members {
     #[must_use]
     pub fn older_build(&self, node: u64) -> Level {
         let build = match node {
-            _ if node <= self.third => Level::GENERATIONS,
+            _ if node <= self.third => Level::THIRD,
             _ if node <= self.second => Level::MEMBERS,
             _ => Level::FIRST,
         };

@@ -95,7 +95,7 @@ fn upgrade_with_a_hold(stage: &mut Stage) -> Reached {
     hold_level(stage.world, true);
 
     stage.pass(4 * SECOND);
-    (stage.world.observer.level(SHARD) == Some(Level::GENERATIONS)).then_some(()).ok_or("the shard stays at level 3")
+    (stage.world.observer.level(SHARD) == Some(Level::THIRD)).then_some(()).ok_or("the shard stays at level 3")
 }
 
 fn hold_level(world: &mut World, is_held: bool) {

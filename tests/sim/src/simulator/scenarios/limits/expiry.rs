@@ -60,7 +60,7 @@ fn transfer(stage: &mut Stage, to: usize) -> Reached {
 
 /// Writes a key for whose sake the time is noted only every 8 s, and returns when it is due.
 fn write_lasting(stage: &mut Stage) -> Result<u64, &'static str> {
-    stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::GENERATIONS))?;
+    stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::SHARED_TIME))?;
     write_timed(stage, 0, 250)
 }
 

@@ -96,7 +96,7 @@ fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str> {
 /// writer must keep half of its commits, and the readers must get through too.
 pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
     stage.until("both shards have level 3", |world| {
-        [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::GENERATIONS))
+        [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::READ_ONLY_PREPARES))
     })?;
     let (alone, _) = contend(stage.world, 0)?;
     let (written, read) = contend(stage.world, 4)?;

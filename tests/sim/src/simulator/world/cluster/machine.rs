@@ -185,7 +185,7 @@ pub fn founding_record(plan: &Plan) -> FoundingRecord {
         .collect();
 
     let has_groups = plan.founding.from_empty
-        && plan.founders_level() >= Level::GENERATIONS
+        && plan.founders_level() >= Level::ZONE_PLACEMENT
         && plan.replication > 1
         && plan.nodes >= 2 * plan.replication;
     FoundingRecord {

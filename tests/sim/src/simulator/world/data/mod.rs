@@ -115,7 +115,7 @@ impl DataClients {
             expiry: Expiry::default(),
             tables: Vec::new(),
             is_after_loss: false,
-            keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::GENERATIONS,
+            keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::KEPT_DEADLINES,
         }
     }
 

@@ -58,7 +58,7 @@ pub(crate) struct Welcome {
 
 impl Joiner {
     pub(super) fn new(plan: &Plan, number: u64, rng: &mut Rng) -> Self {
-        let is_hosted = number < plan.members.hosted && plan.members.newest() >= Level::GENERATIONS;
+        let is_hosted = number < plan.members.hosted && plan.members.newest() >= Level::HOSTS;
         let host = is_hosted.then(|| NodeId(1 + (plan.seed % plan.nodes + number / 2) % plan.nodes));
         Self { incarnation: Incarnation(rng.u128(..)), claims: None, host, asked: 0, node: None, was_removed: false }
     }
@@ -106,7 +106,7 @@ impl World {
         if here.node.is_some() || here.was_removed {
             return;
         }
-        if here.host.is_some() && self.membership.map.members.level < Level::GENERATIONS {
+        if here.host.is_some() && self.membership.map.members.level < Level::HOSTS {
             return self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
         }
 

@@ -52,7 +52,7 @@ pub(super) fn record_key(number: u64) -> RecordKey {
 
 pub(super) fn all() -> Vec<Vec<u8>> {
     let mut chains = written_chains([Level::FIRST; 3], 5);
-    chains.extend(written_chains([Level::GENERATIONS, Level::COMPRESSION, Level::COMPRESSION], 40));
+    chains.extend(written_chains([Level::THIRD, Level::COMPRESSION, Level::COMPRESSION], 40));
     chains.extend(written_chains([Level::COMPRESSION; 3], 40));
     chains.extend(forged_bases().into_iter().map(|(file, _)| vec![file]));
     chains.iter().flat_map(|files| [input(OWN_FILES, files), input(FILES_OF_A_PEER, files)]).collect()
@@ -127,7 +127,7 @@ pub(super) fn forged_bases() -> Vec<(Vec<u8>, &'static str)> {
         (base(length, &frame[..frame.len() - 1]), NOT_ONE_FRAME),
         (base(length, &frame[..frame.len() / 2]), NOT_ONE_FRAME),
         (base(2 * length, &frame.repeat(2)), NOT_ONE_FRAME),
-        (forged_base(Level::GENERATIONS, length, &frame), IMPOSSIBLE),
+        (forged_base(Level::THIRD, length, &frame), IMPOSSIBLE),
     ]
 }
 

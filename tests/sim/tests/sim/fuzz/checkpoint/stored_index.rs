@@ -165,7 +165,7 @@ fn scan(store: &MemoryStore, reverse: bool) -> Result<Vec<(Bytes, Bytes)>, Store
 
 #[test]
 fn stored_indexes() {
-    let chains = [Level::GENERATIONS, Level::COMPRESSION].map(Chain::write);
+    let chains = [Level::THIRD, Level::COMPRESSION].map(Chain::write);
     let chosen = |flags: u8| (&chains[usize::from(flags & 1)], usize::from(flags & 2 != 0));
 
     let mut seeds = Vec::new();
