@@ -15,11 +15,7 @@ use super::{
     Node,
     members::{levels, map_sync, meta},
     replicas::{read_rounds, upkeep},
-    surroundings::{
-        Surroundings,
-        refusal::{NOT_HERE, refuse},
-        view::NodeView,
-    },
+    surroundings::{Surroundings, refusal::refuse, view::NodeView},
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
@@ -31,10 +27,10 @@ use crate::{
         shard_map::Standing,
         types::{NodeId, ShardId},
     },
-    replica::{Replica, consensus::validate::NO_MEMBER},
+    replica::Replica,
     storage::disk::StateStore,
     turn::{
-        io::{Fetch, Input, LogReport, Operation, Output, Request},
+        io::{Fetch, Input, LogReport, MessageRefusal, Operation, Output, Request},
         message::{PeerMessage, RaftMessageKind},
     },
 };
@@ -218,7 +214,7 @@ impl<S: StateStore> Node<S> {
         let cx = &mut self.surroundings.lend(outputs);
         match &message {
             PeerMessage::Raft { message, .. } if message.snapshot.is_some() => {
-                let reason = "a snapshot comes as an offer, so that its files are here first";
+                let reason = MessageRefusal::SnapshotWithoutOffer;
                 return refuse(from, Some(shard), reason, cx.outputs);
             }
             PeerMessage::Raft { message, .. } => return replicas.step(from, shard, message, cx),
@@ -252,13 +248,13 @@ impl<S: StateStore> Node<S> {
             // The sender may have joined the group since this node last heard of it.
             Some(_) => {
                 self.map_sync.fetch_also_from(from, view.map);
-                refuse(from, about, NO_MEMBER, outputs);
+                refuse(from, about, MessageRefusal::SenderNotInGroup, outputs);
             }
             // A replica is created by an order or a split, never because a message for it came.
             None if about.is_some_and(is_planned_here) => {}
             // A node that is being filled may hear of a new replica before its map has the plan.
             None if view.members().standing(view.node) == Standing::Filling => self.map_sync.fetch_soon(),
-            None => refuse(from, about, NOT_HERE, outputs),
+            None => refuse(from, about, MessageRefusal::ShardNotHere, outputs),
         }
         None
     }

@@ -19,6 +19,7 @@ use crate::{
     storage::disk::StateStore,
     turn::{
         Context,
+        io::MessageRefusal,
         message::{ClaimedLeadership, PeerMessage},
     },
 };
@@ -132,7 +133,7 @@ impl Replica {
         from: NodeId,
         claimed: ClaimedLeadership,
         map: &CheckedMap,
-    ) -> Result<bool, &'static str> {
+    ) -> Result<bool, MessageRefusal> {
         validate::recognises(&self.consensus, from, claimed, map)
     }
 
@@ -146,7 +147,7 @@ impl Replica {
     ///
     /// # Errors
     /// If no honest node says so.
-    pub(crate) fn recognised(&mut self, from: NodeId, number: u64, lease_micros: u64) -> Result<bool, &'static str> {
+    pub(crate) fn recognised(&mut self, from: NodeId, number: u64, lease_micros: u64) -> Result<bool, MessageRefusal> {
         self.requests.recognised(from, number, lease_micros, &self.consensus)
     }
 }

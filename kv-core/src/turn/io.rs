@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 pub use super::fetch::{Fetch, TURN_WAITS_MAX};
 use super::message::{PeerMessage, SlowReason};
+pub use super::message_refusal::MessageRefusal;
 pub use crate::model::types::Durability;
 pub use crate::storage::log::record::LogReport;
 use crate::{
@@ -453,8 +454,8 @@ pub enum Notice {
         from: NodeId,
         /// The shard that it was about; `None` for messages about the map, and for a list that is empty or too long.
         shard: Option<ShardId>,
-        /// The reason: one of a few fixed sentences, so that refusals can be counted by reason.
-        reason: &'static str,
+        /// The reason.
+        reason: MessageRefusal,
     },
     /// The log's disk has not answered for an election timeout. The node hands over its leaderships.
     LogStalled,

@@ -17,6 +17,7 @@ pub(crate) mod fetch;
 pub mod inbox;
 pub mod io;
 pub mod message;
+mod message_refusal;
 mod outbox;
 mod peer_health;
 mod pressure;
@@ -32,7 +33,7 @@ pub(crate) use self::{
 };
 use self::{
     fetch::{Fetch, Purpose},
-    io::{Answer, Notice, Output},
+    io::{Answer, MessageRefusal, Notice, Output},
     message::PeerMessage,
     settings::{MOVE_BYTES_PER_SECOND_DEFAULT, Settings},
 };
@@ -114,7 +115,7 @@ impl<S: StateStore> Context<'_, S> {
     }
 
     /// Reports a message that no honest peer sends.
-    pub(crate) fn refuse_message(&mut self, from: NodeId, shard: ShardId, reason: &'static str) {
+    pub(crate) fn refuse_message(&mut self, from: NodeId, shard: ShardId, reason: MessageRefusal) {
         self.notice(Notice::Refused { from, shard: Some(shard), reason });
     }
 

@@ -6,6 +6,7 @@ use kv_client::admin::STILL_JOINING;
 use kv_core::{
     error::{Error, ErrorKind},
     identity::{self, Admission, ClusterIncarnation, Greeted, Hello, Identity, Introduction, Refusal, Start},
+    io::MessageRefusal,
     level::Level,
     shard_map::CheckedMap,
     types::{ClusterId, Incarnation, NodeId},
@@ -347,7 +348,7 @@ impl Inbound {
 
 /// Reads messages until the connection ends or is no longer allowed.
 async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
-    let refuse = |reason: &'static str, what: &dyn Display| {
+    let refuse = |reason: MessageRefusal, what: &dyn Display| {
         shared.peering.refused_messages.refused(peer.node, reason, what, &shared.metrics);
     };
 
@@ -358,13 +359,13 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
                 Ok(None) => break,
                 Err(status) => {
                     if is_refusal(&status) {
-                        refuse("its bytes are no message", &status.message());
+                        refuse(MessageRefusal::Undecodable, &status.message());
                     }
                     break;
                 }
             };
             let Some(Content::Batch(batch)) = envelope.content else {
-                refuse("it is no batch, and those are all that follows a greeting", &"the connection is closed");
+                refuse(MessageRefusal::NotABatch, &"the connection is closed");
                 break;
             };
 
@@ -376,7 +377,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
             batch_from_wire(batch, |message| match message {
                 Ok(FromPeer::Node(_)) if peer.admission != Admission::Member => {}
                 Ok(message) => messages.push(message),
-                Err(error) => refuse("it is none that this version knows", &error),
+                Err(error) => refuse(MessageRefusal::UnknownMessage, &error),
             });
             shared.inbox.push_peer(peer.node, messages).await;
         }

@@ -34,7 +34,7 @@ use crate::{
     },
     turn::{
         Context,
-        io::{Notice, Output},
+        io::{MessageRefusal, Notice, Output},
     },
 };
 
@@ -110,7 +110,7 @@ impl Lifecycle {
             return false;
         }
         if !configuration.places().any(|known| known == place) || configuration.check().is_err() {
-            refuse(from, Some(shard), "it orders a replica that is not in its group", cx.outputs);
+            refuse(from, Some(shard), MessageRefusal::InvalidReplicaCreation, cx.outputs);
         } else if replicas.get(shard).is_none() && !self.is_copying(replica) && !self.has_tombstone(replica) {
             self.create_empty(shard, replica, configuration, cx.outputs);
         }

@@ -24,7 +24,10 @@ use crate::{
         surroundings::{refusal::refuse, view::NodeView},
     },
     state::ShardState,
-    turn::{io::Output, message::PeerMessage},
+    turn::{
+        io::{MessageRefusal, Output},
+        message::PeerMessage,
+    },
 };
 
 /// Ticks between two checks of whether map and description are up to date.
@@ -202,12 +205,12 @@ impl MapSync {
             && told.version.0 <= VERSION_MAX
             && CheckedMap::new(told.clone()).is_ok();
         let reason = match (is_possible, can_members_change) {
-            (false, _) => "its map can't be right",
+            (false, _) => MessageRefusal::InvalidMap,
             (true, true) => {
                 return told.version > map.map().version && self.is_trusted(from, told, map) && self.take(told, map);
             }
             (true, false) if meta::nodes(map).any(|node| node == from) => return self.take(told, map),
-            (true, false) => "it has no replica of the meta shard to have a map from",
+            (true, false) => MessageRefusal::MapWithoutMetaReplica,
         };
         refuse(from, None, reason, outputs);
         false
@@ -259,7 +262,7 @@ pub(crate) fn described(
     if is_honest {
         record(description, replicas);
     } else {
-        refuse(from, None, "it describes another node than itself, or none that can be", outputs);
+        refuse(from, None, MessageRefusal::InvalidNodeDescription, outputs);
     }
 }
 

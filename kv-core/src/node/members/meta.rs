@@ -13,14 +13,14 @@ use crate::{
     },
     node::{
         replicas::Replicas,
-        surroundings::{
-            refusal::{NOT_ITS_OWN, refuse},
-            view::NodeView,
-        },
+        surroundings::{refusal::refuse, view::NodeView},
     },
     replica::Replica,
     state::meta::silence::Silence,
-    turn::{io::Output, message::PeerMessage},
+    turn::{
+        io::{MessageRefusal, Output},
+        message::PeerMessage,
+    },
 };
 
 /// Whether this node leads the meta shard and has its state.
@@ -79,7 +79,7 @@ pub(crate) fn reported(
         _ => false,
     };
     if !is_honest {
-        refuse(from, None, NOT_ITS_OWN, outputs);
+        refuse(from, None, MessageRefusal::ReportAboutOthers, outputs);
     } else if is_led_here(replicas) && view.level() >= Level::MEMBERS {
         propose(fact, replicas);
     }

@@ -8,13 +8,11 @@ use crate::{
         level::Level,
         types::{NodeId, ShardId},
     },
-    node::surroundings::{
-        refusal::{NOT_HERE, refuse},
-        view::NodeView,
-    },
+    node::surroundings::{refusal::refuse, view::NodeView},
     storage::disk::StateStore,
     turn::{
         Context,
+        io::MessageRefusal,
         message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, PeerMessage},
     },
 };
@@ -28,7 +26,7 @@ pub(crate) fn asked<S: StateStore>(
     cx: &mut Context<'_, S>,
 ) {
     if leaderships.is_empty() || leaderships.len() > LEADERSHIPS_MAX {
-        return refuse(from, None, "it asks of no shard, or of more than one message may", cx.outputs);
+        return refuse(from, None, MessageRefusal::LeadershipCheckSize, cx.outputs);
     }
 
     let mut lie = None;
@@ -39,7 +37,7 @@ pub(crate) fn asked<S: StateStore>(
             Some(Ok(true)) => shards.push(shard),
             Some(Ok(false)) => {}
             Some(Err(reason)) => lie = lie.or(Some((shard, reason))),
-            None => lie = lie.or(Some((shard, NOT_HERE))),
+            None => lie = lie.or(Some((shard, MessageRefusal::ShardNotHere))),
         }
     }
 
@@ -79,7 +77,7 @@ pub(crate) fn answered<S: StateStore>(
     cx: &mut Context<'_, S>,
 ) {
     if shards.is_empty() || shards.len() > LEADERSHIPS_MAX {
-        return refuse(from, None, "it answers for no shard, or for more than one message may", cx.outputs);
+        return refuse(from, None, MessageRefusal::LeadershipAnswerSize, cx.outputs);
     }
     // An honest peer may answer a round from before this node's restart. That is no lie, but proves nothing.
     if !cx.outbox.rounds.is_of_this_start(round) {
@@ -87,7 +85,7 @@ pub(crate) fn answered<S: StateStore>(
         return;
     }
     if !cx.outbox.rounds.was_sent(round) {
-        return refuse(from, None, "it answers a round that was never asked", cx.outputs);
+        return refuse(from, None, MessageRefusal::LeadershipCheckNotSent, cx.outputs);
     }
 
     let lease_micros = cx.settings.lease_micros_for(promise_micros);
@@ -97,7 +95,7 @@ pub(crate) fn answered<S: StateStore>(
             Some(Ok(true)) => replicas.touch(*shard),
             Some(Ok(false)) => {}
             Some(Err(reason)) => lie = lie.or(Some((*shard, reason))),
-            None => lie = lie.or(Some((*shard, NOT_HERE))),
+            None => lie = lie.or(Some((*shard, MessageRefusal::ShardNotHere))),
         }
     }
 

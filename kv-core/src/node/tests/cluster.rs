@@ -85,7 +85,7 @@ pub(super) struct Probe {
     /// Reports on marks that were made up.
     pub(super) next_told: u64,
     /// Why messages of peers were refused.
-    pub(super) refused: Vec<&'static str>,
+    pub(super) refused: Vec<MessageRefusal>,
     /// Whether nodes take a turn only for an input.
     pub(super) waits_for_inputs: bool,
     /// Fetches that the test has not given back.
@@ -218,7 +218,7 @@ impl Cluster {
     #[track_caller]
     pub(super) fn assert_healthy(&self) {
         assert!(self.hooks.other_jobs.is_empty(), "{:?}", self.hooks.other_jobs);
-        assert_eq!(self.hooks.refused, [""; 0]);
+        assert_eq!(self.hooks.refused, []);
     }
 
     pub(super) fn ask(&mut self, node: NodeId, shard: ShardId, operation: Operation) -> RequestId {

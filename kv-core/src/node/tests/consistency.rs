@@ -154,7 +154,7 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
     for checkpoints in [vec![mark(7), mark(7)], vec![mark(8), mark(7)], too_many] {
         tell(&mut cluster, leader, one, shard, checkpoints);
         cluster.settle();
-        assert_eq!(cluster.hooks.refused, ["an account of marks that no replica gives"]);
+        assert_eq!(cluster.hooks.refused, [MessageRefusal::InvalidCheckpointReport]);
         cluster.hooks.refused.clear();
     }
     assert!(!cluster.nodes[&leader].shard_status(shard).unwrap().disputed);

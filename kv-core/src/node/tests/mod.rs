@@ -21,7 +21,7 @@ use crate::{
         log::record::{LogEntry, Recovered},
     },
     turn::{
-        io::{Answer, Consistency, LogReport, Notice, Operation, Request},
+        io::{Answer, Consistency, LogReport, MessageRefusal, Notice, Operation, Request},
         message::{PeerMessage, RaftMessageKind},
         settings::Settings,
     },

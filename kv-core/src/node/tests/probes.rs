@@ -62,7 +62,7 @@ fn answers(outputs: &[Output], request: RequestId) -> bool {
         .any(|output| matches!(output, Output::Reply { request: of, result: Ok(Answer::Got { .. }) } if *of == request))
 }
 
-fn refusals(outputs: &[Output]) -> Vec<&'static str> {
+fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
     let refusal = |output: &Output| match output {
         Output::Notice(Notice::Refused { reason, .. }) => Some(*reason),
         _ => None,
@@ -78,10 +78,10 @@ fn only_the_leader_that_was_asked_proves_how_new_a_state_is() {
     let leader = place.leader;
     let stranger = place.stranger;
     let cases = [
-        (stranger, place.answer(probe, 1), Some("its sender is not the group's replica on that node")),
-        (other, place.answer(probe, 1), Some("it answers what another was asked")),
+        (stranger, place.answer(probe, 1), Some(MessageRefusal::SenderNotInGroup)),
+        (other, place.answer(probe, 1), Some(MessageRefusal::ProbeAnsweredByOther)),
         (leader, place.answer(probe + 1, 1), None),
-        (leader, place.answer(probe, u64::MAX), Some("an index or a term that no log reaches")),
+        (leader, place.answer(probe, u64::MAX), Some(MessageRefusal::OutOfRange)),
     ];
     for (from, message, refused) in cases {
         let outputs = place.hear(follower, from, message.clone());
@@ -184,7 +184,7 @@ fn who_does_not_hold_the_shard_is_told_no_index() {
     let leader = place.leader;
     let shard = place.shard;
     let outputs = place.hear(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7, is_watched: false });
-    assert_eq!(refusals(&outputs), ["its sender is not the group's replica on that node"]);
+    assert_eq!(refusals(&outputs), [MessageRefusal::SenderNotInGroup]);
     assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
 }
 

@@ -36,7 +36,7 @@ fn answers(outputs: &[Output], request: RequestId) -> bool {
     outputs.iter().any(is_answer)
 }
 
-fn refusals(outputs: &[Output]) -> Vec<&'static str> {
+fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
     let refusal = |output: &Output| match output {
         Output::Notice(Notice::Refused { reason, .. }) => Some(*reason),
         _ => None,
@@ -126,22 +126,22 @@ fn what_proves_nothing_is_ignored_or_refused() {
     let never_asked = LeadershipRound { number: round.number + 1, ..round };
     let too_many = PeerMessage::LeadershipAnswer { round, shards: vec![shard; LEADERSHIPS_MAX + 1], promise_micros: 0 };
     let cases = [
-        (stranger, answer(round, shard), Some("its sender is not the group's replica on that node")),
+        (stranger, answer(round, shard), Some(MessageRefusal::SenderNotInGroup)),
         (peer, answer(earlier_start, shard), None),
-        (peer, answer(never_asked, shard), Some("it answers a round that was never asked")),
-        (peer, answer(round, ShardId(77)), Some("it is about a shard that does not stand here")),
+        (peer, answer(never_asked, shard), Some(MessageRefusal::LeadershipCheckNotSent)),
+        (peer, answer(round, ShardId(77)), Some(MessageRefusal::ShardNotHere)),
         // A long list of lies is refused only once.
         (
             peer,
             PeerMessage::LeadershipAnswer { round, shards: vec![ShardId(77); 100], promise_micros: 0 },
-            Some("it is about a shard that does not stand here"),
+            Some(MessageRefusal::ShardNotHere),
         ),
         (
             peer,
             PeerMessage::LeadershipAnswer { round, shards: Vec::new(), promise_micros: 0 },
-            Some("it answers for no shard, or for more than one message may"),
+            Some(MessageRefusal::LeadershipAnswerSize),
         ),
-        (peer, too_many, Some("it answers for no shard, or for more than one message may")),
+        (peer, too_many, Some(MessageRefusal::LeadershipAnswerSize)),
     ];
 
     for (from, message, refused) in cases {
@@ -168,20 +168,12 @@ fn a_replica_recognises_the_leader_of_its_own_term_only() {
     let cases = [
         (leader, vec![ClaimedLeadership { term: earlier, ..*claimed }], None),
         (leader, vec![ClaimedLeadership { term: later, ..*claimed }], None),
-        (leader, vec![ClaimedLeadership { replica: other, ..*claimed }], Some("it is for another replica")),
-        (stranger, vec![*claimed], Some("its sender is not the group's replica on that node")),
-        (
-            leader,
-            vec![ClaimedLeadership { shard: elsewhere, ..*claimed }],
-            Some("it is about a shard that does not stand here"),
-        ),
-        (
-            leader,
-            vec![ClaimedLeadership { term: Term(u64::MAX), ..*claimed }; 100],
-            Some("an index or a term that no log reaches"),
-        ),
-        (leader, Vec::new(), Some("it asks of no shard, or of more than one message may")),
-        (leader, vec![*claimed; LEADERSHIPS_MAX + 1], Some("it asks of no shard, or of more than one message may")),
+        (leader, vec![ClaimedLeadership { replica: other, ..*claimed }], Some(MessageRefusal::OtherReplica)),
+        (stranger, vec![*claimed], Some(MessageRefusal::SenderNotInGroup)),
+        (leader, vec![ClaimedLeadership { shard: elsewhere, ..*claimed }], Some(MessageRefusal::ShardNotHere)),
+        (leader, vec![ClaimedLeadership { term: Term(u64::MAX), ..*claimed }; 100], Some(MessageRefusal::OutOfRange)),
+        (leader, Vec::new(), Some(MessageRefusal::LeadershipCheckSize)),
+        (leader, vec![*claimed; LEADERSHIPS_MAX + 1], Some(MessageRefusal::LeadershipCheckSize)),
     ];
 
     for (from, leaderships, refused) in cases {

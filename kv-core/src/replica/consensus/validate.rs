@@ -22,15 +22,12 @@ use crate::{
         types::{LogIndex, NodeId, Term},
     },
     storage::log::record::EntryKind,
-    turn::message::{ClaimedLeadership, RaftMessage, RaftMessageKind},
+    turn::{
+        io::MessageRefusal,
+        message::{ClaimedLeadership, RaftMessage, RaftMessageKind},
+    },
 };
 
-/// The reason for refusing a message whose sender has no replica of the shard.
-pub(crate) const NO_MEMBER: &str = "its sender is not the group's replica on that node";
-/// The reason for refusing a message for a replica that this node had before, or will have.
-pub(crate) const OTHER_REPLICA: &str = "it is for another replica";
-/// The reason for refusing a message with numbers that could make others overflow.
-pub(crate) const OUT_OF_RANGE: &str = "an index or a term that no log reaches";
 /// The largest index of a message that is taken. Far above what any log reaches, and far below what a u64 holds: an
 /// index is counted on from here without an overflow.
 pub(crate) const INDEX_MAX: u64 = u64::MAX / 2;
@@ -47,7 +44,7 @@ pub(crate) enum Verdict {
     /// It comes out of order, or at the wrong time: it is dropped silently, as a network would.
     Drop,
     /// No honest peer sends it.
-    Refuse(&'static str),
+    Refuse(MessageRefusal),
     /// It proves that this replica's log is not the group's.
     Quarantine(&'static str),
 }
@@ -55,22 +52,22 @@ pub(crate) enum Verdict {
 /// Judges a message that came from this node.
 pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> Verdict {
     if message.to != consensus.id {
-        return Verdict::Refuse(OTHER_REPLICA);
+        return Verdict::Refuse(MessageRefusal::OtherReplica);
     }
     if consensus.place_of(message.from, map) != Some(from) {
-        return Verdict::Refuse(NO_MEMBER);
+        return Verdict::Refuse(MessageRefusal::SenderNotInGroup);
     }
     if message.term.0 == 0 {
-        return Verdict::Refuse("it has no term");
+        return Verdict::Refuse(MessageRefusal::NoTerm);
     }
     if !is_in_range(consensus, message) {
-        return Verdict::Refuse(OUT_OF_RANGE);
+        return Verdict::Refuse(MessageRefusal::OutOfRange);
     }
     if message.snapshot.is_some() != (message.kind == RaftMessageKind::Snapshot) {
-        return Verdict::Refuse("a snapshot's mark comes with a snapshot, and only with one");
+        return Verdict::Refuse(MessageRefusal::SnapshotMetadataMisplaced);
     }
     if message.request_snapshot != LogIndex(0) {
-        return Verdict::Refuse("no replica of ours asks raft for a snapshot");
+        return Verdict::Refuse(MessageRefusal::SnapshotRequested);
     }
 
     match message.kind {
@@ -80,7 +77,7 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
                 // It comes from an old leader. raft answers with the newer term, and ignores the commit index.
                 return Verdict::Step;
             }
-            Verdict::Refuse("a heartbeat's commit index is beyond what this replica has acknowledged")
+            Verdict::Refuse(MessageRefusal::CommitBeyondLog)
         }
         RaftMessageKind::TimeoutNow if consensus.is_installing() => {
             point!(TimeoutNowWhileInstalling);
@@ -92,9 +89,9 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
                 && !message.reject
                 && message.index > consensus.last_index() =>
         {
-            Verdict::Refuse("it acknowledges entries that were never sent")
+            Verdict::Refuse(MessageRefusal::UnsentEntriesAcknowledged)
         }
-        _ if !message.entries.is_empty() => Verdict::Refuse("entries come with appends only"),
+        _ if !message.entries.is_empty() => Verdict::Refuse(MessageRefusal::EntriesWithoutAppend),
         RaftMessageKind::Snapshot => judge_snapshot(consensus, message),
         _ => Verdict::Step,
     }
@@ -122,21 +119,21 @@ pub(crate) fn has_parted(consensus: &Consensus, index: LogIndex, term: Term) -> 
 fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
     // raft takes the term of an index that is not in its log for 0, so that an append of term 0 would fit anywhere.
     if message.log_term == Term(0) {
-        return Verdict::Refuse("the entry before its entries has no term");
+        return Verdict::Refuse(MessageRefusal::NoPreviousTerm);
     }
 
     let mut index = message.index;
     let mut term = message.log_term;
     for entry in &message.entries {
         if entry.index != index.next() {
-            return Verdict::Refuse("its entries are not contiguous");
+            return Verdict::Refuse(MessageRefusal::EntriesNotContiguous);
         }
         if entry.term < term || entry.term > message.term {
-            return Verdict::Refuse("the terms of its entries fall, or exceed its own");
+            return Verdict::Refuse(MessageRefusal::EntryTermsInvalid);
         }
         let is_known = || consensus.level >= Level::MEMBERS && change_of(&entry.context, entry.kind).is_some();
         if entry.kind != EntryKind::Commands && !is_known() {
-            return Verdict::Refuse("it changes the configuration in a way that is not known");
+            return Verdict::Refuse(MessageRefusal::UnknownConfigurationChange);
         }
         (index, term) = (entry.index, entry.term);
     }
@@ -181,15 +178,15 @@ pub(crate) fn recognises(
     from: NodeId,
     claimed: ClaimedLeadership,
     map: &CheckedMap,
-) -> Result<bool, &'static str> {
+) -> Result<bool, MessageRefusal> {
     if claimed.replica != consensus.id {
-        return Err(OTHER_REPLICA);
+        return Err(MessageRefusal::OtherReplica);
     }
     if !consensus.may_be_on(from, map) {
-        return Err(NO_MEMBER);
+        return Err(MessageRefusal::SenderNotInGroup);
     }
     if claimed.term == Term(0) || claimed.term > term_max(consensus) {
-        return Err(OUT_OF_RANGE);
+        return Err(MessageRefusal::OutOfRange);
     }
     Ok(claimed.term == consensus.term() && !consensus.is_out_of_service)
 }

@@ -6,9 +6,9 @@ use crate::{
     model::{shard_map::CheckedMap, types::NodeId},
     replica::consensus::{
         Consensus,
-        validate::{self, INDEX_MAX, OUT_OF_RANGE, Verdict},
+        validate::{self, INDEX_MAX, Verdict},
     },
-    turn::message::RaftMessage,
+    turn::{io::MessageRefusal, message::RaftMessage},
 };
 
 /// The longest name of an offered file.
@@ -28,10 +28,10 @@ impl Offer {
     pub(super) fn check(&self, phase: &Phase, consensus: &Consensus, map: &CheckedMap) -> Verdict {
         let Self { from, manifest, message, .. } = self;
         if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
-            return Verdict::Refuse("an offer of no files, or of too many");
+            return Verdict::Refuse(MessageRefusal::OfferFileCount);
         }
         if manifest.index.0 > INDEX_MAX || manifest.term > validate::term_max(consensus) || manifest.term.0 == 0 {
-            return Verdict::Refuse(OUT_OF_RANGE);
+            return Verdict::Refuse(MessageRefusal::OutOfRange);
         }
 
         // The names become paths in the staging directory.
@@ -41,27 +41,27 @@ impl Offer {
                 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
         };
         if !manifest.files.iter().all(|file| is_plain(&file.name)) {
-            return Verdict::Refuse("an offer of a file whose name is none of ours");
+            return Verdict::Refuse(MessageRefusal::OfferFileName);
         }
 
         let Some(message) = message else {
             if !matches!(phase, Phase::Stateless) {
-                return Verdict::Refuse("an offer that was not asked for");
+                return Verdict::Refuse(MessageRefusal::OfferNotRequested);
             }
             // Any peer may answer a request for a state, so a mismatch proves nothing about the group's log. The state
             // is only useless here.
             if validate::has_parted(consensus, manifest.index, manifest.term) {
-                return Verdict::Refuse("an offer of a state that is not of this log");
+                return Verdict::Refuse(MessageRefusal::OfferConflictsWithLog);
             }
             return Verdict::Step;
         };
 
         let mark = message.snapshot.as_ref();
         if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
-            return Verdict::Refuse("an offer whose files and message differ");
+            return Verdict::Refuse(MessageRefusal::OfferMismatch);
         }
         if message.term < consensus.term() {
-            return Verdict::Refuse("an offer of a leader of the past");
+            return Verdict::Refuse(MessageRefusal::OfferFromOldLeader);
         }
         validate::judge(consensus, *from, message, map)
     }

@@ -44,7 +44,12 @@ use crate::{
         types::{LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time, Token},
     },
     storage::disk::StateStore,
-    turn::{Context, fetch::FetchNumber, io::Consistency, message::PeerMessage},
+    turn::{
+        Context,
+        fetch::FetchNumber,
+        io::{Consistency, MessageRefusal},
+        message::PeerMessage,
+    },
 };
 
 /// The requests that wait for one replica.
@@ -341,7 +346,7 @@ impl Requests {
         number: u64,
         lease_micros: u64,
         consensus: &Consensus,
-    ) -> Result<bool, &'static str> {
+    ) -> Result<bool, MessageRefusal> {
         self.reads.recognised(from, number, lease_micros, self.proposals.acknowledged_up_to(), consensus)
     }
 

@@ -75,10 +75,10 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
 
         Notice::Refused { from, shard, reason } => {
             let what = shard.map_or_else(|| "the map, or several shards".to_owned(), |shard| format!("shard {shard}"));
-            if notice.may_follow_a_change() {
-                peering.refused_messages.mismatch(*from, reason, &what, view.map_version(), metrics);
+            if reason.may_follow_a_change() {
+                peering.refused_messages.mismatch(*from, *reason, &what, view.map_version(), metrics);
             } else {
-                peering.refused_messages.refused(*from, reason, &what, metrics);
+                peering.refused_messages.refused(*from, *reason, &what, metrics);
             }
         }
 

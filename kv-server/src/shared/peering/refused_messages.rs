@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, fmt::Display, sync::Mutex};
 
-use kv_core::types::{MapVersion, NodeId, Time};
+use kv_core::{
+    io::MessageRefusal,
+    types::{MapVersion, NodeId, Time},
+};
 
 use super::contacts::{ABSENCE_MICROS, Streak};
 use crate::{
@@ -19,11 +22,12 @@ pub(crate) struct RefusedMessages {
 }
 
 impl RefusedMessages {
-    /// Handles a refused message. `reason` is one of a few; `what` has the details.
-    pub(crate) fn refused(&self, from: NodeId, reason: &'static str, what: &dyn Display, metrics: &Metrics) {
-        metrics.peer_message_refused(reason);
+    /// Handles a refused message. `what` has the details.
+    pub(crate) fn refused(&self, from: NodeId, reason: MessageRefusal, what: &dyn Display, metrics: &Metrics) {
+        let label = reason.label();
+        metrics.peer_message_refused(label);
         if let Some(unnamed) = self.log_limit.check() {
-            tracing::warn!(%from, reason, %what, unnamed, "a message of a peer was refused");
+            tracing::warn!(%from, %reason, label, %what, unnamed, "a message of a peer was refused");
         }
     }
 
@@ -32,7 +36,7 @@ impl RefusedMessages {
     pub(crate) fn mismatch(
         &self,
         from: NodeId,
-        reason: &'static str,
+        reason: MessageRefusal,
         what: &dyn Display,
         map: MapVersion,
         metrics: &Metrics,
@@ -40,8 +44,9 @@ impl RefusedMessages {
         if self.has_lasted(from, map, clock::now()) {
             return self.refused(from, reason, what, metrics);
         }
-        metrics.peer_message_refused(reason);
-        tracing::debug!(%from, reason, %what, "a message of a peer does not fit this node's map");
+        let label = reason.label();
+        metrics.peer_message_refused(label);
+        tracing::debug!(%from, %reason, label, %what, "a message of a peer does not fit this node's map");
     }
 
     fn has_lasted(&self, from: NodeId, map: MapVersion, now: Time) -> bool {

@@ -39,11 +39,11 @@ use self::reports::{Agreement, Asking, OwnCheckpoint, Report, Reports};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, NodeId, ReplicaId, Time},
-    replica::consensus::{Consensus, validate::NO_MEMBER},
+    replica::consensus::Consensus,
     storage::{disk::StateStore, log::record::Boundary},
     turn::{
         Context,
-        io::Notice,
+        io::{MessageRefusal, Notice},
         message::{MARKS_TOLD_MAX, MarkReport, PeerMessage},
     },
 };
@@ -215,9 +215,9 @@ impl Marks {
         let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
         let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= MARKS_TOLD_MAX) else {
             let reason = if consensus.replica_on(from).is_some() {
-                "an account of marks that no replica gives"
+                MessageRefusal::InvalidCheckpointReport
             } else {
-                NO_MEMBER
+                MessageRefusal::SenderNotInGroup
             };
             cx.refuse_message(from, consensus.shard(), reason);
             return Heard::Nothing;

@@ -21,12 +21,12 @@ use self::{
 };
 use crate::{
     model::types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
-    replica::consensus::{Consensus, validate::NO_MEMBER},
+    replica::consensus::Consensus,
     routing::{scan::PageRequest, watch::ChangesRequest},
     storage::disk::StateStore,
     turn::{
         Context,
-        io::{Consistency, KeyRead},
+        io::{Consistency, KeyRead, MessageRefusal},
         message::ClaimedLeadership,
         settings::Settings,
     },
@@ -317,9 +317,9 @@ impl Reads {
         lease_micros: u64,
         acknowledged: LogIndex,
         consensus: &Consensus,
-    ) -> Result<bool, &'static str> {
+    ) -> Result<bool, MessageRefusal> {
         let Some(replica) = consensus.replica_on(from) else {
-            return Err(NO_MEMBER);
+            return Err(MessageRefusal::SenderNotInGroup);
         };
         if !consensus.leads() || consensus.term() != self.term {
             point!(RoundOfThePastProven);

@@ -13,12 +13,9 @@
 use super::Read;
 use crate::{
     model::types::{LogIndex, NodeId, ShardId, Time},
-    replica::consensus::{
-        Consensus,
-        validate::{INDEX_MAX, OUT_OF_RANGE},
-    },
+    replica::consensus::{Consensus, validate::INDEX_MAX},
     storage::disk::StateStore,
-    turn::{Context, message::PeerMessage},
+    turn::{Context, io::MessageRefusal, message::PeerMessage},
 };
 
 /// Reads of bounded age at a replica that does not lead.
@@ -106,14 +103,14 @@ impl FollowerReads {
         cx: &mut Context<'_, S>,
     ) {
         if index.is_some_and(|index| index.0 > INDEX_MAX) {
-            return cx.refuse_message(from, shard, OUT_OF_RANGE);
+            return cx.refuse_message(from, shard, MessageRefusal::OutOfRange);
         }
         let Some(probe) = self.probe.as_mut().filter(|probe| probe.number == number) else {
             point!(ProbeAnsweredLate);
             return;
         };
         if probe.of != from {
-            return cx.refuse_message(from, shard, "it answers what another was asked");
+            return cx.refuse_message(from, shard, MessageRefusal::ProbeAnsweredByOther);
         }
         match index {
             Some(index) => probe.index = Some(index),

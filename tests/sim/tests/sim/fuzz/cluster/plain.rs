@@ -99,8 +99,8 @@ pub(super) fn lies(at: &Node<MemoryTrees>, map: &ShardMap, mut asked: Asked, inp
 pub(super) fn check(at: &Node<MemoryTrees>, lies: &Lies, outputs: &[Output]) -> u64 {
     let refused = |whose: &NodeId, about: Option<Option<ShardId>>| {
         let is_theirs = |output: &&Output| match output {
-            Output::Notice(Notice::Refused { from, shard, reason }) => {
-                from == whose && about.is_none_or(|about| *shard == about) && !reason.is_empty()
+            Output::Notice(Notice::Refused { from, shard, .. }) => {
+                from == whose && about.is_none_or(|about| *shard == about)
             }
             _ => false,
         };

@@ -14,7 +14,7 @@ use kv_core::{
     disk::StateStore,
     error::Error,
     founding::FoundingRecord,
-    io::{Answer, Consistency, Input, Notice, Operation, Output, Request},
+    io::{Answer, Consistency, Input, MessageRefusal, Notice, Operation, Output, Request},
     log::record::{Install, StagingId},
     message::{LeadershipRound, PeerMessage},
     node::{Node, Role},
@@ -100,7 +100,7 @@ pub(super) struct Wiretap {
     /// Shards of which a replica has installed a state.
     pub(super) installed: BTreeSet<ShardId>,
     /// The number of refused messages, by reason.
-    pub(super) refused: BTreeMap<&'static str, u64>,
+    pub(super) refused: BTreeMap<MessageRefusal, u64>,
     /// Replicas that are out of service, with the reason.
     pub(super) quarantined: BTreeMap<(NodeId, ShardId), String>,
     /// The number of plain lies. Each was seen to be refused and counted.
