@@ -116,10 +116,12 @@ impl Store {
     pub(super) fn time_to_wait(&mut self, wait: &Wait) -> Option<Duration> {
         let next_expiry = self.expire().unwrap_or(Duration::MAX);
         let moment = self.moment();
-        let outlook = wait.awaited.outlook(&wait.partition, wait.topic_id, moment, &mut |key| self.stored(key));
+        let availability =
+            wait.awaited.availability(&wait.partition, wait.topic_id, moment, &mut |key| self.stored(key));
 
-        let next_due = Duration::from_micros(outlook.next_due.map_or(1_000 * wait.millis, |due| due.0 - moment.time.0));
-        (outlook.ready == 0).then_some(next_due.min(next_expiry))
+        let next_due =
+            Duration::from_micros(availability.next_due.map_or(1_000 * wait.millis, |due| due.0 - moment.time.0));
+        (availability.ready == 0).then_some(next_due.min(next_expiry))
     }
 
     pub(super) fn forget_history(&mut self) {

@@ -55,7 +55,7 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
         caught_up: Some(report.caught_up),
         room_bytes: report.node.as_ref().map(|node| node.room_bytes),
-        outlook: report.outlook.as_ref().map(|planned| outlook(planned, &settings)),
+        outlook: report.planner.as_ref().map(|planned| outlook(planned, &settings)),
         replication: settings.value(Setting::Replication) as u32,
         founded_shards: record.map_or(0, |record| record.shards),
         unreached: unreached.collect(),
@@ -91,8 +91,8 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
     }
 }
 
-fn outlook(outlook: &PlannerStatus, settings: &SettingSync) -> v1::Outlook {
-    let hold = match outlook.hold {
+fn outlook(planner: &PlannerStatus, settings: &SettingSync) -> v1::Outlook {
+    let hold = match planner.hold {
         None => v1::RepairHold::Unspecified,
         Some(RepairHold::Replacing) => v1::RepairHold::Replacing,
         Some(RepairHold::ZoneSilent) => v1::RepairHold::ZoneSilent,
@@ -100,14 +100,14 @@ fn outlook(outlook: &PlannerStatus, settings: &SettingSync) -> v1::Outlook {
         Some(RepairHold::Paused) => v1::RepairHold::Paused,
     };
     v1::Outlook {
-        silent: outlook.silent.iter().map(|&(node, minutes)| v1::SilentNode { node: node.0, minutes }).collect(),
+        silent: planner.silent.iter().map(|&(node, minutes)| v1::SilentNode { node: node.0, minutes }).collect(),
         hold: hold.into(),
         repair_minutes: settings.value(Setting::RepairMinutes) as u32,
-        split_bytes: outlook.split_bytes,
-        oversized: outlook.oversized.iter().map(|shard| shard.0).collect(),
-        shards_min: outlook.shards_min as u64,
-        gathers_leaders: outlook.gathers_leaders,
-        is_reordering: outlook.is_reordering,
+        split_bytes: planner.split_bytes,
+        oversized: planner.oversized.iter().map(|shard| shard.0).collect(),
+        shards_min: planner.shards_min as u64,
+        gathers_leaders: planner.gathers_leaders,
+        is_reordering: planner.is_reordering,
     }
 }
 

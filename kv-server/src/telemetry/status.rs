@@ -17,7 +17,7 @@ pub(crate) struct Report {
     /// Status of the core; `None` until the cluster is founded.
     pub(crate) node: Option<NodeStatus>,
     /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
-    pub(crate) outlook: Option<PlannerStatus>,
+    pub(crate) planner: Option<PlannerStatus>,
     /// At that leader too: the last backup and the last restore.
     pub(crate) backups: Option<BackupNotes>,
     /// The failures that the cluster can bear, as this node sees it.

@@ -56,5 +56,5 @@ pub use self::{
     retries::RETRIES_PENDING_MAX,
     rules::Plan,
     small_records::{Pin, Reasons, Retry, Timer},
-    wait::{Awaited, Outlook, WAIT_MILLIS_MAX, Wait},
+    wait::{Availability, Awaited, WAIT_MILLIS_MAX, Wait},
 };

@@ -170,14 +170,14 @@ impl TopicWaits {
                 }
 
                 let look = |tree: &Tree<'_, S>| {
-                    state.look(tree, |lookup| awaited.outlook(partition, *topic_id, moment, lookup))
+                    state.look(tree, |lookup| awaited.availability(partition, *topic_id, moment, lookup))
                 };
                 match Tree::attempt(cx.store, consensus.id(), false, look)? {
-                    Ok(outlook) => {
-                        line.next_due = outlook.next_due;
+                    Ok(availability) => {
+                        line.next_due = availability.next_due;
                         line.misses = 0;
                         // After a split the callers go on at the child, so all of them are woken.
-                        let ready = if state.owns(partition.head()) { outlook.ready } else { u64::MAX };
+                        let ready = if state.owns(partition.head()) { availability.ready } else { u64::MAX };
                         self.count -= line.wake(ready, cx);
                     }
                     // The answer is only a hint, so no turn waits for the disk because of it. The callers look for

@@ -434,7 +434,7 @@ impl EventLoop {
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
             backups: self.node.as_ref().and_then(Node::backup_notes),
             user_store: self.node.as_ref().and_then(Node::user_store).cloned(),
-            outlook: self.node.as_ref().and_then(Node::planner_status),
+            planner: self.node.as_ref().and_then(Node::planner_status),
             policy: self.node.as_ref().and_then(Node::policy).cloned(),
             settings: self.node.as_ref().map(|node| *node.cluster_settings()),
             members: self.node.as_ref().map(|node| node.map().members.clone()).unwrap_or_default(),

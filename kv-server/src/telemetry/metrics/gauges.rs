@@ -64,7 +64,7 @@ const OF_NODE: [Row<Report>; 21] = [
         yes(report.members.awaits_acceptance)
     }),
     ("kv_cluster_repair_held", "At the leader of the meta shard: 1 if no further silent node is replaced.", |report| {
-        yes(report.outlook.as_ref().is_some_and(|outlook| outlook.hold.is_some()))
+        yes(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some()))
     }),
 ];
 

@@ -182,7 +182,7 @@ fn topic_records() {
         }
 
         expire(&entries, &[partition.message(3)]);
-        Awaited::Claimable(name("g")).outlook(&partition, 0, MOMENT, &mut |key| entries.get(key).cloned());
+        Awaited::Claimable(name("g")).availability(&partition, 0, MOMENT, &mut |key| entries.get(key).cloned());
         commands.iter().map(|command| outcome(command, &entries)).collect()
     });
 }
