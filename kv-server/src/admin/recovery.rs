@@ -11,7 +11,7 @@ use kv_core::{
     identity::ClusterIncarnation,
     leap::Leap,
     log::LogSettings,
-    recovery::{Recovery, RecoveryError, Remains, carry_out, read_remains},
+    recovery::{Recovery, RecoveryError, SurvivingNode, carry_out, read_surviving_node},
     shard_map::Standing,
     types::{ClusterId, NodeId, ShardId},
 };
@@ -27,7 +27,7 @@ pub struct LeftCluster {
     cluster: ClusterId,
     directories: Vec<(PathBuf, OfflineDirectory)>,
     /// The content of each of them.
-    remains: Vec<Remains>,
+    survivors: Vec<SurvivingNode>,
     recovery: Recovery,
 }
 
@@ -62,7 +62,7 @@ impl LeftCluster {
     /// If a directory can't be used, or two don't belong together.
     pub fn read(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
         let mut directories = Vec::<(PathBuf, OfflineDirectory)>::new();
-        let mut remains = Vec::new();
+        let mut survivors = Vec::new();
         let further = paths.iter().flat_map(|path| stored_members(path).map(|number| member_directory(path, number)));
         let further: Vec<_> = further.filter(|path| !paths.contains(path)).collect();
 
@@ -77,11 +77,11 @@ impl LeftCluster {
             belong_together(&directories, path, &directory)?;
 
             let mut reading = Reading { path, done: 0, all: directory.bytes };
-            let read = read_remains(&mut directory.disks, &LogSettings::default(), |bytes| {
+            let read = read_surviving_node(&mut directory.disks, &LogSettings::default(), |bytes| {
                 reading.done += bytes as u64;
                 told(reading);
             });
-            remains.push(read.map_err(|error| failure(error, path))?);
+            survivors.push(read.map_err(|error| failure(error, path))?);
             directories.push((path.clone(), directory));
         }
 
@@ -101,8 +101,8 @@ impl LeftCluster {
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
 
-        let recovery = Recovery::plan(&first.record, map, &remains).at(leap()?);
-        Ok(Self { cluster, directories, remains, recovery })
+        let recovery = Recovery::plan(&first.record, map, &survivors).at(leap()?);
+        Ok(Self { cluster, directories, survivors, recovery })
     }
 
     /// How the cluster can go on.
@@ -128,7 +128,7 @@ impl LeftCluster {
     /// The shards of which a node has [damaged checkpoints](kv_core::checkpoint::Verified::damaged), ascending.
     #[must_use]
     pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
-        let Some(left) = self.remains.iter().find(|left| left.node == node) else { return Vec::new() };
+        let Some(left) = self.survivors.iter().find(|left| left.node == node) else { return Vec::new() };
         let is_damaged = |replica| left.damaged.get(&replica).is_some_and(|paths| !paths.is_empty());
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
@@ -136,13 +136,13 @@ impl LeftCluster {
     /// The shards of which a node has [truncated logs](kv_core::checkpoint::Verified::is_log_truncated), ascending.
     #[must_use]
     pub fn truncated_shards(&self, node: NodeId) -> Vec<ShardId> {
-        self.remains.iter().filter(|left| left.node == node).flat_map(|left| &left.truncated).copied().collect()
+        self.survivors.iter().filter(|left| left.node == node).flat_map(|left| &left.truncated).copied().collect()
     }
 
     /// Whether an earlier recovery has begun to change a directory and did not end. It had decided what is lost.
     #[must_use]
     pub fn was_interrupted(&self) -> bool {
-        self.remains.iter().any(|left| left.starts.is_recovering())
+        self.survivors.iter().any(|left| left.starts.is_recovering())
     }
 
     /// Changes the directories, so that the cluster goes on from them. This can be interrupted at any time, and done anew
@@ -151,13 +151,13 @@ impl LeftCluster {
     /// # Errors
     /// If a disk fails or is full.
     pub fn carry_out(self) -> Result<(), Failure> {
-        let lives = self.remains.iter().map(|left| left.starts.cluster_incarnation().number);
+        let lives = self.survivors.iter().map(|left| left.starts.cluster_incarnation().number);
         let number = lives.max().unwrap_or_default() + 1;
         let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
         let cluster_incarnation = ClusterIncarnation { number, run };
-        let directories = self.remains.into_iter().zip(disks).collect();
+        let directories = self.survivors.into_iter().zip(disks).collect();
         carry_out(&self.recovery, (self.cluster, cluster_incarnation), directories, &LogSettings::default()).map_err(|error| {
             let failure = match error {
                 RecoveryError::Disk(error) => Failure::from(error),

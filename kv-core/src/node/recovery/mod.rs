@@ -20,7 +20,7 @@ mod steps;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::arcs::{Extent, divide_ring};
-pub use self::steps::{Disks, RecoveryError, carry_out, read_remains};
+pub use self::steps::{Disks, RecoveryError, carry_out, read_surviving_node};
 
 use crate::{
     membership::{founding::FoundingRecord, identity::Starts},
@@ -49,7 +49,7 @@ const FORGOTTEN_SHARD: ShardId = ShardId(u32::MAX as u64);
 
 /// The data directory of one node that is left.
 #[derive(Clone, Debug)]
-pub struct Remains {
+pub struct SurvivingNode {
     /// The node.
     pub node: NodeId,
     /// The content of its log.
@@ -88,11 +88,11 @@ pub struct ShardRecovery {
     pub shard: ShardId,
     /// The replica that goes on.
     pub place: ReplicaPlace,
-    /// The remains of the shard.
+    /// What is left of the shard.
     pub left: Left,
 }
 
-/// The remains of a shard.
+/// What is left of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Left {
     /// All that was ever committed.
@@ -140,23 +140,24 @@ impl Recovery {
     /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one
     /// it is that of the founding.
     #[must_use]
-    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, remains: &[Remains]) -> Self {
+    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, survivors: &[SurvivingNode]) -> Self {
         let founding = record.layout();
         let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
-        let is_left = |node: NodeId| remains.iter().any(|left| left.node == node);
+        let is_left = |node: NodeId| survivors.iter().any(|left| left.node == node);
         let is_member = |node: NodeId| newest.members.standing(node) != Standing::Removed;
         let known = newest.nodes.iter().map(|node| node.node);
         let lost = known.filter(|node| !is_left(*node) && is_member(*node)).collect();
         let copies: Vec<NodeId> =
-            remains.iter().filter(|left| is_older_copy(left, remains)).map(|left| left.node).collect();
-        let mut next_replica = highest_replica(newest, remains).0 + RECOVERY_LEAP / 2;
-        let mut held: BTreeMap<NodeId, usize> = remains.iter().map(|left| (left.node, 0)).collect();
+            survivors.iter().filter(|left| is_older_copy(left, survivors)).map(|left| left.node).collect();
+        let mut next_replica = highest_replica(newest, survivors).0 + RECOVERY_LEAP / 2;
+        let mut held: BTreeMap<NodeId, usize> = survivors.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
 
         // The logs say which shards exist, not the map: it may be from before a split.
-        let logged: BTreeSet<ShardId> = remains.iter().flat_map(|left| left.recovered.shards.keys().copied()).collect();
+        let logged: BTreeSet<ShardId> =
+            survivors.iter().flat_map(|left| left.recovered.shards.keys().copied()).collect();
         let candidates: BTreeMap<_, _> =
-            logged.iter().map(|shard| (*shard, candidates(*shard, &founding, remains))).collect();
+            logged.iter().map(|shard| (*shard, candidates(*shard, &founding, survivors))).collect();
         let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
 
@@ -265,24 +266,24 @@ impl Recovery {
     /// The records for the log of a node, by shard: first those after which the kept replicas go on, then those that
     /// remove all others.
     #[must_use]
-    pub fn records(&self, remains: &Remains) -> [Vec<Vec<Record>>; 2] {
+    pub fn records(&self, survivor: &SurvivingNode) -> [Vec<Vec<Record>>; 2] {
         let kept = |shard: ShardId| self.shards.iter().find(|kept| kept.shard == shard);
         let is_kept =
             |shard: ShardId, replica: ReplicaId| kept(shard).is_some_and(|kept| kept.place.replica == replica);
 
         let mut go_on = Vec::new();
         let mut removed = Vec::new();
-        for (shard, recovered) in &remains.recovered.shards {
+        for (shard, recovered) in &survivor.recovered.shards {
             if is_kept(*shard, recovered.replica) {
-                go_on.push(self.go_on(*shard, recovered, remains.node));
+                go_on.push(self.go_on(*shard, recovered, survivor.node));
             } else {
                 removed.push(vec![Record::Tombstone { shard: *shard, replica: recovered.replica }]);
             }
         }
 
         let is_unwritten = |shard: ShardId, place: ReplicaPlace| {
-            let log = &remains.recovered;
-            place.node == remains.node
+            let log = &survivor.recovered;
+            place.node == survivor.node
                 && !log.shards.contains_key(&shard)
                 && log.shards.values().all(|logged| logged.replica != place.replica)
                 && !log.tombstones.contains_key(&place.replica)
@@ -294,14 +295,14 @@ impl Recovery {
             ]);
         }
 
-        let anew = self.shards.iter().filter(|shard| shard.place.node == remains.node && shard.left == Left::Nothing);
+        let anew = self.shards.iter().filter(|shard| shard.place.node == survivor.node && shard.left == Left::Nothing);
         for shard in anew {
             let replica = shard.place.replica;
             let boundary = first_boundary(shard.place, self.recoveries());
             let hard_state = first_hard_state(&boundary);
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
             let mut records = vec![created(shard.shard, shard.place, self.recoveries())];
-            records.append(&mut self.go_on(shard.shard, &begun, remains.node));
+            records.append(&mut self.go_on(shard.shard, &begun, survivor.node));
             // A replica without a usable state may still be there.
             removed.push(records);
         }
@@ -345,13 +346,13 @@ impl Recovery {
 }
 
 /// The replicas of a shard that have a state, and all entries above it.
-fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -> Vec<Candidate<'a>> {
+fn candidates<'a>(shard: ShardId, founding: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
     let founded = |node: NodeId, replica: ReplicaId| {
         let row = founding.shards.iter().find(|row| row.shard == shard);
         row.is_some_and(|row| row.replica_on(node) == Some(replica))
     };
 
-    let candidate = |left: &'a Remains| {
+    let candidate = |left: &'a SurvivingNode| {
         // The entries of the recovery would lie below the checkpoint of a truncated log, and never be applied.
         let recovered = left.recovered.shards.get(&shard).filter(|_| !left.truncated.contains(&shard))?;
         let place = ReplicaPlace { replica: recovered.replica, node: left.node };
@@ -372,7 +373,7 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, remains: &'a [Remains]) -
             extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
     };
-    remains.iter().filter_map(candidate).collect()
+    survivors.iter().filter_map(candidate).collect()
 }
 
 /// Term and index of the last entry.
@@ -387,9 +388,9 @@ fn configuration_of(recovered: &RecoveredShard) -> Configuration {
 }
 
 /// Whether the node had used its directory since this copy was made, as far as the others know.
-fn is_older_copy(left: &Remains, remains: &[Remains]) -> bool {
-    let refuses = |other: &Remains| other.starts.clone().meet(left.node, left.starts.own(), false).is_err();
-    left.starts.refused_by().is_some() || remains.iter().filter(|other| other.node != left.node).any(refuses)
+fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
+    let refuses = |other: &SurvivingNode| other.starts.clone().meet(left.node, left.starts.own(), false).is_err();
+    left.starts.refused_by().is_some() || survivors.iter().filter(|other| other.node != left.node).any(refuses)
 }
 
 fn left_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
@@ -459,10 +460,10 @@ fn created(shard: ShardId, place: ReplicaPlace, recoveries: u64) -> Record {
     Record::Create { shard, replica: place.replica, hard_state: first_hard_state(&boundary), boundary }
 }
 
-fn highest_replica(map: &ShardMap, remains: &[Remains]) -> ReplicaId {
+fn highest_replica(map: &ShardMap, survivors: &[SurvivingNode]) -> ReplicaId {
     let plans = map.members.plans.values().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
     let mapped = map.shards.iter().flat_map(|row| &row.replicas).chain(plans).map(|place| place.replica);
-    let logged = remains.iter().flat_map(|left| {
+    let logged = survivors.iter().flat_map(|left| {
         let live = left.recovered.shards.values();
         let known = live.flat_map(|shard| configuration_of(shard).nodes.into_keys().chain([shard.replica]));
         known.chain(left.recovered.tombstones.keys().copied()).collect::<BTreeSet<_>>()

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Recovery, Remains, arcs::commands_on_arcs};
+use super::{Recovery, SurvivingNode, arcs::commands_on_arcs};
 use crate::{
     checkpoint::{begin_anew, remove_damaged, verify_checkpoints},
     membership::{
@@ -82,11 +82,11 @@ impl From<IdentityError> for RecoveryError {
 ///
 /// # Errors
 /// If the log is damaged, or a disk fails.
-pub fn read_remains<F: FileDisk, L: LogDisk>(
+pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     disks: &mut Disks<F, L>,
     settings: &LogSettings,
     mut read: impl FnMut(usize),
-) -> Result<Remains, RecoveryError> {
+) -> Result<SurvivingNode, RecoveryError> {
     let mut recovered = Log::read(&mut disks.log, settings)?;
     // Of the logs of several nodes there is no room for the writes.
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
@@ -103,7 +103,7 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
         truncated.extend(verified.is_log_truncated.then_some(*id));
     }
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-    Ok(Remains { node: disks.node, recovered, checkpoints, damaged, truncated, starts })
+    Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts })
 }
 
 /// Carries a recovery out. `incarnation` is the new incarnation of the cluster.
@@ -113,35 +113,35 @@ pub fn read_remains<F: FileDisk, L: LogDisk>(
 pub fn carry_out<F: FileDisk, L: LogDisk>(
     recovery: &Recovery,
     (cluster, incarnation): (ClusterId, ClusterIncarnation),
-    directories: Vec<(Remains, Disks<F, L>)>,
+    directories: Vec<(SurvivingNode, Disks<F, L>)>,
     settings: &LogSettings,
 ) -> Result<(), RecoveryError> {
     // All directories are marked first, so that no node starts from one after an interruption.
     let mut begun = Vec::new();
     let mut tables = Vec::new();
-    for (remains, mut disks) in directories {
+    for (survivor, mut disks) in directories {
         let mut starts = Starts::load(&mut disks.files)?.unwrap_or_default();
         starts.begin_recovery(incarnation);
         starts.store(&mut disks.files)?;
         tables.extend(load_users(&mut disks.files)?);
-        begun.push((remains, disks, starts));
+        begun.push((survivor, disks, starts));
     }
 
     // The kept replicas come next: no replica may be removed anywhere before all of them are synced.
     let mut kept = Vec::new();
-    for (remains, disks, starts) in begun {
+    for (survivor, disks, starts) in begun {
         let Disks { files, mut checkpoints, log, .. } = disks;
         for replica in recovery.shards.iter().map(|shard| shard.place.replica) {
-            if let Some(paths) = remains.damaged.get(&replica) {
+            if let Some(paths) = survivor.damaged.get(&replica) {
                 remove_damaged(&mut checkpoints, replica, paths)?;
             }
         }
-        for (replica, header) in recovery.first_states(remains.node) {
+        for (replica, header) in recovery.first_states(survivor.node) {
             begin_anew(&mut checkpoints, replica, header)?;
         }
         let (log, _) = Log::open(log, settings.clone())?;
         let mut writer = Writer { log, number: BatchNumber(0) };
-        let [go_on, removed] = recovery.records(&remains);
+        let [go_on, removed] = recovery.records(&survivor);
         writer.write(go_on)?;
         kept.push((removed, writer, files, starts));
     }

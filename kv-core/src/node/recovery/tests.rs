@@ -13,7 +13,7 @@ fn entry(term: u64, index: u64) -> LogEntry {
 }
 
 /// The directory of a founding member whose replica of the shard has entries up to `last`, of this term.
-fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> Remains {
+fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
     let row = record.layout().shards.into_iter().find(|row| row.shard == SHARD).unwrap();
     let replica = row.replica_on(NodeId(node)).unwrap();
     let shard = RecoveredShard {
@@ -31,7 +31,7 @@ fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> Remains {
     let mut starts = Starts::default();
     starts.begin(node);
     let (checkpoints, damaged, truncated) = Default::default();
-    Remains { node: NodeId(node), recovered, checkpoints, damaged, truncated, starts }
+    SurvivingNode { node: NodeId(node), recovered, checkpoints, damaged, truncated, starts }
 }
 
 fn kept(recovery: &Recovery) -> &ShardRecovery {
@@ -68,7 +68,7 @@ fn an_older_copy_does_not_count_for_the_majority() {
 #[test]
 fn a_truncated_log_counts_as_lost() {
     let record = record(3, 1, 3);
-    let truncated = Remains { truncated: [SHARD].into(), ..left(&record, 1, 3, 9) };
+    let truncated = SurvivingNode { truncated: [SHARD].into(), ..left(&record, 1, 3, 9) };
     let all = [truncated, left(&record, 2, 3, 5), left(&record, 3, 3, 4)];
     for (directories, node, left) in [
         (1, 1, Left::Nothing),
@@ -83,7 +83,7 @@ fn a_truncated_log_counts_as_lost() {
 #[test]
 fn a_log_that_is_truncated_in_another_shard_does_not_count_for_the_majority() {
     let record = record(3, 1, 3);
-    let truncated = Remains { truncated: [META_SHARD].into(), ..left(&record, 1, 3, 9) };
+    let truncated = SurvivingNode { truncated: [META_SHARD].into(), ..left(&record, 1, 3, 9) };
     let recovery = Recovery::plan(&record, None, &[truncated, left(&record, 2, 3, 5)]);
     assert_eq!(kept(&recovery).left, Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 });
 }
@@ -141,8 +141,8 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
 const NO_CLOCK: Leap = Leap { floor: 0, step: 1 << 31 };
 
 /// The term and the revision at which the shard goes on, if its state had revision 7.
-fn goes_on_at(recovery: &Recovery, remains: &Remains) -> (Term, u64) {
-    let records = recovery.records(remains).concat().concat();
+fn goes_on_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
+    let records = recovery.records(survivor).concat().concat();
     let found = records.iter().find_map(|record| {
         let Record::Entry { entry, .. } = record else { return None };
         match crate::model::command::decode_batch(&entry.data).ok()?[..] {
@@ -158,7 +158,7 @@ fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
     let record = record(3, 1, 3);
     let whole = left(&record, 1, 2, 2);
     let now = 1 << 45;
-    let empty = Remains { recovered: Recovered::default(), ..whole.clone() };
+    let empty = SurvivingNode { recovered: Recovered::default(), ..whole.clone() };
     let at = |floor, step| Leap { floor, step };
     for (one, other) in [(&whole, &whole), (&empty, &empty), (&empty, &whole), (&whole, &empty)] {
         let first = Recovery::plan(&record, None, std::slice::from_ref(one)).at(at(now, (1 << 32) - 1));
@@ -175,11 +175,11 @@ fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
 fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
     let record = record(3, 1, 3);
     let whole = left(&record, 1, 2, 2);
-    for remains in [Remains { recovered: Recovered::default(), ..whole.clone() }, whole] {
-        let copy = std::slice::from_ref(&remains);
+    for survivor in [SurvivingNode { recovered: Recovered::default(), ..whole.clone() }, whole] {
+        let copy = std::slice::from_ref(&survivor);
         let first = Recovery::plan(&record, None, copy).at(Leap { step: (1 << 32) - 1, ..NO_CLOCK });
         let second = Recovery::plan(&record, Some(&first.map), copy).at(NO_CLOCK);
-        let (before, after) = (goes_on_at(&first, &remains), goes_on_at(&second, &remains));
+        let (before, after) = (goes_on_at(&first, &survivor), goes_on_at(&second, &survivor));
         assert!(before.0 < after.0, "{before:?}, then {after:?}");
         assert!(before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
         assert_eq!((first.recoveries(), second.recoveries()), (1, 2));

@@ -29,7 +29,7 @@ use kv_core::{
         record::{EntryKind, LogEntry},
     },
     range::KeyRange,
-    recovery::{Disks, Left, Recovery, Remains, carry_out, read_remains},
+    recovery::{Disks, Left, Recovery, SurvivingNode, carry_out, read_surviving_node},
     shard_map::ReplicaPlace,
     types::{LogIndex, NodeId, Revision, ShardId},
     watch::ChangesRequest,
@@ -148,7 +148,7 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
     let leap = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
     world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
-    let (recovery, remains) = world.recover(&left, leap, &mut rng, &mut told)?;
+    let (recovery, survivors) = world.recover(&left, leap, &mut rng, &mut told)?;
 
     world.membership.users.recovered(&left);
     world.data.forget();
@@ -156,7 +156,7 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
     // gets the map when it connects again, whether or not its router wants one.
     world.plan.clients.pushes = true;
 
-    world.begin_incarnation(&recovery, &remains, &mut told)?;
+    world.begin_incarnation(&recovery, &survivors, &mut told)?;
     world.settle();
     places.into_iter().for_each(|(shard, revision)| world.resume_watch(shard, revision));
     match &world.failure {
@@ -235,8 +235,8 @@ impl World {
         Disks { node: NodeId(node as u64 + 1), files: disk.files(), checkpoints: disk.files(), log: disk.log() }
     }
 
-    fn read_all_remains(&self, left: &[usize], settings: &LogSettings) -> Result<Vec<Remains>, String> {
-        let read = |node: &usize| read_remains(&mut self.disks(*node), settings, |_| {});
+    fn read_survivors(&self, left: &[usize], settings: &LogSettings) -> Result<Vec<SurvivingNode>, String> {
+        let read = |node: &usize| read_surviving_node(&mut self.disks(*node), settings, |_| {});
         left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
     }
 
@@ -247,29 +247,31 @@ impl World {
         leap: Leap,
         rng: &mut Rng,
         told: &mut Told,
-    ) -> Result<(Recovery, Vec<Remains>), String> {
+    ) -> Result<(Recovery, Vec<SurvivingNode>), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
-        let first = self.read_all_remains(left, &settings)?;
-        if let Some(Remains { node, truncated, .. }) = first.iter().find(|remains| !remains.truncated.is_empty()) {
+        let first = self.read_survivors(left, &settings)?;
+        if let Some(SurvivingNode { node, truncated, .. }) =
+            first.iter().find(|survivor| !survivor.truncated.is_empty())
+        {
             return Err(format!("a log reaches its checkpoints does not hold: node {node}, shards {truncated:?}"));
         }
 
         let mut first_recovery = None;
         for attempt in 1.. {
-            let remains = self.read_all_remains(left, &settings)?;
+            let survivors = self.read_survivors(left, &settings)?;
             let maps = left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?);
             let map = maps.max_by_key(|map| map.version);
             let record = self.machines[left[0]].record().clone();
-            let recovery = Recovery::plan(&record, map.as_ref(), &remains).at(leap);
+            let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(leap);
 
             let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
             if is_interrupted {
                 let victim = left[rng.usize(..left.len())];
                 self.machines[victim].disk.power_off_after(rng.u64(..60));
             }
-            let directories = remains.into_iter().map(|remains| {
-                let disks = self.disks(remains.node.0 as usize - 1);
-                (remains, disks)
+            let directories = survivors.into_iter().map(|survivor| {
+                let disks = self.disks(survivor.node.0 as usize - 1);
+                (survivor, disks)
             });
             let life = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
             let carried_out = carry_out(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
@@ -299,16 +301,16 @@ impl World {
 
         left.iter().for_each(|node| self.machines[*node].disk.kill());
         let mut recovery = first_recovery.expect("there was an attempt");
-        let now = self.read_all_remains(left, &settings)?;
-        if let Some(damaged) = now.iter().flat_map(|remains| remains.damaged.values().flatten()).next() {
+        let now = self.read_survivors(left, &settings)?;
+        if let Some(damaged) = now.iter().flat_map(|survivor| survivor.damaged.values().flatten()).next() {
             return Err(format!("a kept replica starts from whole files does not hold: it has {damaged:?}"));
         }
 
         // Shards of which nothing was left may have begun on another node after an interruption.
         for shard in recovery.shards.iter_mut().filter(|shard| shard.left == Left::Nothing) {
-            let here = now.iter().find_map(|remains| {
-                let replica = remains.recovered.shards.get(&shard.shard)?.replica;
-                Some(ReplicaPlace { replica, node: remains.node })
+            let here = now.iter().find_map(|survivor| {
+                let replica = survivor.recovered.shards.get(&shard.shard)?.replica;
+                Some(ReplicaPlace { replica, node: survivor.node })
             });
             shard.place = here.ok_or_else(|| format!("shard {} did not begin anew", shard.shard))?;
         }
@@ -317,9 +319,14 @@ impl World {
 
     /// Judges what is on the disks now, and starts the nodes that are left. From now on replicas are compared with the model of
     /// what the kept logs say.
-    fn begin_incarnation(&mut self, recovery: &Recovery, before: &[Remains], told: &mut Told) -> Result<(), String> {
+    fn begin_incarnation(
+        &mut self,
+        recovery: &Recovery,
+        before: &[SurvivingNode],
+        told: &mut Told,
+    ) -> Result<(), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
-        let left: Vec<usize> = before.iter().map(|remains| remains.node.0 as usize - 1).collect();
+        let left: Vec<usize> = before.iter().map(|survivor| survivor.node.0 as usize - 1).collect();
         let layout = self.machines[left[0]].record().layout();
         keeps_every_shard(recovery, before)?;
 
@@ -380,8 +387,8 @@ impl World {
 }
 
 /// Judges that every shard goes on of which a replica with a state is left.
-fn keeps_every_shard(recovery: &Recovery, remains: &[Remains]) -> Result<(), String> {
-    for left in remains {
+fn keeps_every_shard(recovery: &Recovery, survivors: &[SurvivingNode]) -> Result<(), String> {
+    for left in survivors {
         for (shard, found) in &left.recovered.shards {
             let has_state = found.boundary.index > LogIndex(0) && left.checkpoints.contains_key(&found.replica);
             if has_state && !recovery.shards.iter().any(|kept| kept.shard == *shard && kept.left != Left::Nothing) {
