@@ -36,7 +36,7 @@ pub(crate) fn passed_on_to(epoch: u64) -> Option<NodeId> {
 
 /// An operation for a replica at another node.
 #[derive(Clone)]
-pub(crate) struct Parcel {
+pub(crate) struct RemoteOperation {
     pub(crate) to: NodeId,
     pub(crate) shard: ShardId,
     pub(crate) user: UserId,
@@ -47,7 +47,7 @@ pub(crate) struct Parcel {
     pub(crate) ends_at_silence: bool,
 }
 
-impl Parcel {
+impl RemoteOperation {
     /// Sends it to its node, or through another one if that can't be reached.
     pub(super) async fn send(
         self,
@@ -65,16 +65,16 @@ impl Parcel {
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
         let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());
 
-        let mut parcel = self;
+        let mut remote = self;
         let through = match (!shared.peering.starts.is_answering(to)).then(third).flatten() {
             Some(through) => through,
             None => {
                 // A detour follows only if the call was never sent, so that it can't take effect twice.
                 let began = tokio::time::Instant::now();
-                let result = parcel.clone().send_to(to, epoch, (shared, &map), forwarder).await;
+                let result = remote.clone().send_to(to, epoch, (shared, &map), forwarder).await;
                 match result.as_ref().is_err_and(was_not_sent).then(third).flatten() {
-                    Some(through) if began.elapsed() < parcel.patience => {
-                        parcel.patience = parcel.patience.saturating_sub(began.elapsed());
+                    Some(through) if began.elapsed() < remote.patience => {
+                        remote.patience = remote.patience.saturating_sub(began.elapsed());
                         through
                     }
                     _ => return result,
@@ -82,7 +82,7 @@ impl Parcel {
             }
         };
 
-        parcel.send_to(through, Epoch(THROUGH + to.0), (shared, &map), forwarder).await
+        remote.send_to(through, Epoch(THROUGH + to.0), (shared, &map), forwarder).await
     }
 
     /// Sends it on the stream to one node.

@@ -32,7 +32,7 @@ use self::{detour::forwarder, route::Route, scan::Scans, watch::WatchDriver};
 use crate::telemetry::traces;
 use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
-pub(crate) use self::detour::{Parcel, passed_on_to};
+pub(crate) use self::detour::{RemoteOperation, passed_on_to};
 pub(crate) use self::reader::{charge, revoked};
 
 /// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
@@ -119,15 +119,15 @@ impl Gateway {
     }
 
     /// Passes an operation of another node on.
-    pub(crate) async fn pass_on(&self, parcel: Parcel) -> Result<v1::result::Result, Error> {
+    pub(crate) async fn pass_on(&self, remote: RemoteOperation) -> Result<v1::result::Result, Error> {
         let shared = &self.shared;
-        let to = parcel.to;
+        let to = remote.to;
         if !shared.peering.starts.is_answering(to) {
             let message = format!("node {to} can't be reached, also not through node {}", shared.identity.node());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }
-        let forwarder = self.forwarder(&parcel.call);
-        parcel.send_to(to, Epoch(0), (shared, &*shared.view.known_map()?), forwarder).await
+        let forwarder = self.forwarder(&remote.call);
+        remote.send_to(to, Epoch(0), (shared, &*shared.view.known_map()?), forwarder).await
     }
 
     fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {

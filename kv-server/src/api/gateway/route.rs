@@ -17,7 +17,7 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
 
-use super::{detour::Parcel, reader::revoked_with, session_token};
+use super::{detour::RemoteOperation, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Caller},
     convert::{answer_to_wire, kind_of, make_sync, operation_from_wire, position_of},
@@ -125,8 +125,8 @@ impl<'a> Route<'a> {
                 let user = self.user;
                 let call = call.as_ref().clone();
                 let ends_at_silence = wait_millis == 0 && relay.ends_at_silence();
-                let parcel = Parcel { to: node, shard, user, call, patience, ends_at_silence };
-                parcel.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
+                let remote = RemoteOperation { to: node, shard, user, call, patience, ends_at_silence };
+                remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
             };
             let error = match tried {
                 Ok(reply) => {

@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     access::{Admission, Caller},
-    api::gateway::{Gateway, Parcel, passed_on_to},
+    api::gateway::{Gateway, RemoteOperation, passed_on_to},
     convert::{
         error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, method_of, operation_from_wire,
     },
@@ -213,7 +213,7 @@ impl StreamReader {
                     if let Some((to, call)) = detour {
                         let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
                         // The caller can't reach the node `to`, so this node passes the call on.
-                        let parcel = Parcel {
+                        let remote = RemoteOperation {
                             to,
                             shard: ShardId(op.shard),
                             user,
@@ -222,7 +222,7 @@ impl StreamReader {
                             ends_at_silence: false,
                         };
                         let gateway = self.gateway.clone();
-                        self.answer_later(id, charge, async move { gateway.pass_on(parcel).await });
+                        self.answer_later(id, charge, async move { gateway.pass_on(remote).await });
                         continue;
                     }
 

@@ -30,7 +30,7 @@ use self::{
     starts::Starts,
 };
 use super::{
-    detour::{Parcel, forwarder},
+    detour::{RemoteOperation, forwarder},
     reader::{self, Reader, Source},
 };
 use crate::{
@@ -249,12 +249,12 @@ impl WatchDriver {
         let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
         // The other node answers after half of this time at the latest.
         let patience = Duration::from_micros(poll.deadline_micros.into());
-        let parcel = Parcel { to: node, shard: poll.shard, user, call, patience, ends_at_silence: false };
+        let remote = RemoteOperation { to: node, shard: poll.shard, user, call, patience, ends_at_silence: false };
         // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
         let sent = if poll.changes().after.is_none() {
-            parcel.send(Epoch(0), shared, &lane).await
+            remote.send(Epoch(0), shared, &lane).await
         } else {
-            parcel.send_to(node, Epoch(0), (shared, &*shared.view.known_map()?), &lane).await
+            remote.send_to(node, Epoch(0), (shared, &*shared.view.known_map()?), &lane).await
         };
         match sent? {
             v1::result::Result::Changes(changes) => {
