@@ -47,7 +47,7 @@ impl Store {
     /// # Errors
     /// `Damaged` names all damaged files. `Invalid` if the backup is encrypted and no identity fits.
     pub async fn verify(&self, backup: &Backup) -> Result<Verified> {
-        let (reader, damage) = self.survey(backup).await?;
+        let (reader, damage) = self.verify_shards(backup).await?;
         check_none(backup, &damage)?;
         Ok(Verified::new(self, backup, reader, &damage))
     }
@@ -57,7 +57,7 @@ impl Store {
     /// # Errors
     /// `Damaged` if no shard with keys is whole. `Invalid` if the backup is encrypted and no identity fits.
     pub async fn salvage(&self, backup: &Backup) -> Result<Verified> {
-        let (reader, damage) = self.survey(backup).await?;
+        let (reader, damage) = self.verify_shards(backup).await?;
         if reader.keys == 0 {
             check_none(backup, &damage)?;
         }
@@ -73,15 +73,15 @@ impl Store {
         check_none(backup, &damage)
     }
 
-    async fn survey(&self, backup: &Backup) -> Result<(BackupReader, Damage)> {
+    async fn verify_shards(&self, backup: &Backup) -> Result<(BackupReader, Damage)> {
         let is_encrypted = backup.is_encrypted;
-        let survey = move |download: &Download<'_>, shard: &Shard| {
+        let verify = move |download: &Download<'_>, shard: &Shard| {
             let mut reader = BackupReader::default();
-            download.read(is_encrypted, |files| reader.survey(files, &shard.to_read())).map(|()| reader)
+            download.read(is_encrypted, |files| reader.verify_shard(files, &shard.to_read())).map(|()| reader)
         };
 
         let mut all = BackupReader::default();
-        let damage = self.prove_shards(backup, survey, |reader| all.unite(reader)).await?;
+        let damage = self.prove_shards(backup, verify, |reader| all.unite(reader)).await?;
         Ok((all, damage))
     }
 

@@ -1,7 +1,7 @@
 //! Reads the entries of a backup from its checkpoint files, without a node.
 //!
 //! A committed write may still be in its lock, and only the list of another shard says that it is committed. So a first
-//! pass [surveys](BackupReader::survey) all shards, and proves their files. A second one gives the
+//! pass [verifies](BackupReader::verify_shard) all shards, and collects their locks. A second one gives the
 //! [entries](BackupReader::entries).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +76,7 @@ impl BackupReader {
     ///
     /// # Errors
     /// The place of the damage, for people.
-    pub fn survey(&mut self, files: &mut impl FileSource, shard: &BackupShard) -> Result<(), String> {
+    pub fn verify_shard(&mut self, files: &mut impl FileSource, shard: &BackupShard) -> Result<(), String> {
         shard.read(files, |key, record| {
             if shard.own_key(SPACE_ENTRIES, &key).is_some() {
                 self.keys += decode_record(record).map(|_| 1)?;
@@ -91,7 +91,7 @@ impl BackupReader {
         })
     }
 
-    /// Adds the survey of other shards.
+    /// Adds what another reader has collected from other shards.
     pub fn unite(&mut self, other: Self) {
         self.locks.extend(other.locks);
         self.listed.extend(other.listed);
@@ -101,14 +101,14 @@ impl BackupReader {
         }
     }
 
-    /// The keys that transactions were writing whose primary shard is this one. Only its survey tells whether they have
-    /// committed. Without it, [`Self::entries`] gives the values of before.
+    /// The keys that transactions were writing whose primary shard is this one. Whether they have committed is
+    /// known only once that shard is verified. Until then, [`Self::entries`] gives the values of before.
     pub fn keys_decided_by(&self, primary: &BackupShard) -> impl Iterator<Item = &Key> {
         let writes = self.locks.iter().filter(|lock| matches!(lock.intent, Intent::Put(..) | Intent::Delete));
         writes.filter(|lock| primary.has(lock.owner.primary)).map(|lock| &lock.key)
     }
 
-    /// Gives each entry of a shard once. All shards must be surveyed.
+    /// Gives each entry of a shard once. All shards must be verified first.
     ///
     /// # Errors
     /// The place of the damage, for people.

@@ -3,15 +3,15 @@
 //! The files hold no data, so anybody gets them. The script then opens one stream of events, with the user's token, and each
 //! event has the HTML of its screen. Keys come from `/v1/`, as for any other caller.
 //!
-//! * [`survey`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
+//! * [`poller`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
 //! * [`screens`] renders it for one user, with the [`pictures`], the node's [`journal`] and the user's [`topics`].
 //!
 //! Invariant: text reaches a browser only through a template, which escapes it, or as `textContent`.
 
 mod journal;
 mod pictures;
+mod poller;
 mod screens;
-mod survey;
 mod topics;
 mod view;
 
@@ -33,8 +33,8 @@ use tokio::time::timeout;
 
 use self::{
     journal::Journal,
+    poller::StatusPoller,
     screens::{Reader, Wanted},
-    survey::Survey,
     topics::Topics,
     view::View,
 };
@@ -78,7 +78,7 @@ struct Frame<'a> {
 pub(super) struct Page {
     shared: Arc<Shared>,
     sites: Sites,
-    survey: Arc<Survey>,
+    poller: Arc<StatusPoller>,
     journal: Arc<Journal>,
 }
 
@@ -89,12 +89,12 @@ pub(super) fn absent() -> Router {
 
 impl Page {
     pub(super) fn start(sites: &Sites, shared: &Arc<Shared>) -> Arc<Self> {
-        let survey = Arc::<Survey>::default();
+        let poller = Arc::<StatusPoller>::default();
         let journal = Arc::<Journal>::default();
         // The node can serve without these tasks.
-        tokio::spawn(Arc::clone(&survey).run(Arc::clone(shared)));
+        tokio::spawn(Arc::clone(&poller).run(Arc::clone(shared)));
         tokio::spawn(Arc::clone(&journal).run(Arc::clone(shared)));
-        Arc::new(Self { shared: Arc::clone(shared), sites: sites.clone(), survey, journal })
+        Arc::new(Self { shared: Arc::clone(shared), sites: sites.clone(), poller, journal })
     }
 
     pub(super) fn files(self: &Arc<Self>) -> Router {
@@ -118,7 +118,7 @@ impl Page {
         };
         let has_topics = wanted.screen == "topics" && self.sites.has_keys;
         let topics = has_topics.then(|| topics::follow(call.gateway.clone(), call.caller.clone()));
-        let state = (Arc::clone(self), call.caller, self.survey.subscribe(), topics);
+        let state = (Arc::clone(self), call.caller, self.poller.subscribe(), topics);
         let events = stream::unfold(state, move |(page, caller, mut views, topics)| async move {
             let view = timeout(BEAT, views.changed()).await.ok().and_then(|_| views.borrow_and_update().clone());
             let event = match view {

@@ -1,4 +1,4 @@
-//! The cluster as one survey has found it. All open pages share it, whatever their screen or user.
+//! The cluster as one poll has found it. All open pages share it, whatever their screen or user.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ pub(super) struct View {
     /// The state of each shard of the layout. The meta shard is the first.
     pub(super) states: Vec<State>,
     pub(super) ring: Vec<Piece>,
-    /// The traffic of this survey, and of those before.
+    /// The traffic of this poll, and of those before.
     pub(super) traffic: Vec<Traffic>,
 }
 

@@ -276,7 +276,7 @@ impl World {
         let mut reader = BackupReader::default();
         let mut entries = Vec::new();
         let unreadable = |what| ("a backup can be read", what);
-        shards.iter().try_for_each(|shard| reader.survey(store, shard)).map_err(unreadable)?;
+        shards.iter().try_for_each(|shard| reader.verify_shard(store, shard)).map_err(unreadable)?;
         for shard in &shards {
             reader.entries(store, shard, |found| entries.push((found.key, found.entry))).map_err(unreadable)?;
         }

@@ -50,7 +50,7 @@ fn a_pass_over_a_backup_reads_no_byte_twice_but_the_end_of_a_file() {
     let files = vec![manifest.files[0].name.clone()];
     let shard = BackupShard { arc: header.arc, time: header.time, digest: manifest.digest, files };
     let mut file = CountedFile { reads: vec![0; bytes.len()], bytes };
-    BackupReader::default().survey(&mut file, &shard).unwrap();
+    BackupReader::default().verify_shard(&mut file, &shard).unwrap();
 
     let (blocks, end) = file.reads.split_at(file.reads.len() - END_BYTES_MAX);
     assert_eq!(blocks.iter().position(|count| *count != 1), None, "the first byte that was not read exactly once");

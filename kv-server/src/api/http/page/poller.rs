@@ -1,7 +1,7 @@
 //! Asks all nodes for their status, but only while a page is open. No leader takes part.
 //!
-//! A survey costs time for each replica of the cluster, so a large cluster is asked less often. A peer that goes or comes
-//! brings a few quick surveys at any size.
+//! A poll costs time for each replica of the cluster, so a large cluster is asked less often. A peer that goes or comes
+//! brings a few quick polls at any size.
 
 use std::{
     collections::BTreeMap,
@@ -35,26 +35,26 @@ use super::{
 };
 use crate::{admin::status, convert::id_to_wire, net::dial::Pings, shared::Shared};
 
-/// The time from one survey to the next, at least and for each replica.
+/// The time from one poll to the next, at least and for each replica.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
 const PERIOD_PER_REPLICA: Duration = Duration::from_micros(600);
-/// Quick surveys after a peer has gone or come. The elections are over by then.
-const QUICK_SURVEYS: u32 = 4;
-/// A survey waits so long for a node, so that one which hangs does not hide the others.
+/// Quick polls after a peer has gone or come. The elections are over by then.
+const QUICK_POLLS: u32 = 4;
+/// A poll waits so long for a node, so that one which hangs does not hide the others.
 const ANSWER_WAIT: Duration = Duration::from_millis(900);
 /// Connections and curves outlast the last page for so long: a change of the screen opens a new stream.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// A connection, which may take longer than one survey to open.
+/// A connection, which may take longer than one poll to open.
 type Connection = future::Shared<BoxFuture<'static, Result<Channel, String>>>;
 
 #[derive(Default)]
-pub(super) struct Survey {
+pub(super) struct StatusPoller {
     views: watch::Sender<Option<Arc<View>>>,
     opened: Notify,
 }
 
-impl Survey {
+impl StatusPoller {
     /// The newest view, and those that follow.
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<Arc<View>>> {
         let mut views = self.views.subscribe();
@@ -75,7 +75,7 @@ impl Survey {
             while !self.views.is_closed() || timeout(LINGER, self.opened.notified()).await.is_ok() {
                 let began = Instant::now();
                 if std::mem::replace(&mut peers, answering(&shared)) != peers {
-                    quick = QUICK_SURVEYS;
+                    quick = QUICK_POLLS;
                 }
                 let Some(map) = shared.view.map().filter(|_| quick > 0 || began >= due) else {
                     sleep(PERIOD_MIN / 4).await;
