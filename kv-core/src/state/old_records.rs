@@ -19,7 +19,7 @@ use crate::{
             two_phase::{Resolution, Step},
         },
         level::Level,
-        topic::{Expired, Partition, foresee},
+        topic::{Expired, Partition, prefetch_keys},
         types::Key,
     },
     storage::disk::{StateStore, StoreError},
@@ -76,7 +76,7 @@ impl ShardState {
             Some(decode_record(record?).ok()?.entry)
         };
         for (partition, (actions, expired)) in &partitions {
-            foresee(partition, actions, expired, moment, &mut lookup);
+            prefetch_keys(partition, actions, expired, moment, &mut lookup);
         }
         is_lacking
     }

@@ -15,7 +15,7 @@ use super::{
 
 /// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell
 /// them. The entry also expires these keys of the partition.
-pub fn foresee(
+pub fn prefetch_keys(
     partition: &Partition,
     actions: &[&TopicAction],
     expired: &[KeyKind],

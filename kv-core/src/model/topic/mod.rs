@@ -50,7 +50,7 @@ pub use self::{
     expiry::{Expired, after_expiry},
     extra::{Amount, Extra, GroupExtra, ReturnQueue, Tuning},
     keys::{KeyKind, Name, PARTITIONS_MAX, Partition, Slot, TOPICS},
-    lookups::foresee,
+    lookups::prefetch_keys,
     offsets::Offsets,
     records::{DEAD_MAX, GROUPS_MAX, Group, Head, Limits, PENDING_MAX, Pending},
     retries::RETRIES_PENDING_MAX,

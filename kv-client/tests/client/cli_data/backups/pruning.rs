@@ -42,11 +42,11 @@ fn prune_keeps_by_hours_days_and_months_and_at_finds_by_date_minute_and_short_id
     }
 
     let prune = format!("backup prune {url} --keep-hourly 2 --keep-monthly 2");
-    let foreseen = json(&cluster.ok(&format!("{prune} --dry-run -o json")));
+    let dry_run = json(&cluster.ok(&format!("{prune} --dry-run -o json")));
     assert_eq!(cluster.ids(&url), ids);
     let pruned = json(&cluster.ok(&format!("{prune} -o json")));
     assert_eq!(cluster.ids(&url), [1, 3, 5].map(|at| ids[at].clone()));
-    assert_eq!((&foreseen["removed"], &foreseen["freed_bytes"]), (&pruned["removed"], &pruned["freed_bytes"]));
+    assert_eq!((&dry_run["removed"], &dry_run["freed_bytes"]), (&pruned["removed"], &pruned["freed_bytes"]));
 
     let newest = cluster.back_up(&format!("{url} --keep-daily 2"));
     assert_eq!(cluster.ids(&url), [ids[5].clone(), newest]);

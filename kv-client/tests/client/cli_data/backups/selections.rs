@@ -38,8 +38,8 @@ fn a_dry_run_changes_neither_the_cluster_nor_the_store() {
     cluster.ok("del key-2");
     let content = cluster.content();
 
-    let foreseen = json(&cluster.ok(&format!("restore {url} --prefix key --dry-run --yes -o json")));
-    assert_eq!(["would_write", "missing", "overwritten"].map(|name| foreseen[name].as_u64().unwrap()), [100, 1, 1]);
+    let dry_run = json(&cluster.ok(&format!("restore {url} --prefix key --dry-run --yes -o json")));
+    assert_eq!(["would_write", "missing", "overwritten"].map(|name| dry_run[name].as_u64().unwrap()), [100, 1, 1]);
     assert!(cluster.ok(&format!("restore {url} --only-missing --dry-run")).contains("1 key would be written"));
     cluster.kv(&format!("restore {url} --dry-run")).fails(2, "is not empty");
     assert!(new.ok(&format!("restore {url} --dry-run")).contains("100 keys would be written"));

@@ -73,7 +73,7 @@ impl Shard {
         Moment { time: LogTime(self.seconds * 1_000_000), revision: self.revision.next(), level: self.level }
     }
 
-    /// Also checks the encodings, and that all lookups were foreseen.
+    /// Also checks the encodings, and that all lookups were prefetched.
     fn run(&mut self, action: TopicAction) -> Result<TopicResult, Refusal> {
         let command = TopicCommand { partition: partition(), topic_id: 7, action };
         let mut bytes = Vec::new();
@@ -81,16 +81,16 @@ impl Shard {
         assert!(bytes.len() <= command.bytes_about() + partition().head().as_bytes().len());
         assert_eq!(TopicCommand::decode(&mut Reader::new(bytes.into())).unwrap(), command);
 
-        let mut foreseen = BTreeSet::new();
-        foresee(&partition(), &[&command.action], &[], self.moment(), &mut |key| {
-            foreseen.insert(key.clone());
+        let mut prefetched = BTreeSet::new();
+        prefetch_keys(&partition(), &[&command.action], &[], self.moment(), &mut |key| {
+            prefetched.insert(key.clone());
             self.entries.get(key).cloned()
         });
 
         let moment = self.moment();
         self.lookups = 0;
         let Plan { writes, result } = command.plan(moment, &mut |key| {
-            assert!(foreseen.contains(key), "{key:?} of {command:?}");
+            assert!(prefetched.contains(key), "{key:?} of {command:?}");
             self.lookups += 1;
             self.entries.get(key).cloned()
         });

@@ -17,7 +17,7 @@ impl Shard {
         Self { level: Level::TOPIC_TIMERS, ..Self::new(limits) }
     }
 
-    /// Lets time pass, and expires the keys that are due as a shard does. Also checks that all lookups were foreseen.
+    /// Lets time pass, and expires the keys that are due as a shard does. Also checks that all lookups were prefetched.
     fn pass(&mut self, seconds: u64) {
         self.seconds += seconds;
         let now = 1_000 * self.seconds;
@@ -29,9 +29,9 @@ impl Shard {
         for keys in due.chunks(256) {
             let kinds: Vec<_> =
                 keys.iter().filter_map(|(_, key)| Some(Expired::concerns(key, self.level)?.1)).collect();
-            let mut foreseen = BTreeSet::new();
-            foresee(&partition(), &[], &kinds, self.moment(), &mut |key| {
-                foreseen.insert(key.clone());
+            let mut prefetched = BTreeSet::new();
+            prefetch_keys(&partition(), &[], &kinds, self.moment(), &mut |key| {
+                prefetched.insert(key.clone());
                 self.entries.get(key).cloned()
             });
 
@@ -40,7 +40,7 @@ impl Shard {
                 .filter_map(|(_, key)| Some((self.entries.remove(key)?, Expired::concerns(key, self.level)?.1)));
             let expired: Vec<_> = gone.map(|(entry, kind)| Expired::of(kind, entry)).collect();
             let writes = after_expiry(&partition(), &expired, self.moment(), &mut |key| {
-                assert!(foreseen.contains(key) || !self.entries.contains_key(partition().head()), "{key:?}");
+                assert!(prefetched.contains(key) || !self.entries.contains_key(partition().head()), "{key:?}");
                 self.entries.get(key).cloned()
             });
             writes.into_iter().for_each(|write| self.write(write));

@@ -5,7 +5,7 @@
 //! and consumers acknowledge at once. Their waits are so long then that one which misses a message is noticed.
 //!
 //! *Never produced*: the deletion of a topic, and plain writes to its keys. Nor a command on a
-//! group in the entry that creates its partition: a shard does not foresee the group's key then, and may wait for the disk.
+//! group in the entry that creates its partition: a shard does not prefetch the group's key then, and may wait for the disk.
 
 mod draw;
 mod roles;
