@@ -45,7 +45,7 @@ use self::{
     local_shards::LocalShards,
     members::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
-        repair::Repair, replacement::Claims, user_sync::UserSync,
+        repair::Repair, replacement::AddressClaims, user_sync::UserSync,
     },
     replicas::{
         Replicas,
@@ -94,7 +94,7 @@ pub struct Node<S> {
     levels: Levels,
     lifecycle: Lifecycle,
     repair: Repair,
-    claims: Claims,
+    claims: AddressClaims,
     planning: Planning,
     splits: Splits,
     coordinator: Coordinator,

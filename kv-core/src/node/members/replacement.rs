@@ -28,9 +28,9 @@ const CLAIM_MICROS_MAX: u64 = 60_000_000;
 
 /// For each silent member: the directory that claims its address, and the microseconds since it began to.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(BTreeMap<NodeId, (Incarnation, u64)>);
+pub(crate) struct AddressClaims(BTreeMap<NodeId, (Incarnation, u64)>);
 
-impl Claims {
+impl AddressClaims {
     pub(crate) fn tick(&mut self, tick_micros: u64, peers: &Peers) {
         self.0.retain(|member, (_, micros)| {
             *micros += tick_micros;

@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(super) async fn run(topic: &Topic, wanted: &Consume, output: &Output) -> Result<u64, Exit> {
     let consume = topic.consume(&wanted.group).visibility(wanted.visibility).batch(wanted.batch as usize);
     let is_endless = wanted.limit.is_none() && wanted.wait.is_none();
-    let mut claims = Claims { consume, is_endless, stream: None, wait: wanted.wait };
+    let mut claims = BatchSource { consume, is_endless, stream: None, wait: wanted.wait };
     let mut signals = signals()?;
     let printer = Printer { group: topic.group(&wanted.group), wanted, pipe: Pipe::of_output(), output };
 
@@ -58,14 +58,14 @@ pub(super) async fn run(topic: &Topic, wanted: &Consume, output: &Output) -> Res
 }
 
 /// A consumer that ends by itself makes single claims. Each costs some reads, but none takes a message too many.
-struct Claims {
+struct BatchSource {
     consume: topics::Consume,
     is_endless: bool,
     stream: Option<Consumer>,
     wait: Option<Duration>,
 }
 
-impl Claims {
+impl BatchSource {
     /// The next deliveries; none once the wait is over.
     async fn next(&mut self, most: usize) -> kv_client::Result<Vec<Delivery>> {
         loop {
