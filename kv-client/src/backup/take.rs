@@ -37,7 +37,7 @@ use super::{
     store::{
         Store,
         failure::Failure,
-        lock::Lock,
+        lock::StoreLock,
         manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard, format_for},
         prune::Pruning,
         retention::Retention,
@@ -169,7 +169,7 @@ impl Store {
 
 impl Run<'_> {
     async fn under_lock(&self) -> Result<Taken> {
-        let store_lock = Lock::new(self.store);
+        let store_lock = StoreLock::new(self.store);
         let mut written = None;
         let mut is_noted = false;
         let work = async {
@@ -209,7 +209,7 @@ impl Run<'_> {
     }
 
     /// Brings all files of one cut into the store, and then their manifest.
-    async fn write_backup(&self, store_lock: &Lock<'_>) -> Result<Backup> {
+    async fn write_backup(&self, store_lock: &StoreLock<'_>) -> Result<Backup> {
         let mut futile_cuts = 0;
         loop {
             self.store.tracker.begin("making checkpoints", 0);
@@ -428,7 +428,7 @@ impl Run<'_> {
     }
 
     /// Returns the number of the backups that it has removed.
-    async fn prune(&self, store_lock: &Lock<'_>) -> Result<usize> {
+    async fn prune(&self, store_lock: &StoreLock<'_>) -> Result<usize> {
         // The manifest names the files of the backup now. Those of its failed cuts may go.
         let pruning = Pruning { spared: BTreeSet::new(), ..self.pruning() };
         if pruning.retention.keeps_all() {

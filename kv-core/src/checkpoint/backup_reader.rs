@@ -29,7 +29,7 @@ use crate::{
             SPACE_ENTRIES, SPACE_LOCKS,
             codec::{decode_record, listed_of_key},
         },
-        transactions::locks::{Intent, Lock},
+        transactions::locks::{Intent, KeyLock},
     },
 };
 
@@ -63,7 +63,7 @@ pub struct BackupEntry {
 /// The result of the first pass. It holds the locks of all shards in memory: at most 16 MiB for each.
 #[derive(Debug, Default)]
 pub struct BackupReader {
-    locks: Vec<Lock>,
+    locks: Vec<KeyLock>,
     listed: BTreeSet<(Position, LockId)>,
     /// The users of the cluster.
     pub users: Users,
@@ -82,7 +82,7 @@ impl BackupReader {
                 self.keys += decode_record(record).map(|_| 1)?;
             } else if let Some(name) = shard.own_key(SPACE_LOCKS, &key) {
                 // Copies, so that no lock keeps a whole buffer alive.
-                self.locks.push(Lock::decode(Bytes::copy_from_slice(&name), Bytes::copy_from_slice(&record))?);
+                self.locks.push(KeyLock::decode(Bytes::copy_from_slice(&name), Bytes::copy_from_slice(&record))?);
             } else if is_users_key(&key) {
                 self.users = Users::decode(record)?;
             }
@@ -118,7 +118,7 @@ impl BackupReader {
         shard: &BackupShard,
         mut give: impl FnMut(BackupEntry),
     ) -> Result<(), String> {
-        let is_committed = |lock: &&Lock| self.listed.contains(&(lock.owner.primary, lock.id()));
+        let is_committed = |lock: &&KeyLock| self.listed.contains(&(lock.owner.primary, lock.id()));
         let committed = self.locks.iter().filter(|lock| shard.has(lock.id().position)).filter(is_committed);
         let mut committed: BTreeMap<_, _> = committed.map(|lock| (&lock.key, lock)).collect();
         shard.read(files, |key, record| {
@@ -139,7 +139,7 @@ impl BackupReader {
 }
 
 /// The entry that a listed lock leaves of a key with this time to live. Only locks that put or delete are listed.
-fn written_by(lock: &Lock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
+fn written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
     let Intent::Put(value, lifetime) = &lock.intent else { return None };
     let ttl = if *lifetime == Lifetime::Kept { old_ttl } else { lifetime.ttl() };
     Some(BackupEntry { key: lock.key.clone(), entry: Entry { revision: lock.revision, value: value.clone() }, ttl })

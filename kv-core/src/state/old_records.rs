@@ -10,7 +10,7 @@ use super::{
         RecordKey,
         codec::{decode_record, entry_key},
     },
-    transactions::locks::{Intent, Lock},
+    transactions::locks::{Intent, KeyLock},
 };
 use crate::{
     model::{
@@ -109,7 +109,8 @@ impl ShardState {
             Command::Step(step) => match &**step {
                 Step::Finish(locks) => {
                     let committed = locks.iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
-                    let reads = |lock: &&Lock| !matches!(lock.intent, Intent::Keep | Intent::Put(_, Lifetime::Forever));
+                    let reads =
+                        |lock: &&KeyLock| !matches!(lock.intent, Intent::Keep | Intent::Put(_, Lifetime::Forever));
                     committed.filter_map(|(id, _)| self.locks.get(*id)).filter(reads).for_each(|lock| note(&lock.key));
                 }
                 step => {

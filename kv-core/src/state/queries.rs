@@ -13,7 +13,7 @@ use super::{
         token_state::{self, TokenState},
     },
     sessions::Session,
-    transactions::{locks::Lock, two_phase},
+    transactions::{locks::KeyLock, two_phase},
 };
 use crate::{
     model::{
@@ -224,13 +224,13 @@ impl ShardState {
     /// The lock of a key, whether or not the key is in the arc.
     #[inline]
     #[must_use]
-    pub fn lock_of(&self, key: &Key) -> Option<&Lock> {
+    pub fn lock_of(&self, key: &Key) -> Option<&KeyLock> {
         self.locks.of(key)
     }
 
     /// A lock for which a transaction in one shard has to wait.
     #[must_use]
-    pub fn lock_blocking(&self, transaction: &Transaction) -> Option<&Lock> {
+    pub fn lock_blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
         self.locks.blocking(transaction)
     }
 
@@ -241,12 +241,12 @@ impl ShardState {
     }
 
     /// The locks in the arc.
-    pub fn locks(&self) -> impl Iterator<Item = &Lock> {
+    pub fn locks(&self) -> impl Iterator<Item = &KeyLock> {
         self.locks.iter().filter(|lock| self.owns(&lock.key))
     }
 
     /// The locks in a range and in both arcs, from the range's beginning on.
-    pub fn locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a Lock> {
+    pub fn locks_within<'a>(&'a self, range: &'a KeyRange, arc: Arc) -> impl Iterator<Item = &'a KeyLock> {
         self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 

@@ -35,7 +35,7 @@ const RELEASED: &str = "released";
 pub(crate) struct Term(u64);
 
 /// The marker of one backup or prune.
-pub(crate) struct Lock<'a> {
+pub(crate) struct StoreLock<'a> {
     store: &'a Store,
     name: String,
     path: Path,
@@ -71,7 +71,7 @@ impl Moment {
     }
 }
 
-impl<'a> Lock<'a> {
+impl<'a> StoreLock<'a> {
     pub(crate) fn new(store: &'a Store) -> Self {
         let name = format!("{:016x}", fastrand::u64(..));
         let path = path(RUNNING, &name);
@@ -235,7 +235,7 @@ mod tests {
     async fn work_with_writes_of(seconds: u64, heals: bool) -> Result<bool> {
         let objects = Arc::new(ThrottledStore::new(InMemory::new(), ThrottleConfig::default()));
         let store = store_of(objects.clone());
-        let holder = Lock::new(&store);
+        let holder = StoreLock::new(&store);
         let work = async {
             let term = holder.renew().await?;
             objects.config_mut(|config| config.wait_put_per_call = Duration::from_secs(seconds));
@@ -262,13 +262,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn after_a_suspend_the_term_is_over_and_another_holder_is_seen() {
         let store = store_of(Arc::new(InMemory::new()));
-        let sleeper = Lock::new(&store);
+        let sleeper = StoreLock::new(&store);
         let term = sleeper.renew().await.unwrap();
         lock(&sleeper.state).renewed = Some(Moment(Instant::now(), SystemTime::now() - STALE));
         assert!(!sleeper.is_in(term));
 
         store.delete(&sleeper.path).await.unwrap();
-        let other = Lock::new(&store);
+        let other = StoreLock::new(&store);
         other.renew().await.unwrap();
         assert!(sleeper.renew().await.unwrap_err().to_string().contains("another backup is writing"));
 

@@ -25,7 +25,7 @@ use super::{
     failure::Cause,
     files::is_file_name,
     listing::{ID_DIGITS, Listed, MANIFESTS},
-    lock::Lock,
+    lock::StoreLock,
     path, sha256,
 };
 use crate::backup::error::{Error, Result};
@@ -134,7 +134,7 @@ impl Store {
     }
 
     /// Makes the backup exist. Returns `None` if the store has lost some of its files, or found them damaged.
-    pub(crate) async fn write_manifest(&self, manifest: Manifest, lock: &Lock<'_>) -> Result<Option<Backup>> {
+    pub(crate) async fn write_manifest(&self, manifest: Manifest, lock: &StoreLock<'_>) -> Result<Option<Backup>> {
         let bytes = serde_json::to_vec_pretty(&manifest).expect("it has only texts, numbers and lists");
         let id = sha256(&bytes)[..ID_DIGITS].to_owned();
         let time = UNIX_EPOCH + Duration::from_millis(manifest.millis);

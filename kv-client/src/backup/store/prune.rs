@@ -21,7 +21,7 @@ use super::{
     Store,
     files::{DAMAGED, Files, HASHES, file_of_hash, is_file_name},
     listing::{At, Listed, MANIFESTS, ORDER, rank_of},
-    lock::{Lock, RUNNING, Term, age},
+    lock::{RUNNING, StoreLock, Term, age},
     manifest::Backup,
     retention::{Keeper, Retention},
 };
@@ -108,7 +108,7 @@ impl Store {
         let previewing = async {
             let files = self.files().await?;
             // The lock is not taken, so that reading is enough.
-            let division = self.divide(&pruning, &files, &self.pins(&Lock::new(self)).await?).await?;
+            let division = self.divide(&pruning, &files, &self.pins(&StoreLock::new(self)).await?).await?;
             let removed = division.old.iter().map(|listed| listed.id.clone()).collect();
             Ok(Pruned { removed, kept: division.kept.len(), freed_bytes: division.unneeded_bytes(&files) })
         };
@@ -121,7 +121,7 @@ impl Store {
     /// As [`Self::prune`]. `Invalid` if an id fits no backup, or one that a restore has [pinned](Self::pin), unless
     /// `ends_pins` is set. Nothing is removed then.
     pub async fn remove(&self, ids: &[String], ends_pins: bool) -> Result<Pruned> {
-        let lock = Lock::to_free_space(self);
+        let lock = StoreLock::to_free_space(self);
         let removing = async {
             let all = self.manifests().await?;
             let mut doomed = BTreeMap::new();
@@ -150,18 +150,18 @@ impl Store {
 
     /// Prunes under a lock of its own.
     pub(crate) async fn prune_alone(&self, pruning: &Pruning) -> Result<Pruned> {
-        let lock = Lock::to_free_space(self);
+        let lock = StoreLock::to_free_space(self);
         self.under(&lock, Box::pin(self.prune_with(pruning, &lock))).await
     }
 
-    async fn under<T>(&self, lock: &Lock<'_>, work: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn under<T>(&self, lock: &StoreLock<'_>, work: impl Future<Output = Result<T>>) -> Result<T> {
         let result = self.tracker.run(lock.hold(work)).await;
         let _or_stale_soon = timeout(CLEAN_UP_WAIT, lock.release()).await;
         result
     }
 
     /// Prunes under a lock that the caller holds.
-    pub(crate) async fn prune_with(&self, pruning: &Pruning, lock: &Lock<'_>) -> Result<Pruned> {
+    pub(crate) async fn prune_with(&self, pruning: &Pruning, lock: &StoreLock<'_>) -> Result<Pruned> {
         self.tracker.begin("pruning", 0);
         let mut pruned = Pruned::default();
         for _ in 0..TERMS_MAX {
@@ -178,7 +178,7 @@ impl Store {
     }
 
     /// Returns false if the term has ended first.
-    async fn prune_in_one_term(&self, pruning: &Pruning, lock: &Lock<'_>, pruned: &mut Pruned) -> Result<bool> {
+    async fn prune_in_one_term(&self, pruning: &Pruning, lock: &StoreLock<'_>, pruned: &mut Pruned) -> Result<bool> {
         let term = lock.renew().await?;
         let files = self.files().await?;
         let division = self.divide(pruning, &files, &self.pins(lock).await?).await?;
@@ -258,7 +258,13 @@ impl Store {
     }
 
     /// Deletes objects of one folder, durably. Returns false if the term has ended, so that another backup may need them.
-    async fn delete_all(&self, folder: &'static str, objects: Vec<Path>, lock: &Lock<'_>, term: Term) -> Result<bool> {
+    async fn delete_all(
+        &self,
+        folder: &'static str,
+        objects: Vec<Path>,
+        lock: &StoreLock<'_>,
+        term: Term,
+    ) -> Result<bool> {
         // In a full store an earlier step may have made room for a marker, that of another backup too.
         if !objects.is_empty() && lock.renew().await? != term {
             return Ok(false);
@@ -271,7 +277,7 @@ impl Store {
         Ok(lock.is_in(term))
     }
 
-    async fn pins(&self, lock: &Lock<'_>) -> Result<Vec<Pin>> {
+    async fn pins(&self, lock: &StoreLock<'_>) -> Result<Vec<Pin>> {
         let markers = self.objects_in(RUNNING).await?;
         let now = lock.now(&markers);
         let pins = markers.into_iter().filter_map(|(name, marker)| {

@@ -15,7 +15,7 @@ use crate::{
     state::{
         record::codec::listed_key,
         sessions::SESSION_OPEN_MAX,
-        transactions::locks::{Intent, LISTED_MAX, LOCK_BYTES_MAX, Lock},
+        transactions::locks::{Intent, KeyLock, LISTED_MAX, LOCK_BYTES_MAX},
     },
 };
 
@@ -123,7 +123,7 @@ fn an_abort_raises_the_floor_up_to_its_own_sequence() {
 fn the_stored_bytes() {
     let owned = "0100000000000000000000000000000002000000000000000103";
     let intent = Intent::Put(Value::new("v").unwrap(), Ttl::from_millis(5).ok().into());
-    let (key, record) = Lock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();
+    let (key, record) = KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();
     assert_eq!((&key[..], hex(&record)), (&b"l7"[..], format!("{owned}04020576")));
     let lock = LockId { position: Position(2), revision: Revision(3) };
     assert_eq!(hex(&listed_key(Position(1), lock)), "70000000000000000100000000000000020000000000000003");

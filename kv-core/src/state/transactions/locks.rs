@@ -42,7 +42,7 @@ pub const LISTED_MAX: usize = 65_536;
 
 /// The lock of one key, which may be absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lock {
+pub struct KeyLock {
     /// The key.
     pub key: Key,
     /// The transaction that holds it.
@@ -64,7 +64,7 @@ pub enum Intent {
     Put(Value, Lifetime),
 }
 
-impl Lock {
+impl KeyLock {
     /// Its name.
     #[must_use]
     pub fn id(&self) -> LockId {
@@ -127,7 +127,7 @@ fn lock_key(key: &Key) -> Vec<u8> {
 /// The locks and the list of one shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Locks {
-    by_key: BTreeMap<Bytes, Lock>,
+    by_key: BTreeMap<Bytes, KeyLock>,
     keys: BTreeMap<LockId, Bytes>,
     bytes: usize,
     list: BTreeSet<(Position, LockId)>,
@@ -141,7 +141,7 @@ impl Locks {
             self.list.insert(listed.ok_or(CodecError("a lock of the list"))?);
             return Ok(());
         }
-        let lock = Lock::decode(key.slice(1..), record)?;
+        let lock = KeyLock::decode(key.slice(1..), record)?;
         self.forget(key);
         self.bytes += lock.bytes();
         self.keys.insert(lock.id(), lock.key.as_bytes().clone());
@@ -169,23 +169,23 @@ impl Locks {
 
     /// The lock of a key.
     #[inline]
-    pub(crate) fn of(&self, key: &Key) -> Option<&Lock> {
+    pub(crate) fn of(&self, key: &Key) -> Option<&KeyLock> {
         if self.by_key.is_empty() { None } else { self.by_key.get(key.as_bytes()) }
     }
 
     /// A lock on a key of a transaction.
-    pub(crate) fn blocking(&self, transaction: &Transaction) -> Option<&Lock> {
+    pub(crate) fn blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
         self.by_key.first_key_value()?;
         transaction.keys().find_map(|key| self.of(key)).or_else(|| self.in_partition_of(transaction))
     }
 
     /// A lock on any key that the transaction's command on a topic might compute.
-    pub(super) fn in_partition_of(&self, transaction: &Transaction) -> Option<&Lock> {
+    pub(super) fn in_partition_of(&self, transaction: &Transaction) -> Option<&KeyLock> {
         self.in_partition(&transaction.topic.as_ref()?.partition)
     }
 
     /// A lock on any key of a partition.
-    pub(crate) fn in_partition(&self, partition: &Partition) -> Option<&Lock> {
+    pub(crate) fn in_partition(&self, partition: &Partition) -> Option<&KeyLock> {
         let prefix = partition.prefix();
         let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
         key.starts_with(prefix).then_some(lock)
@@ -196,17 +196,17 @@ impl Locks {
         self.keys.contains_key(&lock)
     }
 
-    pub(crate) fn get(&self, lock: LockId) -> Option<&Lock> {
+    pub(crate) fn get(&self, lock: LockId) -> Option<&KeyLock> {
         self.by_key.get(self.keys.get(&lock)?)
     }
 
     /// All locks, ascending by key.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Lock> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &KeyLock> {
         self.by_key.values()
     }
 
     /// The locks of the keys in a range, ascending.
-    pub(crate) fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a Lock> {
+    pub(crate) fn within<'a>(&'a self, range: &'a KeyRange) -> impl Iterator<Item = &'a KeyLock> {
         let locks = self.by_key.range::<[u8], _>((Bound::Included(&range.from[..]), Bound::Unbounded));
         locks.take_while(|(key, _)| range.contains(key)).map(|(_, lock)| lock)
     }
@@ -222,7 +222,7 @@ impl Locks {
     }
 
     /// Locks a key. The lock in memory shares its bytes with its record, and not with the whole entry of the log.
-    pub(super) fn lock(&mut self, records: &mut Memtable, lock: &Lock) {
+    pub(super) fn lock(&mut self, records: &mut Memtable, lock: &KeyLock) {
         debug_assert!(self.of(&lock.key).is_none(), "a key has one lock at most");
         let (key, record) = lock.record();
         records.set(&key, Some(&record));
@@ -231,7 +231,7 @@ impl Locks {
     }
 
     /// Frees a lock, if it is held.
-    pub(super) fn unlock(&mut self, records: &mut Memtable, id: LockId) -> Option<Lock> {
+    pub(super) fn unlock(&mut self, records: &mut Memtable, id: LockId) -> Option<KeyLock> {
         let lock = self.by_key.get(self.keys.get(&id)?)?.clone();
         let key = lock_key(&lock.key);
         records.set(&key, None);

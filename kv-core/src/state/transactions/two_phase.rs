@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use super::locks::{Intent, LISTED_MAX, LOCK_BYTES, Lock, Locks};
+use super::locks::{Intent, KeyLock, LISTED_MAX, LOCK_BYTES, Locks};
 use crate::{
     model::{
         command::{
@@ -135,7 +135,7 @@ impl<S: StateStore> Participant<'_, S> {
                 let revision = self.writer.header.next_revision();
                 self.locks.lock(
                     &mut self.writer.memtables.active,
-                    &Lock { key: key.clone(), owner: *owner, revision, intent },
+                    &KeyLock { key: key.clone(), owner: *owner, revision, intent },
                 );
                 revision
             });
@@ -209,7 +209,7 @@ impl<S: StateStore> Participant<'_, S> {
         // The lock is gone if another node has finished it first.
         let lock =
             self.locks.unlock(&mut self.writer.memtables.active, id).filter(|_| resolution == Resolution::Commit);
-        let Some(Lock { key, revision, intent, .. }) = lock else { return Ok(None) };
+        let Some(KeyLock { key, revision, intent, .. }) = lock else { return Ok(None) };
         match intent {
             Intent::Keep => Ok(None),
             Intent::Delete => self.writer.write_locked(key, revision, None),

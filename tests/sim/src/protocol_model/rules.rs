@@ -7,7 +7,7 @@ use super::{
     Fault, Model,
     judge::{self, Judged},
     scenario::{A, ABSENT, B, C, KEYS, Map, Value},
-    state::{Lock, Outcome, Reads, State, Verdict, WaitingRead},
+    state::{ModelLock, Outcome, Reads, State, Verdict, WaitingRead},
     steps::{LockName, NamedLocks, Step, names},
 };
 
@@ -54,11 +54,11 @@ impl Model {
             let key = &mut state.keys[at];
             key.is_locked = true;
             key.newest += 1;
-            *key.lock_mut(key.newest) = Lock {
+            *key.lock_mut(key.newest) = ModelLock {
                 transaction: txn as u8,
                 read: uses[at].read(key.value),
                 may_drop: self.has(Fault::CoordinatorDropsLocks),
-                ..Lock::default()
+                ..ModelLock::default()
             };
         }
     }

@@ -43,15 +43,15 @@ pub(super) struct Key {
     /// The revision of the newest lock, or 0 before the first.
     pub(super) newest: Revision,
     /// All locks that the key ever had. Late messages still name those that are gone.
-    pub(super) locks: [Lock; LOCKS_MAX],
+    pub(super) locks: [ModelLock; LOCKS_MAX],
 }
 
 impl Key {
-    pub(super) fn lock(&self, revision: Revision) -> &Lock {
+    pub(super) fn lock(&self, revision: Revision) -> &ModelLock {
         &self.locks[usize::from(revision) - 1]
     }
 
-    pub(super) fn lock_mut(&mut self, revision: Revision) -> &mut Lock {
+    pub(super) fn lock_mut(&mut self, revision: Revision) -> &mut ModelLock {
         &mut self.locks[usize::from(revision) - 1]
     }
 
@@ -67,7 +67,7 @@ impl Key {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) struct Lock {
+pub(super) struct ModelLock {
     /// The whole identity of the transaction: the position of its primary key, its session, its number and its digest.
     pub(super) transaction: u8,
     /// The value that the Prepare read.
@@ -79,7 +79,7 @@ pub(super) struct Lock {
     pub(super) may_drop: bool,
 }
 
-impl Lock {
+impl ModelLock {
     pub(super) fn owner(&self) -> usize {
         self.transaction.into()
     }

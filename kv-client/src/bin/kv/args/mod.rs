@@ -26,7 +26,7 @@ use crate::{
             count::Count,
             import::Import,
             keys::{Del, Get, Put},
-            lock::Lock,
+            lock::LockCommand,
             scan::Scan,
             txn,
         },
@@ -76,7 +76,7 @@ pub(crate) enum Command {
     /// Show the changes of keys as they happen
     Watch(options::Watch),
     /// Run a command while a lock is held
-    Lock(Lock),
+    Lock(LockCommand),
     /// Create, show, change and delete topics, and tend their dead messages
     #[command(subcommand)]
     Topic(TopicCommand),

@@ -31,7 +31,7 @@ use crate::{
     replica::machine::Machine,
     state::{
         ShardState,
-        transactions::locks::{Intent, Lock},
+        transactions::locks::{Intent, KeyLock},
     },
     storage::disk::StateStore,
     turn::{
@@ -148,7 +148,7 @@ impl Blocked {
             _ => None,
         };
         // A later command of the same entry may have freed the lock. No lock has the default name.
-        let waiters = self.at(lock.map(Lock::id).unwrap_or_default(), state);
+        let waiters = self.at(lock.map(KeyLock::id).unwrap_or_default(), state);
         waiters.writes.push(Queued { waiting, command: command.clone(), durability: Durability::Sync });
         Ok(())
     }
@@ -303,7 +303,7 @@ fn writes(command: &Command) -> bool {
 /// A lock up to this revision for which a read must wait.
 #[inline]
 fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<LockId> {
-    let hides = |lock: &&Lock| {
+    let hides = |lock: &&KeyLock| {
         lock.intent != Intent::Keep && lock.revision <= revision && read.consistency != Consistency::Stale
     };
     let lock = match &read.target {
@@ -311,5 +311,5 @@ fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<Lo
         Target::Page(page) => state.locks_within(&page.scan.range, page.arc).find(hides),
         Target::Changes(request) => state.locks_within(&request.range, request.arc).find(hides),
     };
-    lock.map(Lock::id)
+    lock.map(KeyLock::id)
 }

@@ -21,7 +21,7 @@ use kv_core::{
             generations::GENERATIONS_MAX,
         },
         sessions::SessionBounds,
-        transactions::locks::Lock,
+        transactions::locks::KeyLock,
     },
     types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, ShardId, Term},
 };
@@ -37,7 +37,7 @@ pub(super) struct Shard {
     header: StateHeader,
     entries: BTreeMap<Key, Stored>,
     rows: BTreeSet<(LogTime, Key)>,
-    locks: BTreeMap<Key, Lock>,
+    locks: BTreeMap<Key, KeyLock>,
     /// Committed locks, with the positions of their primary shards.
     list: BTreeSet<(Position, LockId)>,
     /// The effects of commands that nobody has taken yet.
@@ -314,7 +314,7 @@ impl Shard {
         let has_left = |key: &Key| arc.contains(ring::position(key.as_bytes()));
         let entries = self.entries.iter().filter(|(key, _)| has_left(key));
         let rows = self.rows.iter().filter(|(_, key)| has_left(key));
-        let locks = self.locks.values().filter(|lock| has_left(&lock.key)).map(Lock::record);
+        let locks = self.locks.values().filter(|lock| has_left(&lock.key)).map(KeyLock::record);
         let listed = self.list.iter().filter(|(primary, _)| arc.contains(*primary));
         let handed = self.handed.iter().filter(|(key, _)| key[1..9] == shard.0.to_be_bytes());
         let gone: Vec<_> = entries

@@ -11,7 +11,7 @@ use kv_core::{
     },
     state::{
         record::codec::{Stored, listed_key},
-        transactions::locks::{Intent, Lock},
+        transactions::locks::{Intent, KeyLock},
     },
     types::{Entry, Key, LogIndex, Position, Revision},
     watch::{Event, EventKind},
@@ -102,7 +102,7 @@ impl Shard {
                 self.header.revision = self.header.revision.next();
                 self.hold_lock(
                     key,
-                    Some(Lock { key: key.clone(), owner: *owner, revision: self.header.revision, intent }),
+                    Some(KeyLock { key: key.clone(), owner: *owner, revision: self.header.revision, intent }),
                 );
             }
             let entry = self.entries.get(key).filter(|_| part.reads.contains(key)).map(|held| held.entry.clone());
@@ -183,7 +183,8 @@ impl Shard {
     }
 
     fn finish(&mut self, id: LockId, commits: bool) {
-        let Some(Lock { key, revision, intent, .. }) = self.locks.values().find(|lock| lock.id() == id).cloned() else {
+        let Some(KeyLock { key, revision, intent, .. }) = self.locks.values().find(|lock| lock.id() == id).cloned()
+        else {
             return;
         };
         self.hold_lock(&key, None);
@@ -205,8 +206,8 @@ impl Shard {
     }
 
     /// Sets or removes the lock of a key.
-    pub(super) fn hold_lock(&mut self, key: &Key, lock: Option<Lock>) {
-        if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(Lock::record) {
+    pub(super) fn hold_lock(&mut self, key: &Key, lock: Option<KeyLock>) {
+        if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(KeyLock::record) {
             self.sum.subtract(&record_key, &record);
         }
         if let Some(lock) = lock {

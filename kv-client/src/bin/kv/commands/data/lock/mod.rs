@@ -44,7 +44,7 @@ const PASSED: [Signal; 6] =
 #[derive(Debug, clap::Args)]
 #[command(after_help = ENDS)]
 #[group(skip)]
-pub(crate) struct Lock {
+pub(crate) struct LockCommand {
     #[command(flatten)]
     options: options::Lock,
     /// The command and its arguments, behind --
@@ -59,7 +59,7 @@ kv passes signals on. If one ends the command, its remaining processes get SIGTE
 If the lock is lost, the command gets SIGTERM, and SIGKILL 2 s later; kv then exits with 8.";
 
 /// Takes the lock, runs the command, and releases the lock.
-pub(crate) async fn run(client: Client, lock: Lock) -> Result<(), Exit> {
+pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     let name = shown(lock.options.name.as_encoded_bytes());
     // From before the first attempt on: a signal that ended `kv` at once could leave the lock taken.
     let mut signals = listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
