@@ -27,7 +27,7 @@ use super::{
     BATCH_MAX, Consume, Delivery, DeliveryId, Group, Message, READS_AT_ONCE, Verdict, invalid,
     lifecycle::Layout,
     name_of, time_of,
-    turns::{Reader, Turns, ended},
+    turns::{BatchReader, Turns, ended},
     unexpected_result,
 };
 use crate::model::error::{Outcome, Result};
@@ -96,7 +96,7 @@ pub struct Claims {
     claiming: Option<usize>,
 }
 
-impl Reader for Claims {
+impl BatchReader for Claims {
     type Batch = Batch;
 
     async fn read(&mut self) -> Result<Batch> {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::{
     Delivery, Group, Topic, Verdict,
     claims::{Batch, Claims, until},
-    turns::{PAUSE, Reader, ended},
+    turns::{BatchReader, PAUSE, ended},
 };
 use crate::{api::operations::Call, model::error::Result};
 

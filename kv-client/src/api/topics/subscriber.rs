@@ -23,7 +23,7 @@ use kv_core::topic::{Awaited, Cursor, Head};
 use super::{
     BATCH_MAX, Message, Position, READS_AT_ONCE, Start, Topic, invalid,
     lifecycle::Layout,
-    turns::{Reader, Turns},
+    turns::{BatchReader, Turns},
 };
 use crate::{
     api::operations::Call,
@@ -128,7 +128,7 @@ struct Reads {
 /// An item, with the cursor behind it.
 type Item = (Received, Cursor);
 
-impl Reader for Reads {
+impl BatchReader for Reads {
     type Batch = Vec<Item>;
 
     async fn read(&mut self) -> Result<Vec<Item>> {

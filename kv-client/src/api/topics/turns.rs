@@ -86,7 +86,7 @@ pub(super) fn ended() -> Error {
 }
 
 /// Reads a topic batch by batch.
-pub(super) trait Reader: Send + Sized + 'static {
+pub(super) trait BatchReader: Send + Sized + 'static {
     type Batch: Send;
 
     /// The next batch, which may be empty.

@@ -28,7 +28,7 @@ pub(super) trait Source: Send + 'static {
     type Item: Send;
 
     /// Its caller.
-    fn reader(&self) -> &Reader;
+    fn reader(&self) -> &RangeReader;
 
     /// The next item; `None` at the end.
     fn next(&mut self) -> impl Future<Output = Result<Option<Self::Item>, Error>> + Send;
@@ -38,7 +38,7 @@ pub(super) trait Source: Send + 'static {
 }
 
 /// A caller that may read a range.
-pub(super) struct Reader {
+pub(super) struct RangeReader {
     shared: Arc<Shared>,
     pub(super) caller: Caller,
     what: &'static str,
@@ -50,7 +50,7 @@ pub(super) struct Reader {
 /// Ends when a caller has lost any right.
 pub(super) struct Revoked(BoxFuture<'static, Error>);
 
-impl Reader {
+impl RangeReader {
     /// Admits a caller as for one operation. The line of the audit log waits for an outcome.
     pub(super) fn admit(
         shared: &Arc<Shared>,

@@ -67,14 +67,19 @@ impl Gateway {
         self.shared.view.map().map_or(Level::FIRST, |map| map.map().members.level)
     }
 
-    fn reading_client(&self, caller: Caller, time: Duration, is_claim: bool) -> Result<(Client, Arc<Reader>), Error> {
+    fn reading_client(
+        &self,
+        caller: Caller,
+        time: Duration,
+        is_claim: bool,
+    ) -> Result<(Client, Arc<TopicReader>), Error> {
         let permit = Arc::clone(&self.shared.clients.topic_readers).try_acquire_owned().map_err(|_| {
             let message =
                 format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; ask another");
             Error::overloaded(message, RETRY_MILLIS)
         })?;
         let unread = Mutex::new(Unread::new(caller.connection(), 0));
-        let reader = Arc::new(Reader { unread, is_claim, _permit: permit });
+        let reader = Arc::new(TopicReader { unread, is_claim, _permit: permit });
         let agent = Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
         Ok((Client::relayed(agent, time), reader))
     }
@@ -170,7 +175,7 @@ pub(crate) fn wire_error(error: &kv_client::Error) -> Error {
     }
 }
 
-struct Reader {
+struct TopicReader {
     unread: Mutex<Unread>,
     is_claim: bool,
     _permit: OwnedSemaphorePermit,
@@ -178,7 +183,7 @@ struct Reader {
 
 struct Subscription {
     subscriber: Subscriber,
-    reader: Arc<Reader>,
+    reader: Arc<TopicReader>,
     /// Ends when the node closes, or the caller loses a right.
     ended: BoxFuture<'static, Error>,
 }
@@ -207,7 +212,7 @@ struct Agent {
     caller: Caller,
     /// Whether one has succeeded.
     has_begun: AtomicBool,
-    reader: Option<Arc<Reader>>,
+    reader: Option<Arc<TopicReader>>,
 }
 
 impl Agent {

@@ -66,7 +66,7 @@ impl Patience {
 }
 
 /// Reads frames, and notices silence.
-struct Reader {
+struct FrameReader {
     buffer: BytesMut,
     codec: LengthDelimitedCodec,
     patience: Patience,
@@ -75,7 +75,7 @@ struct Reader {
     empty_frames_max: usize,
 }
 
-impl Reader {
+impl FrameReader {
     fn new(patience: Patience, empty_frames_max: usize) -> Self {
         let codec = LengthDelimitedCodec::builder().max_frame_length(PEER_MESSAGE_BYTES_MAX).new_codec();
         Self { buffer: BytesMut::new(), codec, patience, ticker: patience.ticker(), silent_ticks: 0, empty_frames_max }
@@ -148,7 +148,7 @@ fn broken(error: io::Error) -> Status {
 /// The end of a connection that has opened it, and sends.
 pub(super) struct Sending<S> {
     stream: S,
-    reader: Reader,
+    reader: FrameReader,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
@@ -160,7 +160,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
     ) -> Result<(Self, Option<v1::Envelope>), Status> {
         stream.write_all(PREFACE).await.map_err(broken)?;
         write(&mut stream, &mut Vec::new(), hello).await?;
-        let mut reader = Reader::new(Patience::of(pings), EMPTY_FRAMES_MAX);
+        let mut reader = FrameReader::new(Patience::of(pings), EMPTY_FRAMES_MAX);
         let answer = reader.next(&mut stream).await?;
         Ok((Self { stream, reader }, answer))
     }
@@ -202,7 +202,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
 /// The end of a connection that has accepted it, and reads. Its incomplete frame counts for the memory of the port.
 pub(super) struct Receiving<S> {
     stream: S,
-    reader: Reader,
+    reader: FrameReader,
     state: Arc<ConnectionState>,
     counted_bytes: usize,
     answered: Instant,
@@ -218,7 +218,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiving<S> {
         }
         state.count_complete(PREFACE.len());
         // The greeting must be the first frame.
-        Ok(Self { stream, reader: Reader::new(CALLEE, 0), state, counted_bytes: 0, answered: Instant::now() })
+        Ok(Self { stream, reader: FrameReader::new(CALLEE, 0), state, counted_bytes: 0, answered: Instant::now() })
     }
 
     /// The next envelope; `None` at the end of the connection.

@@ -23,7 +23,7 @@ use tokio::{
 use self::turns::{Turn, Turns};
 use super::{
     detour::forwarder,
-    reader::{self, Reader, Source},
+    reader::{self, RangeReader, Source},
     route::{Reply, Route},
 };
 use crate::{
@@ -52,7 +52,7 @@ pub(super) struct Scans {
 struct OpenScan {
     scans: Arc<Scans>,
     is_here_only: bool,
-    reader: Reader,
+    reader: RangeReader,
     merge: Merge,
     consistency: Consistency,
     /// The entries in `merge`.
@@ -78,7 +78,8 @@ impl Scans {
         let limit = request.limit;
         let (scan, consistency) = scan_from_wire(request)?;
         let map = self.shared.view.known_map()?;
-        let (reader, revoked, line) = Reader::admit(&self.shared, caller, Method::Scan.label(), scan.range.clone())?;
+        let (reader, revoked, line) =
+            RangeReader::admit(&self.shared, caller, Method::Scan.label(), scan.range.clone())?;
         let ahead_bytes = self.shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
         let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
         let unread = Unread::new(reader.caller.connection(), 0);
@@ -91,7 +92,7 @@ impl Scans {
 impl Source for OpenScan {
     type Item = v1::ScanResponse;
 
-    fn reader(&self) -> &Reader {
+    fn reader(&self) -> &RangeReader {
         &self.reader
     }
 

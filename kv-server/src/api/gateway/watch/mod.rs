@@ -31,7 +31,7 @@ use self::{
 };
 use super::{
     detour::{RemoteOperation, forwarder},
-    reader::{self, Reader, Source},
+    reader::{self, RangeReader, Source},
 };
 use crate::{
     access::Caller,
@@ -57,7 +57,7 @@ pub(super) struct WatchDriver {
 
 struct OpenWatch {
     driver: Arc<WatchDriver>,
-    reader: Reader,
+    reader: RangeReader,
     id: u64,
     /// Whether the caller reads tokens with generations.
     has_generations: bool,
@@ -100,7 +100,7 @@ impl WatchDriver {
 
         let (range, start) = watch_from_wire(request)?;
         let map = shared.view.known_map()?;
-        let (reader, revoked, line) = Reader::admit(shared, caller, Method::Watch.label(), range.clone())?;
+        let (reader, revoked, line) = RangeReader::admit(shared, caller, Method::Watch.label(), range.clone())?;
 
         // A watch has a request under way for each arc of its token, and a caller can make a token with any number of them.
         let in_token = if let Start::After(token) = &start { token.arcs() } else { 0 };
@@ -268,7 +268,7 @@ impl WatchDriver {
 impl Source for OpenWatch {
     type Item = v1::WatchResponse;
 
-    fn reader(&self) -> &Reader {
+    fn reader(&self) -> &RangeReader {
         &self.reader
     }
 

@@ -34,7 +34,7 @@ use tokio::time::timeout;
 use self::{
     journal::Journal,
     poller::StatusPoller,
-    screens::{Reader, Wanted},
+    screens::{Viewer, Wanted},
     topics::Topics,
     view::View,
 };
@@ -105,7 +105,7 @@ impl Page {
         router
     }
 
-    /// Streams a screen until the node stops or the user loses a right. A reader that lags skips views.
+    /// Streams a screen until the node stops or the user loses a right. A viewer that lags skips views.
     pub(super) fn events(self: &Arc<Self>, call: Call<'_>) -> Result<Response, Problem> {
         let wanted = Wanted::parse(&call.query)?;
         let shared = Arc::clone(&self.shared);
@@ -134,13 +134,13 @@ impl Page {
 
     fn event(&self, view: &View, wanted: Wanted, caller: &Caller, topics: Option<&Topics>) -> String {
         let security = &self.shared.security;
-        let reader = Reader {
+        let viewer = Viewer {
             name: caller.line(security, "").user,
             has_keys: self.sites.has_keys,
             may_read: &|prefix| caller.may(security, Need::Read(prefix)),
             topics,
         };
-        let html = screens::render(view, wanted, &reader, &self.journal);
+        let html = screens::render(view, wanted, &viewer, &self.journal);
         format!("event: screen\ndata: {}\n", line(&json!({ "html": html, "title": view.headline() })))
     }
 }

@@ -58,7 +58,7 @@ impl Wanted {
 }
 
 /// The person in front of a page.
-pub(super) struct Reader<'a> {
+pub(super) struct Viewer<'a> {
     /// Empty without authentication.
     pub(super) name: String,
     /// Whether the port serves keys at all.
@@ -73,12 +73,12 @@ pub(super) struct Reader<'a> {
 struct Screen<'a> {
     view: &'a View,
     wanted: Wanted,
-    reader: &'a Reader<'a>,
+    viewer: &'a Viewer<'a>,
     journal: &'a Journal,
 }
 
-pub(super) fn render(view: &View, wanted: Wanted, reader: &Reader<'_>, journal: &Journal) -> String {
-    Screen { view, wanted, reader, journal }.to_string()
+pub(super) fn render(view: &View, wanted: Wanted, viewer: &Viewer<'_>, journal: &Journal) -> String {
+    Screen { view, wanted, viewer, journal }.to_string()
 }
 
 impl Screen<'_> {
@@ -195,7 +195,7 @@ impl Screen<'_> {
     }
 
     fn busy_prefixes(&self) -> Vec<(String, f64, f64)> {
-        let is_shown = |busy: &v1::Busy| self.reader.has_keys && (self.reader.may_read)(&busy.prefix);
+        let is_shown = |busy: &v1::Busy| self.viewer.has_keys && (self.viewer.may_read)(&busy.prefix);
         self.busiest(|vitals| &vitals.prefixes, |busy| is_shown(busy).then(|| shown(&busy.prefix)))
     }
 

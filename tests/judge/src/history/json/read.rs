@@ -24,7 +24,7 @@ impl Run {
     /// # Errors
     /// The first line that is not valid in a run, with the reason.
     pub fn read(mut input: impl BufRead) -> Result<Self, ReadError> {
-        let mut reader = Reader::default();
+        let mut reader = RunReader::default();
         let mut bytes = Vec::new();
         for line in 1.. {
             let error = |what: String| ReadError { line, what };
@@ -51,7 +51,7 @@ impl Run {
 
 /// The part of a run that was read so far.
 #[derive(Debug, Default)]
-struct Reader {
+struct RunReader {
     about: Option<About>,
     operations: Vec<Operation>,
     /// The place of the operation of each id.
@@ -63,7 +63,7 @@ struct Reader {
 
 type Parsed<T> = Result<T, String>;
 
-impl Reader {
+impl RunReader {
     fn take(&mut self, bytes: &[u8]) -> Parsed<()> {
         if self.about.is_none() {
             self.about = Some(about(bytes)?);

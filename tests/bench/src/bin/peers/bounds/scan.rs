@@ -48,16 +48,16 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
     let entries: Vec<_> = (0..run.args.keys).map(|number| (format!("{PREFIX}{number:011}"), value(number))).collect();
     let cluster = run.cluster(&[]).await?;
     let store = fill(&cluster, &entries).await?;
-    let first = scan(&cluster, &entries, async |reader| store.scan(PREFIX, reader).await).await?;
-    let later = scan(&cluster, &entries, async |reader| store.scan(PREFIX, reader).await).await?;
+    let first = scan(&cluster, &entries, async |checker| store.scan(PREFIX, checker).await).await?;
+    let later = scan(&cluster, &entries, async |checker| store.scan(PREFIX, checker).await).await?;
     let (merged, indexed) = if let Store::Etcd(channel) = &store {
-        let whole = scan(&cluster, &entries, async |reader| ranges(channel, PREFIX, 0, reader).await).await?;
+        let whole = scan(&cluster, &entries, async |checker| ranges(channel, PREFIX, 0, checker).await).await?;
         table.row("one range without pages: entries a CPU-second", 0, Bound::None).add(run.kind, whole.per_cpu_second);
         table.row("one range without pages: first entry, ms", 1, Bound::None).add(run.kind, millis(whole.first));
         (later, later)
     } else {
         let channel = cluster.channel(0).await?;
-        let merged = scan(&cluster, &entries, async |reader| scan_at_node(&channel, reader).await).await?;
+        let merged = scan(&cluster, &entries, async |checker| scan_at_node(&channel, checker).await).await?;
         drop((store, channel, cluster));
         (merged, scan_key_index(run, &entries).await?)
     };
@@ -106,17 +106,17 @@ async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Sc
         }
     };
     in_time("checkpoint of all entries", checkpointed).await?;
-    scan(&cluster, entries, async |reader| store.scan(PREFIX, reader).await).await
+    scan(&cluster, entries, async |checker| store.scan(PREFIX, checker).await).await
 }
 
 /// Scans by kv's gRPC call, for which the node merges the pages of the shards.
-async fn scan_at_node(channel: &Channel, reader: &mut Reader<'_>) -> Result<(), String> {
+async fn scan_at_node(channel: &Channel, checker: &mut ScanChecker<'_>) -> Result<(), String> {
     let range = Some(v1::KeyRange { prefix: bytes(PREFIX), ..Default::default() });
     let pages =
         v1::kv_client::KvClient::new(channel.clone()).scan(v1::ScanRequest { range, ..Default::default() }).await;
     let mut pages = pages.map_err(text)?.into_inner();
     while let Some(page) = pages.message().await.map_err(text)? {
-        page.entries.iter().try_for_each(|entry| reader.visit(&entry.key, &entry.value))?;
+        page.entries.iter().try_for_each(|entry| checker.visit(&entry.key, &entry.value))?;
     }
     Ok(())
 }
@@ -125,29 +125,29 @@ async fn scan_at_node(channel: &Channel, reader: &mut Reader<'_>) -> Result<(), 
 async fn scan(
     cluster: &Cluster,
     entries: &[(String, Bytes)],
-    read: impl AsyncFnOnce(&mut Reader<'_>) -> Result<(), String>,
+    read: impl AsyncFnOnce(&mut ScanChecker<'_>) -> Result<(), String>,
 ) -> Result<Scanned, String> {
     sleep(REST).await;
     let processes = cluster.system.processes();
-    let mut reader = Reader { left: entries, first: None };
+    let mut checker = ScanChecker { left: entries, first: None };
     let before = cpu_of_threads(&processes)?;
     let began = Instant::now();
-    in_time("end of the scan", read(&mut reader)).await?;
+    in_time("end of the scan", read(&mut checker)).await?;
     let cpu = cpu_of_threads(&processes)?.saturating_sub(before);
     if cpu.is_zero() {
         return Err("this kernel does not tell the CPU time of threads in /proc/PID/task/TID/schedstat".to_owned());
     }
-    Ok(Scanned { per_cpu_second: entries.len() as f64 / cpu.as_secs_f64(), first: reader.end()? - began })
+    Ok(Scanned { per_cpu_second: entries.len() as f64 / cpu.as_secs_f64(), first: checker.end()? - began })
 }
 
 /// Compares a scan with the entries that were written.
-struct Reader<'a> {
+struct ScanChecker<'a> {
     left: &'a [(String, Bytes)],
     /// The time of the first entry.
     first: Option<Instant>,
 }
 
-impl Visit for Reader<'_> {
+impl Visit for ScanChecker<'_> {
     fn visit(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         self.first.get_or_insert_with(Instant::now);
         match self.left.split_off_first() {
@@ -157,7 +157,7 @@ impl Visit for Reader<'_> {
     }
 }
 
-impl Reader<'_> {
+impl ScanChecker<'_> {
     /// The time of the first entry, if all have come.
     fn end(self) -> Result<Instant, String> {
         self.first.filter(|_| self.left.is_empty()).ok_or_else(|| format!("the scan lacks {} entries", self.left.len()))
@@ -172,9 +172,9 @@ mod tests {
     fn only_the_written_entries_in_order_pass() {
         let entries = [("a".to_owned(), value(0)), ("b".to_owned(), value(1))];
         let passes = |scan: &[(&str, u64)]| {
-            let mut reader = Reader { left: &entries, first: None };
-            scan.iter().all(|(key, number)| reader.visit(key.as_bytes(), &value(*number)).is_ok())
-                && reader.end().is_ok()
+            let mut checker = ScanChecker { left: &entries, first: None };
+            scan.iter().all(|(key, number)| checker.visit(key.as_bytes(), &value(*number)).is_ok())
+                && checker.end().is_ok()
         };
         assert!(passes(&[("a", 0), ("b", 1)]));
         assert!(!passes(&[("a", 0)]));
