@@ -147,11 +147,11 @@ fn a_shard_says_what_it_waits_for() {
 }
 
 #[test]
-fn a_map_from_before_the_order_is_no_sign_that_it_was_replaced() {
+fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
     let node = NodeId(2);
     let mut seen = layout((1..=2).map(|id| super::tests::node(id, "", 0)).collect(), Vec::new());
     let mut following = Following::new(Goal::Drained(node));
-    assert!(!following.look(&seen).unwrap().is_done(), "the order is not in the map yet");
+    assert!(!following.look(&seen).unwrap().is_done(), "the operation is not in the map yet");
     seen.nodes[1].standing = Standing::Draining;
     assert!(following.look(&seen).unwrap().is_done());
     seen.nodes[1].standing = Standing::Active;

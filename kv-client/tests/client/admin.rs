@@ -1,10 +1,10 @@
-//! Tests of orders to a cluster of fake nodes: what is asked, how it is followed, and what a mistake is told.
+//! Tests of operations to a cluster of fake nodes: what is asked, how it is followed, and what a mistake is told.
 
 use crate::fake;
 
 use std::time::Duration;
 
-use fake::{Cluster, Order, Stage};
+use fake::{AdminOperation, Cluster, Stage};
 use kv_client::{
     Client, ErrorKind, NodeId, Outcome, ShardId,
     admin::{Reason, Standing},
@@ -21,8 +21,8 @@ fn four() -> Cluster {
     cluster
 }
 
-fn orders(cluster: &Cluster) -> Vec<Order> {
-    cluster.store.lock().members.orders.iter().map(|(_, order)| order.clone()).collect()
+fn operations(cluster: &Cluster) -> Vec<AdminOperation> {
+    cluster.store.lock().members.operations.iter().map(|(_, operation)| operation.clone()).collect()
 }
 
 fn refusal(kind: v1::ErrorKind, message: &str) -> v1::ErrorDetail {
@@ -52,7 +52,7 @@ async fn a_drain_is_followed_until_the_node_holds_nothing() {
     assert_eq!(told.iter().filter(|text| expected.contains(&text.as_str())).count(), expected.len(), "{told:#?}");
     let layout = admin.layout().await.unwrap();
     assert_eq!((layout.nodes[1].standing, layout.nodes[1].replicas), (Standing::Draining, 0));
-    assert_eq!(orders(&cluster), [Order::Stand { node: 2, standing: Wanted::Draining }]);
+    assert_eq!(operations(&cluster), [AdminOperation::Stand { node: 2, standing: Wanted::Draining }]);
 
     admin.cancel_drain(NodeId(2)).wait(LONG).await.unwrap();
     assert_eq!(admin.nodes().await.unwrap()[1].standing, Standing::Active);
@@ -73,7 +73,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() {
     assert!(layout.removed.contains(&NodeId(2)));
 
     admin.remove([NodeId(2)]).await.unwrap();
-    assert_eq!(orders(&cluster).len(), 1, "it was removed already");
+    assert_eq!(operations(&cluster).len(), 1, "it was removed already");
     let gone = admin.drain(NodeId(2)).await.unwrap_err();
     assert_eq!(gone.to_string(), "node 2 was removed from the cluster; the cluster has nodes 1, 3 and 4");
 }
@@ -88,7 +88,7 @@ async fn a_removal_without_room_needs_consent_and_then_plans_smaller_shards() {
     let expected = "node 3 holds 4 replicas\nshards 1, 2, 3 and meta keep 2 of 3 replicas, because no other node can take \
                     one; then they survive 0 failures of nodes instead of 1\nadd a node first, or allow fewer replicas";
     assert_eq!(refused.to_string(), expected);
-    assert_eq!(orders(&cluster), []);
+    assert_eq!(operations(&cluster), []);
     let all = admin.remove([1, 2, 3].map(NodeId)).allow_fewer_replicas().await.unwrap_err();
     assert!(all.to_string().contains("has no replica elsewhere"), "{all}");
 
@@ -99,21 +99,21 @@ async fn a_removal_without_room_needs_consent_and_then_plans_smaller_shards() {
 }
 
 #[tokio::test]
-async fn a_replica_moves_and_the_same_order_again_changes_nothing() {
+async fn a_replica_moves_and_the_same_operation_again_changes_nothing() {
     let cluster = four();
     let admin = cluster.client().await.admin();
-    let order = admin.move_replica(ShardId(2), NodeId(3), NodeId(4));
-    assert!(order.clone().wait(LONG).await.unwrap().is_done());
+    let operation = admin.move_replica(ShardId(2), NodeId(3), NodeId(4));
+    assert!(operation.clone().wait(LONG).await.unwrap().is_done());
     assert_eq!(admin.shards().await.unwrap()[2].nodes(), [1, 2, 4].map(NodeId));
-    order.await.unwrap();
-    assert_eq!(orders(&cluster), [Order::Plan { shard: 2, epoch: 1, nodes: vec![1, 2, 4] }]);
+    operation.await.unwrap();
+    assert_eq!(operations(&cluster), [AdminOperation::Plan { shard: 2, epoch: 1, nodes: vec![1, 2, 4] }]);
 
     admin.set_replicas(ShardId(2), [4, 1].map(NodeId)).wait(LONG).await.unwrap();
     assert_eq!(admin.shards().await.unwrap()[2].nodes(), [4, 1].map(NodeId));
 }
 
 #[tokio::test]
-async fn each_order_splits_a_shard_once() {
+async fn each_operation_splits_a_shard_once() {
     let cluster = four();
     let admin = cluster.client().await.admin();
     let mut told = Vec::new();
@@ -124,11 +124,11 @@ async fn each_order_splits_a_shard_once() {
     let arc = |shard: u64| layout.shard(ShardId(shard)).unwrap().arc.clone().unwrap();
     assert_eq!(arc(4).start() - 1, *arc(1).end());
 
-    // The second order finds the first under way.
+    // The second operation finds the first under way.
     admin.split(ShardId(4)).await.unwrap();
     admin.split(ShardId(4)).await.unwrap();
-    let first = Order::Split { shard: 1, epoch: 1 };
-    assert_eq!(orders(&cluster), [first, Order::Split { shard: 4, epoch: 2 }]);
+    let first = AdminOperation::Split { shard: 1, epoch: 1 };
+    assert_eq!(operations(&cluster), [first, AdminOperation::Split { shard: 4, epoch: 2 }]);
 }
 
 #[tokio::test]
@@ -156,14 +156,14 @@ async fn a_mistake_is_told_with_what_there_is() {
         (admin.set_replicas(first, [one, two, one]), "node 1 is named twice"),
     ];
 
-    for (order, expected) in cases {
-        let error = order.await.unwrap_err();
+    for (operation, expected) in cases {
+        let error = operation.await.unwrap_err();
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Invalid, Outcome::NotApplied), "{error}");
         assert!(error.to_string().contains(expected), "{error}");
     }
 
     assert_eq!(admin.remove([]).await.unwrap_err().kind(), ErrorKind::Invalid);
-    assert_eq!(orders(&cluster), [], "no node was bothered");
+    assert_eq!(operations(&cluster), [], "no node was bothered");
 
     let memory = kv_client::testing::MemoryKv::new().client().admin();
     assert_eq!(memory.drain(one).await.unwrap_err().kind(), ErrorKind::Invalid);
@@ -173,12 +173,16 @@ async fn a_mistake_is_told_with_what_there_is() {
 async fn a_leadership_is_transferred_for_good_where_the_version_allows() {
     let cluster = Cluster::start(3);
     let admin = cluster.client().await.admin();
-    let order = admin.transfer_leadership(ShardId(2), NodeId(3));
-    assert!(order.clone().wait(LONG).await.unwrap().is_done());
-    assert_eq!(orders(&cluster), [Order::Lead { shard: 2, to: 3 }], "the preferred leader can't be changed yet");
+    let operation = admin.transfer_leadership(ShardId(2), NodeId(3));
+    assert!(operation.clone().wait(LONG).await.unwrap().is_done());
+    assert_eq!(
+        operations(&cluster),
+        [AdminOperation::Lead { shard: 2, to: 3 }],
+        "the preferred leader can't be changed yet"
+    );
 
     cluster.raise();
-    order.wait(LONG).await.unwrap();
+    operation.wait(LONG).await.unwrap();
     let shard = &admin.shards().await.unwrap()[2];
     assert_eq!((shard.leader, shard.nodes()), (Some(NodeId(3)), [3, 1, 2].map(NodeId).to_vec()));
 }
@@ -202,19 +206,19 @@ async fn nodes_of_an_older_version_are_named() {
 }
 
 #[tokio::test]
-async fn an_order_that_can_not_be_taken_yet_is_given_again_while_its_caller_waits() {
+async fn an_operation_that_can_not_be_taken_yet_is_given_again_while_its_caller_waits() {
     let cluster = four();
     let store = cluster.store.clone();
     let agreeing = refusal(v1::ErrorKind::NoQuorum, "the nodes are agreeing on what they all can do");
     store.lock().members.refusals.extend(vec![agreeing; 10_000]);
     let admin = cluster.client().await.admin();
-    let order = admin.drain(NodeId(2)).deadline(Duration::from_millis(200));
-    let error = order.clone().await.unwrap_err();
+    let operation = admin.drain(NodeId(2)).deadline(Duration::from_millis(200));
+    let error = operation.clone().await.unwrap_err();
     // The deadline may have cut the last attempt short.
     assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
     assert!(error.to_string().contains("agreeing on what they all can do"), "{error}");
     let mut reasons = Vec::new();
-    let waited = order.wait(LONG).on_progress(|progress| {
+    let waited = operation.wait(LONG).on_progress(|progress| {
         store.lock().members.refusals.clear();
         reasons.extend(progress.steps.first().map(|step| step.reason.clone()));
     });
@@ -223,7 +227,7 @@ async fn an_order_that_can_not_be_taken_yet_is_given_again_while_its_caller_wait
 }
 
 #[tokio::test]
-async fn a_wait_ends_when_its_time_is_up_or_another_order_comes() {
+async fn a_wait_ends_when_its_time_is_up_or_another_operation_comes() {
     let cluster = four();
     let store = cluster.store.clone();
     store.lock().members.stage_max = Some(Stage::Entries);
@@ -244,11 +248,11 @@ async fn a_wait_ends_when_its_time_is_up_or_another_order_comes() {
     });
     let error = waited.await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Conflict);
-    assert_eq!(error.to_string(), "a later order has replaced this one: it wants node 2 to take replicas");
+    assert_eq!(error.to_string(), "a later operation has replaced this one: it wants node 2 to take replicas");
 }
 
 #[tokio::test]
-async fn a_node_that_hangs_takes_no_time_from_the_order_to_remove_it() {
+async fn a_node_that_hangs_takes_no_time_from_the_operation_to_remove_it() {
     let mut cluster = Cluster::start(3);
     cluster.raise();
     // It accepts connections and never answers.
@@ -259,6 +263,7 @@ async fn a_node_that_hangs_takes_no_time_from_the_order_to_remove_it() {
     let admin = client.connect().await.unwrap().admin();
     let removal = admin.remove([NodeId(3)]).allow_fewer_replicas().deadline(Duration::from_secs(1));
     removal.await.unwrap();
-    let plans = orders(&cluster).into_iter().filter(|order| matches!(order, Order::Plan { .. })).count();
+    let plans =
+        operations(&cluster).into_iter().filter(|operation| matches!(operation, AdminOperation::Plan { .. })).count();
     assert_eq!(plans, 4, "one for each shard");
 }

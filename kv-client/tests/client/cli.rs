@@ -228,7 +228,7 @@ fn the_page_on_the_command_line_shows_real_output() {
     let small = Cluster::start(3);
     small.raise();
     assert_eq!(code(&documented(&small, &["node", "remove", "3"])), 2);
-    assert!(small.store.lock().members.orders.is_empty(), "it would have had to ask");
+    assert!(small.store.lock().members.operations.is_empty(), "it would have had to ask");
     assert_eq!(code(&kv(&small, &["node", "remove", "3", "--yes", "--wait", "60"])), 0);
 }
 
@@ -375,7 +375,7 @@ fn a_removal_is_taken_back_with_its_plans() {
 }
 
 #[test]
-fn a_split_that_is_ordered_twice_is_done_once() {
+fn a_split_that_is_requested_twice_is_done_once() {
     let cluster = four();
     for (line, shards) in
         [("2", 4), ("2", 4), ("3 --once", 5), ("3", 5), ("2 --once", 5), ("2", 6), ("2 --again", 7), ("4 --once", 8)]

@@ -133,14 +133,14 @@ async fn a_node_of_another_cluster_that_answers_first_gets_no_write() {
 }
 
 #[tokio::test]
-async fn a_node_of_another_cluster_at_a_members_address_gets_no_order_and_no_watch() {
+async fn a_node_of_another_cluster_at_a_members_address_gets_no_admin_operation_and_no_watch() {
     let ours = Cluster::start(1);
     let other = Cluster::with_id(1, 9);
     ours.raise();
     let node = v1::Node { node: 2, client_address: other.nodes[0].address.clone(), weight: 1, ..Default::default() };
     ours.store.lock().map.nodes.push(node);
     let client = of_first(&ours).connect().await.unwrap();
-    // Orders connect as the status does.
+    // Admin operations connect as the status does.
     let report = client.status().await.unwrap().nodes.remove(1).report;
     assert!(report.unwrap_err().contains("another cluster"));
     client.watch(..).deadline(Duration::from_millis(300)).await.unwrap_err();

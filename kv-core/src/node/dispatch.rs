@@ -181,7 +181,7 @@ impl<S: StateStore> Node<S> {
 
             PeerMessage::CreateReplica { shard, replica, configuration } => {
                 let cx = &mut surroundings.lend(outputs);
-                if !self.lifecycle.ordered(from, shard, replica, configuration, replicas, cx) {
+                if !self.lifecycle.creation_requested(from, shard, replica, configuration, replicas, cx) {
                     self.map_sync.fetch_soon();
                 }
             }
@@ -250,7 +250,7 @@ impl<S: StateStore> Node<S> {
                 self.map_sync.fetch_also_from(from, view.map);
                 refuse(from, about, MessageRefusal::SenderNotInGroup, outputs);
             }
-            // A replica is created by an order or a split, never because a message for it came.
+            // A replica is created by a `CreateReplica` or a split, never because a message for it came.
             None if about.is_some_and(is_planned_here) => {}
             // A node that is being filled may hear of a new replica before its map has the plan.
             None if view.members().standing(view.node) == Standing::Filling => self.map_sync.fetch_soon(),

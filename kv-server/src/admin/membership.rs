@@ -322,7 +322,9 @@ async fn ask_here(shared: &Shared, command: ClusterCommand, deadline: Time) -> R
     let request = Request { id: RequestId(0), shard: META_SHARD, epoch: None, deadline, operation };
     match shared.inbox.call(request).await? {
         Answer::ClusterChanged(outcome) => Ok(outcome),
-        other => Err(Error::unknown(ErrorKind::Internal, format!("an answer that belongs to no order: {other:?}"))),
+        other => {
+            Err(Error::unknown(ErrorKind::Internal, format!("an answer that belongs to no admin operation: {other:?}")))
+        }
     }
 }
 

@@ -100,7 +100,7 @@ pub(crate) async fn recorded(
                     true => error.with_outcome(Outcome::NotApplied),
                     false => Error::not_applied(
                         ErrorKind::NoQuorum,
-                        format!("the meta shard can't record the order: {}", error.message()),
+                        format!("the meta shard can't record the operation: {}", error.message()),
                     ),
                 }
             })?;

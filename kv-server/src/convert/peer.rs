@@ -225,10 +225,11 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             (None, map) => PeerMessage::MapTell(map),
         },
         Body::DescribeNode(node) => PeerMessage::DescribeNode(checked_node_from_wire(node)?),
-        Body::CreateReplica(order) => {
-            let configuration =
-                order.configuration.ok_or_else(|| Error::invalid("an order without a configuration"))?;
-            let replica = ReplicaId(order.replica);
+        Body::CreateReplica(request) => {
+            let configuration = request
+                .configuration
+                .ok_or_else(|| Error::invalid("a request for a replica without a configuration"))?;
+            let replica = ReplicaId(request.replica);
             let configuration = configuration_from_wire(configuration);
             PeerMessage::CreateReplica { shard, replica, configuration }
         }

@@ -143,7 +143,7 @@ impl TestCluster {
             let others = self.nodes.iter().filter(|(id, _)| **id != NodeId(node));
             let mut running = others.chain(self.nodes.iter()).filter_map(|(_, slot)| slot.server.as_ref());
             let Some(server) = running.next() else {
-                return Err(Failure::new(Trouble::Configuration, "no node runs that could take the order"));
+                return Err(Failure::new(Trouble::Configuration, "no node runs that could take the operation"));
             };
             match membership::change(server.shared(), AdminOperation::ChangeNode(request)).await {
                 Ok(()) => return Ok(()),

@@ -1,4 +1,4 @@
-//! Clusters in several zones, and orders that wait or are taken back, as an operator and the audit see them.
+//! Clusters in several zones, and operations that wait or are taken back, as an operator and the audit see them.
 
 use std::{fs, path::Path, time::Duration};
 

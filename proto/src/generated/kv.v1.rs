@@ -6360,7 +6360,7 @@ pub mod peer_message {
         /// Heartbeats of many groups at once, or their answers.
         #[prost(message, tag = "17")]
         Heartbeats(super::Heartbeats),
-        /// Orders the receiver to create a replica.
+        /// Tells the receiver to create a replica.
         #[prost(message, tag = "18")]
         CreateReplica(super::CreateReplica),
         /// A fact for the meta shard's record, in kv-core's own encoding.
@@ -6547,7 +6547,7 @@ pub struct Configuration {
     #[prost(uint64, tag = "7")]
     pub plan: u64,
 }
-/// The leader of a shard's group orders the receiver to create a replica with an empty log.
+/// The leader of a shard's group tells the receiver to create a replica with an empty log.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateReplica {
     /// The replica.

@@ -22,7 +22,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// An admin operation; made by the methods of [`Admin`]. `.await` returns once the cluster has recorded it, and
 /// [`Order::wait`] once it is carried out. To submit it again changes nothing.
 #[derive(Clone, Debug)]
-#[must_use = "nothing is ordered until it is awaited"]
+#[must_use = "nothing is submitted until it is awaited"]
 pub struct Order {
     admin: Admin,
     what: Request,
@@ -62,7 +62,7 @@ impl IntoFuture for Order {
 
 /// An operation that removes nodes for good; made by [`Admin::remove`].
 #[derive(Clone, Debug)]
-#[must_use = "nothing is ordered until it is awaited"]
+#[must_use = "nothing is submitted until it is awaited"]
 pub struct Removal {
     order: Order,
     nodes: Vec<NodeId>,
@@ -115,7 +115,7 @@ impl IntoFuture for Removal {
 ///
 /// `.await` returns how far it has come. If the time was too short, [`Progress::is_done`] is false, and the cluster goes
 /// on with the operation. An operation that the cluster can't take yet is submitted again.
-#[must_use = "nothing is ordered until it is awaited"]
+#[must_use = "nothing is submitted until it is awaited"]
 pub struct Wait<'a> {
     order: Order,
     time: Duration,

@@ -66,7 +66,7 @@ impl fmt::Display for Progress {
         match (parts.is_empty(), self.is_done) {
             (false, _) => f.write_str(&parts.join("; ")),
             (true, true) => f.write_str("done"),
-            (true, false) => f.write_str("the order is taken"),
+            (true, false) => f.write_str("the operation is accepted"),
         }
     }
 }
@@ -186,6 +186,6 @@ fn step(shard: &Shard) -> Step {
 }
 
 fn replaced(by: &str) -> Error {
-    let message = format!("a later order has replaced this one: it wants {by}");
+    let message = format!("a later operation has replaced this one: it wants {by}");
     Error::not_applied(ErrorKind::Conflict, message)
 }

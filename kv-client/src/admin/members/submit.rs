@@ -218,7 +218,7 @@ impl Submitter<'_> {
                 let now = layout.known_shard(shard)?;
                 if now.splits_into.is_some() || now.arc != known.arc { Ok(goal) } else { Err(error) }
             }
-            ordered => ordered.map(|()| goal),
+            submitted => submitted.map(|()| goal),
         }
     }
 

@@ -38,7 +38,8 @@ impl Layout {
         pending.extend(self.due());
         if self.awaits_acceptance {
             pending.push(
-                "no node is replaced and no shard is split without an order yet: see `kv node list --plan`".to_owned(),
+                "the cluster does not replace nodes or split shards by itself yet: see `kv node list --plan`"
+                    .to_owned(),
             );
         }
         pending

@@ -108,7 +108,7 @@ impl Reason {
     fn phrase(&self) -> String {
         let are = |nodes: &[NodeId]| if nodes.len() == 1 { "is" } else { "are" };
         match self {
-            Self::NotTaken(reason) => format!("the order is not taken yet: {reason}"),
+            Self::NotTaken(reason) => format!("the operation is not accepted yet: {reason}"),
             Self::Queued => "other changes come first".to_owned(),
             Self::NoRoom => "no other node can take a replica; add a node".to_owned(),
 

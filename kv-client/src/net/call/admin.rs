@@ -93,7 +93,8 @@ impl Cluster {
         loop {
             let next = execution.next().await.map_err(|error| with_refusal(error, refusal.as_deref()))?;
             let Next::Send(sending) = next else {
-                return Err(execution.failure(ErrorKind::Internal, "the node asks for a session, and orders have none"));
+                return Err(execution
+                    .failure(ErrorKind::Internal, "the node asks for a session, and admin operations have none"));
             };
             if let Some(answer) = execution.submit(operation, &sending).await {
                 return answer;

@@ -1,4 +1,4 @@
-//! Orders to the fake cluster, and how it carries them out: one stage for each look that a client takes at it.
+//! Admin operations to the fake cluster, and how it carries them out: one stage for each look that a client takes at it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,9 +6,9 @@ use kv_proto::v1;
 
 use super::store::{Store, refusal};
 
-/// An order that reached a node.
+/// An operation that reached a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum AdminOperation {
     Stand { node: u64, standing: v1::Standing },
     Plan { shard: u64, epoch: u64, nodes: Vec<u64> },
     Split { shard: u64, epoch: u64 },
@@ -30,11 +30,11 @@ pub enum Stage {
 /// The members of the fake cluster.
 #[derive(Default)]
 pub struct Members {
-    /// All orders that were taken or refused, with the node that got them.
-    pub orders: Vec<(u64, Order)>,
-    /// Refusals of the next orders.
+    /// All operations that were taken or refused, with the node that got them.
+    pub operations: Vec<(u64, AdminOperation)>,
+    /// Refusals of the next operations.
     pub refusals: VecDeque<v1::ErrorDetail>,
-    /// Nodes that run release 0.1.0, which knows neither levels nor orders to nodes.
+    /// Nodes that run release 0.1.0, which knows neither levels nor operations to nodes.
     pub released: BTreeSet<u64>,
     /// Nodes that were killed.
     pub silent: BTreeSet<u64>,
@@ -56,14 +56,14 @@ pub struct Members {
 const COMMIT: u64 = 100_000;
 
 impl Store {
-    /// Takes an order. Those to the cluster are passed on to its leader.
+    /// Takes an operation. Those to the cluster are passed on to its leader.
     ///
     /// # Errors
     /// The refusal that was planned; that of another node than the leader; that of a plan for another epoch.
-    pub fn order(&mut self, node: u64, order: Order) -> Result<(), Box<v1::ErrorDetail>> {
-        self.members.orders.push((node, order.clone()));
+    pub fn take_operation(&mut self, node: u64, operation: AdminOperation) -> Result<(), Box<v1::ErrorDetail>> {
+        self.members.operations.push((node, operation.clone()));
 
-        if let Order::Lead { shard, .. } = order {
+        if let AdminOperation::Lead { shard, .. } = operation {
             let leader = *self.leaders.get(&shard).unwrap_or(&1);
             if leader != node {
                 let refused = refusal(v1::ErrorKind::NotOwner, "another node leads");
@@ -74,17 +74,17 @@ impl Store {
             return Err(refusal.into());
         }
 
-        match order {
-            Order::Stand { node, standing } => {
+        match operation {
+            AdminOperation::Stand { node, standing } => {
                 self.map.standings.retain(|known| known.node != node);
                 if standing != v1::Standing::Active {
                     self.map.standings.push(v1::NodeStanding { node, standing: standing.into() });
                 }
             }
-            Order::Lead { shard, to } => {
+            AdminOperation::Lead { shard, to } => {
                 self.leaders.insert(shard, to);
             }
-            Order::Plan { shard, epoch, nodes } => {
+            AdminOperation::Plan { shard, epoch, nodes } => {
                 let row = self.map.shards.iter().find(|row| row.shard == shard).expect("the client knows the shards");
                 if row.epoch != epoch {
                     let message = "the shard's replicas are being changed already";
@@ -92,7 +92,7 @@ impl Store {
                 }
                 self.plan(shard, &nodes);
             }
-            Order::Split { shard, epoch } => {
+            AdminOperation::Split { shard, epoch } => {
                 let new_shard = self.map.shards.last().map_or(1, |row| row.shard + 1);
                 let row = self.map.shards.iter().find(|row| row.shard == shard).expect("the client knows the shards");
                 if row.epoch != epoch {

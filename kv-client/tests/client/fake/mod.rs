@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kv_proto::v1;
 
-pub use members::{Order, Stage};
+pub use members::{AdminOperation, Stage};
 pub use node::Node;
 pub use store::{Plan, Store};
 

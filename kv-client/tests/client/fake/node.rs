@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Code, Request, Response, Status, Streaming, transport::Server};
 
-use super::{Shared, members::Order, store::Verdict};
+use super::{Shared, members::AdminOperation, store::Verdict};
 
 pub struct Node {
     pub id: u64,
@@ -253,7 +253,7 @@ impl Cluster for Service {
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let request = request.into_inner();
-        self.ordered(Order::Lead { shard: request.shard, to: request.to })?;
+        self.admin_operation(AdminOperation::Lead { shard: request.shard, to: request.to })?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -262,7 +262,7 @@ impl Cluster for Service {
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
         let request = request.into_inner();
-        self.ordered(Order::Stand { node: request.node, standing: request.standing() })?;
+        self.admin_operation(AdminOperation::Stand { node: request.node, standing: request.standing() })?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
@@ -271,7 +271,7 @@ impl Cluster for Service {
         request: Request<v1::PlanReplicasRequest>,
     ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
         let v1::PlanReplicasRequest { shard, epoch, nodes, .. } = request.into_inner();
-        self.ordered(Order::Plan { shard, epoch, nodes })?;
+        self.admin_operation(AdminOperation::Plan { shard, epoch, nodes })?;
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
@@ -298,18 +298,18 @@ impl Cluster for Service {
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
         let v1::SplitShardRequest { shard, epoch, .. } = request.into_inner();
-        self.ordered(Order::Split { shard, epoch })?;
+        self.admin_operation(AdminOperation::Split { shard, epoch })?;
         Ok(Response::new(v1::SplitShardResponse {}))
     }
 }
 
 impl Service {
-    fn ordered(&self, order: Order) -> Result<(), Status> {
+    fn admin_operation(&self, operation: AdminOperation) -> Result<(), Status> {
         let mut store = self.store.lock();
-        if store.members.released.contains(&self.id) && !matches!(order, Order::Lead { .. }) {
+        if store.members.released.contains(&self.id) && !matches!(operation, AdminOperation::Lead { .. }) {
             return Err(Status::unimplemented(""));
         }
-        store.order(self.id, order).map_err(|detail| {
+        store.take_operation(self.id, operation).map_err(|detail| {
             let code = Code::FailedPrecondition;
             let message = detail.message.clone();
             let details = kv_proto::status::to_details(code.into(), &message, &detail);

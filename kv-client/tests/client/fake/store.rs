@@ -55,7 +55,7 @@ pub struct Store {
     pub pushes_map: bool,
     /// Number of streams that are open to each node.
     pub streams: BTreeMap<u64, usize>,
-    /// Orders, and how they are carried out.
+    /// Admin operations, and how they are carried out.
     pub members: Members,
     /// The field `caught_up` in the nodes' status.
     pub caught_up: Option<bool>,

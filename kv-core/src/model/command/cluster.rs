@@ -210,7 +210,7 @@ impl fmt::Display for NotChanged {
 
             Self::NoShard => f.write_str("there is no such shard"),
             Self::Outdated => {
-                f.write_str("the shard's replicas have changed meanwhile; see `kv shard list`, and order again")
+                f.write_str("the shard's replicas have changed meanwhile; see `kv shard list`, and try again")
             }
             Self::HoldsReplicas(node) => write!(f, "node {node} still holds replicas"),
             Self::StillThere(node) => {

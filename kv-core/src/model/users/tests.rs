@@ -97,7 +97,7 @@ fn the_table_and_the_acts_stay_within_their_bounds() {
     change(&mut user_store, 1, UserChange::Add(user(5, "one", long.clone()))).unwrap();
     assert_eq!(change(&mut user_store, 1, UserChange::Add(user(6, "two", long))), Err(Refused::Full));
     for attempt in 0..2 * AUDIT_EVENTS_MAX {
-        let audit_event = AuditEvent { what: format!("order {}", attempt / 2), ..AuditEvent::default() };
+        let audit_event = AuditEvent { what: format!("event {}", attempt / 2), ..AuditEvent::default() };
         user_store.apply(&UserStoreCommand::Record(token(1), audit_event, None)).unwrap();
     }
     assert_eq!((user_store.events.len(), user_store.events.keys().next()), (AUDIT_EVENTS_MAX, Some(&6)));

@@ -1,10 +1,10 @@
 //! Replicas that come and go, and their files before the log knows of them and after it has given them up.
 //!
-//! A replica comes by a split, or because the leader of its group orders it and the map names it for this node. It goes
-//! in one way: the map lists it as removed. That it is missing somewhere proves nothing.
+//! A replica comes by a split, or because the leader of its group requests it and the map names it for this node. It
+//! goes in one way: the map lists it as removed. That it is missing somewhere proves nothing.
 //!
 //! ```text
-//! ordered -> old files are deleted --+                                  +-> tombstone is synced -> files are deleted
+//! request -> old files are deleted --+                                  +-> tombstone is synced -> files are deleted
 //!                                    +-> created in the log -> removed -+
 //! split   -> files are copied -------+
 //! ```
@@ -90,9 +90,9 @@ impl Lifecycle {
         debug_assert!(was_copying, "the checkpoint thread ends each copy once");
     }
 
-    /// The leader of a group orders a replica. Returns false if the map here does not have the plan: it may be older
+    /// The leader of a group requests a replica. Returns false if the map here does not have the plan: it may be older
     /// than that of the leader.
-    pub(crate) fn ordered<S>(
+    pub(crate) fn creation_requested<S>(
         &mut self,
         from: NodeId,
         shard: ShardId,
@@ -106,7 +106,7 @@ impl Lifecycle {
         let is_planned =
             map.replicas_of(shard).any(|known| *known == place) && !map.map().members.removed.contains_key(&replica);
         if !is_planned || !map.replicas_of(shard).any(|known| known.node == from) {
-            point!(ReplicaOrderedTooEarly);
+            point!(ReplicaRequestedTooEarly);
             return false;
         }
         if !configuration.places().any(|known| known == place) || configuration.check().is_err() {

@@ -203,7 +203,7 @@ impl Consensus {
         if !self.plan_progress.ticks.is_multiple_of(STEP_TICKS) {
             return false;
         }
-        self.order_replicas(cx);
+        self.request_replicas(cx);
 
         let commit = self.commit();
         let [before, later] = *self.plan_progress.commits.get_or_insert([commit; 2]);
@@ -281,7 +281,7 @@ impl Consensus {
 
     /// Tells nodes to create replicas that do not answer yet. One that has answered may be gone again: its node may
     /// have stopped before it had synced that there is such a replica.
-    fn order_replicas<S: StateStore>(&self, cx: &mut Context<'_, S>) {
+    fn request_replicas<S: StateStore>(&self, cx: &mut Context<'_, S>) {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         let is_new = |place: &ReplicaPlace| {
             place.replica != self.id

@@ -196,9 +196,9 @@ fn a_frame_of_nothing_but_small_items_costs_no_memory() {
     }
 }
 
-/// An order, or the answer to a node that joins. The first byte says which.
+/// An admin operation, or the answer to a node that joins. The first byte says which.
 #[test]
-fn an_order() {
+fn an_admin_operation() {
     let incarnation = Incarnation(7);
     let join = v1::JoinRequest {
         host: 1,
@@ -231,12 +231,12 @@ fn an_order() {
     ];
     let seeds = seeds.into_iter().zip(0..).map(|(seed, what)| [vec![what], seed].concat()).collect();
 
-    let target = Target { name: "order", runs: 40_000, bytes_max: 4 * 1024, seeds };
+    let target = Target { name: "admin_operation", runs: 40_000, bytes_max: 4 * 1024, seeds };
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
         let read = bounded(REQUEST_TIMES, bytes.len(), || {
-            let order = match what % 5 {
+            let operation = match what % 5 {
                 0 => frame::decode(bytes).map(AdminOperation::Join),
                 1 => frame::decode(bytes).map(AdminOperation::ChangeNode),
                 2 => frame::decode(bytes).map(AdminOperation::PlanReplicas),
@@ -248,11 +248,11 @@ fn an_order() {
                     );
                 }
             }?;
-            Ok::<_, Status>(membership::command(&order).map(|command| format!("{command:?}")))
+            Ok::<_, Status>(membership::command(&operation).map(|command| format!("{command:?}")))
         });
 
         match read {
-            Ok(Ok(order)) => order.split([' ', '(', '{']).next().unwrap_or_default().to_owned(),
+            Ok(Ok(command)) => command.split([' ', '(', '{']).next().unwrap_or_default().to_owned(),
             // Numbers and quoted names differ.
             Ok(Err(error)) => {
                 error.message().split(|letter: char| letter.is_ascii_digit()).next().unwrap_or_default().to_owned()

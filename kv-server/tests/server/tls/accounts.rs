@@ -27,9 +27,9 @@ async fn the_audit_names_callers_and_keys_and_no_secret() {
     app.get("a/unaudited").await.unwrap();
     app.get("b/hidden").await.unwrap_err();
     assert!(!Caller::with_token(&cluster, &format!("{}0", token.reveal())).is_known(&cluster, 1).await);
-    // A client that claims to pass an order on is recorded like any other.
-    let mut orders = ClusterClient::new(caller.channel(cluster.addresses(1).unwrap().client).await);
-    orders.accept_plan(caller.request(v1::AcceptPlanRequest { forwarded: true })).await.unwrap();
+    // A client that claims to pass an operation on is recorded like any other.
+    let mut cluster_client = ClusterClient::new(caller.channel(cluster.addresses(1).unwrap().client).await);
+    cluster_client.accept_plan(caller.request(v1::AcceptPlanRequest { forwarded: true })).await.unwrap();
 
     let acts = admin(&cluster).acts().await.unwrap();
     assert!(acts.iter().all(|act| act.address.starts_with("127.0.0.1:")));

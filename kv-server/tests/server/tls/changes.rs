@@ -182,7 +182,7 @@ async fn a_new_node_waits_for_its_invitation() {
     until(async || admin.invite("127.0.0.1").await.unwrap().missed.is_empty()).await;
     until(async || server.unready().is_none()).await;
     assert_eq!(cluster.join().await.unwrap(), 5);
-    // Orders are passed on to the leader of the meta shard.
+    // Admin operations are passed on to the leader of the meta shard.
     let caller = Caller::named(cluster.certificates().unwrap(), &[]);
     for node in cluster.nodes() {
         let mut client = ClusterClient::new(caller.channel(cluster.addresses(node).unwrap().client).await);

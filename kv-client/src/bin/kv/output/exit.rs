@@ -31,7 +31,7 @@ pub(crate) enum Exit {
     /// A code of another program, or one that stands for its fate, with a message if that program gave none.
     Status(u8, Option<String>),
     /// A failed admin operation, with the same codes.
-    Order(Error),
+    Admin(Error),
     /// A failed call about users, with the same codes.
     Users(Error),
     /// 1, without a message: the reader of standard output has closed it.
@@ -70,7 +70,7 @@ impl Exit {
             Self::Users(error) if error.outcome() == Outcome::Unknown => {
                 format!("{error}\n    `kv audit` shows whether it did. {LOST_TOKEN}")
             }
-            Self::Order(error) | Self::Users(error) => match advice_on_order(error) {
+            Self::Admin(error) | Self::Users(error) => match advice_on_operation(error) {
                 None => error.to_string(),
                 Some(advice) => format!("{error}\n    {advice}"),
             },
@@ -86,7 +86,7 @@ impl Exit {
             Self::NotReady { waited: false, .. } => 5,
             Self::NotReady { waited: true, .. } => 6,
             Self::Status(code, _) => *code,
-            Self::Error(error) | Self::Stopped(error, _) | Self::Order(error) | Self::Users(error) => {
+            Self::Error(error) | Self::Stopped(error, _) | Self::Admin(error) | Self::Users(error) => {
                 match error.kind() {
                     _ if error.outcome() == Outcome::Unknown => 8,
                     ErrorKind::Invalid => 2,
@@ -109,11 +109,11 @@ impl From<Error> for Exit {
 }
 
 /// Advice on how to go on after an operation has failed. Refusals say so themselves.
-fn advice_on_order(error: &Error) -> Option<&'static str> {
+fn advice_on_operation(error: &Error) -> Option<&'static str> {
     match error.kind() {
-        _ if error.outcome() == Outcome::Unknown => {
-            Some("Give the order again: if it was taken, that changes nothing. `kv node list` shows what is under way.")
-        }
+        _ if error.outcome() == Outcome::Unknown => Some(
+            "Run the command again: if it was accepted, that changes nothing. `kv node list` shows what is under way.",
+        ),
         ErrorKind::Invalid | ErrorKind::Unsupported | ErrorKind::Conflict => None,
         _ => Some(advice(error)),
     }

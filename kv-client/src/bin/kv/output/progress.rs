@@ -48,19 +48,19 @@ pub(crate) struct Sentences {
 
 /// Submits an operation, and waits until it is carried out if there is a time for that.
 pub(crate) async fn submit(
-    order: impl Submittable,
+    operation: impl Submittable,
     wait: Option<Duration>,
     told: Sentences,
     output: &Output,
 ) -> Result<(), Exit> {
     let Sentences { begun, done, look } = told;
     let Some(time) = wait else {
-        order.await.map_err(Exit::Order)?;
+        operation.await.map_err(Exit::Admin)?;
         return report(&format!("{begun}; `{look}` shows how far it is"), false, output);
     };
 
     let mut display = Display::new(&begun);
-    let waited = order.waited(time).on_progress(|progress| display.show(progress)).into_future();
+    let waited = operation.waited(time).on_progress(|progress| display.show(progress)).into_future();
     let progress = tokio::select! {
         progress = waited => Some(progress),
         () = crate::signals::ctrl_c() => None,
@@ -75,9 +75,9 @@ pub(crate) async fn submit(
                 format!("not done after {time}: {}\n    The cluster goes on; `{look}` shows how far it is.", progress);
             Err(Exit::NotReady { message, waited: true })
         }
-        Some(Err(error)) => Err(Exit::Order(error)),
+        Some(Err(error)) => Err(Exit::Admin(error)),
         None => Err(Exit::Failure(format!(
-            "interrupted. An order that was taken is carried out; `{look}` shows how far it is"
+            "interrupted. An operation that was accepted goes on; `{look}` shows how far it is"
         ))),
     }
 }

@@ -187,7 +187,7 @@ proptest! {
                 _ => cluster.add_members(map.members.hosts.of(node), 2),
             }
             // Otherwise the next change meets plans that are under way.
-            if settles { cluster.settle() } else { cluster.commands().iter().for_each(|order| cluster.plan(order)) }
+            if settles { cluster.settle() } else { cluster.commands().iter().for_each(|command| cluster.plan(command)) }
         }
 
         cluster.settle();

@@ -1,4 +1,4 @@
-//! Orders that follow from room, sizes and silence.
+//! Commands that follow from room, sizes and silence.
 
 use super::*;
 

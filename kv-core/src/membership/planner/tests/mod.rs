@@ -1,4 +1,4 @@
-//! The orders are carried out by the meta shard's own state, as if every group followed at once.
+//! The commands are carried out by the meta shard's own state, as if every group followed at once.
 
 mod hosts;
 mod inputs;
@@ -15,7 +15,7 @@ use crate::{
     state::meta::testing::TestCluster,
 };
 
-/// A cluster in which every order is carried out at once.
+/// A cluster in which every command is carried out at once.
 struct Cluster {
     meta: TestCluster,
     replication: usize,
@@ -67,8 +67,8 @@ impl Cluster {
         self.plan(&ClusterCommand::Stand { node: NodeId(node), standing });
     }
 
-    fn plan(&mut self, order: &ClusterCommand) {
-        assert_eq!(self.meta.apply(order), ClusterOutcome::Done, "{order:?}");
+    fn plan(&mut self, command: &ClusterCommand) {
+        assert_eq!(self.meta.apply(command), ClusterOutcome::Done, "{command:?}");
     }
 
     fn commands(&self) -> Vec<ClusterCommand> {
@@ -77,7 +77,7 @@ impl Cluster {
         next_commands(&Situation { map, replication: self.replication, planner_input: &self.planner_input, is_reached })
     }
 
-    /// Carries out orders until there is none, and counts new replicas.
+    /// Carries out commands until there is none, and counts new replicas.
     fn settle(&mut self) {
         self.moved += self.meta.carry_out_plans();
         for _ in 0..1_000 {
@@ -87,8 +87,8 @@ impl Cluster {
                 self.check();
                 return;
             }
-            commands.iter().for_each(|order| zones::check_order(&map, order));
-            commands.iter().for_each(|order| self.plan(order));
+            commands.iter().for_each(|command| zones::check_command(&map, command));
+            commands.iter().for_each(|command| self.plan(command));
             self.moved += self.meta.carry_out_plans();
         }
         panic!("the commands do not end");
@@ -299,7 +299,8 @@ fn one_never_becomes_two() {
         planner_input: &cluster.planner_input,
         is_reached: |node| node != NodeId(3),
     });
-    let two = commands.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
+    let two =
+        commands.iter().filter(|command| matches!(command, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
     assert_eq!(two.count(), 0, "{commands:?}");
 }
 
@@ -372,7 +373,7 @@ fn plans_that_hang_stop_no_others() {
     });
 
     assert!(
-        commands.iter().any(|order| matches!(order, ClusterCommand::Plan { shard: META_SHARD, .. })),
+        commands.iter().any(|command| matches!(command, ClusterCommand::Plan { shard: META_SHARD, .. })),
         "{commands:?}"
     );
 }
@@ -388,7 +389,8 @@ fn a_removed_node_is_replaced_before_it_goes() {
         planner_input: &cluster.planner_input,
         is_reached: |_| true,
     });
-    let two = commands.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
+    let two =
+        commands.iter().filter(|command| matches!(command, ClusterCommand::Plan { nodes, .. } if nodes.len() == 2));
     assert_eq!(two.count(), 0, "{commands:?}");
 }
 
@@ -418,7 +420,8 @@ fn a_group_that_has_grown_does_not_shrink_again() {
         planner_input: &cluster.planner_input,
         is_reached: |_| true,
     });
-    let one = commands.iter().filter(|order| matches!(order, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
+    let one =
+        commands.iter().filter(|command| matches!(command, ClusterCommand::Plan { nodes, .. } if nodes.len() == 1));
     assert_eq!(one.count(), 0, "{commands:?}");
 }
 
@@ -442,7 +445,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
         is_reached: |node| node != nodes[1],
     });
 
-    let names = |order: &ClusterCommand| match order {
+    let names = |command: &ClusterCommand| match command {
         ClusterCommand::Plan { shard, nodes: wanted, .. } => *shard == row.shard && !wanted.contains(&nodes[1]),
         _ => false,
     };
@@ -459,7 +462,7 @@ fn a_larger_cluster_moves_more_shards_at_a_time() {
             let planner_input = &PlannerInput::default();
             let commands = next_commands(&Situation { map, replication: 3, planner_input, is_reached: |_| true });
             assert!(commands.len() <= PLANS_MAX);
-            commands.iter().for_each(|order| cluster.plan(order));
+            commands.iter().for_each(|command| cluster.plan(command));
         }
         assert_eq!(cluster.map().members.plans.len(), plans);
     }

@@ -29,12 +29,12 @@ fn least(map: &ShardMap, replicas: usize) -> Option<usize> {
     sets.map(|set| most_in_a_zone(map, &of(set))).min()
 }
 
-/// No order crowds a shard that nobody has to leave and that keeps its size.
-pub(super) fn check_order(map: &ShardMap, order: &ClusterCommand) {
-    let ClusterCommand::Plan { shard, nodes, .. } = order else { return };
+/// No command crowds a shard that nobody has to leave and that keeps its size.
+pub(super) fn check_command(map: &ShardMap, command: &ClusterCommand) {
+    let ClusterCommand::Plan { shard, nodes, .. } = command else { return };
     let before = map.row(*shard).unwrap().nodes();
     if nodes.len() == before.len() && before.iter().all(|node| map.members.standing(*node).takes_replicas()) {
-        assert!(most_in_a_zone(map, nodes) <= most_in_a_zone(map, &before), "{order:?} from {before:?}");
+        assert!(most_in_a_zone(map, nodes) <= most_in_a_zone(map, &before), "{command:?} from {before:?}");
     }
 }
 

@@ -136,9 +136,9 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let epoch = row.epoch;
     let arc = row.arc.unwrap();
     let refused = |told, reason| assert_eq!(told, ClusterOutcome::NotChanged(reason));
-    let order = ClusterCommand::Split { shard, epoch };
-    assert_eq!(user_store.apply(&order), ClusterOutcome::Done);
-    refused(user_store.apply(&order), NotChanged::UnderWay);
+    let split_command = ClusterCommand::Split { shard, epoch };
+    assert_eq!(user_store.apply(&split_command), ClusterOutcome::Done);
+    refused(user_store.apply(&split_command), NotChanged::UnderWay);
     for node in [NodeId(1), NodeId(2)] {
         user_store.apply(&ClusterCommand::Ready { shard, node });
     }
@@ -163,7 +163,7 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     assert_eq!(arc_of(shard).last.0 + 1, arc_of(split.child).first.0);
     assert_eq!(user_store.apply(&settle), ClusterOutcome::Done);
     assert_eq!(user_store.map().members, Members { splits: BTreeMap::new(), ..map.members });
-    refused(user_store.apply(&order), NotChanged::Outdated);
+    refused(user_store.apply(&split_command), NotChanged::Outdated);
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
 }
 
 #[test]
-fn an_order_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
+fn an_operation_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
     for (level, standing, kept) in [
         (Level::PLAN_WITHDRAWAL, Standing::Leaving, true),
         (Level::PLAN_WITHDRAWAL, Standing::Draining, true),

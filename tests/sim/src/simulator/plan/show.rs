@@ -199,7 +199,7 @@ impl Plan {
         if members.change() {
             writeln!(
                 f,
-                "  members: {} machines join, {} shards are split by order and up to {} without, {:.1} moves a minute, {:.1} nodes drained, removed or taken back",
+                "  members: {} machines join, {} shards are split on request and up to {} without, {:.1} moves a minute, {:.1} nodes drained, removed or taken back",
                 members.joins, members.splits, members.own_splits, members.moves, members.stands
             )?;
         }

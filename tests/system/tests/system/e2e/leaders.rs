@@ -40,12 +40,12 @@ async fn leader(admin: &Admin) -> NodeId {
     until(async || admin.layout().await.ok().and_then(|layout| layout.shard(SHARD)?.leader)).await
 }
 
-/// Orders a hand-over until the node leads. An order that meets an election may come to nothing.
+/// Requests a hand-over until the node leads. A request that meets an election may come to nothing.
 async fn hand_over(admin: &Admin, to: NodeId) {
     until(async || {
-        let ordered = admin.transfer_leadership(SHARD, to).await;
+        let requested = admin.transfer_leadership(SHARD, to).await;
         let leads = leader(admin).await;
-        if leads == to { Ok(()) } else { Err((leads, ordered)) }
+        if leads == to { Ok(()) } else { Err((leads, requested)) }
     })
     .await;
 }

@@ -60,7 +60,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
                 return Err(Exit::Usage(warning.to_owned()));
             }
 
-            admin.set(&name, &value).await.map_err(Exit::Order)?;
+            admin.set(&name, &value).await.map_err(Exit::Admin)?;
             if let Some(shards) = admin.layout().await.ok().as_ref().and_then(oversized) {
                 eprintln!(
                     "kv: {shards} more than split-bytes. Splits begin in a minute and can't be undone; a higher value stops them"
@@ -75,7 +75,7 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand, output: &Output
             format!("{} is {}{next}", name.trim(), value.trim())
         }
         ConfigCommand::Unset { name } => {
-            admin.unset(&name).await.map_err(Exit::Order)?;
+            admin.unset(&name).await.map_err(Exit::Admin)?;
             let next = if is_replication(&name) { "; a shard with more replicas keeps them" } else { "" };
             format!("{} follows each node's flag or default{next}", name.trim())
         }

@@ -75,7 +75,7 @@ pub(crate) async fn upgrade(common: &Common, command: UpgradeCommand, output: &O
             (admin.finish_upgrade().await, "the level rises within a minute, if all nodes answer")
         }
     };
-    changed.map_err(Exit::Order)?;
+    changed.map_err(Exit::Admin)?;
     report(sentence, true, output)
 }
 

@@ -147,7 +147,7 @@ async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &
 
     // All are taken back before any is waited for, and before the operation for a stranger fails with its reason.
     for node in leaving.iter().chain(&strangers) {
-        admin.cancel_drain(*node).await.map_err(Exit::Order)?;
+        admin.cancel_drain(*node).await.map_err(Exit::Admin)?;
     }
 
     let Some(nodes_stay) = nodes_that(leaving.iter().copied(), "stays, and takes", "stay, and take") else {
@@ -171,7 +171,7 @@ async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &
 }
 
 async fn invite(admin: &Admin, host: &str, output: &Output) -> Result<(), Exit> {
-    let invitation = admin.invite(host).await.map_err(Exit::Order)?;
+    let invitation = admin.invite(host).await.map_err(Exit::Admin)?;
     for (node, error) in &invitation.missed {
         eprintln!("node {node} has not confirmed the invitation: {error}");
     }
@@ -189,7 +189,7 @@ async fn invite_standing(admin: &Admin, pattern: Option<&str>, cancel: bool, out
         Some(pattern) => admin.invite_standing(pattern).await,
         None => admin.standing_invitations().await,
     };
-    let patterns = patterns.map_err(Exit::Order)?;
+    let patterns = patterns.map_err(Exit::Admin)?;
     output.line(match output.format {
         Format::Json => json!({ "standing": patterns }).to_string(),
         _ if patterns.is_empty() => "there is no standing invitation".to_owned(),
@@ -204,7 +204,7 @@ async fn plan(admin: &Admin, accept: bool, output: &Output) -> Result<(), Exit> 
         return Err(Exit::Failure(format!("{cause}{}", under_way(&layout))));
     };
     if accept {
-        admin.accept_plan().await.map_err(Exit::Order)?;
+        admin.accept_plan().await.map_err(Exit::Admin)?;
     }
     let is_accepted = accept || !layout.awaits_acceptance;
     output.line(match output.format {
@@ -222,7 +222,7 @@ async fn remove(
     output: &Output,
 ) -> Result<(), Exit> {
     let mut removal = admin.remove(nodes);
-    let forecast = removal.forecast().await.map_err(Exit::Order)?;
+    let forecast = removal.forecast().await.map_err(Exit::Admin)?;
     if forecast.removed.is_empty() {
         return report("removed already", true, output);
     }

@@ -45,7 +45,7 @@ pub(crate) enum ShardCommand {
         /// The shard, as in 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
-        /// Split it even if the cluster's last split was of this shard; without it such an order counts as repeated
+        /// Split it even if the cluster's last split was of this shard; without it such a request counts as repeated
         #[arg(long)]
         again: bool,
         /// Split it only if it has never been split, so that a script may run any number of times

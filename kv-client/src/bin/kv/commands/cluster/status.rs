@@ -148,7 +148,7 @@ fn unsettled(layout: &Layout) -> Option<String> {
     let share = shards / takers.clone().count().max(1);
     let is_filled = layout.hosts().len() <= 1 && has_split && takers.all(|node| node.replicas >= share);
     let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
-    // Without another node for it the replica of a dead node stays where it is. A person has ordered all others.
+    // Without another node for it the replica of a dead node stays where it is. A person has requested all others.
     let is_at_rest = |shard: &Shard| {
         let drains = shard.nodes().into_iter().any(|node| standing(layout, node) == Some(Standing::Draining));
         shard.reason.as_ref().is_none_or(|reason| *reason == Reason::NoRoom && !drains)

@@ -80,7 +80,7 @@ enum How {
     IsCutOff,
     /// The other replicas forget their promises in a restart, and hear nothing of the leader from then on.
     VotersRestart,
-    /// As [`How::HandsOver`], but its order to campaign arrives after it has given the hand-over up.
+    /// As [`How::HandsOver`], but its `TimeoutNow` arrives after it has given the hand-over up.
     HandsOverLate,
 }
 
@@ -111,8 +111,8 @@ struct Spell {
     until: u64,
     /// From then on no message of the leader reaches the others.
     cut_off_at: u64,
-    /// The delay of an order to campaign, in microseconds.
-    order_late_micros: u64,
+    /// The delay of a `TimeoutNow`, in microseconds.
+    timeout_now_late_micros: u64,
     /// Whether the messages that the leader must not hear arrive when the period ends; otherwise they are lost.
     is_held: bool,
     /// The longest delay of the leader's questions for a proof of leadership, in microseconds.
@@ -169,9 +169,11 @@ impl Spell {
                 let is_news = to == self.node && heard.is_some_and(|heard| message.term > heard);
                 let is_silent = matches!(self.how, How::FallsSilent | How::IsCutOff) || now >= self.cut_off_at;
                 let is_silenced = from == self.node && is_silent;
-                let is_order = from == self.node && message.kind == RaftMessageKind::TimeoutNow;
+                let is_timeout_now = from == self.node && message.kind == RaftMessageKind::TimeoutNow;
                 match () {
-                    () if is_order && self.order_late_micros > 0 => Turn::At(now + self.order_late_micros),
+                    () if is_timeout_now && self.timeout_now_late_micros > 0 => {
+                        Turn::At(now + self.timeout_now_late_micros)
+                    }
                     () if is_silenced && message.term <= self.term => Turn::Lost,
                     () if is_news && self.how != How::Unanswered && self.is_held => Turn::At(self.until),
                     () if is_news && self.how != How::Unanswered => Turn::Lost,
@@ -238,7 +240,7 @@ impl World {
             How::VotersRestart => self.now + HAND_OVER_AFTER_MICROS_MAX + rng.u64(..election_micros),
             _ => u64::MAX,
         };
-        let order_late_micros =
+        let timeout_now_late_micros =
             if how == How::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
 
         let spell = Spell {
@@ -250,7 +252,7 @@ impl World {
             how,
             until: self.now + rng.u64(election_micros..=5 * election_micros),
             cut_off_at,
-            order_late_micros,
+            timeout_now_late_micros,
             is_held: rng.bool(),
             questions_late_micros: late(&mut rng),
             answers_late_micros: late(&mut rng),
