@@ -250,7 +250,7 @@ impl ShardState {
         self.locks.within(range).filter(move |lock| arc.contains(lock.id().position) && self.owns(&lock.key))
     }
 
-    /// The commit list, as far as its transactions have their first keys in the arc.
+    /// The commit list, as far as its transactions have their primary keys in the arc.
     pub fn listed(&self) -> impl Iterator<Item = (Position, LockId)> {
         self.locks.list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
     }

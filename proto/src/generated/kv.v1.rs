@@ -3178,7 +3178,7 @@ pub struct IncrementResponse {
     pub revision: u64,
 }
 /// A transaction: up to 128 keys, and 2 MiB of keys and values, those read included. If all requirements hold, the keys
-/// are read and then written, at one moment. Otherwise nothing happens. It belongs to the shard of its first key: that of
+/// are read and then written, at one moment. Otherwise nothing happens. It belongs to the shard of its primary key: that of
 /// its first mutation, or else of its first requirement, or else its first read.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransactRequest {
@@ -3191,7 +3191,7 @@ pub struct TransactRequest {
     /// The writes; at most one for each key.
     #[prost(message, repeated, tag = "3")]
     pub mutations: ::prost::alloc::vec::Vec<Mutation>,
-    /// As in PutRequest; a session that was opened for the first key.
+    /// As in PutRequest; a session that was opened for the primary key.
     #[prost(message, optional, tag = "4")]
     pub session: ::core::option::Option<SessionStamp>,
 }
@@ -3288,7 +3288,7 @@ pub struct Unmet {
     #[prost(uint64, tag = "2")]
     pub current: u64,
 }
-/// A transaction whose writes the shard computes. Its first key is the head of the partition, `topics/T/{T/P}head`, or else its
+/// A transaction whose writes the shard computes. Its primary key is the head of the partition, `topics/T/{T/P}head`, or else its
 /// first counter. The service Topics is easier to use, but has no sessions and no transactions.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ExecuteRequest {

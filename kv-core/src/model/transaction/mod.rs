@@ -158,7 +158,8 @@ impl Transaction {
         }
     }
 
-    /// The position of its first key. The shard of that key takes the transaction, and has its session.
+    /// The position of its *primary key*: the head of its topic's partition, or else the key of its first increment, write,
+    /// requirement or read, in this order. The shard of that key takes the transaction, and has its session.
     #[must_use]
     pub fn position(&self) -> Position {
         self.keys().next().map(|key| ring::position(key.as_bytes())).unwrap_or_default()

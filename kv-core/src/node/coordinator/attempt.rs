@@ -189,7 +189,7 @@ impl CommitAttempt {
         self.unanswered == 0
     }
 
-    /// The position of the transaction's first key.
+    /// The position of the transaction's primary key.
     pub(super) fn primary(&self) -> Position {
         self.owner.primary
     }

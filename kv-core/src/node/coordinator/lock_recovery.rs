@@ -48,7 +48,7 @@ pub(super) struct LockRecovery {
 struct Abandoned {
     /// In their shards, by their transactions.
     locks: BTreeMap<Owner, Vec<LockId>>,
-    /// On lists, by the first keys of their transactions. All of them are committed.
+    /// On lists, by the primary keys of their transactions. All of them are committed.
     listed: BTreeMap<Position, Vec<(LockId, Resolution)>>,
 }
 

@@ -5,8 +5,10 @@
 //!
 //! # The protocol
 //!
-//! The shard of a transaction's first key is its *primary shard*, and the node that leads it is the coordinator. Every
-//! step is an entry in the Raft log of one shard, so a step that was answered survives the loss of any minority.
+//! A transaction's *primary key* is the head of its topic's partition, or else the key of its first increment, write,
+//! requirement or read, in this order. The shard of that key is its *primary shard*, and the node that leads it is the
+//! coordinator. Every step is an entry in the Raft log of one shard, so a step that was answered survives the loss of
+//! any minority.
 //!
 //! ```text
 //! client           coordinator          primary shard          other shards

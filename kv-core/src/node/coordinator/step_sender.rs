@@ -59,7 +59,7 @@ struct PendingStep {
 pub(super) enum Purpose {
     /// The transaction with this number waits for it.
     Transaction(u64),
-    /// It frees locks of transactions whose first key is at this position.
+    /// It frees locks of transactions whose primary key is at this position.
     Unlock(Position),
     /// It takes finished locks off lists.
     Forget,

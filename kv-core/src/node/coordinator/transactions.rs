@@ -243,8 +243,7 @@ impl Transactions {
             }
             // Without a decision the locks stay, for lock recovery.
             _ => {
-                let error =
-                    Error::unknown(ErrorKind::NoQuorum, "the shard of the transaction's first key has not answered");
+                let error = Error::unknown(ErrorKind::NoQuorum, "the transaction's primary shard has not answered");
                 return self.end(number, Err(error.with_outcome(outcome)), cx.outputs);
             }
         };

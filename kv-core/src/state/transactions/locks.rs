@@ -216,7 +216,7 @@ impl Locks {
         self.bytes + bytes <= LOCK_BYTES_MAX
     }
 
-    /// The commit list: each lock with the position of its transaction's first key.
+    /// The commit list: each lock with the position of its transaction's primary key.
     pub(crate) fn list(&self) -> &BTreeSet<(Position, LockId)> {
         &self.list
     }

@@ -221,12 +221,12 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         Call::PutWithTtl(request) => request.put.as_ref().map(|put| &put.key),
         Call::Renew(renew) => Some(&renew.key),
         Call::Increment(increment) => Some(&increment.key),
-        Call::Transact(request) => first_key(request),
+        Call::Transact(request) => primary_key(request),
         Call::OpenSession(open) => Key::new(open.key.clone()).map(|_| Some(&open.key))?,
         Call::Execute(request) => match (&request.topic, request.increments.first()) {
             (Some(command), _) => return position_of_partition(&command.partition),
             (None, Some(addition)) => Some(&addition.key),
-            (None, None) => request.transaction.as_ref().and_then(first_key),
+            (None, None) => request.transaction.as_ref().and_then(primary_key),
         },
         Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),
         Call::Page(page) => return Ok(page_request_from_wire(page.clone())?.arc.first),
@@ -237,7 +237,7 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
     Ok(key.map(|key| position(key)).unwrap_or_default())
 }
 
-fn first_key(request: &v1::TransactRequest) -> Option<&bytes::Bytes> {
+fn primary_key(request: &v1::TransactRequest) -> Option<&bytes::Bytes> {
     let required = request.requirements.first().map(|requirement| &requirement.key);
     let written = request.mutations.first().map(|one| if one.key.is_empty() { &one.key_keeping_ttl } else { &one.key });
     written.or(required).or(request.reads.first())

@@ -37,7 +37,8 @@ use crate::{
 /// once.
 ///
 /// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it needs one sync, like a put.
-/// Otherwise it locks the keys outside its first key's shard, also those that it only reads, and needs two in a row.
+/// Otherwise it locks the keys outside its *primary shard*, also those that it only reads, and needs two in a row. The primary
+/// shard is that of its topic's partition, or else of its first increment, write, requirement or read, in this order.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {

@@ -1,7 +1,9 @@
 //! Two-phase commit: the steps of a transaction over shards. Each step is a command in the log of one shard.
 //!
-//! The shard of the transaction's first key is its *primary shard*. It plays the coordinator's log of the textbook: it
-//! keeps the decision, in the client's session. The node that sends the steps keeps nothing that a crash could lose.
+//! A transaction's *primary key* is the head of its topic's partition, or else the key of its first increment, write,
+//! requirement or read, in this order. The shard of that key is its *primary shard*. It plays the coordinator's log of
+//! the textbook: it keeps the decision, in the client's session. The node that sends the steps keeps nothing that a
+//! crash could lose.
 //!
 //! | step | shard | effect |
 //! |---|---|---|
@@ -83,7 +85,7 @@ pub struct LockId {
 /// The identity of a transaction over shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Owner {
-    /// The position of its first key.
+    /// The position of its primary key.
     pub primary: Position,
     /// Its session in the primary shard.
     pub session: SessionId,
