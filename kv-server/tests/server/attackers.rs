@@ -151,8 +151,8 @@ async fn only_connections_that_send_useless_bytes_are_slowed_down() {
     let client = cluster.client().await.unwrap();
     let address = cluster.addresses(1).unwrap().client;
     // Each message is refused for its length at the beginning, so the rest of it belongs to no message.
-    let stray = vec![(5 * MIB, 5 * MIB); 20];
-    let speaker = tokio::spawn(async move { say(address, &stray).await });
+    let oversized = vec![(5 * MIB, 5 * MIB); 20];
+    let speaker = tokio::spawn(async move { say(address, &oversized).await });
     until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |waits| waits > 0).await;
     client.put("large", vec![7; MIB]).await.unwrap();
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), MIB);

@@ -24,7 +24,7 @@ const BYTES_PER_SECOND: u64 = 64 * 1024 * 1024;
 const FORGIVEN_PER_SECOND: u64 = 256 * 1024;
 /// Credit for bytes that belong to no message. It equals the window of a connection, since that many bytes may be
 /// waiting to be read.
-const STRAY_BYTES_MAX: u64 = CONNECTION_WINDOW_BYTES as u64;
+const UNATTRIBUTED_BYTES_MAX: u64 = CONNECTION_WINDOW_BYTES as u64;
 /// Requests that take more than this fraction of the memory limit make credit scarce.
 const PRESSED_PART: usize = 2;
 /// Credit of a new connection when credit is scarce.
@@ -73,7 +73,7 @@ impl Traffic {
         if self.is_pressed {
             CREDIT_BYTES + self.whole_bytes.min(EARNED_BYTES_MAX)
         } else {
-            self.held_bytes + STRAY_BYTES_MAX
+            self.held_bytes + UNATTRIBUTED_BYTES_MAX
         }
     }
 }
