@@ -13,7 +13,6 @@
 
 mod browsers;
 mod call;
-mod census;
 mod conditions;
 mod events;
 mod json;

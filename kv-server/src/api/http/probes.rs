@@ -26,8 +26,8 @@ use kv_core::{
 };
 use tokio::{sync::Mutex, task::spawn_blocking};
 
-use super::census::Census;
 use crate::{
+    admin::topic_metrics::ScanSchedule,
     shared::Shared,
     support::locks::lock,
     telemetry::{metrics::Metrics, status::Report},
@@ -43,14 +43,14 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router {
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last, censuses: Default::default() }))
+        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last, topic_scans: Default::default() }))
 }
 
 /// State of the request handlers.
 struct Pages {
     shared: Arc<Shared>,
     metrics: Arc<Mutex<RenderedMetrics>>,
-    censuses: std::sync::Mutex<BTreeMap<NodeId, Arc<Mutex<Census>>>>,
+    topic_scans: std::sync::Mutex<BTreeMap<NodeId, Arc<Mutex<ScanSchedule>>>>,
 }
 
 /// The metrics as last rendered.
@@ -93,8 +93,8 @@ async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
         std::iter::once(Arc::clone(first)).chain(first.further_members().filter(|it| it.identity.node() != NodeId(0)));
     let reports = try_join_all(members.map(|member| async move {
         let report = member.inbox.report(&member.stop).await?;
-        Census::begin(
-            lock(&pages.censuses).entry(member.identity.node()).or_insert_with(Census::new),
+        ScanSchedule::begin_if_due(
+            lock(&pages.topic_scans).entry(member.identity.node()).or_insert_with(ScanSchedule::new),
             &member,
             &report,
         );

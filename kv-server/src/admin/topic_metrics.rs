@@ -1,4 +1,4 @@
-//! Reads the figures of topics for the metrics. A scrape begins a *census*, and a later scrape shows its result.
+//! Reads the figures of topics for the metrics. A scrape begins a scan of the topics, and a later scrape shows its result.
 //!
 //! A node has no right to the keys of its peers, so each reads the shards that it leads, from its own replicas. These
 //! reads are no requests of clients, and pass neither their metrics nor the audit log.
@@ -30,17 +30,17 @@ use crate::{
     },
 };
 
-/// The least pause after a census: while topics are in use, and while nothing hints at one.
+/// The least pause after a scan: while topics are in use, and while nothing hints at one.
 const PAUSE: Duration = Duration::from_secs(10);
 const IDLE_PAUSE: Duration = Duration::from_secs(120);
-/// A pause also lasts so many times as long as its census.
+/// A pause also lasts so many times as long as its scan.
 const PAUSE_FACTOR: u32 = 20;
 /// Keys of a page, and most pages of a shard. Partitions behind these are left out: an application may have other data there.
 const PAGE_KEYS: usize = 32;
 const PAGES_MAX: usize = 2_000;
 
-/// The schedule of censuses. A running one holds its lock.
-pub(super) struct Census {
+/// The schedule of one node's scans. A running scan holds its lock.
+pub(crate) struct ScanSchedule {
     earliest: Instant,
     /// The next is due now even if no command hints at topics.
     latest: Instant,
@@ -48,18 +48,18 @@ pub(super) struct Census {
     commands: u64,
 }
 
-impl Census {
-    pub(super) fn new() -> Arc<Mutex<Self>> {
+impl ScanSchedule {
+    pub(crate) fn new() -> Arc<Mutex<Self>> {
         let now = Instant::now();
         Arc::new(Mutex::new(Self { earliest: now, latest: now + IDLE_PAUSE, commands: 0 }))
     }
 
-    /// Begins a census if one is due.
-    pub(super) fn begin(census: &Arc<Mutex<Self>>, shared: &Arc<Shared>, report: &Report) {
-        let Ok(mut census) = Arc::clone(census).try_lock_owned() else { return };
+    /// Begins a scan if one is due.
+    pub(crate) fn begin_if_due(schedule: &Arc<Mutex<Self>>, shared: &Arc<Shared>, report: &Report) {
+        let Ok(mut schedule) = Arc::clone(schedule).try_lock_owned() else { return };
         let began = Instant::now();
         let commands = shared.metrics.requests.succeeded(Method::Execute);
-        if began < census.earliest || (began < census.latest && commands == census.commands) {
+        if began < schedule.earliest || (began < schedule.latest && commands == schedule.commands) {
             return;
         }
 
@@ -80,7 +80,7 @@ impl Census {
 
             let earliest = Instant::now() + PAUSE.max(PAUSE_FACTOR * began.elapsed());
             let latest = if is_whole && table.is_empty() { began + IDLE_PAUSE } else { earliest };
-            *census = Self { earliest, latest, commands };
+            *schedule = Self { earliest, latest, commands };
             metrics.topics.publish(table);
         });
     }
