@@ -151,3 +151,6 @@ pub use net::{
 pub use tools::console;
 #[cfg(feature = "load")]
 pub use tools::load;
+#[cfg(feature = "console")]
+#[doc(hidden)] // For `kv` and the server.
+pub use tools::topic_text;

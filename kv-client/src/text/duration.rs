@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use kv_core::types::Ttl;
+
 const SECOND: u128 = 1_000_000_000;
 
 /// The names of a unit, and its nanoseconds.
@@ -44,6 +46,21 @@ pub fn loose_duration(text: &str) -> Result<Duration, String> {
         joined.push_str(word);
     }
     parse(&joined, &CALENDAR_UNITS)
+}
+
+/// Reads a time to live.
+///
+/// # Errors
+/// If it is no time, or not one that a key can have.
+pub fn ttl(typed: &str) -> Result<Duration, String> {
+    let time = duration(typed)?;
+    Ttl::from_millis(millis(time)).map(|_| time).map_err(|error| error.message().to_owned())
+}
+
+/// The whole milliseconds of a time.
+#[must_use]
+pub fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn parse(text: &str, more_units: &[Unit]) -> Result<Duration, String> {

@@ -15,7 +15,7 @@ use std::path::Path;
 use self::decoder::Unit;
 pub use self::{
     decoder::Decoder,
-    duration::{duration, loose_duration},
+    duration::{duration, loose_duration, millis, ttl},
     size::{NotSize, exact_size, size, size_as},
 };
 

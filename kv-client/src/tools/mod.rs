@@ -4,3 +4,5 @@
 pub mod console;
 #[cfg(feature = "load")]
 pub mod load;
+#[cfg(feature = "console")]
+pub mod topic_text;

@@ -8,13 +8,10 @@ pub mod words;
 
 use std::time::Duration;
 
-use kv_core::types::Ttl;
-
-pub use crate::text::shown;
+pub use crate::text::{millis, shown, ttl};
 use crate::{
     api::operations::watch::Event,
     model::types::{KeyEntry, Revision},
-    text,
 };
 
 /// The column of keys grows up to this many characters. A longer key shifts the rest of its own row only.
@@ -24,21 +21,6 @@ const KEY_COLUMN_MAX: usize = 48;
 #[must_use]
 pub fn counted(keys: u64) -> String {
     if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
-}
-
-/// Reads a time to live.
-///
-/// # Errors
-/// If it is no time, or not one that a key can have.
-pub fn ttl(typed: &str) -> Result<Duration, String> {
-    let time = text::duration(typed)?;
-    Ttl::from_millis(millis(time)).map(|_| time).map_err(|error| error.message().to_owned())
-}
-
-/// The whole milliseconds of a time.
-#[must_use]
-pub fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The seconds of a time, rounded up.

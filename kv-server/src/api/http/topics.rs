@@ -15,12 +15,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome,
-    console::{
-        self, millis,
-        topics::{Create, Limits, age_limit, backoff, number_limit, size_limit, when_full, when_full_name},
+    text::{self, millis},
+    topic_text::{age_limit, backoff, number_limit, size_limit, when_full, when_full_name},
+    topics::{
+        BATCH_MAX, Delivery, DeliveryId, GroupStatus, Message, PartitionStatus, Received, Start, TopicOptions, Verdict,
     },
-    text,
-    topics::{BATCH_MAX, Delivery, DeliveryId, GroupStatus, Message, PartitionStatus, Received, Start, Verdict},
 };
 use kv_core::{level::Level, topic::ID_BYTES_MAX};
 use kv_proto::{
@@ -99,24 +98,23 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
     ];
     query.allow("a new topic", &known)?;
 
-    let create = Create {
-        topic: topic.to_owned(),
-        partitions: query.read("partitions", number)?.unwrap_or(1),
-        queue: query.switch("queue")?,
-        group: text_of(call, "groups").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
-        ordered: query.switch("ordered")?,
-        limits: Limits {
-            max_messages: query.read("max_messages", number_limit)?,
-            max_bytes: query.read("max_bytes", size_limit)?,
-            max_age: query.read("max_age", age_limit)?,
-            max_attempts: query.read("max_attempts", number_limit)?,
-            when_full: query.read("when_full", when_full)?,
-            backoff: query.read("backoff", backoff)?,
-            dedup_window: query.read("dedup_window", text::duration)?,
-        },
-    };
+    let mut options = TopicOptions::default().partitions(query.read("partitions", number)?.unwrap_or(1));
+    options.is_queue = query.switch("queue")?;
+    options.groups = text_of(call, "groups").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+    options.is_ordered = query.switch("ordered")?;
 
-    client(call)?.topic(topic).create(create.options()).await?;
+    // An absent limit keeps its default, and `none` removes it.
+    options.max_messages = query.read("max_messages", number_limit::<u64>)?.unwrap_or(options.max_messages);
+    options.max_bytes = query.read("max_bytes", size_limit)?.unwrap_or(options.max_bytes);
+    options.max_age = query.read("max_age", age_limit)?.unwrap_or(options.max_age);
+    options.max_attempts = query.read("max_attempts", number_limit::<u32>)?.unwrap_or(options.max_attempts);
+    options.when_full = query.read("when_full", when_full)?.unwrap_or(options.when_full);
+    if let Some((min, max)) = query.read("backoff", backoff)? {
+        options = options.backoff(min, max);
+    }
+    options.dedup_window = query.read("dedup_window", text::duration)?.unwrap_or(options.dedup_window);
+
+    client(call)?.topic(topic).create(options).await?;
     Ok(StatusCode::CREATED.into_response())
 }
 
@@ -220,7 +218,7 @@ async fn claim(call: &Call<'_>, topic: &str) -> Answer {
         topic: topic.to_owned(),
         group: group(call)?,
         count: call.query.read("count", number)?.unwrap_or(1),
-        visibility_ms: call.query.read("visibility", console::ttl)?.map_or(0, millis),
+        visibility_ms: call.query.read("visibility", text::ttl)?.map_or(0, millis),
         wait_ms: call.query.read("wait", text::duration)?.map_or(0, millis),
     };
 

@@ -7,8 +7,9 @@ use kv_client::{
     admin::format::count,
     console::{
         millis,
-        topics::{Create, Limits, changeable_options, status_lines, when_full_name},
+        topics::{Create, Limits, changeable_options, status_lines},
     },
+    topic_text::when_full_name,
     topics::{GroupStatus, PartitionStatus, Start, Topic, TopicOptions, TopicStatus},
 };
 use serde_json::{Value, json};
