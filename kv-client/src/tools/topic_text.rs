@@ -1,8 +1,19 @@
-//! The options of a topic as text, the same on the command line and over HTTP.
+//! The options of a topic as text, and its state as JSON. Both are the same on the command line and over HTTP.
+//!
+//! The JSON is only described here, and its callers write it. With the default features the library must not link
+//! `serde_json`; `bin/kv/main.rs` says why.
 
-use std::{str::FromStr, time::Duration};
+use std::{
+    str::FromStr,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
-use crate::{api::topics::WhenFull, text};
+use serde::Serialize;
+
+use crate::{
+    api::topics::{GroupStatus, PartitionStatus, TopicStatus, WhenFull},
+    text::{self, millis},
+};
 
 /// A limit, or `none`. It has a name because clap gives a nested `Option` a meaning of its own.
 pub type Limit<T> = Option<T>;
@@ -56,5 +67,97 @@ pub fn when_full_name(when_full: WhenFull) -> &'static str {
     match when_full {
         WhenFull::Refuse => "refuse",
         WhenFull::DropOldest => "drop-oldest",
+    }
+}
+
+/// A time in milliseconds since 1970.
+#[must_use]
+pub fn time_ms(time: Option<SystemTime>) -> Option<u64> {
+    time?.duration_since(UNIX_EPOCH).ok().map(millis)
+}
+
+/// The JSON of a topic's state. Scripts rely on the names of its fields.
+#[derive(Debug, Serialize)]
+pub struct TopicJson {
+    name: String,
+    queue: bool,
+    max_messages: Option<u64>,
+    max_bytes: Option<u64>,
+    max_age_ms: Option<u64>,
+    max_attempts: Option<u32>,
+    when_full: &'static str,
+    min_backoff_ms: u64,
+    max_backoff_ms: u64,
+    dedup_window_ms: u64,
+    ordered: bool,
+    messages: u64,
+    delayed: u64,
+    partitions: Vec<PartitionJson>,
+    groups: Vec<GroupJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct PartitionJson {
+    first: u64,
+    next: u64,
+    messages: u64,
+    bytes: u64,
+    dropped: u64,
+    delayed: u64,
+    delayed_bytes: u64,
+    oldest_time_ms: Option<u64>,
+}
+
+#[derive(Debug, Serialize)]
+struct GroupJson {
+    name: String,
+    waiting: u64,
+    pending: u64,
+    dead: u64,
+}
+
+impl TopicJson {
+    /// The JSON of this state.
+    #[must_use]
+    pub fn of(status: &TopicStatus) -> Self {
+        let options = &status.options;
+        Self {
+            name: status.name.clone(),
+            queue: options.is_queue,
+            max_messages: options.max_messages,
+            max_bytes: options.max_bytes,
+            max_age_ms: options.max_age.map(millis),
+            max_attempts: options.max_attempts,
+            when_full: when_full_name(options.when_full),
+            min_backoff_ms: millis(options.min_backoff),
+            max_backoff_ms: millis(options.max_backoff),
+            dedup_window_ms: millis(options.dedup_window),
+            ordered: options.is_ordered,
+            messages: status.messages(),
+            delayed: status.delayed(),
+            partitions: status.partitions.iter().map(PartitionJson::of).collect(),
+            groups: status.groups().into_iter().map(GroupJson::of).collect(),
+        }
+    }
+}
+
+impl PartitionJson {
+    fn of(partition: &PartitionStatus) -> Self {
+        Self {
+            first: partition.first,
+            next: partition.next,
+            messages: partition.messages,
+            bytes: partition.bytes,
+            dropped: partition.dropped,
+            delayed: partition.delayed,
+            delayed_bytes: partition.delayed_bytes,
+            oldest_time_ms: time_ms(partition.oldest),
+        }
+    }
+}
+
+impl GroupJson {
+    fn of(group: GroupStatus) -> Self {
+        Self { name: group.name, waiting: group.waiting, pending: group.pending, dead: group.dead }
     }
 }

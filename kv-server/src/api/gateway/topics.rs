@@ -11,7 +11,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::Duration,
 };
 
 use futures_util::{
@@ -143,11 +143,6 @@ pub(crate) fn id_texts(ids: &[DeliveryId]) -> Vec<String> {
 pub(crate) fn nack(reason: &str, pause: Option<Duration>, is_dead: bool) -> Nack {
     let nack = pause.into_iter().fold(Nack::new(reason), Nack::retry_after);
     if is_dead { nack.dead() } else { nack }
-}
-
-/// A time in milliseconds since 1970.
-pub(crate) fn time_ms(time: Option<SystemTime>) -> Option<u64> {
-    Some(time?.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64)
 }
 
 /// An error of the client in the kinds of the wire, which has none for topics. gRPC and HTTP tell these by their statuses.

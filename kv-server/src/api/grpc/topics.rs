@@ -5,6 +5,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use kv_client::{
     Client, Error, ErrorKind, Outcome,
+    topic_text::time_ms,
     topics::{Delivery, Message, Published, Received, Start, TopicOptions, TopicStatus, Verdict, WhenFull},
 };
 use kv_proto::{
@@ -19,7 +20,7 @@ use crate::{
     access::Caller,
     api::gateway::{
         Gateway,
-        topics::{News, delivery_ids, id_texts, nack, time_ms, wire_error},
+        topics::{News, delivery_ids, id_texts, nack, wire_error},
     },
     convert::{error_to_status, refused_call},
 };

@@ -16,10 +16,8 @@ use futures_util::StreamExt;
 use kv_client::{
     Client, ErrorKind, Outcome,
     text::{self, millis},
-    topic_text::{age_limit, backoff, number_limit, size_limit, when_full, when_full_name},
-    topics::{
-        BATCH_MAX, Delivery, DeliveryId, GroupStatus, Message, PartitionStatus, Received, Start, TopicOptions, Verdict,
-    },
+    topic_text::{TopicJson, age_limit, backoff, number_limit, size_limit, time_ms, when_full},
+    topics::{BATCH_MAX, Delivery, DeliveryId, Message, Received, Start, TopicOptions, Verdict},
 };
 use kv_core::{level::Level, topic::ID_BYTES_MAX};
 use kv_proto::{
@@ -34,7 +32,7 @@ use super::{
     json::{line, response},
     problem::Problem,
 };
-use crate::api::gateway::topics::{delivery_ids, id_texts, nack, time_ms, wire_error};
+use crate::api::gateway::topics::{delivery_ids, id_texts, nack, wire_error};
 
 type Answer = Result<Response, Problem>;
 
@@ -121,38 +119,7 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
 async fn describe(call: &Call<'_>, topic: &str) -> Answer {
     call.query.allow("the state of a topic", &["timeout"])?;
     let status = client(call)?.topic(topic).describe().await?;
-
-    let group = |group: &GroupStatus| json!({ "name": group.name, "waiting": group.waiting, "pending": group.pending, "dead": group.dead });
-    let partition = |partition: &PartitionStatus| {
-        json!({
-            "first": partition.first,
-            "next": partition.next,
-            "messages": partition.messages,
-            "bytes": partition.bytes,
-            "dropped": partition.dropped,
-            "delayed": partition.delayed,
-            "delayed_bytes": partition.delayed_bytes,
-            "oldest_time_ms": time_ms(partition.oldest),
-        })
-    };
-
-    Ok(response(&json!({
-        "name": status.name,
-        "queue": status.options.is_queue,
-        "max_messages": status.options.max_messages,
-        "max_bytes": status.options.max_bytes,
-        "max_age_ms": status.options.max_age.map(millis),
-        "max_attempts": status.options.max_attempts,
-        "when_full": when_full_name(status.options.when_full),
-        "min_backoff_ms": millis(status.options.min_backoff),
-        "max_backoff_ms": millis(status.options.max_backoff),
-        "dedup_window_ms": millis(status.options.dedup_window),
-        "ordered": status.options.is_ordered,
-        "messages": status.messages(),
-        "delayed": status.delayed(),
-        "partitions": status.partitions.iter().map(partition).collect::<Value>(),
-        "groups": status.groups().iter().map(group).collect::<Value>(),
-    })))
+    Ok(response(&json!(TopicJson::of(&status))))
 }
 
 async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {

@@ -5,19 +5,13 @@ use std::io::{self, IsTerminal};
 use kv_client::{
     Client, ErrorKind, Outcome,
     admin::format::count,
-    console::{
-        millis,
-        topics::{Create, Limits, changeable_options, status_lines},
-    },
-    topic_text::when_full_name,
-    topics::{GroupStatus, PartitionStatus, Start, Topic, TopicOptions, TopicStatus},
+    console::topics::{Create, Limits, changeable_options, status_lines},
+    topic_text::TopicJson,
+    topics::{Start, Topic, TopicOptions},
 };
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::{
-    dead::{self, Chosen, Fate, Groups},
-    time_ms,
-};
+use super::dead::{self, Chosen, Fate, Groups};
 use crate::{
     input,
     output::{Format, Output, exit::Exit, shown},
@@ -135,7 +129,7 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
             names => names.iter().try_for_each(|name| output.line(name)),
         },
         TopicCommand::Show { topic } => match client.topic(topic).describe().await? {
-            status if output.format == Format::Json => output.line(as_json(&status)),
+            status if output.format == Format::Json => output.line(json!(TopicJson::of(&status))),
             status => output.line(status_lines(&status).join("\n")),
         },
         TopicCommand::Change { topic, limits } => change(client.topic(topic), &limits, output).await,
@@ -248,38 +242,4 @@ pub(super) fn report(number: u64, thing: &str, done: &str, output: &Output) -> R
         Format::Raw => output.line(number),
         Format::Table => output.line(format!("OK  {} {done}", count(number, thing))),
     }
-}
-
-fn as_json(status: &TopicStatus) -> Value {
-    let group = |group: &GroupStatus| json!({ "name": group.name, "waiting": group.waiting, "pending": group.pending, "dead": group.dead });
-    let partition = |partition: &PartitionStatus| {
-        json!({
-            "first": partition.first,
-            "next": partition.next,
-            "messages": partition.messages,
-            "bytes": partition.bytes,
-            "dropped": partition.dropped,
-            "delayed": partition.delayed,
-            "delayed_bytes": partition.delayed_bytes,
-            "oldest_time_ms": time_ms(partition.oldest),
-        })
-    };
-
-    json!({
-        "name": status.name,
-        "queue": status.options.is_queue,
-        "max_messages": status.options.max_messages,
-        "max_bytes": status.options.max_bytes,
-        "max_age_ms": status.options.max_age.map(millis),
-        "max_attempts": status.options.max_attempts,
-        "when_full": when_full_name(status.options.when_full),
-        "min_backoff_ms": millis(status.options.min_backoff),
-        "max_backoff_ms": millis(status.options.max_backoff),
-        "dedup_window_ms": millis(status.options.dedup_window),
-        "ordered": status.options.is_ordered,
-        "messages": status.messages(),
-        "delayed": status.delayed(),
-        "partitions": status.partitions.iter().map(partition).collect::<Value>(),
-        "groups": status.groups().iter().map(group).collect::<Value>(),
-    })
 }

@@ -6,14 +6,10 @@ pub(crate) mod manage;
 pub(crate) mod publish;
 pub(crate) mod subscribe;
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream::BoxStream};
-use kv_client::{
-    Error,
-    console::{millis, topics::message_line},
-    topics::Message,
-};
+use kv_client::{Error, console::topics::message_line, topic_text::time_ms, topics::Message};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -54,8 +50,4 @@ fn add_message(text: &mut Vec<u8>, message: &Message, object: impl FnOnce() -> V
             json_line(text, &object);
         }
     }
-}
-
-fn time_ms(time: Option<SystemTime>) -> Option<u64> {
-    time?.duration_since(UNIX_EPOCH).ok().map(millis)
 }
