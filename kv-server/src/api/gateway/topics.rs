@@ -145,8 +145,33 @@ pub(crate) fn nack(reason: &str, pause: Option<Duration>, is_dead: bool) -> Nack
     if is_dead { nack.dead() } else { nack }
 }
 
-/// An error of the client in the kinds of the wire, which has none for topics. gRPC and HTTP tell these by their statuses.
-pub(crate) fn wire_error(error: &kv_client::Error) -> Error {
+/// A failed request on a topic. The wire has no kinds for the first three, so gRPC and HTTP tell them by their statuses.
+/// Those three have had no effect, and carry their message.
+pub(crate) enum TopicError {
+    /// There is no such topic or group.
+    NotFound(String),
+    /// The topic exists already.
+    Conflict(String),
+    /// The position is from before a deletion or a restore of the topic.
+    HistoryLost(String),
+    /// An error that a call on keys could have too.
+    Other(Error),
+}
+
+impl From<kv_client::Error> for TopicError {
+    fn from(error: kv_client::Error) -> Self {
+        use kv_client::{ErrorKind as Kind, Outcome::NotApplied};
+        match (error.kind(), error.outcome()) {
+            (Kind::NotFound, NotApplied) => Self::NotFound(error.message().to_owned()),
+            (Kind::Conflict, NotApplied) => Self::Conflict(error.message().to_owned()),
+            (Kind::HistoryLost, NotApplied) => Self::HistoryLost(error.message().to_owned()),
+            _ => Self::Other(wire_error(&error)),
+        }
+    }
+}
+
+/// An error of the client as the nearest kind of the wire.
+fn wire_error(error: &kv_client::Error) -> Error {
     use kv_client::ErrorKind as Kind;
     let message = error.message().to_owned();
     let plain = match error.kind() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use kv_client::{
-    Client, Error, ErrorKind, Outcome,
+    Client, Error,
     topic_text::time_ms,
     topics::{Delivery, Message, Published, Received, Start, TopicOptions, TopicStatus, Verdict, WhenFull},
 };
@@ -20,7 +20,7 @@ use crate::{
     access::Caller,
     api::gateway::{
         Gateway,
-        topics::{News, delivery_ids, id_texts, nack, wire_error},
+        topics::{News, TopicError, delivery_ids, id_texts, nack},
     },
     convert::{error_to_status, refused_call},
 };
@@ -128,11 +128,11 @@ impl Topics for KvService {
 }
 
 fn failed(error: Error) -> Status {
-    match (error.kind(), error.outcome()) {
-        (ErrorKind::NotFound, Outcome::NotApplied) => refused_call(Code::NotFound, error.message()),
-        (ErrorKind::Conflict, Outcome::NotApplied) => refused_call(Code::AlreadyExists, error.message()),
-        (ErrorKind::HistoryLost, Outcome::NotApplied) => refused_call(Code::OutOfRange, error.message()),
-        _ => error_to_status(&wire_error(&error)),
+    match TopicError::from(error) {
+        TopicError::NotFound(message) => refused_call(Code::NotFound, &message),
+        TopicError::Conflict(message) => refused_call(Code::AlreadyExists, &message),
+        TopicError::HistoryLost(message) => refused_call(Code::OutOfRange, &message),
+        TopicError::Other(error) => error_to_status(&error),
     }
 }
 

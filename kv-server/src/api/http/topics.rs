@@ -14,7 +14,7 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use kv_client::{
-    Client, ErrorKind, Outcome,
+    Client,
     text::{self, millis},
     topic_text::{TopicJson, age_limit, backoff, number_limit, size_limit, time_ms, when_full},
     topics::{BATCH_MAX, Delivery, DeliveryId, Message, Received, Start, TopicOptions, Verdict},
@@ -32,7 +32,7 @@ use super::{
     json::{line, response},
     problem::Problem,
 };
-use crate::api::gateway::topics::{delivery_ids, id_texts, nack, wire_error};
+use crate::api::gateway::topics::{TopicError, delivery_ids, id_texts, nack};
 
 type Answer = Result<Response, Problem>;
 
@@ -263,12 +263,11 @@ fn number(text: &str) -> Result<u32, String> {
 
 impl From<kv_client::Error> for Problem {
     fn from(error: kv_client::Error) -> Self {
-        let problem = Self::from(wire_error(&error));
-        match (error.kind(), error.outcome()) {
-            (ErrorKind::NotFound, Outcome::NotApplied) => problem.with_status(StatusCode::NOT_FOUND),
-            (ErrorKind::Conflict, Outcome::NotApplied) => problem.with_status(StatusCode::CONFLICT),
-            (ErrorKind::HistoryLost, Outcome::NotApplied) => problem.with_status(StatusCode::GONE),
-            _ => problem,
+        match TopicError::from(error) {
+            TopicError::NotFound(message) => Self::refused(StatusCode::NOT_FOUND, message),
+            TopicError::Conflict(message) => Self::refused(StatusCode::CONFLICT, message),
+            TopicError::HistoryLost(message) => Self::refused(StatusCode::GONE, message),
+            TopicError::Other(error) => error.into(),
         }
     }
 }
