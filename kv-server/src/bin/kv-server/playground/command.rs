@@ -1,4 +1,8 @@
 //! Commands of the playground's prompt.
+//!
+//! Commands with the options of `kv` are split into words and go to clap, as [`Data`]. `put`, `get` and `del KEY` can't: they
+//! take the rest of the line as it is typed, with its spaces, dashes, backslashes and `#`. They are read here, with the
+//! commands on the cluster, which have no options.
 
 use std::time::Duration;
 
