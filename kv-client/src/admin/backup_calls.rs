@@ -1,4 +1,8 @@
 //! The calls of the service `Backup`, on connections of their own, and all else that backups need of the client's inside.
+//!
+//! The client's links carry only batch streams, and its router retries one call to one shard. A step of a backup may go to
+//! many nodes at once, and its caller decides what to repeat. So [`Nodes`] keeps a channel to each node, and [`Retries`]
+//! only paces the attempts.
 
 use std::{
     collections::BTreeMap,
