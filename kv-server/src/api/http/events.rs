@@ -11,9 +11,6 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 
 use axum::{
     body::Body,
-    extract::Request,
-    http::{Method, StatusCode, header},
-    middleware::Next,
     response::{IntoResponse, Response},
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -68,24 +65,6 @@ impl Feed {
     pub(super) async fn next(&mut self) -> Result<v1::WatchResponse, Error> {
         self.0.next().await.unwrap_or_else(|| Err(stopping()))
     }
-}
-
-/// Turns the refusal of a watch or a subscription that may succeed later into a stream with one `failed` event, if the caller accepts only
-/// streams. A browser's `EventSource` comes back after the end of a stream, and never after another status than 200.
-pub(super) async fn keep_browsers_trying(request: Request, next: Next) -> Response {
-    let path = request.uri().path();
-    let is_event_source = request.method() == Method::GET
-        && (path == "/v1/watch" || matches!(super::topics::route(path), Some((_, "events"))))
-        && request.headers().get(header::ACCEPT).is_some_and(|accepted| accepted == HEADERS[0].1);
-    let response = next.run(request).await;
-    if !is_event_source || !matches!(response.status().as_u16(), 429 | 500 | 503 | 504) {
-        return response;
-    }
-    let (mut head, problem) = response.into_parts();
-    head.headers.remove(header::CONTENT_LENGTH);
-    let text = |text: &'static str| stream::iter([Ok(Bytes::from(text))]);
-    let event = text("event: failed\ndata: ").chain(problem.into_data_stream()).chain(text("\n"));
-    (StatusCode::OK, head.headers, HEADERS, Body::from_stream(event)).into_response()
 }
 
 /// Answers a GET of `/v1/watch`. An error before the start of the watch has a status of its own.

@@ -32,10 +32,12 @@ use axum::{
     body::Body,
     extract::{Request, State},
     http::{HeaderValue, Method, StatusCode, Version, header, request::Parts},
-    middleware::{from_fn, from_fn_with_state, map_request, map_response},
+    middleware::{Next, from_fn, from_fn_with_state, map_request, map_response},
     response::{IntoResponse, Response},
     routing::{any, get},
 };
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use kv_core::error::{Error, ErrorKind};
 use tokio_util::sync::DropGuard;
 
@@ -73,7 +75,7 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
     let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard(router, Port::Http, &shared)
         .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
-        .layer(from_fn(events::keep_browsers_trying))
+        .layer(from_fn(keep_browsers_trying))
         .layer(map_response(close_unless_kept));
     // A layer runs after the route is chosen, so the layer that rewrites paths needs an outer router.
     let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
@@ -96,6 +98,24 @@ async fn close_unless_kept(mut response: Response) -> Response {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
     response
+}
+
+/// Turns the refusal of a watch or a subscription that may succeed later into a stream with one `failed` event, if the caller accepts only
+/// streams. A browser's `EventSource` comes back after the end of a stream, and never after another status than 200.
+async fn keep_browsers_trying(request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    let is_event_source = request.method() == Method::GET
+        && (path == "/v1/watch" || matches!(topics::route(path), Some((_, "events"))))
+        && request.headers().get(header::ACCEPT).is_some_and(|accepted| accepted == events::HEADERS[0].1);
+    let response = next.run(request).await;
+    if !is_event_source || !matches!(response.status().as_u16(), 429 | 500 | 503 | 504) {
+        return response;
+    }
+    let (mut head, problem) = response.into_parts();
+    head.headers.remove(header::CONTENT_LENGTH);
+    let text = |text: &'static str| stream::iter([Ok(Bytes::from(text))]);
+    let event = text("event: failed\ndata: ").chain(problem.into_data_stream()).chain(text("\n"));
+    (StatusCode::OK, head.headers, events::HEADERS, Body::from_stream(event)).into_response()
 }
 
 /// State of the handlers for data.
