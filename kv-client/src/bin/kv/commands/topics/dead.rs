@@ -6,10 +6,7 @@ use kv_client::{
 };
 use serde_json::json;
 
-use super::{
-    add_message,
-    manage::{confirm, report},
-};
+use super::{add_message, confirm, report};
 use crate::output::{Format, Output, exit::Exit};
 
 /// One group of a topic, or all.

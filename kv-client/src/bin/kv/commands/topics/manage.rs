@@ -1,7 +1,5 @@
 //! `topic`: creates, shows, changes and deletes topics, and tends their groups.
 
-use std::io::{self, IsTerminal};
-
 use kv_client::{
     Client, ErrorKind, Outcome,
     admin::format::count,
@@ -11,11 +9,12 @@ use kv_client::{
 };
 use serde_json::json;
 
-use super::dead::{self, Chosen, Fate, Groups};
-use crate::{
-    input,
-    output::{Format, Output, exit::Exit, shown},
+use super::{
+    confirm,
+    dead::{self, Chosen, Fate, Groups},
+    report,
 };
+use crate::output::{Format, Output, exit::Exit};
 
 /// The subcommands of `topic`.
 #[derive(Debug, clap::Subcommand)]
@@ -222,24 +221,4 @@ async fn change(topic: Topic, limits: &Limits, output: &Output) -> Result<(), Ex
         );
     }
     report(1, "topic", "changed", output)
-}
-
-pub(super) fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
-    if !yes && !io::stdin().is_terminal() {
-        return Err(Exit::Usage("nothing was changed: there is no terminal to ask on. Confirm with --yes".to_owned()));
-    }
-    if yes || input::agrees(&shown(question.as_bytes())) {
-        Ok(())
-    } else {
-        Err(Exit::Failure("nothing was changed".to_owned()))
-    }
-}
-
-/// Writes the number of things that a command has changed.
-pub(super) fn report(number: u64, thing: &str, done: &str, output: &Output) -> Result<(), Exit> {
-    match output.format {
-        Format::Json => output.line(json!({ done: number })),
-        Format::Raw => output.line(number),
-        Format::Table => output.line(format!("OK  {} {done}", count(number, thing))),
-    }
 }

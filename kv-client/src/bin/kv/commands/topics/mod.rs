@@ -6,15 +6,21 @@ pub(crate) mod manage;
 pub(crate) mod publish;
 pub(crate) mod subscribe;
 
-use std::time::Duration;
+use std::{
+    io::{self, IsTerminal},
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream::BoxStream};
-use kv_client::{Error, console::topics::message_line, topic_text::time_ms, topics::Message};
+use kv_client::{Error, admin::format::count, console::topics::message_line, topic_text::time_ms, topics::Message};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
 use super::data::lock;
-use crate::output::{Format, Output, exit::Exit, json_bytes, json_line};
+use crate::{
+    input,
+    output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
+};
 
 /// After a signal a write that is under way may take so long. Its reader may have all of it already.
 const LAST_WRITE_MAX: Duration = Duration::from_secs(1);
@@ -49,5 +55,25 @@ fn add_message(text: &mut Vec<u8>, message: &Message, object: impl FnOnce() -> V
             json_bytes(&mut object, "value", &message.value);
             json_line(text, &object);
         }
+    }
+}
+
+fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
+    if !yes && !io::stdin().is_terminal() {
+        return Err(Exit::Usage("nothing was changed: there is no terminal to ask on. Confirm with --yes".to_owned()));
+    }
+    if yes || input::agrees(&shown(question.as_bytes())) {
+        Ok(())
+    } else {
+        Err(Exit::Failure("nothing was changed".to_owned()))
+    }
+}
+
+/// Writes the number of things that a command has changed.
+fn report(number: u64, thing: &str, done: &str, output: &Output) -> Result<(), Exit> {
+    match output.format {
+        Format::Json => output.line(json!({ done: number })),
+        Format::Raw => output.line(number),
+        Format::Table => output.line(format!("OK  {} {done}", count(number, thing))),
     }
 }

@@ -22,7 +22,7 @@ use kv_client::{
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::{manage::report, signals};
+use super::{report, signals};
 use crate::{
     input,
     output::{Format, Output, exit::Exit},
