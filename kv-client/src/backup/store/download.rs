@@ -18,12 +18,7 @@ use kv_core::{
 use ring::digest::{Context, SHA256};
 use tokio::runtime::Handle;
 
-use super::{
-    Store,
-    failure::Cause,
-    manifest::{File, Shard},
-    path,
-};
+use super::{Store, failure::Cause, files::File, manifest::Shard, path};
 use crate::backup::error::{Error, Result};
 
 /// The files of a shard share so many bytes of ranges by their sizes, within the two bounds below.

@@ -4,14 +4,26 @@ use std::collections::BTreeMap;
 
 use kv_core::backup::BACKUP_DIRECTORY;
 use object_store::ObjectMeta;
+use serde::{Deserialize, Serialize};
 
-use super::{Store, is_hex, manifest::File};
+use super::{Store, is_hex};
 use crate::backup::error::Result;
 
 pub(super) const HASHES: &str = "hashes";
 pub(super) const DAMAGED: &str = "damaged";
 /// A file's name begins with so many digits of its *source*.
 pub(super) const SOURCE_DIGITS: usize = 32;
+
+/// A checkpoint file in the store, as a manifest names it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct File {
+    pub(crate) name: String,
+    /// Its size on the node.
+    pub(crate) bytes: u64,
+    /// Size and hash in the store, and so after any encryption.
+    pub(crate) stored_bytes: u64,
+    pub(crate) sha256: String,
+}
 
 /// A listing of the three folders, each by the names of its objects.
 pub(super) struct Files {

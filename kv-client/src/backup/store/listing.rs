@@ -1,4 +1,4 @@
-//! Lists the backups of a store in the order in which they were taken, and chooses one.
+//! Lists the manifests of a store in the order in which they were taken, and chooses one.
 //!
 //! The name of a manifest has the time of the machine that took it, and that clock may be wrong. So a backup that finds one
 //! with a later date gives itself a *rank* just above it. All others rank by their dates. A rank in the future counts only
@@ -10,10 +10,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use kv_core::types::ClusterId;
 use object_store::ObjectMeta;
 
-use super::{Store, is_hex, manifest::Backup};
+use super::{Store, is_hex};
 use crate::backup::error::{Error, Result};
 
 pub(super) const MANIFESTS: &str = "backups";
@@ -47,63 +46,6 @@ pub(super) struct Listed {
 }
 
 impl Store {
-    /// All backups, the oldest first. One whose manifest is damaged or of a later format is an error in its place.
-    ///
-    /// # Errors
-    /// If the store fails.
-    pub async fn list(&self) -> Result<Vec<Result<Backup>>> {
-        let list = async {
-            let mut backups = Vec::new();
-            for listed in self.manifests().await? {
-                backups.push(self.read_manifest(&listed).await?);
-            }
-            Ok(backups)
-        };
-        self.tracker.run(list).await
-    }
-
-    /// One backup. If its manifest is damaged, no other takes its place.
-    ///
-    /// # Errors
-    /// `Invalid` if there is none.
-    pub async fn find(&self, at: &At) -> Result<Backup> {
-        let all = self.tracker.run(self.manifests()).await?;
-        let listed = self.choose(&all, at)?;
-        if let Some(warning) = listed.dated_ahead() {
-            self.tracker.warn(warning);
-        }
-        self.tracker.run(self.read_manifest(listed)).await?
-    }
-
-    /// The backup to restore into a cluster. As [`Self::find`], but only its id chooses the backup of another cluster
-    /// where several share the store, and the newest one is not chosen among others if its date is in the future.
-    ///
-    /// # Errors
-    /// `Invalid` if there is none, or the choice is not clear.
-    pub async fn find_for(&self, at: &At, cluster: ClusterId) -> Result<Backup> {
-        let found = self.find(at).await?;
-        if matches!(at, At::Id(_)) {
-            return Ok(found);
-        }
-
-        let advice = "choose one of `kv backup list` with --at ID";
-        if *at == At::Newest && is_ahead(found.time) && self.tracker.run(self.manifests()).await?.len() > 1 {
-            return Err(Error::Invalid(format!(
-                "backup {} may not be the newest, as its date is in the future; {advice}",
-                found.id
-            )));
-        }
-        let is_of_same_cluster =
-            |other: &Result<Backup>| other.as_ref().is_ok_and(|other| other.cluster == found.cluster);
-        if found.cluster != cluster && !self.list().await?.iter().all(is_of_same_cluster) {
-            return Err(Error::Invalid(format!(
-                "{} has backups of several clusters, or damaged ones; {advice}",
-                self.url
-            )));
-        }
-        Ok(found)
-    }
-
     pub(super) fn choose<'a>(&self, all: &'a [Listed], at: &At) -> Result<&'a Listed> {
         let mut fitting = all.iter().rev().filter(|listed| match at {
             At::Newest => true,
@@ -154,7 +96,7 @@ pub(super) fn rank_of(name: &str) -> Option<(&str, SystemTime)> {
     Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?))?))
 }
 
-fn is_ahead(time: SystemTime) -> bool {
+pub(super) fn is_ahead(time: SystemTime) -> bool {
     time > SystemTime::now() + CLOCK_SKEW_MAX
 }
 

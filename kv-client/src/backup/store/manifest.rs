@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     Store,
     failure::Cause,
-    files::is_file_name,
+    files::{File, is_file_name},
     listing::{ID_DIGITS, Listed, MANIFESTS},
     lock::StoreLock,
     path, sha256,
@@ -57,16 +57,6 @@ pub(crate) struct Shard {
     pub(crate) digest: Hex,
     pub(crate) data_bytes: u64,
     pub(crate) files: Vec<File>,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct File {
-    pub(crate) name: String,
-    /// Its size on the node.
-    pub(crate) bytes: u64,
-    /// Size and hash in the store, and so after any encryption.
-    pub(crate) stored_bytes: u64,
-    pub(crate) sha256: String,
 }
 
 /// A number of 128 bits, as 32 hexadecimal digits.

@@ -17,6 +17,7 @@ mod directory;
 pub(super) mod download;
 pub(super) mod failure;
 mod files;
+mod find;
 mod keys;
 pub(super) mod listing;
 pub(super) mod lock;

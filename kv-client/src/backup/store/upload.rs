@@ -24,9 +24,9 @@ use tokio::io::AsyncWriteExt;
 use super::{
     Store,
     failure::Cause,
-    files::{HASHES, SOURCE_DIGITS, hash_name},
+    files::{File, HASHES, SOURCE_DIGITS, hash_name},
     keys::{self, Recipients},
-    manifest::{Backup, File},
+    manifest::Backup,
     path,
     requests::Asked,
     sha256,

@@ -1,0 +1,69 @@
+//! Finds backups: reads the manifests that the [listing](super::listing) has put in order.
+
+use kv_core::types::ClusterId;
+
+use super::{
+    Store,
+    listing::{At, is_ahead},
+    manifest::Backup,
+};
+use crate::backup::error::{Error, Result};
+
+impl Store {
+    /// All backups, the oldest first. One whose manifest is damaged or of a later format is an error in its place.
+    ///
+    /// # Errors
+    /// If the store fails.
+    pub async fn list(&self) -> Result<Vec<Result<Backup>>> {
+        let list = async {
+            let mut backups = Vec::new();
+            for listed in self.manifests().await? {
+                backups.push(self.read_manifest(&listed).await?);
+            }
+            Ok(backups)
+        };
+        self.tracker.run(list).await
+    }
+
+    /// One backup. If its manifest is damaged, no other takes its place.
+    ///
+    /// # Errors
+    /// `Invalid` if there is none.
+    pub async fn find(&self, at: &At) -> Result<Backup> {
+        let all = self.tracker.run(self.manifests()).await?;
+        let listed = self.choose(&all, at)?;
+        if let Some(warning) = listed.dated_ahead() {
+            self.tracker.warn(warning);
+        }
+        self.tracker.run(self.read_manifest(listed)).await?
+    }
+
+    /// The backup to restore into a cluster. As [`Self::find`], but only its id chooses the backup of another cluster
+    /// where several share the store, and the newest one is not chosen among others if its date is in the future.
+    ///
+    /// # Errors
+    /// `Invalid` if there is none, or the choice is not clear.
+    pub async fn find_for(&self, at: &At, cluster: ClusterId) -> Result<Backup> {
+        let found = self.find(at).await?;
+        if matches!(at, At::Id(_)) {
+            return Ok(found);
+        }
+
+        let advice = "choose one of `kv backup list` with --at ID";
+        if *at == At::Newest && is_ahead(found.time) && self.tracker.run(self.manifests()).await?.len() > 1 {
+            return Err(Error::Invalid(format!(
+                "backup {} may not be the newest, as its date is in the future; {advice}",
+                found.id
+            )));
+        }
+        let is_of_same_cluster =
+            |other: &Result<Backup>| other.as_ref().is_ok_and(|other| other.cluster == found.cluster);
+        if found.cluster != cluster && !self.list().await?.iter().all(is_of_same_cluster) {
+            return Err(Error::Invalid(format!(
+                "{} has backups of several clusters, or damaged ones; {advice}",
+                self.url
+            )));
+        }
+        Ok(found)
+    }
+}
