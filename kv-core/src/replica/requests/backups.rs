@@ -2,9 +2,8 @@
 
 use super::{
     Requests,
-    admission::check_extended,
     proposals::{Queued, Waiting},
-    refusals::check_leading,
+    refusals::{check_extended, check_leading},
 };
 use crate::{
     model::{

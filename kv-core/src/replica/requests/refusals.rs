@@ -21,6 +21,10 @@ use crate::{
 
 /// How long a client should wait before it retries at a shard without a leader, in milliseconds.
 pub(super) const NO_LEADER_RETRY_MS: u64 = 50;
+/// A client retries after so many milliseconds if the cause ends with one of the shard's next commits.
+pub(super) const NEXT_COMMIT_RETRY_MS: u64 = 10;
+/// The same if the nodes have to agree on a new level first.
+const LEVEL_RETRY_MS: u64 = 200;
 
 /// The shard's row and leader, which a refusal carries for the client's map.
 pub(super) fn hint<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> (Option<ShardRow>, Option<NodeId>) {
@@ -74,6 +78,27 @@ pub(super) fn check_leading<S: StateStore>(
         return Err(not_serving(machine));
     }
     if leads { Ok(()) } else { Err(not_leading(consensus, cx)) }
+}
+
+/// Whether the shard takes commands of a level, and its leader knows the time if they need it.
+pub(super) fn check_extended(
+    machine: &Machine,
+    level: Level,
+    needs_time: bool,
+    consensus: &Consensus,
+) -> Result<(), Error> {
+    let state = machine.state().ok_or_else(|| not_serving(machine))?;
+    let (message, retry_ms) = if state.level() < level {
+        (
+            "the nodes have not agreed yet that they all can do this; all must run, with a version that can",
+            LEVEL_RETRY_MS,
+        )
+    } else if needs_time && (state.applied().1 != consensus.term() || machine.asks_for_time()) {
+        ("the shard's new leader is catching up", NEXT_COMMIT_RETRY_MS)
+    } else {
+        return Ok(());
+    };
+    Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
 /// Checks arc and epoch against the replicated state. Once members can change, a row's epoch also grows when its

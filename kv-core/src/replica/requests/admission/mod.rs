@@ -6,7 +6,7 @@ use super::{
     backups::check_for_client,
     proposals::{Queued, Waiting, check_async},
     reads::{Read, Target, Waiter},
-    refusals::{check_leading, check_row, not_leading, not_serving},
+    refusals::{NEXT_COMMIT_RETRY_MS, check_extended, check_leading, check_row, not_leading, not_serving},
 };
 use crate::{
     membership::planner::is_another_order,
@@ -33,11 +33,6 @@ use crate::{
 /// Commands that wait for a shard past which a node queues none of its own; it retries later. While a leader reaches no
 /// majority, it gives such commands again and again, and all nodes tell the meta shard how they are reached.
 pub const OWN_COMMANDS_MAX: usize = 16;
-
-/// A client retries after so many milliseconds if the cause ends with one of the shard's next commits.
-const NEXT_COMMIT_RETRY_MS: u64 = 10;
-/// The same if the nodes have to agree on a new level first.
-const LEVEL_RETRY_MS: u64 = 200;
 
 impl Requests {
     /// Takes a request; answers it now, or later, exactly once.
@@ -470,27 +465,6 @@ fn kind_of(transaction: &Transaction) -> WriteKind {
     } else {
         WriteKind::Essential
     }
-}
-
-/// Whether the shard takes commands of a level, and its leader knows the time if they need it.
-pub(super) fn check_extended(
-    machine: &Machine,
-    level: Level,
-    needs_time: bool,
-    consensus: &Consensus,
-) -> Result<(), Error> {
-    let state = machine.state().ok_or_else(|| not_serving(machine))?;
-    let (message, retry_ms) = if state.level() < level {
-        (
-            "the nodes have not agreed yet that they all can do this; all must run, with a version that can",
-            LEVEL_RETRY_MS,
-        )
-    } else if needs_time && (state.applied().1 != consensus.term() || machine.asks_for_time()) {
-        ("the shard's new leader is catching up", NEXT_COMMIT_RETRY_MS)
-    } else {
-        return Ok(());
-    };
-    Err(Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(retry_ms)))
 }
 
 /// The durability that the caller requested, or else the cluster's default. A write that can't be async is sync then.
