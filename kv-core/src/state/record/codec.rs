@@ -6,9 +6,8 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::{
-    dropped::DROPPED_MAX,
     generations::GENERATIONS_MAX,
-    header::{Footer, SplitChild, StateHeader, TERMS_MAX},
+    header::{DROPPED_MAX, Footer, SplitChild, StateHeader, TERMS_MAX},
     keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS},
 };
 use crate::model::{

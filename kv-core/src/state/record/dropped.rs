@@ -18,12 +18,9 @@
 //!
 //! Invariant: the list never shrinks, since no replica knows when all others have merged.
 
+pub use super::header::DROPPED_MAX;
 use super::{header::StateHeader, keys::SPACE_HANDED, split_child::position_of};
 use crate::model::{level::Level, shard_map::DroppedChild, types::Position};
-
-/// Most dropped children of a shard. Each halves the arc for good, so the ring has room for no more. The records of a
-/// further one would go by `Discard`.
-pub const DROPPED_MAX: usize = 64;
 
 impl StateHeader {
     /// Whether a record is of a dropped child, and so no part of the state.

@@ -90,6 +90,10 @@ impl StateHeader {
 /// Most terms whose first index is remembered.
 pub const TERMS_MAX: usize = 4096;
 
+/// Most dropped children of a shard. Each halves the arc for good, so the ring has room for no more. The records of a
+/// further one would go by `Discard`.
+pub const DROPPED_MAX: usize = 64;
+
 /// The footer of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Footer {
