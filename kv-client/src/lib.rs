@@ -57,7 +57,7 @@
 //! # Testing an application
 //! [`testing::MemoryKv`] gives a [`Client`] on a store in memory. A test can make chosen operations fail.
 
-// The module `backup` names the library as `kv` does, which compiles it too.
+// `kv` compiles the module `backup` too, so the module calls the library `kv_client`. bin/kv/main.rs says why.
 #[cfg(feature = "backup")]
 extern crate self as kv_client;
 

@@ -3,8 +3,18 @@
 //! Results go to standard output, everything else to standard error. For the exit codes see [`output::exit`].
 
 mod args;
-// The library has this module only with its feature `backup`. With the default features it must not link `serde_json`,
-// whose comparisons with numbers make an application's `count == numbers.sum()` ambiguous.
+// `kv` compiles its own copy of the library's module `backup`, because the default features must leave that module out.
+//
+// The module uses `serde_json`, directly and through `object_store`. If the library's code names either crate, even in
+// private, every application sees `impl PartialEq<Value> for u64`, and its `count == numbers.sum()` fails to compile.
+// A dependency that only this program names does no such harm.
+//
+// The other layouts fail, or cost more:
+// * Cargo gives a program the same features as its library. `required-features` enables none: `cargo install` would
+//   skip `kv`.
+// * A package of its own for `kv` would break `cargo install --path kv-client`.
+// * A crate for backups would need `Client` and be re-exported beside it, and Cargo refuses that cycle. The library
+//   would have to move into a third crate, and `cargo semver-checks` can't follow re-exports from another crate.
 #[path = "../../backup/mod.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "it is written for the library")]
 mod backup;
