@@ -1,4 +1,4 @@
-# Starts and ends nodes for the scripts beside this file, which source it at the root of the repository.
+# Starts and ends nodes for the scripts that source it: those beside this file, and those in tests/system/releases.
 #
 # The programs kv-server and kv come from the directory BIN (target/dist). Node N listens on the ports PORT+N, PORT+100+N and
 # PORT+200+N (PORT is 7100). FLAGS are further flags for every server. Data and logs are in $dir, below TMPDIR. When the script
@@ -26,10 +26,13 @@ start_node() {
     pids[$1]=$!
 }
 
+# founders FIRST LAST: the value of --cluster for these nodes.
+founders() { for n in $(seq "$1" "$2"); do echo "$n=$(peer "$n")"; done | paste -sd,; }
+
 # start_cluster FIRST LAST FLAGS...: starts these nodes as one cluster, on the data that they have.
 start_cluster() {
     local members n
-    members=$(for n in $(seq "$1" "$2"); do echo "$n=$(peer "$n")"; done | paste -sd,)
+    members=$(founders "$1" "$2")
     for n in $(seq "$1" "$2"); do start_node "$n" --node "$n" --cluster "$members" "${@:3}"; done
 }
 
