@@ -3042,6 +3042,8 @@ pub struct PageRequest {
     #[prost(uint64, tag = "8")]
     pub age_ms_max: u64,
     /// The page ends before an entry whose key and value have more bytes; 0 = absent: any entry comes. An older node ignores it.
+    /// A client that merges pages itself should set this, or each shard may send it 1 MiB. Above half of
+    /// `--unread-bytes-max`, a stream gets one long page at a time, and further pages are refused as overloaded.
     #[prost(uint32, tag = "9")]
     pub entry_bytes_max: u32,
     /// Asks for totals instead of entries; not with `reverse`. The page ends when the shard has read `bytes_max`, or some
@@ -4082,6 +4084,11 @@ pub mod kv_client {
     /// leader: if the leader that it knows does not answer within a second, it asks other nodes, except for a write without
     /// a session that may have arrived.
     ///
+    /// The node answers 0.2 s before the deadline, or a fifth earlier if the deadline is short, so that the caller
+    /// learns the outcome. The metadata `kv-cluster` names the expected cluster in 32 hexadecimal digits, and nodes of
+    /// other clusters refuse the call. With `kv-here-only`, a node answers only from its own replicas; Watch ignores
+    /// that.
+    ///
     /// A failed call carries an ErrorDetail in `grpc-status-details-bin`, inside a google.rpc.Status. The gRPC codes mean:
     ///
     /// |code|did the write happen?|what to do|
@@ -4113,6 +4120,13 @@ pub mod kv_client {
     /// 1. The shard is the row whose arc holds the position, both ends included, compared as unsigned numbers. Send the
     ///   operation to the node that last answered as the shard's leader; at first, to the first replica of the row.
     /// 1. If the node refuses, follow the advice of ErrorKind. Stale and bounded reads may go to any replica of the row.
+    ///
+    /// # Connections
+    ///
+    /// A node accepts 500 pings a second on a connection. It sends GOAWAY to idle connections when it needs room, to
+    /// connections without a call in their first 20 s, and to all connections when it stops. Reflection answers as `v1`
+    /// and `v1alpha`. For an unknown service, the health call Check answers NOT_FOUND, and the health call Watch
+    /// answers SERVICE_UNKNOWN and stays open.
     #[derive(Debug, Clone)]
     pub struct KvClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4303,6 +4317,9 @@ pub mod kv_client {
         /// Reads a range of keys in byte order, over all shards. The node makes a page when the client has taken the one before.
         /// The deadline of the call is for the whole scan. Each page has 5 seconds. To continue after a failure, scan again from
         /// the last key that came.
+        ///
+        /// For each 4 MiB of `--unread-bytes-max`, one scan or HTTP listing at a time fetches a page, for up to 1 s. Other
+        /// scans wait in a queue.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -4448,6 +4465,11 @@ pub mod kv_client {
             self.inner.unary(req, path, codec).await
         }
         /// Follows the changes of ranges of keys. One stream carries any number of watches, up to the node's limit.
+        ///
+        /// Reusing the id of an open watch ends both watches with FAILED. `cancel` ends a watch without a response. The
+        /// stream ends with OK when the client has finished sending and no watch is left. An unread stream delays only its
+        /// own watches: the node buffers up to 8 MiB for it, but at most an eighth of `--unread-bytes-max`, and reads the
+        /// rest again later.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::WatchRequest>,
@@ -4531,6 +4553,9 @@ pub mod kv_server {
         /// Reads a range of keys in byte order, over all shards. The node makes a page when the client has taken the one before.
         /// The deadline of the call is for the whole scan. Each page has 5 seconds. To continue after a failure, scan again from
         /// the last key that came.
+        ///
+        /// For each 4 MiB of `--unread-bytes-max`, one scan or HTTP listing at a time fetches a page, for up to 1 s. Other
+        /// scans wait in a queue.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
@@ -4581,6 +4606,11 @@ pub mod kv_server {
             + std::marker::Send
             + 'static;
         /// Follows the changes of ranges of keys. One stream carries any number of watches, up to the node's limit.
+        ///
+        /// Reusing the id of an open watch ends both watches with FAILED. `cancel` ends a watch without a response. The
+        /// stream ends with OK when the client has finished sending and no watch is left. An unread stream delays only its
+        /// own watches: the node buffers up to 8 MiB for it, but at most an eighth of `--unread-bytes-max`, and reads the
+        /// rest again later.
         async fn watch(
             &self,
             request: tonic::Request<tonic::Streaming<super::WatchRequest>>,
@@ -4594,6 +4624,11 @@ pub mod kv_server {
     /// A call without a deadline has 5 seconds; the longest deadline is 60 seconds. During that time the node looks for the
     /// leader: if the leader that it knows does not answer within a second, it asks other nodes, except for a write without
     /// a session that may have arrived.
+    ///
+    /// The node answers 0.2 s before the deadline, or a fifth earlier if the deadline is short, so that the caller
+    /// learns the outcome. The metadata `kv-cluster` names the expected cluster in 32 hexadecimal digits, and nodes of
+    /// other clusters refuse the call. With `kv-here-only`, a node answers only from its own replicas; Watch ignores
+    /// that.
     ///
     /// A failed call carries an ErrorDetail in `grpc-status-details-bin`, inside a google.rpc.Status. The gRPC codes mean:
     ///
@@ -4626,6 +4661,13 @@ pub mod kv_server {
     /// 1. The shard is the row whose arc holds the position, both ends included, compared as unsigned numbers. Send the
     ///   operation to the node that last answered as the shard's leader; at first, to the first replica of the row.
     /// 1. If the node refuses, follow the advice of ErrorKind. Stale and bounded reads may go to any replica of the row.
+    ///
+    /// # Connections
+    ///
+    /// A node accepts 500 pings a second on a connection. It sends GOAWAY to idle connections when it needs room, to
+    /// connections without a call in their first 20 s, and to all connections when it stops. Reflection answers as `v1`
+    /// and `v1alpha`. For an unknown service, the health call Check answers NOT_FOUND, and the health call Watch
+    /// answers SERVICE_UNKNOWN and stays open.
     #[derive(Debug)]
     pub struct KvServer<T> {
         inner: Arc<T>,
@@ -8063,6 +8105,9 @@ pub mod topics_client {
     /// right to read `topics/T/`; all else needs the right to write it. Kv.Execute has sessions and transactions.
     ///
     /// Errors are those of Kv. Beside them, NOT_FOUND stands for an unknown topic or group.
+    ///
+    /// A user's limits and the audit log count each operation behind a call. A claim is one command, one read for each
+    /// message, and up to three reads for each partition.
     #[derive(Debug, Clone)]
     pub struct TopicsClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -8302,6 +8347,8 @@ pub mod topics_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Takes messages for a group, and waits if there are none. Those of a failed call come again after their visibility time.
+        /// If the caller hangs up during the call, the messages go back without losing an attempt. While the node is short
+        /// of memory, a claim gets fewer long messages, or is refused as overloaded.
         pub async fn claim(
             &mut self,
             request: impl tonic::IntoRequest<super::ClaimRequest>,
@@ -8428,6 +8475,8 @@ pub mod topics_server {
             request: tonic::Request<super::SubscribeRequest>,
         ) -> std::result::Result<tonic::Response<Self::SubscribeStream>, tonic::Status>;
         /// Takes messages for a group, and waits if there are none. Those of a failed call come again after their visibility time.
+        /// If the caller hangs up during the call, the messages go back without losing an attempt. While the node is short
+        /// of memory, a claim gets fewer long messages, or is refused as overloaded.
         async fn claim(
             &self,
             request: tonic::Request<super::ClaimRequest>,
@@ -8447,6 +8496,9 @@ pub mod topics_server {
     /// right to read `topics/T/`; all else needs the right to write it. Kv.Execute has sessions and transactions.
     ///
     /// Errors are those of Kv. Beside them, NOT_FOUND stands for an unknown topic or group.
+    ///
+    /// A user's limits and the audit log count each operation behind a call. A claim is one command, one read for each
+    /// message, and up to three reads for each partition.
     #[derive(Debug)]
     pub struct TopicsServer<T> {
         inner: Arc<T>,
