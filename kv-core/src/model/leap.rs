@@ -2,6 +2,9 @@
 //!
 //! The lost nodes have given numbers that nobody knows any more, and so has each earlier recovery from the same copy.
 //! Only the wall clock has seen all of them: no shard draws a revision each microsecond for long.
+//!
+//! A shard that was recovered empty without a clock, or by release 0.1.1, counts from 2^48. That is ahead of the clock
+//! until 2034. Such a shard leaps by a random amount, and falls back to the clock if it is lost again.
 
 use xxhash_rust::xxh3::xxh3_64;
 

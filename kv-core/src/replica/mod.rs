@@ -15,6 +15,9 @@
 //!
 //! This file has the turn. [`events`] has the replica's other inputs, [`status`] the queries on it, and
 //! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys, and [`backup_cut`] is its part in a backup.
+//!
+//! A replica that has lost its state takes a confirmed checkpoint. If too few replicas have a state to confirm one, the
+//! replica waits five seconds, and then takes the checkpoint on which all of them agree.
 
 mod backup_cut;
 pub(crate) mod consensus;

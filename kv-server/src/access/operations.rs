@@ -1,5 +1,10 @@
 //! Decides on each decoded operation, of a stream or of a single call, and on scans and watches:
 //! by its user's limits, then by its rights.
+//!
+//! - A request with more than one second's bytes waits until the user's allowance is full.
+//! - A connection counts towards the limits from its first operation after they were set.
+//! - Any right allows a user to read the map, and to call `OpenSession` and `WaitDurable`.
+//! - A session belongs to the user who opened it.
 
 use std::sync::Arc;
 

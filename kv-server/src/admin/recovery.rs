@@ -1,5 +1,16 @@
 //! A cluster that has lost a majority for good: the data directories that are left, and how it goes on from them.
 //! `kv_core::recovery` decides that, and carries it out.
+//!
+//! A recovery reads all checkpoints twice. A replica whose log ends before its checkpoint counts as lost, and is
+//! deleted. The other replicas of its node can be kept, but may lack writes. No test covers two surviving replicas
+//! whose states differ.
+//!
+//! If copies of directories are restored without a recovery, watches can miss changes:
+//!
+//! - A watch over gRPC without `generations` notices the restore only if it returns before the shard has reached the
+//!   watch's revision again.
+//! - Copies of running nodes may hold a last write that the cluster later replaced. A watch that saw the replacement
+//!   may miss that write.
 
 use std::{
     path::{Path, PathBuf},

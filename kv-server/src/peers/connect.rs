@@ -2,6 +2,9 @@
 //!
 //! Each attempt begins with gRPC. If the peer says that it takes frames, a connection for those replaces the first before any
 //! message is sent. If that one can't be opened, as behind a proxy for HTTP/2, the first stays.
+//!
+//! Frames have the same TLS and checks as gRPC, and save about a tenth of a put's CPU. Connections with release 0.1.0
+//! stay gRPC.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 

@@ -6,6 +6,12 @@
 //! keep their order. They are dropped if a queue is full or a connection breaks; the core is told, and they are never
 //! sent twice.
 //!
+//! The log warns in three cases:
+//!
+//! - A peer is unreachable for 30 s, unless it is drained, dead or leaving.
+//! - Peers answer, but none has connected to this node for 10 to 20 s.
+//! - A peer contradicts the map for 30 s.
+//!
 //! Invariant: once the core needs a level, no later message reaches a peer whose build has a lower one. Each queue
 //! closes at once if it leads to such a peer, and refuses one that answers later.
 

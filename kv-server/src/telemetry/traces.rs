@@ -2,6 +2,9 @@
 //!
 //! A node begins no trace. A call with a sampled `traceparent` runs with a [`Trace`] in its task, and each [`span`] on its way
 //! becomes a child of that. No span has a key or a value.
+//!
+//! By default spans are sent every 5 s, and dropped while 2,048 are waiting. The single steps of a transaction are not
+//! traced.
 
 use std::{
     collections::HashMap,

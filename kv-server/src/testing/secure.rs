@@ -22,6 +22,9 @@ impl TestCluster {
     /// [`TestCluster::client`] and [`TestCluster::url`] bring the certificate of the user `admin`, who has all rights
     /// and adds other users. [`TestCluster::join`] brings an invitation.
     ///
+    /// To test another user's rights, add that user with `client.admin().add_user(..)`, and connect with the user's
+    /// token.
+    ///
     /// # Errors
     /// If a node can't be started.
     pub async fn start_secure(nodes: u64) -> Result<Self, Failure> {

@@ -2,6 +2,9 @@
 //!
 //! Shards only get messages from nodes whose handshake was accepted.
 //!
+//! If two processes run on copies of one directory, the second is refused while the first answers. The second process
+//! exits after ten seconds.
+//!
 //! Invariant: a known node with another incarnation is refused. Its disk was wiped, so it has forgotten its votes, and
 //! the entries that it has acknowledged. Under its old identity it could help to lose them.
 //!

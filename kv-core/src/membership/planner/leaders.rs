@@ -6,6 +6,10 @@
 //! - In both modes a shard prefers a node of the leader zone, if it has a replica there.
 //! - A leader that an operator has chosen stays.
 //!
+//! At most eight preferred leaders change in a second, and never that of the meta shard. Leaders do not follow the
+//! load, since the load would move with them. A leader that is chosen during a move or split of its shard does not
+//! last.
+//!
 //! Invariant: the changes come to an end. Leaders enter the leader zone and never leave it, ranks are fixed, and a
 //! spread leader moves only from a node that has at least two more, by weight.
 

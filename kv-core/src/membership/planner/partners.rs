@@ -5,6 +5,8 @@
 //! hosts can fill their members at once, and each chooses before it sees the choices of the others. So the members of a host
 //! divide the ring into *slices*, and each prefers the shards of its own. The second members of all hosts then meet
 //! only each other.
+//!
+//! No replica moves only to lower the number of partners.
 
 use std::{
     cell::OnceCell,

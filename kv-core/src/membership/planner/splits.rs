@@ -1,6 +1,12 @@
 //! Splits shards that are too large, and the widest shards while there are too few for the nodes.
 //!
 //! A node takes part in one such split at a time. All nodes of the shard must answer, stay, and have room for its half.
+//!
+//! A shard is split for its size only if it has more than a sixteenth of the widest arc. Also, at most four splits must
+//! reach a split point with a quarter of `split-bytes` on each side.
+//!
+//! A move or repair cancels a split that a majority has not yet copied, and otherwise waits for the split. A move or
+//! split holds up its shard's merges until the shard has three times its size.
 
 use std::{cmp::Reverse, collections::BTreeSet};
 

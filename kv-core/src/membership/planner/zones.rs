@@ -1,5 +1,11 @@
 //! Moves replicas between zones, so that a shard survives the loss of one wherever the nodes allow that.
 //!
+//! The replicas of a drained or dead zone go to the other zones, and return when that zone does. A lower `replication`
+//! first deletes the replicas on silent nodes and in crowded zones.
+//!
+//! The meta shard follows zones too. With nodes in the zones a, a, b, b, c it uses all five nodes. With a, a, a, b, c
+//! it uses one node of each zone.
+//!
 //! Invariant: a replica is moved here only if that lowers its shard's crowding, and balance never raises that. So these
 //! moves end too.
 

@@ -2,6 +2,8 @@
 //!
 //! A replica that names such a leader gets the step once more, with a mark in the shard's id. It passes the step on to
 //! the leader, and the answer back. Steps may come late and twice in any case, so the detour needs no further rule.
+//!
+//! Single calls and the steps of transactions are relayed in this way. Changes of members, shards and users are not.
 
 use std::collections::BTreeMap;
 

@@ -8,6 +8,9 @@
 //! - An overloaded node also answers late. If it gave its leaderships away, it would overload the next one. So late
 //!   answers begin no slowness while the node is busy, or while a partner can't lead.
 //! - The time to recover counts from the last bad sign, and doubles with each relapse.
+//!
+//! A verdict needs a third node to compare with, and a verdict on the disk needs writes. A node counts as busy while
+//! its loop uses over a third of a core. Bounded and stale reads may still reach a slow node.
 
 use crate::{model::types::Time, turn::message::SlowReason};
 

@@ -7,7 +7,9 @@
 //! A follower whose node has [lost](crate::turn::PeerHealth) the leader forgets it, which lifts raft's refusal of
 //! votes. If the follower can lead, it *hurries*: it asks for pre-votes at once, and again at each tick.
 //!
-//! All followers do so within a millisecond or two, and would split the vote. So those that hurry rank each other by
+//! Linux frees a killed process's memory before it closes its sockets, so followers miss a large process later.
+//!
+//! All followers hurry within a millisecond or two, and would split the vote. So those that hurry rank each other by
 //! their logs, and then by a hash. A replica yields to a higher one. It ignores a lower one, and repeats its own
 //! request, because the lower one may have ignored the first while it still trusted the leader. Three replicas thus
 //! produce one candidate. Five can still split the vote, and then wait for their timeouts.

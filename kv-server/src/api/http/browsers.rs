@@ -7,6 +7,8 @@
 //! * `Origin` is absent, the port's own, or configured.
 //! * With `Sec-Fetch-Site: cross-site`, `Origin` is configured. Links, images and scripts send no `Origin`.
 //!
+//! Pages of configured origins may send `traceparent` and `tracestate`.
+//!
 //! Invariant: only a configured origin gets CORS headers, and no browser runs or keeps an answer under `/v1/`.
 
 use std::sync::Arc;

@@ -4,6 +4,15 @@
 //! makes its tag weak: `W/"17"`. That still names exactly one revision, so it counts in both headers, which RFC 9110 allows only
 //! for the second.
 //!
+//! `If-Match` takes exactly one quoted tag. Nothing has a date, so `If-Modified-Since` and `If-Unmodified-Since` are
+//! ignored, as RFC 9110 demands.
+//!
+//! Topics, listings and watches accept only these conditions, and answer 400 to any other:
+//!
+//! - `If-None-Match: *` on the PUT of a topic;
+//! - `If-Match: *` on all other requests;
+//! - `If-None-Match` with tags, which always holds.
+//!
 //! Invariant: a condition that the store can't check is refused, so a write never runs without its condition.
 
 use axum::http::{HeaderMap, HeaderName, header};

@@ -1,5 +1,11 @@
 //! Serves a watch as server-sent events.
 //!
+//! `Last-Event-ID` overrides `after`, and both override `initial`. A token has about 25 characters for each shard, and
+//! up to four keys during a listing. A node that stops ends its watches with `NO_QUORUM`.
+//!
+//! `EventSource` gives up at any status but 200. So a request with exactly `Accept: text/event-stream` gets 200 and a
+//! `failed` event in place of 429, 500, 503 and 504.
+//!
 //! Invariant: the `id` of an event is the token for all events up to and including it. So a client that comes back with
 //! `Last-Event-ID` gets each change once, wherever its connection broke. A token that proxies would refuse as a header is
 //! replaced by [`RELIST`], behind which a watch says that its history is lost.

@@ -3,6 +3,11 @@
 //!
 //! A proxy may serve the node below a path that the node can't know, so a request that has passed one gets `next` as a reference
 //! relative to its own address: `?after=...`. Other callers get the whole path, which they may use as a request's target.
+//!
+//! A request counts as proxied if it is HTTP/1.0, or has `Forwarded`, `Via`, `X-Real-IP`, or one of `X-Forwarded-For`,
+//! `-Host`, `-Prefix` and `-Proto`.
+//!
+//! JSON escapes can grow a page to 6 MiB. A request whose page is not fetched within 60 s gets 504.
 
 use axum::{
     extract::Request,

@@ -1,5 +1,7 @@
 //! Reads the key in a path, and the parameters behind it.
 //!
+//! In a parameter, `+` is a space. Base64 may use either alphabet.
+//!
 //! Invariant: nothing is ignored. A parameter that is unknown, given twice or malformed fails the request with its name,
 //! because a mistyped `ttl` or `prefix` would otherwise change what the request does.
 

@@ -1,5 +1,7 @@
 //! Topics under `/v1/topics`. It only converts: the [gateway](crate::api::gateway::topics) runs the requests.
 //!
+//! A key or value is sent as base64 if it is not UTF-8, or has control characters other than white space.
+//!
 //! Invariant: no GET changes anything. A foreign page can send a POST without a preflight, but never without its
 //! `Origin`, which [`browsers`](super::browsers) checks.
 

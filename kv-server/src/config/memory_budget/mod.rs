@@ -7,6 +7,9 @@
 //! fifth of any budget, and most of what is more than ample. The rest of that raises the limits of tables and log.
 //! Up to half of what the indexes leave unused caches decompressed sections.
 //!
+//! A leader estimates the node's sessions from its own shards. So a node that only follows very busy shards can hold up
+//! to 32 MiB of sessions for each.
+//!
 //! Invariant: all memory limits follow from this budget, except those of sessions and locks, which must be equal on all replicas.
 //! A new limit needs a row in [`PARTS`].
 //!

@@ -2,6 +2,7 @@
 //!
 //! Their indexes are in memory, and [stored](super::stored) for the next start. The system's page cache holds the records.
 //! The files that were read last stay open, up to an eighth of those that the process may open.
+//! A replica usually has up to 30 files.
 
 mod meters;
 mod page_cache;

@@ -3,6 +3,8 @@
 //! sled holds the many small ones. A bulky one gets a file of its own: with 4 GiB of indexes, those of 200 GB of data,
 //! sled reads all of them when it opens, and then keeps 4 GiB of memory whatever the limit of its cache.
 //!
+//! A start rebuilds the stored indexes that are missing, damaged, or too large for the memory budget.
+//!
 //! Invariant: they are a cache. The core checks each one, and rebuilds what is missing. So no failure here is more than a
 //! warning.
 

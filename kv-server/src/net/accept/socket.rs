@@ -3,6 +3,8 @@
 //! The handshake runs in the connection's own task, at its first read or write. So a caller that stalls holds up nobody
 //! else, and is closed like any connection without a call. A caller without TLS gets through even where TLS is required:
 //! `access` then refuses its calls, with a sentence that it can read.
+//!
+//! Each port gives handshakes about a quarter of the node's time, and refuses a handshake that has waited for a second.
 
 use std::{
     future::poll_fn,

@@ -1,5 +1,12 @@
 //! The audit log of a node: a line of JSON for each refusal and administrative operation, and by choice for writes and reads.
 //!
+//! - For a transaction, the field `what` is `transact_put`, `transact_delete`, `transact_increment` or `transact_get`.
+//! - For a command on a topic, the key is the partition's head. `what` is `topic_` followed by `append`, `claim`,
+//!   `ack`, `retry_dead`, `discard_dead`, `rewind`, `purge`, `remove_group`, `configure`, `sweep` or `close`.
+//! - An operation that is repeated within a minute appears once.
+//! - The meta shard's leader writes the events of `cluster`.
+//! - Only its owner can read the file.
+//!
 //! Invariant: no caller waits for it. A thread of its own writes. Lines that find no room or can't be written are counted,
 //! and the log says so once it works again.
 //!

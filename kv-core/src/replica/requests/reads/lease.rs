@@ -6,6 +6,9 @@
 //! leader's. Every majority that could elect another leader has a voter in common with the one that has promised, or
 //! has this leader in it.
 //!
+//! The server's clock is `CLOCK_BOOTTIME`, or `CLOCK_MONOTONIC` on macOS. A promise lasts three quarters of the
+//! election timeout. A pause counts from a quarter of that timeout, or from 1 s.
+//!
 //! Invariant: the majority is counted for each use, in the configuration of that moment.
 //!
 //! Invariant: a lease ends with any change of role or term, a hand-over, a pause of the node, and a clock that goes

@@ -5,6 +5,9 @@
 //!
 //! A watch follows one shard or all. Each shard has a queue, and the watches of all shards have one more. So a watch waits only
 //! behind others that need the same shards. The limit of watches bounds the queues.
+//!
+//! A watch that resumes from a token does not queue. Time in the queue does not count towards the 10 s after which a
+//! watch fails with `NoQuorum`. But if a start fails that way, the watches queued behind it fail too.
 
 use std::{
     collections::BTreeMap,

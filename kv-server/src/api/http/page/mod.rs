@@ -6,6 +6,9 @@
 //! * [`poller`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
 //! * [`screens`] renders it for one user, with the [`pictures`], the node's [`journal`] and the user's [`topics`].
 //!
+//! The token stays in the tab's memory, and nothing is loaded from other hosts. The editor saves a key only if that key
+//! is unchanged, and keeps the key's deadline.
+//!
 //! Invariant: text reaches a browser only through a template, which escapes it, or as `textContent`.
 
 mod journal;
