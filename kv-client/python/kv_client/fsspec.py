@@ -3,6 +3,7 @@
     frame.to_csv("kvblob://reports/2027/january.csv", storage_options={"url": "kv://host1:7101,host2:7101"})
 
 A path is `BUCKET/NAME`. A file appears whole when it is closed, or not at all. Directories are implied by names.
+The mode `x` creates a file only if it is absent.
 """
 
 from __future__ import annotations

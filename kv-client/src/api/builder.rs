@@ -187,6 +187,9 @@ impl ClientBuilder {
     /// * Each shard that is being read gets one or two requests in each third of the bound, and at least each second.
     /// * The user needs the right to read the whole prefix. A user who loses it may get answers from the cache for as long as
     ///   the bound, and at most for 10 s.
+    /// * Bounds near 100 ms miss often, because a request to a busy shard waits for the node's next tick.
+    /// * The requests go on for 30 rounds after the last get, and appear in the audit log.
+    /// * A write by this client drops the key's entry. A node that hangs causes misses, never older answers.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {
@@ -209,6 +212,9 @@ impl ClientBuilder {
     /// Asks the given nodes for the cluster's map until one answers, and makes the client. Must be called within a
     /// Tokio runtime, which then runs the client's connections. With the default deadline, a slow resolver gets up to 12 s
     /// more for the given names, and as much for those of the other nodes.
+    ///
+    /// A slow resolver delays only the first connection to a name. While the name servers fail, the client uses their
+    /// last answer. The client keeps using a given address that has answered.
     ///
     /// # Errors
     /// * `Invalid` if there is no address, one is malformed, a file of [`Tls`] can't be used, or a near-cache could hold nothing.

@@ -17,6 +17,8 @@
 //! A value that does not encode or decode is an `Invalid` error, and [`Error::key`] has its key. A transaction often mixes
 //! types, so it has methods of its own: [`Txn::get_json`], [`Txn::put_json`] and [`Transaction::put_json`]. Topics have
 //! [`publish_json`](crate::topics::Topic::publish_json) and [`Message::json`](crate::topics::Message::json).
+//!
+//! A stream goes on after a value that does not decode.
 
 use std::{
     any::type_name,

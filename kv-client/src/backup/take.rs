@@ -143,6 +143,14 @@ impl Store {
     /// It goes on as long as it makes progress. It fails when the nodes make none for a minute, or for the client's
     /// deadline if that is longer.
     ///
+    /// Transactions over several shards pause briefly. If the caller dies meanwhile, the nodes end the pause after
+    /// eight round trips, but within 0.5 to 10 s. An attempt that runs out of this time asks for more in the next
+    /// attempt.
+    ///
+    /// Files are copied as the nodes store them, so compressed files stay compressed. Up to eight parts of 8 MiB are
+    /// uploaded at once, with the checksums that Object Lock needs. Without the right to delete, a backup succeeds with
+    /// a warning.
+    ///
     /// # Errors
     /// If no backup was made. Only a store that fails at the very last write may have it all the same.
     pub async fn back_up(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {

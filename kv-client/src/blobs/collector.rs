@@ -90,6 +90,9 @@ impl Bucket {
 }
 
 /// A collection of garbage; made by [`Bucket::collect_garbage`].
+///
+/// Each put of a blob also collects the due garbage among 8 uploads. It deletes up to 256 pieces, plus two for each
+/// piece that it wrote.
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct Collect<'a> {
     bucket: Bucket,
@@ -104,6 +107,8 @@ pub struct Collect<'a> {
 impl<'a> Collect<'a> {
     /// Also collects pieces that no manifest and no registration names, as an interrupted restore can leave them. One deep
     /// collection begins their grace, and a later one deletes them. It takes one scan, and memory for one id, for each blob.
+    ///
+    /// A writer leaves such pieces too if it sleeps through its lease and the grace time, writes on, and then dies.
     ///
     /// On a full disk it deletes such pieces only if the [grace](Bucket::grace) is zero.
     pub fn deep(mut self) -> Self {

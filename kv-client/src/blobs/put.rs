@@ -55,6 +55,9 @@ impl Bucket {
 }
 
 /// The put of a blob; made by [`Bucket::put`], [`Bucket::put_stream`] and [`Bucket::put_reader`].
+///
+/// Beside its pieces, a put costs two transactions and up to two scans. Only its final commit can have an unknown
+/// outcome.
 #[must_use = "nothing is written until it is awaited"]
 pub struct PutBlob<'a> {
     bucket: Bucket,

@@ -4,6 +4,9 @@
 //! [`topology`] keeps the shard map fresh, and [`sessions`] number the writes. [`cluster`] holds all of these. On top of
 //! it, [`call`] runs one operation with its retries, and [`watch`] follows one watch. Servers use the links through
 //! [`forward`].
+//!
+//! A call leaves a node that has sent nothing for half a second. It waits longer for a node that still answers other
+//! calls, so overload causes no retries. A write without a session keeps waiting.
 
 pub(crate) mod call;
 pub(crate) mod claim;

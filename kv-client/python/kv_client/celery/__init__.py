@@ -7,6 +7,13 @@
 
 A task whose `delay()` has returned is on a majority's disks. With `task_acks_late` it runs at least once, and goes to
 no second worker while its own lives and reaches the cluster.
+
+- The result backend uses the broker's `namespace`, unless `result_backend_transport_options` names another.
+- Each queue is a topic with the group `workers`. A name that a topic can't have is shortened, and gets a hash.
+- A worker declares a deleted queue again, and ends at a permanent error such as `Denied`.
+- A task that closely follows another may wait up to 20 ms, so that a worker claims several tasks with one sync.
+- There is no mingle or gossip, because Celery runs these only on brokers that it knows.
+- Other workers delete an abandoned control queue within another `lease`.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

@@ -33,6 +33,13 @@ use crate::model::{
 /// callers are joined into batches automatically, so many callers at once are faster than one after another. Every call
 /// has a deadline, and is retried within it: a caller sees the failure of a node as latency.
 ///
+/// One caller's deadline does not affect other callers. An idle client keeps one connection, to learn of new nodes. On
+/// a runtime with one thread, the client paces its writes into larger batches, which saves the servers 10 to 20 % of
+/// their CPU.
+///
+/// After a cluster is restored from copies of its directories, the client takes the older map once most nodes have
+/// reported that map for a second. It then opens new sessions, and empties its near-caches.
+///
 /// # Dropping a future
 /// A call ends when its future is dropped. That is harmless for a read. A write may already have been sent: it then
 /// happens once or not at all, and the client does not report which.

@@ -101,7 +101,7 @@ impl Scan {
         self
     }
 
-    /// Sets how fresh the entries must be.
+    /// Sets how fresh the entries must be. Each page has the promise of a get with this consistency.
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self

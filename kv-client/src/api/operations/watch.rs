@@ -151,8 +151,14 @@ impl From<watch::Event> for Event {
 /// It resumes by itself at any node. After about 30 seconds without success it gives an error, and tries on when it is read
 /// again; no event is lost by that. Only `Invalid` and `Denied` end the stream.
 ///
+/// A watch moves to another node after a failure, or after 15 s of silence. Up to 128 watches share a connection. A
+/// watch that has ended counts towards the node's limit for 5 s more.
+///
 /// A watch that is not read delays nothing else, and holds at most one response and 256 KiB from the network. If it falls
 /// behind the cluster's history, it gets [`Event::HistoryLost`].
+///
+/// Changes of other keys seldom cause that. A node that has just started has only the changes since its last
+/// checkpoint.
 #[must_use = "the watch ends when it is dropped"]
 pub struct Watching {
     /// Keeps the client's map fresh.

@@ -93,6 +93,9 @@ impl Put {
     /// Lets the key expire after this time: 1 millisecond to 100 years, rounded up to milliseconds. The key is never gone
     /// early, and is gone within 2 seconds of its time while its shard has a leader. A later put without a time to live makes
     /// it permanent again, unless it has [`keep_ttl`](Self::keep_ttl).
+    ///
+    /// The time keeps running through restarts and elections, as long as one replica that knows it is reachable. It
+    /// stands still while all replicas are down. If all replicas crash, the key can expire up to a minute later still.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.write = self.write.and_then(|write| {
             let value = write.action.value().cloned().unwrap_or_default();

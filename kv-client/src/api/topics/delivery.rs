@@ -78,6 +78,8 @@ impl Delivery {
 
     /// Settles the message for this group. [`Transaction::ack`](crate::Transaction::ack) writes a result with it.
     ///
+    /// An acknowledgement after the visibility time still counts, unless another claim has taken the message.
+    ///
     /// # Errors
     /// `Conflict` if it comes too late; otherwise as a put.
     pub async fn ack(&self) -> Result<()> {
@@ -86,6 +88,8 @@ impl Delivery {
 
     /// Reports a failed attempt, with its reason or as a [`Nack`]. The message comes again after the topic's backoff.
     /// After its last attempt it is dead, and [`Group::dead`] shows the reason.
+    ///
+    /// Among a group's retries, the one that has been due longest comes first.
     ///
     /// # Errors
     /// As [`Self::ack`].
@@ -103,6 +107,8 @@ impl Delivery {
     }
 
     /// Gives the message back untried, as before a stop. It is due at once, and this delivery counts as no attempt.
+    ///
+    /// The message comes before retries and new messages.
     ///
     /// # Errors
     /// As [`Self::ack`].

@@ -19,6 +19,9 @@
 //! A publish that succeeds is stored once. Each partition keeps the order of its messages. A [`Subscriber`] gets each
 //! message once, or hears that it is gone. A [`Group`] gets each at least once, unless age or a limit drops it.
 //! A service takes its jobs by [`Consume::work`], which runs several at once and outlasts outages.
+//!
+//! After a restore, a delivery that was in its last attempt comes once more. If you watch a group's key, the events
+//! have no value.
 
 mod claims;
 mod consumer;

@@ -52,6 +52,8 @@ impl Topic {
     /// Publishes a message of up to 1 MiB, less its key and 16 bytes. The client's own retries store it once; another
     /// call after an unknown outcome may store it again, unless both have one [id](Publish::id).
     ///
+    /// A message without a key goes to any partition that has room.
+    ///
     /// # Errors
     /// `NotFound` without the topic, `Full` at its limits; otherwise as a put.
     pub fn publish(&self, value: impl IntoValue) -> Publish {
@@ -87,6 +89,8 @@ impl Publish {
 
     /// Sets a deduplication id of 1 to 128 bytes. Within the topic's [window](super::TopicOptions::dedup_window), a further
     /// publish with this id and the same key stores nothing, whatever its messages are, and gets the first result.
+    ///
+    /// A duplicate gets that result even if the topic is full by then.
     ///
     /// This needs a cluster at level 4.
     pub fn id(self, id: impl AsRef<[u8]>) -> Self {

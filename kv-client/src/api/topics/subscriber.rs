@@ -47,6 +47,8 @@ pub enum Received {
     /// The next message of its partition.
     Message(Message),
     /// The next messages of a partition are gone: age or a limit has dropped them, or all groups of a queue have settled them.
+    ///
+    /// A subscriber of a queue may also get this for a message that waits for a retry.
     Dropped {
         /// The partition.
         partition: u32,

@@ -1,5 +1,8 @@
 //! The duties of a store that is a directory: its disk must be mounted, its files closed to others and open to its owner,
 //! its deletes durable, and its half-written files removed. All functions here may wait for the disk.
+//!
+//! If root writes into another user's directory, the files go to that user. A directory that already has backups gets
+//! only a warning if its disk is not mounted.
 
 use std::{
     ffi::OsString,

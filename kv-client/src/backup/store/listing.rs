@@ -29,6 +29,9 @@ const CLOCK_SKEW_MAX: Duration = Duration::from_secs(10 * 60);
 #[non_exhaustive]
 pub enum At {
     /// The one that was taken last.
+    ///
+    /// That holds even if a clock was wrong. A date in the future brings a warning, and `kv restore` then asks for
+    /// `--at`.
     #[default]
     Newest,
     /// The last one that is dated in this second or before.

@@ -20,6 +20,9 @@ use crate::{
 const REQUESTS_AT_ONCE: usize = 16;
 
 /// A count of keys; made by [`Client::count`](crate::Client::count) or [`Client::count_by`](crate::Client::count_by).
+///
+/// The shards count in pages of up to 4,096 keys or 512 KiB, and 16 pages run at once. Towards a user's limits, a page
+/// counts as one operation. Each prefix in its answer counts with its length plus 128 bytes.
 #[derive(Debug)]
 #[must_use = "nothing is counted until it is awaited"]
 pub struct Count<'a, T = Totals> {

@@ -20,6 +20,8 @@ use crate::{
 const DELETES_AT_ONCE: usize = 256;
 
 /// The deletion of all keys with a prefix; made by [`Client::delete_prefix`](crate::Client::delete_prefix).
+///
+/// It runs 256 deletes at once.
 #[derive(Debug)]
 #[must_use = "nothing is deleted until it is awaited"]
 pub struct DeletePrefix<'a> {

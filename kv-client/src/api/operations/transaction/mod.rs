@@ -39,6 +39,10 @@ use crate::{
 /// The keys may lie in any shards. With one hash tag, as in `{user7}.name` and `{user7}.mail`, it needs one sync, like a put.
 /// Otherwise it locks the keys outside its *primary shard*, also those that it only reads, and needs two in a row. The primary
 /// shard is that of its topic's partition, or else of its first increment, write, requirement or read, in this order.
+///
+/// While a write waits for a lock, later transactions of other primary shards yield to that write. A read-only
+/// transaction waits for a second if it has held up a key's writers twice, 50 to 500 ms apart. Freeing an abandoned
+/// lock takes two syncs.
 #[derive(Clone, Debug, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {

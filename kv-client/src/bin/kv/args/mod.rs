@@ -60,44 +60,75 @@ pub(crate) enum Command {
     /// Delete a key, or all keys with a prefix
     Del(Del),
     /// List keys and their values in byte order
+    ///
+    /// With --reverse, --from is still the lower bound. If the reader closes the pipe, kv exits silently with 1.
     Scan(Scan),
     /// Count keys and their bytes, and add up counters
+    ///
+    /// With -o json, the fields are prefix, keys, key_bytes, value_bytes, counters, sum, min and max. The sum is a
+    /// string if it does not fit into 64 bits. In a pipe, --by prints the number of keys, a tab and the prefix.
     Count(Count),
     /// Show, set or remove the time that a key has left
+    ///
+    /// Raw output is the seconds, rounded up, or `none`.
     Ttl(options::Ttl),
     /// Add to a counter
     Incr(options::Incr),
     /// Check, read and write several keys, all at once or not at all
+    ///
+    /// Quotes count only at the start of a word, so it's needs none. A line such as `put title Issue #12` is refused as
+    /// ambiguous. In JSON, values must be strings.
     #[command(after_help = txn::STATEMENTS)]
     Txn {
         /// The file with the statements; by default standard input
         file: Option<PathBuf>,
     },
     /// Show the changes of keys as they happen
+    ///
+    /// An outage is reported every 30 s. After Ctrl-C or SIGTERM, kv exits with 0.
     Watch(options::Watch),
     /// Run a command while a lock is held
+    ///
+    /// The signals HUP, INT, QUIT, TERM, USR1 and USR2 are passed on to the command. After a signal during the wait for
+    /// the lock, kv exits with 128 plus the signal's number.
     Lock(LockCommand),
     /// Create, show, change and delete topics, and tend their dead messages
     #[command(subcommand)]
     Topic(TopicCommand),
     /// Publish a message to a topic, or one for each line of standard input
+    ///
+    /// An empty line is an empty message. The input counts as binary from the first line that has a control character
+    /// other than tab, form feed or escape, or that ends with LF and is not UTF-8. A binary line loses only its LF or
+    /// CR LF.
     Publish(Publish),
     /// Show the messages of a topic as they come
     Subscribe(Subscribe),
     /// Take messages for a group, and run a command for each
+    ///
+    /// The command's standard input is an unnamed file in TMPDIR. KV_MESSAGE_KEY is empty if the key is longer than 4
+    /// KiB or has a zero byte. kv exits with 3 if the topic is deleted, and with 1 if the output is closed.
+    ///
+    /// Without a command, on Linux, kv acknowledges a message once the pipe's reader has read it. Note that with
+    /// --batch, a reader such as `head` reads more than it prints.
     Consume(Consume),
     /// Write keys to standard output as JSON lines
     Export(options::Range),
     /// Write the keys of an export to the cluster
+    ///
+    /// If a key has several entries, the last one wins. Unknown fields are refused.
     Import(Import),
     /// Store, fetch, list and delete files of any size
     #[command(subcommand)]
     Blob(BlobCommand),
     /// Back the cluster up to a directory or an object store; list, verify, read and prune backups
+    ///
+    /// A new directory must not look like a subcommand: write ./status, not status.
     Backup(BackupCommand),
     /// Restore a backup into an empty cluster, or some of its keys into any
     Restore(Restore),
     /// Show nodes, shards, leaders, terms and lag
+    ///
+    /// --wait does not wait for a drained, dead or leaving node if that node's shards tolerate one more failure.
     Status(Status),
     /// Look for trouble, present and coming, and say what to do
     #[command(after_help = doctor::EXIT_CODES)]
@@ -126,6 +157,8 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Context(ContextCommand),
     /// Measure throughput and latency
+    ///
+    /// The values are random, and do not compress.
     Bench(Box<bench::Options>),
     /// Print a completion script for a shell
     Completion {

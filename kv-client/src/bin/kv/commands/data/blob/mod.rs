@@ -32,6 +32,9 @@ const LINES_AT_ONCE: usize = 1_000;
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BlobCommand {
     /// Store a file; readers see the old blob until the new one is whole
+    ///
+    /// A pipe has no file name, so its blob keeps a trailing slash, with a warning. -o json also prints the SHA-256, as
+    /// it does for `ls`.
     Put {
         /// The blob; if it ends with a slash, the file's name is added
         #[arg(value_name = "BUCKET/NAME", value_parser = target)]
@@ -48,6 +51,10 @@ pub(crate) enum BlobCommand {
         grace: Grace,
     },
     /// Fetch a blob
+    ///
+    /// Until all bytes have come, they are in a hidden file .kv-blob-* beside the target. Only SIGKILL or a crash
+    /// leaves that file behind. The target keeps its access control list. Another user's file that you can't write is
+    /// replaced, with a warning. On a terminal, control characters are escaped.
     Get {
         /// The blob
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]

@@ -4,6 +4,7 @@
 //! if its parent lived when `kv` last looked.
 //!
 //! Several commands may run at once. An adopted process then shows whose it is by a variable in its environment.
+//! If the process has cleared that variable, `KV_COMMAND_ID`, it is not ended.
 
 use std::{
     collections::BTreeMap,
