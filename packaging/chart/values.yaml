@@ -1,3 +1,6 @@
+# The chart refuses unknown values. With a release name above 44 characters, the CronJobs' names are shortened.
+# A drain of machines evicts one pod at a time.
+
 # Required: the image with its tag, where you have pushed it.
 image: ""
 imagePullSecrets: []
@@ -65,6 +68,7 @@ podMonitor:
   # As in 15s. By default that of your Prometheus.
   interval: ""
 
+# A failed backup is retried four times, except after wrong options (exit code 2) or failed pruning (9).
 backup:
   # Switches the CronJob on: an object store, or a directory under /backup, which needs `claim`.
   url: ""
