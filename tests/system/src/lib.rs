@@ -33,6 +33,11 @@ pub struct ParallelScans;
 #[doc = include_str!("../../../docs/blobs.md")]
 pub struct Blobs;
 
+/// Compiles the code of the page on testing.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/testing.md")]
+pub struct Testing;
+
 /// Compiles the program of the tutorial.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/tutorial.md")]
