@@ -93,12 +93,14 @@ impl Consensus {
     }
 
     pub(super) fn campaign_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
-        // The promise of a start may last longer than all of these ticks.
+        // A replica starts bound by a promise, which may outlast all eager ticks. So they count only once the promise
+        // has ended.
         if self.campaigns.eager_ticks == 0 || (self.promise.binds(cx.steady) && self.raft.raft.leader_id == 0) {
             return;
         }
-        // A new shard's replica may lead before its state is proven; but not where it would have to hand the leadership
-        // over at once.
+
+        // The attempts end once there is a leader, or if this node would have to hand the leadership over at once. An
+        // unproven state does not end them: the replica of a new shard may lead before its state is proven.
         let goes_on = self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead();
         let ticks = if goes_on { self.campaigns.eager_ticks - 1 } else { 0 };
         self.campaigns.eager_ticks = ticks;
@@ -135,6 +137,8 @@ impl Consensus {
         if self.role() != StateRole::Follower {
             return;
         }
+
+        // raft ignores requests for votes while it knows a leader that it heard within the last election timeout.
         self.raft.raft.leader_id = 0;
 
         // A lone voter would lead at once, and raft requires that a new leader's log is synced.
@@ -179,6 +183,7 @@ impl Consensus {
             return true;
         }
 
+        // The longer log ranks higher, because a voter refuses a candidate whose log is behind its own.
         let sender_rank = self.rank(request.log_term, request.index, request.from);
         let (last_term, last_index, hash) = self.rank(self.last_term(), self.last_index(), self.id);
         let Some(hurry) = self.hurry() else {

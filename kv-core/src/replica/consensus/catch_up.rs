@@ -46,8 +46,13 @@ impl CatchUp {
 
     /// Each tick. `is_current` says that a probe, or the replica's own leadership, has proven the state to be current.
     pub(super) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool) {
+        // A new replica sends no probe. It has caught up once it has applied the commit index that came with its
+        // entries.
         let has_begun = self.is_new && self.told > LogIndex(0) && applied >= Some(self.told);
         self.came_back |= is_current || has_begun;
+
+        // The goal stays fixed until it is reached. Under steady writes the newest commit index is always a little
+        // ahead, and a healthy follower would never reach it.
         if applied >= Some(self.goal) {
             self.goal = self.told;
             self.behind_ticks = 0;

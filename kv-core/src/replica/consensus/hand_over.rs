@@ -155,6 +155,8 @@ impl Consensus {
         let [commit_before, last_commit] = self.hand_overs.commits;
         self.hand_overs.commits = [last_commit, self.commit()];
 
+        // raft gives a transfer up after an election timeout, and reports nothing. So each tick looks whether one is
+        // still under way, and begins no second one meanwhile.
         let is_handing_over = self.is_handing_over();
         let is_stopping = self.leadership.is_stopping;
         let hand_overs = &mut self.hand_overs;
@@ -167,6 +169,9 @@ impl Consensus {
         }
 
         hand_overs.leading_ticks += 1;
+
+        // A node that stops waits for its hand-overs. If no voter takes the leadership, the node must stop all the
+        // same.
         if is_stopping && self.has_offered_to_all(cx.settings.election_ticks) {
             point!(HandOverHopeless if !self.hand_overs.is_hopeless);
             self.hand_overs.is_hopeless = true;
@@ -179,10 +184,13 @@ impl Consensus {
 
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
         let is_fit = self.has_log_up_to(preferred, commit_before) && !self.is_on_unfit_node(preferred, cx);
+
+        // During a move a new leader would have other files, and would begin to fill the learner anew.
         let is_moving = self.fills_a_learner() || self.configuration.is_joint();
         let hand_overs = &mut self.hand_overs;
         if !is_fit {
-            // raft forgets once an election timeout which followers answered, until the next heartbeat is answered.
+            // Once in each election timeout raft forgets which followers have answered, so a healthy one looks silent
+            // until it answers the next heartbeat. Only a longer gap restarts the count.
             hand_overs.preferred_unfit_ticks += 1;
             if hand_overs.preferred_unfit_ticks > 2 * cx.settings.heartbeat_ticks {
                 point!(PreferredLeaderUnfitAgain if hand_overs.preferred_fit_ticks > 0);
@@ -214,6 +222,8 @@ impl Consensus {
     /// another replica in each term: the leadership comes to rest at one that is fit.
     fn hand_to_any<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
         let steps_aside = cx.pressure.stands_aside() || cx.pressure.is_slow();
+        // A node that is leaving has no time to wait. One that is slow or stands aside pauses only after all voters
+        // have had an offer. Any other leads for a while first, since its successor may be no fitter.
         let waits = match (cx.pressure.is_leaving(), steps_aside) {
             (true, _) => false,
             (false, true) => self.pauses_aside(cx.settings.election_ticks),
@@ -267,12 +277,15 @@ impl Consensus {
     /// The first half of a hand-over: the leader proposes nothing more, and gives up its leases.
     pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
         debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
+        // The time must be proposed before the successor is set: from then on this leader proposes nothing.
         let parting = self.hand_overs.parting_time.take().filter(|(term, _)| *term == self.term());
         if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_handing_over() && to != self.id) {
             point!(TimeNoted);
             // Without the entry keys go later, never earlier.
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
         }
+
+        // The successor's election ignores the voters' promises, so a lease that rests on them would allow stale reads.
         self.promise.give_up_leases(self.term());
 
         // An operator who asks again and again must not keep the writes waiting.
@@ -303,6 +316,7 @@ impl Consensus {
 
     /// The second half of a hand-over: raft brings the successor's log up to date, and tells it to campaign.
     pub(crate) fn start_transfer(&mut self) {
+        // The successor may have lost its vote while the leader waited.
         if let Some(successor) = self.successor().filter(|successor| self.is_voter(successor.replica)) {
             self.raft.transfer_leader(successor.replica.0);
         }

@@ -74,12 +74,15 @@ pub(crate) enum TickWork {
 
 impl Heartbeats {
     pub(crate) fn tick(&mut self) -> TickWork {
+        // Only raft may act on a timeout. This tick is not counted here, because the woken replica takes it.
         if self.elapsed_ticks + 1 >= self.elapsed_ticks_max {
             return TickWork::Wake;
         }
         self.ticks += 1;
         self.elapsed_ticks += 1;
         self.silent_ticks += 1;
+
+        // A follower sends nothing by itself. It only answers in `hear`.
         if !self.leads || self.silent_ticks < self.heartbeat_ticks {
             return TickWork::None;
         }
@@ -92,6 +95,7 @@ impl Heartbeats {
     /// for it.
     pub(crate) fn hear(&mut self, from: NodeId, message: &RaftMessage) -> bool {
         let Some(heartbeat) = Heartbeat::of(message) else { return false };
+        // A higher commit index or another term would change the replica, so raft must see such a heartbeat.
         let is_expected = heartbeat.is_answer == self.leads
             && heartbeat.to == self.own
             && heartbeat.term == self.term
@@ -103,6 +107,9 @@ impl Heartbeats {
         if !is_expected {
             return false;
         }
+
+        // A leader notes the answer for `replay`: without it raft would find no majority, and step down. A follower
+        // restarts its election timeout, and owes an answer.
         if self.leads {
             let commit = other.heard.map_or(LogIndex(0), |(_, commit)| commit).max(heartbeat.commit);
             other.heard = Some((self.ticks, commit));
@@ -141,6 +148,8 @@ impl Heartbeats {
     /// Stands in for a replica that has nothing to handle but ticks and heartbeats; `None` for any other.
     pub(crate) fn stand_in<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> Option<Self> {
         let raft = &consensus.raft.raft;
+        // The stand-in can only count and repeat heartbeats. So nothing may be left to sync or to commit, and no
+        // campaign or hand-over may be under way.
         if !consensus.is_idle()
             || consensus.waits_for_log()
             || !consensus.campaigns.is_quiescent()
@@ -153,6 +162,7 @@ impl Heartbeats {
         }
         debug_assert!(consensus.may_speak(), "with no Ready left, the term is synced: heartbeats may leave at once");
 
+        // A leader must be woken for its check of the majority, and a follower for its election timeout.
         let (leads, elapsed_ticks_max) = match raft.state {
             StateRole::Leader if leads_quiescent_followers(consensus, cx) => (true, raft.election_timeout() as u64),
             StateRole::Follower if raft.promotable() && consensus.followers.is_empty() => {
@@ -195,6 +205,8 @@ impl Heartbeats {
             let unsent = self.unsent * self.others.iter().flatten().count();
             raft.msgs.drain(..raft.msgs.len().saturating_sub(unsent));
 
+            // raft must learn which followers have answered, or its next check of the majority would depose this
+            // leader.
             for other in self.others.iter().flatten() {
                 if let Some((ticks, commit)) = other.heard {
                     consensus.followers.note_heard_at(other.replica, ticks);
@@ -203,6 +215,8 @@ impl Heartbeats {
             }
             consensus.followers.pass(self.ticks);
         } else {
+            // raft gets only the heartbeats whose answers have not left yet, so that it makes those answers. All others
+            // have only restarted the election timeout, which is set directly.
             for other in self.others.iter().flatten() {
                 for _ in 0..self.unsent {
                     let _ = consensus.raft.step(message_to_raft(&self.heard_from(other, self.commit)));
@@ -224,6 +238,8 @@ impl Heartbeats {
 /// not change.
 fn leads_quiescent_followers<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> bool {
     let raft = &consensus.raft.raft;
+    // raft sends an append when a follower that lags answers a heartbeat, and the stand-in can't do that. So every
+    // follower must have the whole log.
     let last = raft.raft_log.last_index();
     !consensus.is_handing_over()
         && !consensus.configuration.is_joint()

@@ -69,22 +69,32 @@ impl Consensus {
     pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
         let role = self.raft.raft.state;
         let term = self.raft.raft.term;
+
+        // raft draws its own timeout at each change of role or term, from a generator that no seed controls. So ours is
+        // set before every tick. A replica that could not serve gets a longer one, and lets the others campaign first.
         let can_serve = applied.is_some() && !cx.pressure.stands_aside() && !cx.pressure.is_slow();
         let eagerness = self.eagerness(can_serve, cx.steady);
         let timeout = self.election.timeout(role, term, eagerness);
         self.raft.raft.set_randomized_election_timeout(timeout);
+
         self.followers.tick(self.leads());
         point!(TimeoutWhileInstalling if self.is_installing() && self.raft.raft.election_elapsed as u64 >= 2 * cx.settings.election_ticks);
         self.raft.tick();
+
+        // raft resets this count when the timeout passes. Candidates that have split the vote need new timeouts, or
+        // they would split it again.
         if !self.leads() && self.raft.raft.election_elapsed == 0 {
             self.election.redraw();
         }
+
         self.campaign_again(cx);
         self.hurry_again(cx);
         debug_assert!(
             eagerness != Eagerness::Never || role != StateRole::Follower || self.role() == role,
             "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"
         );
+
+        // A leader has nobody to probe. Its commit index is current once it has committed an entry of its own term.
         let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
         self.catch_up.tick(applied, is_current || is_current_leader);
 
@@ -117,6 +127,7 @@ impl Consensus {
         is_log_full: bool,
         cx: &mut Context<'_, S>,
     ) -> Result<(), &'static str> {
+        // raft panics on some messages that no honest peer sends, so each is judged before raft sees it.
         match validate::judge(self, from, message, cx.map) {
             Verdict::Step => {}
             Verdict::Drop => return Ok(()),
@@ -129,10 +140,15 @@ impl Consensus {
 
         point!(PreVoteRefused if message.reject && message.kind == RaftMessageKind::RequestPreVoteResponse);
         point!(VoteRefused if message.reject && message.kind == RaftMessageKind::RequestVoteResponse);
+
+        // raft obeys `TimeoutNow` at once, whatever its election timeout is. A replica that must not lead therefore
+        // drops the message, and the old leader goes on when the transfer times out.
         if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.pressure.stands_aside()) {
             point!(HandOverRefused);
             return Ok(());
         }
+
+        // The leader may be answering reads under a lease that rests on this replica's promise to elect no other.
         if self.promise.forbids(message, cx.steady) {
             point!(ElectionHeldByAPromise);
             return Ok(());
@@ -141,6 +157,8 @@ impl Consensus {
             return Ok(());
         }
 
+        // An append carries the leader's real commit index. A heartbeat carries no more than this replica has
+        // acknowledged, and so never shows that it lags.
         if message.kind == RaftMessageKind::Append {
             self.catch_up.note_commit(message.commit);
         }

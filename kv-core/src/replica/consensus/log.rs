@@ -75,12 +75,16 @@ impl LogStore {
             self.boundary.index.0 < first.index && first.index <= self.last().0 + 1,
             "raft appends without a gap, above what was given up"
         );
+
+        // A new leader may replace entries that were never committed. Its entry conflicts with the one at that index
+        // here, so that one and all behind it go.
         let kept = usize::try_from(first.index - self.boundary.index.0 - 1).expect("kept entries are in memory");
         point!(SuffixTruncated if self.entries.len() > kept);
         while self.entries.len() > kept {
             let removed = self.entries.pop_back().expect("there are more than kept");
             self.bytes -= ENTRY_BYTES + removed.data.len();
         }
+
         for mut entry in entries {
             debug_assert_eq!(entry.index, self.last().0 + 1, "the log has no gaps");
             entry.data = self.data.keep(entry.data, self.bytes);
@@ -97,6 +101,8 @@ impl LogStore {
         if to <= self.boundary.index || to > self.last() {
             return None;
         }
+
+        // The next append is matched against the term of the boundary, so that term must be read before its entry goes.
         let term = self.term_at(to)?;
         while self.entries.front().is_some_and(|entry| entry.index <= to.0) {
             let removed = self.entries.pop_front().expect("there is a front");
@@ -117,6 +123,8 @@ impl LogStore {
         self.entries.clear();
         self.data = EntryData::default();
         self.bytes = 0;
+
+        // A snapshot holds only committed entries, so the commit index is at least its index.
         self.hard_state.commit = self.hard_state.commit.max(boundary.index);
         self.boundary = boundary;
     }
@@ -231,12 +239,16 @@ impl raft::Storage for LogStore {
         if high > self.last().0 + 1 {
             return Err(Error::Store(StorageError::Unavailable));
         }
+
         let bytes_max = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0;
         let mut found = Vec::new();
         for index in low..high {
             let Some(entry) = self.entry(LogIndex(index)) else { break };
             bytes += (ENTRY_BYTES + entry.data.len()) as u64;
+
+            // The first entry is returned whatever its size. Otherwise an entry above the limit could never be sent or
+            // applied.
             if bytes > bytes_max && !found.is_empty() {
                 break;
             }
@@ -266,6 +278,7 @@ impl raft::Storage for LogStore {
     /// files have been sent, and begin again.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let has_replica = |checkpoint: &Boundary| checkpoint.configuration.nodes.contains_key(&ReplicaId(to));
+        // The follower goes on with the log behind the snapshot, so a checkpoint below the boundary is of no use to it.
         match &self.checkpoint {
             Some(checkpoint)
                 if checkpoint.index.0 >= request_index
@@ -275,6 +288,7 @@ impl raft::Storage for LogStore {
                 Ok(snapshot_to_raft(checkpoint))
             }
             _ => {
+                // raft asks again later. The flag makes a new checkpoint due meanwhile.
                 point!(SnapshotNotYet);
                 self.snapshot_wanted.set(true);
                 Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

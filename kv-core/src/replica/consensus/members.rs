@@ -85,12 +85,16 @@ pub(crate) fn next_step(
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
         return if ready.is_empty() { NextStep::Wait(others) } else { NextStep::HandOver(ready) };
     }
+
+    // A joint configuration must end before the next change, even if the plan has been replaced or is gone.
     if configuration.is_joint() {
         return NextStep::Propose(ConfigurationStep::Leave);
     }
 
     let Some(plan) = plan else { return NextStep::Nothing };
     let planned: BTreeSet<ReplicaId> = plan.replicas.iter().map(|place| place.replica).collect();
+
+    // A new replica joins as a learner. It counts for no majority then, so commits don't wait while it gets its state.
     if let Some(new) = plan.replicas.iter().find(|place| !configuration.nodes.contains_key(&place.replica)) {
         return NextStep::Propose(ConfigurationStep::Add(*new));
     }
@@ -98,6 +102,9 @@ pub(crate) fn next_step(
     let promote: Vec<_> = configuration.learners.iter().copied().filter(|learner| planned.contains(learner)).collect();
     let demote: Vec<_> = configuration.voters.iter().copied().filter(|voter| !planned.contains(voter)).collect();
     if promote.is_empty() && demote.is_empty() {
+        // The voters are those of the plan. Any learner that is left is a demoted voter, or belongs to a plan that was
+        // given up. A plan that changes nothing still needs an entry, since it is done only when the configuration has
+        // its number.
         let surplus = configuration.learners.first();
         return match surplus {
             Some(learner) => NextStep::Propose(ConfigurationStep::Remove(*learner)),
@@ -146,6 +153,7 @@ impl Consensus {
     /// Whether the row in the map differs from a configuration, or the plan is carried out with it.
     fn is_news(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
         let Some(plan) = map.map().members.plans.get(&self.shard) else { return false };
+        // The map shows no joint configuration. And a plan that is older than the group's comes from an outdated map.
         if !self.leads() || configuration.is_joint() || plan.number < configuration.plan {
             return false;
         }
@@ -165,6 +173,9 @@ impl Consensus {
             // The state finds the same fault when it applies the entry, and takes the replica out of service.
             let Some(change) = change_of(&entry.context, entry.kind) else { continue };
             let Ok(next) = self.configuration.after(&change) else { continue };
+
+            // raft's configuration has no nodes and no plan, so this replica keeps its own beside it. If the two
+            // differed, raft and the rounds of reads would count different majorities.
             let told = self.raft.apply_conf_change(&change_to_raft(&change.step, &self.configuration));
             let told = told.map_err(|error| error.to_string());
             assert!(
@@ -192,10 +203,13 @@ impl Consensus {
         if !self.leads() {
             self.plan_progress.commits = None;
         }
+
+        // Until a leader has committed an entry of its term, a change of an earlier leader may still be undecided.
         if !self.leads() || !has_state || self.is_handing_over() || !self.has_committed_in_term() {
             return false;
         }
 
+        // Even without a plan, a leader must end a joint configuration, and must hand over if it has lost its vote.
         let plan = cx.map.map().members.plans.get(&self.shard);
         if plan.is_none() && !self.configuration.is_joint() && self.is_voter(self.id) {
             return false;
@@ -205,6 +219,8 @@ impl Consensus {
         }
         self.request_replicas(cx);
 
+        // Under steady writes no follower ever has the newest commit index. So followers are measured against an older
+        // one.
         let commit = self.commit();
         let [before, later] = *self.plan_progress.commits.get_or_insert([commit; 2]);
         if self.plan_progress.ticks.is_multiple_of(CAUGHT_UP_TICKS) {
@@ -225,6 +241,7 @@ impl Consensus {
             {
                 return true;
             }
+            // Raft allows one change at a time. A step that has to wait is found again by a later call.
             NextStep::Propose(step) if !self.raft.raft.has_pending_conf() => {
                 let number = plan.map_or(self.configuration.plan, |plan| plan.number);
                 self.propose_change(&ConfigurationChange { plan: number, step });
@@ -234,6 +251,9 @@ impl Consensus {
                     return false;
                 }
                 point!(HandOverToLeaveTheGroup);
+
+                // A voter on a fit node is preferred. The choice rotates, so that one that declines is not asked for
+                // ever.
                 if ready.iter().any(|replica| !self.is_on_unfit_node(*replica, cx)) {
                     ready.retain(|replica| !self.is_on_unfit_node(*replica, cx));
                 }
@@ -255,6 +275,9 @@ impl Consensus {
         let commit = self.commit();
         let (since, goal) = self.plan_progress.parting.unwrap_or((now, commit));
         self.plan_progress.parting = Some((since, commit));
+
+        // Only voters that have just got their vote are waited for. The wait has a bound, since one of them may never
+        // catch up.
         let group = &self.configuration;
         let lags = |voter: &ReplicaId| !group.voters_outgoing.contains(voter) && self.matched(*voter) < Some(goal);
         group.is_joint() && now - since < PARTING_TICKS_MAX && group.voters.iter().any(lags)

@@ -142,6 +142,8 @@ impl Consensus {
             hard_state.vote = ReplicaId(0);
         }
 
+        // The replica starts from its checkpoint only if the log goes on from there, and no installed snapshot is
+        // newer. Otherwise the log's boundary gives the first index and the configuration.
         let installed = install.as_ref().map_or(LogIndex(0), |install| install.index);
         let start = match checkpoint {
             Some(checkpoint) if checkpoint.index >= boundary.index.max(installed) => checkpoint,
@@ -315,6 +317,8 @@ impl Consensus {
         let mut message = eraftpb::Message { from: self.id.0, ..Default::default() };
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
         message.set_entries(vec![entry].into());
+
+        // raft does not say where it has appended a proposal. A leader always appends right behind its last entry.
         let index = self.last_index().next();
         self.raft.step(message).map_err(|_| TooMuchUncommitted)?;
         debug_assert_eq!(self.last_index(), index, "a leader appends what is proposed");
@@ -329,6 +333,7 @@ impl Consensus {
     /// A number that grows whenever [`Self::tell_commit`] would tell any follower something new.
     pub(crate) fn commit_news(&self) -> u64 {
         let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
+        // A heartbeat tells a follower the commit index only as far as that follower has acknowledged the log.
         others
             .filter_map(|replica| self.matched(*replica))
             .fold(0, |sum, matched| sum.wrapping_add(matched.min(self.commit()).0))

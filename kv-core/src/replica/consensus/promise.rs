@@ -47,8 +47,10 @@ impl Promise {
     /// Whether the replica might break the promise if raft saw this message.
     pub(super) fn forbids(&self, message: &RaftMessage, steady: Time) -> bool {
         let helps_to_elect = match message.kind {
+            // The leader itself has asked for the election of a hand-over, and has given up its leases before.
             RaftMessageKind::RequestVote => message.context != raft::CAMPAIGN_TRANSFER,
             RaftMessageKind::RequestPreVote => true,
+            // A majority of pre-votes would make this replica a candidate, which votes for itself.
             RaftMessageKind::RequestPreVoteResponse => !message.reject,
             _ => false,
         };

@@ -197,6 +197,7 @@ impl Consensus {
             }
         }
 
+        // The flight remembers the term that these records write. When it lands, a leader of that term may speak.
         let (records, install) = self.records_of(&mut ready);
         let term = records.iter().rev().find_map(|record| match record {
             Record::HardState { hard_state, .. } => Some(hard_state.term),
@@ -228,6 +229,7 @@ impl Consensus {
             }
         }
 
+        // A Ready without records becomes a flight too, because its messages may depend on the blocks of earlier ones.
         let batch = if records.is_empty() { None } else { Some(cx.outbox.batcher.push(records)) };
         let snapshot = install.as_ref().map(|install| install.index);
         self.flights.push(Flight { ready: ready.number(), batch, messages: held, snapshot, term });
@@ -245,6 +247,8 @@ impl Consensus {
     fn records_of(&mut self, ready: &mut Ready) -> (Vec<Record>, Option<Install>) {
         let shard = self.shard;
         let mut records = Vec::new();
+
+        // The install is the first record, since it replaces the log and the Ready's entries go on from it.
         let install = (!ready.snapshot().is_empty()).then(|| self.install_of(ready));
         records.extend(install.clone().map(|install| Record::Install { shard, install }));
 
@@ -254,6 +258,8 @@ impl Consensus {
             self.unwritten = Some(hard_state);
         }
 
+        // raft asks for no sync if only the commit index has changed. But if all replicas forgot that a joint
+        // configuration has ended, they would need a majority of the old voters again, and those may be gone.
         let must_sync = ready.must_sync() || (self.unwritten.is_some() && Self::leaves_joint(ready));
         let entries = ready.take_entries();
         debug_assert!(
@@ -334,6 +340,9 @@ impl Consensus {
             StateRole::Leader => MessageType::MsgHeartbeat,
             _ => MessageType::MsgHeartbeatResponse,
         };
+
+        // A leader whose term is not synced must hold its messages back, and a new role must be reported. Only the full
+        // pass does either.
         if !self.may_speak()
             || !self.has_told_role()
             || self.raft.raft.msgs.iter().any(|message| message.msg_type != kind)
@@ -373,6 +382,7 @@ impl Consensus {
             "a term is synced before a replica votes, acknowledges or leads in it"
         );
         if message.kind == RaftMessageKind::Snapshot {
+            // raft's message has only the snapshot's index and term. The node sends it with an offer of the files.
             snapshots.push(message);
         } else if let Some(to) = self.place_of(message.to, cx.map) {
             cx.send(to, PeerMessage::Raft { shard: self.shard, message });

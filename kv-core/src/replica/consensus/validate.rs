@@ -54,9 +54,13 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
     if message.to != consensus.id {
         return Verdict::Refuse(MessageRefusal::OtherReplica);
     }
+
+    // A node may speak only for its own replica. Otherwise one faulty node could cast the votes of a majority.
     if consensus.place_of(message.from, map) != Some(from) {
         return Verdict::Refuse(MessageRefusal::SenderNotInGroup);
     }
+
+    // raft takes a message of term 0 for a local one, and skips its checks of the term.
     if message.term.0 == 0 {
         return Verdict::Refuse(MessageRefusal::NoTerm);
     }
@@ -72,6 +76,8 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
 
     match message.kind {
         RaftMessageKind::Append => judge_append(consensus, message),
+        // raft panics on a commit index beyond its log. An honest leader sends no more than this replica has
+        // acknowledged.
         RaftMessageKind::Heartbeat if message.commit > consensus.last_index() => {
             if message.term.0 < consensus.raft.raft.term {
                 // It comes from an old leader. raft answers with the newer term, and ignores the commit index.
@@ -79,10 +85,12 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
             }
             Verdict::Refuse(MessageRefusal::CommitBeyondLog)
         }
+        // raft would campaign at once, and look for entries that the snapshot has replaced.
         RaftMessageKind::TimeoutNow if consensus.is_installing() => {
             point!(TimeoutNowWhileInstalling);
             Verdict::Drop
         }
+        // The leader would count entries that it does not have as replicated.
         RaftMessageKind::AppendResponse
             if consensus.leads()
                 && message.term == consensus.term()
@@ -122,6 +130,8 @@ fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
         return Verdict::Refuse(MessageRefusal::NoPreviousTerm);
     }
 
+    // raft trusts the entries of an append. They must follow each other without a gap, and their terms must neither
+    // fall nor exceed the leader's.
     let mut index = message.index;
     let mut term = message.log_term;
     for entry in &message.entries {
