@@ -61,6 +61,8 @@ impl Machine {
         );
         let term = entry.term;
 
+        // raft got this change when it handed the entry out. The state records it too, so that each checkpoint knows
+        // its configuration.
         if entry.kind != EntryKind::Commands {
             let change = change_of(&entry.context, entry.kind);
             let change =
@@ -77,6 +79,7 @@ impl Machine {
             return Ok(Some(Applied { index, term, commands: Vec::new(), outcomes: Vec::new() }));
         }
 
+        // This replica must not skip an entry that it can't read: its state would differ from that of the others.
         if level_of(&entry.data) > cx.settings.level {
             return Err(Fault::BadLog("an entry needs a newer version of this program"));
         }
@@ -89,10 +92,14 @@ impl Machine {
             return Ok(None);
         }
 
+        // Applying reads old records and can't be interrupted. So they are gathered first, and the entry waits while
+        // any is being fetched from the disk.
         if !self.gathering.gather(&commands, state, consensus, cx)? {
             return Ok(None);
         }
 
+        // The values that commands return can be large. They are kept only if a request or an observer will look at
+        // them.
         let is_awaited = awaited.is_some_and(|awaited| awaited <= index) || cx.outbox.applied.is_watched();
         let kept_bytes_max = if is_awaited { usize::MAX } else { 0 };
         let mut outcomes = Vec::with_capacity(commands.len());
@@ -110,6 +117,8 @@ impl Machine {
             self.clock.hear(state, is_own, cx.steady);
         }
 
+        // The work counts against the turn's budgets, so that one shard's backlog can't hold up the other shards and
+        // the heartbeats.
         let read_bytes = state.take_read_bytes();
         if read_bytes > 0 && holds_values() {
             cx.budget.take_answer_bytes(read_bytes);

@@ -172,6 +172,7 @@ impl Machine {
         self.checkpointing.is_wanted |= self.marks.tick(self.is_disputed(), consensus, cx);
         self.retained.tick(!self.receiver.is_receiving() && self.loads.is_idle());
         if self.state().is_some_and(|state| self.checkpointing.is_full(state, cx.settings)) {
+            // A replica at its bounds waits a few ticks for a mark. Then `checkpoint_if_due` goes on without one.
             self.checkpointing.full_ticks += 1;
             point!(MarkOverdue if self.checkpointing.full_ticks == OVERDUE_TICKS);
         }
@@ -181,6 +182,7 @@ impl Machine {
     /// came. True if this leader must propose a mark.
     #[must_use]
     pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) -> bool {
+        // raft may have found no checkpoint that it could send to a follower.
         self.checkpointing.is_wanted |= consensus.log().take_snapshot_wanted();
         let Some(state) = self.phase.state() else { return false };
         let settings = cx.settings;
@@ -208,7 +210,9 @@ impl Machine {
             point!(CheckpointWaited if is_due && is_changed);
             return false;
         }
-        // With full memtables the replica applies nothing, so no mark could ever reach its state.
+
+        // A checkpoint without a mark is the last resort: it frees memory, but other replicas have no digest to compare
+        // it with. With full memtables the replica applies nothing, so no mark could ever reach its state.
         if is_changed && (cx.pressure.are_memtables_full() || is_overdue) {
             self.begin_checkpoint(cx);
             return false;
@@ -232,6 +236,9 @@ impl Machine {
     fn begin_checkpoint<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         debug_assert!(!self.is_busy(), "a replica writes one checkpoint at a time");
         let Phase::Live(state) = &mut self.phase else { return };
+
+        // Entries are applied to a new memtable while the frozen one is written. So the counters for the next
+        // checkpoint start here, and not when this one is durable.
         let (table, header) = state.freeze();
         let checkpointing = &mut self.checkpointing;
         debug_assert!(checkpointing.newest <= Some(header.index), "the checkpoints of a state ascend");
@@ -245,6 +252,7 @@ impl Machine {
     /// A checkpoint is synced and was read back. False if it is of a state that was given up: the next load tells which
     /// checkpoints there are.
     pub(crate) fn checkpoint_durable(&mut self, footer: &Footer, consensus: &Consensus) -> bool {
+        // The state may have been lost, or replaced by a snapshot, while the checkpoint thread was writing.
         if self.state().is_none() || footer.header.index < consensus.log().boundary().index {
             point!(CheckpointOfALostState);
             return false;
@@ -360,7 +368,8 @@ impl Machine {
         cx: &mut Context<'_, S>,
     ) {
         let Some(state) = self.phase.state() else { return };
-        // It may be older than the checkpoints that are reported to others.
+        // The marks keep only the newest few checkpoints. The place of an older one is rebuilt from the log and the
+        // state.
         let place = self.marks.end_noting(index).or_else(|| place_of(index, state.header(), consensus));
         if let Some(place) = place.filter(|place| consensus.confirmed_checkpoint() < Some(place.index)) {
             consensus.log_mut().set_checkpoint(place);
@@ -396,6 +405,9 @@ impl Machine {
     fn give_up_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
         let Some(checkpoint) = consensus.confirmed_checkpoint() else { return };
         let Phase::Live(state) = &mut self.phase else { return };
+
+        // Some log stays below the checkpoint, so that a follower that lags a little needs no snapshot. After
+        // `unpin_log` that goes too.
         let target = if self.checkpointing.is_pinned {
             checkpoint
         } else {
@@ -405,6 +417,9 @@ impl Machine {
         let retained = self.retained.lowest();
         point!(LogKeptForASnapshot if retained.is_some_and(|retained| retained < target));
         let target = retained.map_or(target, |retained| target.min(retained));
+
+        // A start that finds no checkpoint takes its configuration from the boundary. That must be the configuration at
+        // this index, not the present one.
         let configuration = configuration_at(state.header(), target).unwrap_or(consensus.configuration()).clone();
         if let Some(boundary) = consensus.log_mut().compact(target, || configuration) {
             debug_assert!(boundary.index <= checkpoint, "only log that a confirmed checkpoint covers is given up");

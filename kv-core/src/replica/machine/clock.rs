@@ -102,11 +102,15 @@ impl ShardClock {
     pub(super) fn tick<S: StateStore>(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_, S>) {
         if shares_time(state) {
             let leads = consensus.leads();
+            // The estimate of a new leader may be behind, for example after a restart. So it asks the others once in
+            // each term.
             if leads && self.asked_in != consensus.term() {
                 self.asking_ticks = Some(0);
                 self.asked_in = consensus.term();
             }
 
+            // Expiry and writes with deadlines wait for the leader's question, so one answer or a few ticks end it. A
+            // follower holds nothing up, and asks until its leader answers.
             let is_answered = |ticks: u64| ticks > 0 && !self.heard.is_empty();
             let is_over = |ticks: &mut u64| {
                 leads && (is_answered(*ticks) || *ticks >= LEADER_WAIT_TICKS || consensus.other_nodes().is_empty())
@@ -141,7 +145,11 @@ impl ShardClock {
             return;
         }
         let TimeReport { time, applied, wants_answer } = report;
+
+        // The estimate may be of a state that this replica has not reached yet, so it is kept for a tick to look at.
         self.heard.insert(from, Estimate { time, at: cx.steady, index: applied });
+
+        // A follower stops asking only when its leader has answered. Other followers may be as far behind as it is.
         self.asking_ticks.take_if(|_| !wants_answer && consensus.leader() == Some(from));
         if wants_answer {
             cx.send(from, PeerMessage::Time { shard: consensus.shard(), report: self.report(state, cx.steady) });
@@ -155,6 +163,8 @@ impl ShardClock {
 
     /// Goes on from the highest estimate that counts from the same entry as its own. Those of later states wait.
     fn take_estimates(&mut self, applied: LogIndex, consensus: &Consensus, steady: Time) {
+        // A leader takes no estimate while an entry with a time waits to be applied. Deadlines will count from that
+        // time, and a jump ahead of it would expire their keys early.
         let has_time = |index| consensus.entry(LogIndex(index)).is_none_or(|entry| begins_with_time(&entry.data));
         if consensus.leads() && (applied.0 + 1..=consensus.last_index().0).any(has_time) {
             return;

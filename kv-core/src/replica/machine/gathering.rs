@@ -72,7 +72,8 @@ impl Gathering {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<bool, StoreError> {
-        // A head names groups, these name messages, and their sizes decide how many more are dropped.
+        // One record can name further ones: a topic's head names its groups, these name messages, and the sizes of
+        // those decide how many more are dropped. So the search repeats until it finds nothing new.
         loop {
             let may_name_more = state.lacking_records(commands, |key| self.keys.push((key, 0)))
                 && self.keys.iter().any(|(key, _)| !self.not_kept.contains(key));
@@ -109,14 +110,17 @@ impl Gathering {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<bool, StoreError> {
+        // Each replica gets an equal share, so that the gathered records of all shards together stay within the bound.
         let bytes_max = cx.settings.answer_bytes_max / cx.budget.replicas();
         while self.fetching.len() < FETCHES_MAX
             && let Some((key, misses)) = self.keys.pop()
         {
             if self.not_kept.contains(&key) {
+                // The state had no room for this record before. Applying reads it again.
                 continue;
             }
             if self.fetching.contains(&key) {
+                // A fetch of this key is under way, perhaps from `fetch_ahead`. Its end puts the key back on the list.
                 self.missed.entry(key).or_insert(misses);
                 continue;
             }
@@ -127,6 +131,8 @@ impl Gathering {
             match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| state.gather(tree, &key, bytes_max))? {
                 Ok(0) => {}
                 Ok(not_kept_bytes) => {
+                    // No share bounds the records that are not kept, so the turn's budget bounds the work of reading
+                    // them.
                     self.not_kept.insert(key);
                     cx.budget.take_apply_bytes(not_kept_bytes);
                     if !cx.budget.may_apply() {
@@ -141,6 +147,7 @@ impl Gathering {
             }
         }
 
+        // The entry only waits for the disk at this point. The keys of later entries are fetched during the same wait.
         if self.keys.is_empty() && !self.missed.is_empty() {
             self.fetch_ahead(state, consensus, cx);
         }

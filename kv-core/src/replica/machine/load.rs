@@ -116,6 +116,9 @@ impl Machine {
         self.phase = Phase::Loading;
         // The initial state stands for the log's beginning: it is of use while all of the log is here.
         let initial = self.initial.clone().filter(|header| header.index >= boundary.index);
+
+        // The pin must reach the checkpoint thread before the load, so that no merge replaces files that a further
+        // round builds on.
         self.retained.pin(consensus, cx);
         cx.start_job(CheckpointJob::Load {
             shard: self.shard,
@@ -163,6 +166,7 @@ impl Machine {
         consensus: &Consensus,
         cx: &mut Context<'_, S>,
     ) -> Result<Option<LoadedCheckpoints>, Fault> {
+        // A later load, for example that of a snapshot, may switch the files on which this state stands.
         let is_last = self.loads.end();
         point!(LoadOvertaken if !is_last);
         if !is_last || self.is_quarantined() {
@@ -171,6 +175,9 @@ impl Machine {
         self.loads.pause_ticks = 0;
         let LoadedState { footer, checkpoints, confirmed, sessions, resident } = loaded;
 
+        // The log must go on from the checkpoint. Only synced entries are applied, so a checkpoint beyond the log's end
+        // proves that the log is damaged. One before the log's beginning only leaves a gap, and a peer's state can
+        // bridge that.
         let index = footer.header.index;
         if index > consensus.last_index() {
             return Err(Fault::BadLog("the checkpoint is ahead of the log: the log has lost entries"));
@@ -181,6 +188,7 @@ impl Machine {
         // The state stands where its checkpoint does, however much is committed: it has yet to apply the rest.
         let state = ShardState::from_header(footer.header.clone(), sessions, resident);
         let state = state.map_err(|error| Fault::NoCheckpoint(error.to_string()))?;
+
         self.note_checkpoint(&footer);
         self.checkpointing.begin_replay();
         let state = state.with_session_bounds(cx.settings.session_bounds).with_table_seed(self.table_seed);
@@ -203,6 +211,9 @@ impl Machine {
     ) -> Result<(), Fault> {
         let boundary = consensus.log().boundary().index;
         self.marks.resume_noting(loaded.confirmed);
+
+        // The comparison of digests is in memory only, so a load rebuilds it. A checkpoint below the boundary is left
+        // out: the log does not go on from it.
         for (index, digest) in loaded.checkpoints.iter().filter(|(index, _)| *index >= boundary) {
             if let Some(place) = place_of(*index, &loaded.header, consensus) {
                 self.marks.hold(place, *digest, consensus);
@@ -211,6 +222,8 @@ impl Machine {
         if let Some(index) = loaded.confirmed {
             self.confirmation_noted(index, consensus, cx);
         }
+
+        // The others may have confirmed another digest while this replica was away.
         self.marks.report_loaded(consensus, cx);
         self.compare(consensus, cx)
     }
@@ -256,6 +269,7 @@ impl Machine {
 
     pub(super) fn try_to_load_again<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
         let is_time = self.loads.tick();
+        // A snapshot may have been taken meanwhile. Its own load begins when its install is synced.
         if is_time && matches!(self.phase, Phase::Loading) && !consensus.awaits_install() {
             self.load(consensus, cx);
         }

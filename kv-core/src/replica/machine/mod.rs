@@ -226,6 +226,7 @@ impl Machine {
     /// ticks counts as one, here and in [`Self::pass`].
     pub(crate) fn quiesce<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> Option<u64> {
         let state = self.state()?;
+        // A leader whose keys have deadlines looks for due ones at every tick.
         let is_quiescent = !(state.has_deadlines() && consensus.leads())
             && self.clock.is_quiescent(state)
             && !self.receiver.has_partial()
@@ -235,6 +236,8 @@ impl Machine {
             && !self.is_busy()
             && self.marks.is_quiescent(consensus);
         let ticks_left = self.checkpointing.ticks_left(cx.settings.checkpoint_ticks);
+
+        // A state without changes is never due for a checkpoint by its age.
         is_quiescent.then_some(if state.is_changed() { ticks_left } else { u64::MAX })
     }
 

@@ -56,6 +56,7 @@ impl Offer {
             return Verdict::Step;
         };
 
+        // raft decides by the message, and the replica installs the files. Both must describe the same checkpoint.
         let mark = message.snapshot.as_ref();
         if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
             return Verdict::Refuse(MessageRefusal::OfferMismatch);

@@ -40,6 +40,9 @@ impl Pieces {
             point!(PieceCameAhead if self.wanted() != Some((file, offset)));
             self.waiting.insert(offset, bytes);
         }
+
+        // A sender that ignores the window must not fill the memory. The piece that is needed last goes, and is
+        // requested again when its turn comes.
         if self.waiting.len() > PIECES_AHEAD_MAX as usize + 1 {
             self.waiting.pop_last();
         }
@@ -58,6 +61,8 @@ impl Pieces {
         let Some((_, offset)) = self.lacking.front_mut().filter(|(first, _)| *first == file) else { return };
         *offset = next_offset;
         self.is_writing = false;
+
+        // Pieces that are written by now, or that begin beyond the file's end, would never be taken out.
         self.waiting.retain(|offset, _| (next_offset..file_bytes).contains(offset));
         if next_offset >= file_bytes {
             self.lacking.pop_front();

@@ -87,11 +87,15 @@ impl Retained {
     ) {
         self.receivers.retain(|replica, needs| {
             let Some(matched) = consensus.matched(*replica).filter(|_| consensus.leads()) else { return false };
+            // The receiver needs no entry that it has acknowledged, so the kept log shrinks as it catches up.
             needs.log_above = needs.log_above.map(|above| above.max(matched));
             // A learner gets its vote when it has nearly caught up, and may need one more round before the move ends.
             Some(matched) < consensus.confirmed_checkpoint().max(needs.log_above)
                 || !consensus.is_settled_voter(*replica)
         });
+
+        // The receiver pins its snapshot's files too, since a further round sends only the deltas on top of them. An
+        // idle shard sends no entry by which the replica could tell that it has caught up, so a timeout stands in.
         let has_caught_up = (applied > self.installed && consensus.has_caught_up()) || self.idle_ticks >= IDLE_TICKS;
         self.installed.take_if(|_| has_caught_up && consensus.is_settled_voter(consensus.id()));
         self.pin(consensus, cx);

@@ -248,6 +248,8 @@ impl Receiver {
             return;
         };
         let Some((file, offset, bytes)) = pieces.begin_write() else { return };
+
+        // An empty piece means that the sender could not read its file. The pieces so far stay for the next stream.
         if bytes.is_empty() {
             point!(PieceUnreadable);
             return self.suspend_transfer(cx);
@@ -268,6 +270,8 @@ impl Receiver {
         let bytes = transfer.manifest.files.get(file as usize).map_or(0, |file| file.bytes);
         let Stage::Fetching(pieces) = &mut transfer.stage else { return };
         pieces.written(file, next_offset, bytes);
+
+        // The request leaves before the next write begins, since `request_next_piece` sends nothing during a write.
         self.request_next_piece(cx);
         self.write_next_piece(cx);
     }
@@ -318,6 +322,8 @@ impl Receiver {
         cx: &mut Context<'_, S>,
     ) -> Result<Option<Install>, Fault> {
         let Some(transfer) = self.transfer_at(staging) else { return Ok(None) };
+        // The verified files must hold the state that the offer has named, and no other snapshot may be on its way into
+        // the log.
         let configuration = header.configurations.last().map(|(_, configuration)| configuration.clone());
         let is_expected = matches!(transfer.stage, Stage::Verifying(_))
             && !consensus.is_installing()
@@ -330,6 +336,8 @@ impl Receiver {
         let Some(message) = &mut transfer.message else {
             return Ok(self.take_state(configuration, phase, consensus, cx));
         };
+
+        // raft gets the configuration from the verified files, in place of the one that the sender has claimed.
         let (index, term) = (header.index, header.term);
         message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration }));
         let from = transfer.from;
@@ -372,6 +380,9 @@ impl Receiver {
     ) -> Option<Install> {
         let transfer = self.transfer.as_ref()?;
         let (index, term) = (transfer.manifest.index, transfer.manifest.term);
+
+        // The log stays as it is, so it must go on from this state: it must hold the same entry at that index, and have
+        // handed it out.
         let fits = matches!(phase, Phase::Stateless)
             && consensus.log().boundary().index <= index
             && index <= consensus.handed_out()
@@ -380,6 +391,7 @@ impl Receiver {
             self.drop_transfer(StreamEnd::Failed, cx);
             return None;
         }
+
         let staging = transfer.staging;
         let digest = transfer.manifest.digest;
         point!(StateTaken);
@@ -413,6 +425,8 @@ impl Receiver {
             "a transfer ends when raft has refused or installed its snapshot"
         );
 
+        // A peer that sends a piece now and then must not hold the transfer for ever. But a snapshot that raft has
+        // taken can't be withdrawn: its install is on the way to the disk.
         transfer.ticks += 1;
         let ticks_max = cx.settings.stream_ticks(matches!(transfer.stage, Stage::Verifying(_)));
         if transfer.ticks > ticks_max && !matches!(transfer.stage, Stage::Stepped) {
@@ -448,6 +462,7 @@ impl Receiver {
             Stage::Staging | Stage::Verifying(_) | Stage::Stepped => {}
         }
 
+        // A verification that has paused for the rate of moves goes on here.
         self.verify_next_part(cx);
     }
 
@@ -477,8 +492,8 @@ impl Receiver {
     /// Ends the stream, and keeps the pieces that have come for the next one.
     fn suspend_transfer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
         let stage = self.transfer.as_ref().map(|transfer| &transfer.stage);
-        // Files that are being verified may turn out to be others than the manifest's, or whole when there is no stream
-        // to take them.
+        // Only unfinished files are kept. Files that are being verified may turn out not to match the manifest, and if
+        // they do match, no stream is left to install them.
         if !matches!(stage, Some(Stage::Staging | Stage::Fetching(_))) {
             return self.drop_transfer(StreamEnd::Failed, cx);
         }

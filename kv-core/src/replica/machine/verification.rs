@@ -20,6 +20,7 @@ impl Verification {
     /// The bytes of the next job, if one may begin now in a stream of so many ticks.
     pub(super) fn begin_job<S>(&mut self, shard: ShardId, ticks: u64, cx: &Context<'_, S>) -> Option<u64> {
         let allowed = cx.settings.move_bytes_per_tick().saturating_mul(RATE_FACTOR);
+        // Only a replica that a move adds is paced. A voter that needs a snapshot is missing from its group's majority.
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(cx.node).is_none());
         // No later stream resumes a verification, so a low rate must not make it outlast its own.
         let is_paced = is_new && allowed > 0 && ticks < cx.settings.stream_ticks(true) / 2;

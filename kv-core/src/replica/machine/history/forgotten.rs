@@ -70,6 +70,8 @@ impl Forgotten {
         gaps.sort_unstable();
         let mut closed: Vec<usize> = gaps[gaps.len() / 2..].iter().map(|(_, at)| *at).collect();
         closed.sort_unstable();
+
+        // From the back, so that a removal does not shift the positions that are still to be joined.
         for at in closed.into_iter().rev() {
             let next = self.spans.remove(at + 1);
             let span = &mut self.spans[at];

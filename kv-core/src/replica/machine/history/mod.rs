@@ -94,12 +94,16 @@ impl History {
                 return;
             }
 
+            // A watch may still need the changes that a child's keys had before the split, and they are in this
+            // history.
             let header = state.header();
             self.splits.extend(header.offshoots.iter().filter(|split| split.index == header.index).cloned());
             for (command, outcome) in commands.iter().zip(outcomes) {
                 add_events(command, outcome, before, &mut events);
             }
 
+            // Changes that the state has computed, as for topics, stand in no command. They are sorted in by their
+            // places.
             let told = events.len();
             events.extend(state.take_computed().into_iter().map(event_of));
             if events.len() > told {
@@ -110,6 +114,8 @@ impl History {
 
         // A lock draws a revision, and changes nothing yet.
         if last > before && (is_one_each || !events.is_empty()) {
+            // Most events share their bytes with the entry's data. Only computed ones and the writes of locks take more
+            // memory.
             let beside = computed_bytes
                 + events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum::<usize>();
             let last = events.last().map_or(last, |event| event.place);
@@ -143,6 +149,8 @@ impl History {
         {
             self.bytes -= oldest.bytes();
             self.is_cut = true;
+
+            // Without a summary any key may have changed, and every watch from before this entry loses its place.
             let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
             if is_watched || is_long {
                 events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
@@ -153,6 +161,8 @@ impl History {
         }
         debug_assert_eq!(self.bytes == 0, self.entries.is_empty(), "the bytes are those of the entries");
         self.splits.retain(|split| split.revision >= self.since);
+
+        // The bound counts only entries, so the queue gives back the room that a burst has left.
         if self.entries.len() < self.entries.capacity() / 4 {
             self.entries.shrink_to(2 * self.entries.len());
         }
@@ -175,6 +185,8 @@ fn events_of(kept: &Kept) -> Vec<Event> {
     if !kept.events.is_empty() {
         return kept.events.to_vec();
     }
+
+    // Each command of this entry has drawn one revision, so the revisions are counted back from the last.
     let commands = decode_batch(&kept.data).expect("the entry was decoded when it was applied");
     let revisions = (kept.last.0 + 1 - commands.len() as u64..).map(Revision);
     let event = |(command, revision)| match command {

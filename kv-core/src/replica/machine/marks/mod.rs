@@ -171,6 +171,8 @@ impl Marks {
     /// Adds a durable checkpoint of this replica.
     pub(super) fn hold(&mut self, place: Boundary, digest: Digest, consensus: &Consensus) {
         self.reports.own.push_back(OwnCheckpoint { place, digest });
+        // Reports are short. But a checkpoint that is confirmed, being noted or disputed must stay in them, since other
+        // replicas may still need its digest for their verdicts.
         self.reports.forget_oldest([consensus.confirmed_checkpoint(), self.noting, self.disputed]);
     }
 
@@ -232,6 +234,7 @@ impl Marks {
 
         let newest = self.reports.newest();
         if !checkpoints.is_empty() {
+            // A replica that reports a checkpoint has a state again, so its agreement is needed again.
             self.reports.asking.remove(&sender);
         }
         let before = self.reports.others.insert(sender, Report { number, checkpoints, skipped });
@@ -253,6 +256,7 @@ impl Marks {
             self.until_heeding_ticks = RESEND_TICKS / 2;
         }
 
+        // A replica without checkpoints has nothing to tell. It reports by itself once it has loaded a state.
         if wants_answer && !self.reports.own.is_empty() {
             self.report_to(from, Wants::Nothing, consensus, cx);
         }
@@ -300,8 +304,9 @@ impl Marks {
 
         // A replica that has skipped a mark has no digest there, but can still see that the others disagree.
         let contested = self.reports.contested_above(confirmed, consensus.id(), configuration);
-        // The replica that contradicted may since have taken another state over or be gone: that alone proves neither
-        // side right.
+
+        // A dispute stays until a checkpoint at or above it is confirmed. The replica that contradicted may have taken
+        // another state over or be gone, but that proves neither side right.
         let unsettled = self.disputed.filter(|index| Some(*index) > confirmed);
         self.set_disputed(split.max(contested).max(unsettled), consensus, cx);
         debug_assert!(
@@ -309,6 +314,7 @@ impl Marks {
             "a confirmation ends every dispute at or below it"
         );
 
+        // The agreement counts only once it is on the disk. `confirmation_noted` goes on from there.
         if known.max(self.noting) < confirmed {
             self.noting = confirmed;
             self.note_confirmed(consensus, cx);
@@ -403,15 +409,23 @@ impl Marks {
     ) -> bool {
         self.pass(1);
         self.reports.asking.retain(|_, asking| cx.steady.micros_since(asking.last) < ASKING_MICROS_MAX);
+
+        // A proposed mark can be lost, for example with the leadership. Without a timeout it would block all further
+        // marks.
         let outstanding_ticks = self.outstanding_ticks.map(|ticks| ticks + 1);
         self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < LOST_TICKS);
+
+        // Reports can be lost, so they are repeated until the newest checkpoint is confirmed.
         if self.since_told_ticks >= RESEND_TICKS && self.is_newest_open(consensus) {
-            // The disk may have had no room to note it.
+            // The disk may have had no room to note the confirmation.
             self.note_confirmed(consensus, cx);
             self.report_to_all(Wants::Answer, consensus, cx);
         }
+
         let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.kept_bytes_max;
         self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus);
+
+        // Each further mark in a dispute costs every replica a checkpoint, and may end nothing. So the pauses double.
         let pause_ticks = DISPUTE_TICKS << self.dispute_marks.min(DISPUTE_DOUBLINGS_MAX);
         let has_paused = self.since_mark_ticks.min(self.since_asked_ticks) >= pause_ticks;
         let wants_mark = is_disputed && has_paused && self.may_learn_more(consensus);
@@ -456,6 +470,7 @@ impl Marks {
             }
             return may_propose;
         }
+
         if let Some(leader) = consensus.leader()
             && self.since_asked_ticks >= RESEND_TICKS
         {
@@ -470,6 +485,8 @@ impl Marks {
         let Some(newest) = self.reports.newest().filter(|_| self.is_newest_open(consensus)) else {
             return true;
         };
+
+        // A voter that does not even answer heartbeats is not waited for.
         let is_awaited = |voter: ReplicaId| {
             voter != consensus.id()
                 && consensus.has_heard(voter)
