@@ -104,6 +104,7 @@ impl Replica {
         step: BackupStep,
         cx: &mut Context<'_, S>,
     ) {
+        // The cut may have run out of time or lost its leader since the last turn, and must take no further step then.
         self.advance_cut(cx);
         match self.begin_stage(id, step, cx) {
             Ok(cut) => cut.waiting = Some((request, cx.steady)),
@@ -118,6 +119,8 @@ impl Replica {
         cx: &mut Context<'_, S>,
     ) -> Result<&mut LeaderCut, Error> {
         self.requests.check_backup(&self.consensus, &self.machine, cx)?;
+        // A leader takes part in one cut at a time, and the newest wins. Its own marks pause, so that no replica is
+        // still busy with a checkpoint when the cut's mark comes.
         if step == BackupStep::Prepare && self.cut.as_ref().is_none_or(|cut| cut.id != id) {
             self.end_cut("another backup has begun", cx);
             self.machine.marks.is_paused = true;
@@ -127,6 +130,8 @@ impl Replica {
 
         let is_over = || failed("the cut took too long, the leader has changed, or another backup has begun");
         let cut = self.cut.as_mut().filter(|cut| cut.id == id).ok_or_else(is_over)?;
+
+        // The steps must come in their order, and each only after the last one was answered.
         match (cut.stage, step) {
             (Stage::Prepare, BackupStep::Prepare) => {
                 // The caller has given the earlier request up.
@@ -160,15 +165,22 @@ impl Replica {
         let Some(state) = state.filter(|_| consensus.leads() && consensus.term() == cut.term) else {
             return self.end_cut("the leader has changed", cx);
         };
+
+        // A backup gives way to writes. Its pause keeps back the checkpoints that free memtables and log.
         let is_pressed = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
         let holds_up_writes = is_pressed && cx.steady.micros_since(cut.since) >= PRESSED_PAUSE_MICROS;
         if cx.steady >= cut.until || holds_up_writes || machine.marks.is_unconfirmed_full() {
             return self.end_cut("the cut took too long; disks or links are slow, or writes are too many", cx);
         }
 
+        // Decisions that were admitted before the hold may still be queued. Only when all are proposed does the log's
+        // last index cover them.
         if cut.stage == Stage::Hold(None) && !requests.has_queued() {
             cut.stage = Stage::Hold(Some(consensus.last_index()));
         }
+
+        // A replica that is still writing a checkpoint would skip the cut's mark, so Prepare waits until the last mark
+        // is settled.
         let is_ready = || !machine.is_busy() && !requests.has_mark() && machine.marks.is_last_mark_settled(consensus);
         let has_waited = cut.waiting.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= PREPARE_ANSWER_MICROS);
         match cut.stage {
@@ -178,6 +190,8 @@ impl Replica {
             Stage::Prove { mark, proof } if state.index >= proof => {
                 cut.answer(BackupAnswer::Done, cx);
                 if !machine.is_busy() && machine.checkpoint_index() != Some(mark) {
+                    // The checkpoint of the mark is neither being written nor the newest one, so the backup would wait
+                    // for it in vain.
                     self.end_cut("the leader has skipped the mark", cx);
                 }
             }

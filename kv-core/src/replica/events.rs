@@ -63,9 +63,12 @@ impl Replica {
         | CheckpointEvent::Durable { footer, data_bytes, .. } = &event
         {
             let header = &footer.header;
+            // After a split the files still hold records of the child. Such a size is given without an arc, so that the
+            // shard is not split again because of it.
             let has_leftovers = !header.offshoots.is_empty() || header.strays_since > LogIndex(0);
             self.size = ShardSize { bytes: *data_bytes, arc: header.arc.filter(|_| !has_leftovers) };
         }
+
         let Self { consensus, machine, .. } = self;
         let taken = match event {
             CheckpointEvent::Loaded { footer, checkpoints, confirmed, sessions, resident, .. } => {
@@ -168,6 +171,7 @@ impl Replica {
 
     /// The node is about to stop: the replica hands its leadership over, and takes none.
     pub(crate) fn prepare_to_stop(&mut self) {
+        // An expiry without keys writes only the shard's time to the log.
         if expiry::notes_time_before_stop(&self.consensus, &self.machine) {
             self.requests.queue_expiry(Command::Expire(Vec::new()));
         }
@@ -235,6 +239,7 @@ impl Replica {
     pub(crate) fn snapshot_sent(&mut self, to: ReplicaId, is_complete: bool) {
         if !self.machine.is_quarantined() {
             if !is_complete {
+                // The next snapshot will be of the newest checkpoint, and needs no log from behind this one.
                 self.machine.retained.release_log(to);
             }
             self.consensus.snapshot_sent(to, is_complete);

@@ -46,6 +46,7 @@ pub(super) fn queue_due<S: StateStore>(
     machine: &mut Machine,
     cx: &mut Context<'_, S>,
 ) -> Result<(), StoreError> {
+    // One expiry at a time: until it is applied, a search would find the same keys again.
     if search.is_fetching || requests.is_expiring() {
         return Ok(());
     }
@@ -53,6 +54,8 @@ pub(super) fn queue_due<S: StateStore>(
 
     let keeps_time = keeps_time(consensus, machine);
     let mut due = Vec::new();
+
+    // A restore pauses expiry, but the time is still noted below.
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
         let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_shard();
         match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, cx))? {
@@ -69,6 +72,8 @@ pub(super) fn queue_due<S: StateStore>(
 
     let Some(state) = machine.state() else { return Ok(()) };
     let has_found_many = due.len() >= EXPIRY_KEYS_MAX;
+
+    // A transaction may have committed a write to a locked key, so the key expires only after its lock is gone.
     requests.spare_locked(&mut due, state);
     let length = fitting_length(&due);
     let is_full = has_found_many || length < due.len();

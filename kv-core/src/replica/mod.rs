@@ -104,6 +104,8 @@ impl Replica {
 impl Replica {
     /// Takes a request; it is answered now, or later, exactly once.
     pub(crate) fn request<S: StateStore>(&mut self, request: Request, default: Durability, cx: &mut Context<'_, S>) {
+        // Between the marks of a backup no transaction may commit, and no lock may leave its list. Otherwise the backup
+        // could hold a transaction's writes in one shard and lack them in another.
         if let Some(cut) = self.cut.as_mut().filter(|cut| cut.holds_back(&request.operation)) {
             return cut.hold(request, cx);
         }
@@ -141,12 +143,17 @@ impl Replica {
         if self.machine.is_quarantined() {
             return;
         }
+
+        // Expiry comes before raft's tick, which may begin a hand-over and needs the shard's present time for it.
         self.expire_keys(cx);
         self.consensus.tick(self.machine.applied(), self.requests.has_proven_state(), cx);
+
+        // A shrink waits while the state of a voter is in doubt. Only newer reports can end that doubt.
         let machine = &self.machine;
         if self.consensus.carry_out_plan(machine.applied().is_some(), |voter| machine.doubts(voter), cx) {
             self.machine.marks.ask_for_reports(&self.consensus, cx);
         }
+
         self.requests.tick(&self.consensus, &self.machine, cx);
         self.machine.tick_transfer(&self.consensus, cx);
     }
@@ -190,11 +197,16 @@ impl Replica {
             // leader's entry for its own.
             self.observe_role(cx);
             self.apply_and_answer(cx);
+
+            // raft starts a hand-over only when all proposed writes are answered. A leader that is deposed sooner could
+            // only call their outcome unknown.
             if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
                 self.consensus.start_transfer();
             }
 
             if self.search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
+                // A full expiry has left keys that are due. With one expiry a tick, the shard could fall behind for
+                // good.
                 point!(ExpiryWentOn);
                 self.queue_due(cx);
                 self.propose(cx);
@@ -234,6 +246,7 @@ impl Replica {
     fn take_readies<S: StateStore>(&mut self, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_, S>) {
         while self.consensus.has_ready() {
             if let Some(install) = self.consensus.take_ready(cx, unsent) {
+                // The snapshot has replaced the log, so the old state can't go on, and the proofs of its age are void.
                 self.machine.begin_install(install, &mut self.consensus);
                 self.requests.state_lost();
             }
@@ -280,7 +293,8 @@ impl Replica {
 
     /// Applies committed entries and answers the requests that waited for them.
     fn apply_and_answer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
-        // Before anything is applied: its outcome may be wrong here.
+        // A state in dispute may be wrong, so the waiting requests are refused before it gives them any outcome.
+        // Entries are applied all the same, since a later mark may end the dispute.
         if self.machine.is_disputed() {
             self.requests.refuse_all(&self.machine, cx);
         }
@@ -290,6 +304,8 @@ impl Replica {
                 return self.check(applied, cx);
             }
         }
+
+        // Reads come after the entries, since those may have brought the state up to the index that a read waits for.
         self.requests.settle_probe(&self.machine);
         if !self.machine.is_disputed() {
             let answered = self.requests.answer_waiting(&self.consensus, &self.machine, cx);
@@ -307,8 +323,12 @@ impl Replica {
 
             let index = applied.index;
             let is_mark = applied.commands.iter().any(Command::is_mark);
+
+            // The answer may read the records that were gathered for the entry, so they are dropped only afterwards.
             let answered = self.requests.answer_applied(applied, &self.consensus, &self.machine, cx);
             self.machine.end_entry();
+
+            // The state must freeze before the next entry is applied, so that all replicas compare the same index.
             if is_mark {
                 self.machine.pass_mark(index, &self.consensus, cx);
                 self.cut_marked(cx);
@@ -349,7 +369,9 @@ impl Replica {
     /// The replica can't go on with its state, or with its log.
     fn handle<S: StateStore>(&mut self, fault: Fault, cx: &mut Context<'_, S>) {
         match fault {
+            // The state comes back from this node's own files, so requests may go on waiting for it.
             Fault::Distrusted(reason) => self.reload(reason, cx),
+            // In the next two cases the state must come from a peer. That may take long, so callers are sent elsewhere.
             Fault::NoCheckpoint(reason) => {
                 self.machine.await_peer_state(reason, cx);
                 self.requests.refuse_all(&self.machine, cx);

@@ -58,6 +58,7 @@ impl Replica {
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
     /// [`Self::tick_checkpoints`], which may give it work.
     pub(crate) fn quiesce<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<Quiescence> {
+        // A leader that is unfit hands over in its ticks, which the stand-in can't do.
         let must_stay_awake = cx.pressure.is_troubled() || (cx.pressure.is_slow() && self.leads());
         if must_stay_awake || !self.has_no_work(cx) {
             return None;

@@ -55,6 +55,7 @@ impl Requests {
 
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
         if proposed.term != term {
+            // Another leader's entry is committed at this index. That proves that the proposed one never will be.
             for request in proposed.waiting.iter().filter_map(Waiting::unanswered) {
                 let error = Error::not_applied(ErrorKind::NotLeader, "another leader's entry was decided in its place");
                 let (row, leader) = hint(consensus, cx);
@@ -80,6 +81,7 @@ impl Requests {
                     machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
                     Ok(None)
                 }
+                // The write has met a lock and changed nothing. It waits, and is proposed again when the lock is gone.
                 CommandOutcome::Locked => {
                     machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
                     let state = machine.state().ok_or_else(|| not_serving(machine));
@@ -167,6 +169,8 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let mut looked_up = Ok(());
         for get in std::mem::take(&mut self.cold.fetched) {
+            // The state may have been lost during the fetch, and loaded again at an older index. A bounded read may
+            // also have grown too old meanwhile, and needs a new proof then.
             if get.index > state.applied().0 || looked_up.is_err() {
                 self.cold.fetched.push(get);
             } else if let Some(age_micros) = age_after_fetch(&get.read, get.as_of, cx.now) {
@@ -238,6 +242,7 @@ impl Requests {
             }
         }
 
+        // A follower's bounded reads wait until a probe has shown the state to be recent enough.
         let is_probing = self.reads.is_probing();
         for read in std::mem::take(&mut self.reads.follower.waiting) {
             debug_assert_ne!(read.consistency, Consistency::Linearizable, "no probe proves a linearizable read");
@@ -314,6 +319,8 @@ impl Requests {
         );
 
         let as_of = |now: Time| age_micros.map(|age| now.minus_micros(age));
+
+        // Scans and watches can be expensive, so they queue for the turn's budget.
         let Target::Key(key, kind) = &read.target else {
             self.ranges.queue_proven(read.clone(), state.applied().0, as_of(cx.now));
             return Ok(());
@@ -323,6 +330,8 @@ impl Requests {
             Err(error) => Err(error),
             Ok(()) if !cx.budget.may_answer() => Err(too_many_answers()),
             Ok(()) => {
+                // A miss normally becomes a fetch, so that the loop does not wait for the disk. A read that keeps
+                // missing may wait, or a cache that keeps losing its record would hold it up for ever.
                 let may_wait = read.misses >= KEY_MISSES_MAX && cx.budget.take_wait_of_read();
                 let stored = match Tree::attempt(cx.store, self.replica, may_wait, |tree| state.stored(tree, key))? {
                     Ok(stored) => stored,
@@ -396,11 +405,14 @@ impl Requests {
             let (reads, writes) = self.blocked.take(lock);
             writes.into_iter().for_each(|queued| self.proposals.queue(queued));
             for blocked in reads {
+                // A read of a range may meet several older locks, one after the other. After a failure of the key index
+                // the remaining reads go back too, for the state that is loaded next.
                 if let Some(lock) = blocked.next_lock(state).or(answered.is_err().then_some(lock)) {
                     self.blocked.wait_again(blocked, lock, state);
                     continue;
                 }
 
+                // A bounded read has aged while it waited, and may need a new proof.
                 let age_micros = blocked.age_micros(cx.now);
                 if age_micros.is_none() {
                     self.reads.too_late.push(blocked.read);

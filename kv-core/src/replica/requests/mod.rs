@@ -140,6 +140,7 @@ impl Requests {
         cx: &mut Context<'_, S>,
     ) {
         if change.is_new_role_or_term {
+            // A round proves a leadership only in its own term, so the reads in it wait for a new one.
             self.reads.start_again();
             if change.led_before {
                 self.give_up_proposals(consensus, cx);
@@ -157,6 +158,7 @@ impl Requests {
     }
 
     fn refuse_what_needs_a_leader<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+        // These commands are in no log, or have met a lock and done nothing. So they can be refused as not applied.
         let queued = self.proposals.take_queued();
         let mut requests: Vec<RequestId> =
             queued.into_iter().filter_map(|queued| queued.waiting.unanswered()).collect();
@@ -190,6 +192,7 @@ impl Requests {
     /// were never proposed are answered as not applied, proposed ones as unknown. The totals of proposed commands
     /// stay: they may still be committed, and reads must wait for those that were acknowledged.
     pub(crate) fn refuse_all<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
+        // These requests have changed nothing, so they are refused as not applied. The node's own commands stay queued.
         let mut in_vain: Vec<RequestId> = self.topic_waits.take_all().collect();
         self.proposals.retain_queued(|queued| {
             in_vain.extend(queued.waiting.unanswered());
@@ -207,6 +210,7 @@ impl Requests {
             cx.reply(request, Err(not_serving(machine)));
         }
 
+        // A write that was proposed may still be committed, so its outcome is unknown.
         let mut unknown = self.proposals.end_waits();
         unknown.extend(std::mem::take(&mut self.durable_waits).into_iter().map(|wait| wait.request));
         for request in unknown {

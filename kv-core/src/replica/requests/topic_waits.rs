@@ -94,6 +94,7 @@ impl TopicWaits {
     /// Notes the partitions of the commands that were just applied.
     #[inline(never)]
     pub(super) fn note_applied(&mut self, commands: &[Command]) {
+        // A split may have given any of the partitions to the child.
         if commands.iter().any(|command| matches!(command, Command::Split(_))) {
             self.changed.extend(self.lines.keys().cloned());
         }
@@ -109,6 +110,7 @@ impl TopicWaits {
             if let TopicAction::Claim { group, count, .. } = &command.action
                 && let Some(line) = lines.get_mut(&(command.topic_id, Awaited::Claimable(group.clone())))
             {
+                // A woken consumer has made its claim, so those messages are promised no more.
                 line.promised = line.promised.saturating_sub((*count).into());
                 line.silent_ticks = 0;
             }
@@ -133,6 +135,9 @@ impl TopicWaits {
                 });
                 self.count += line.waiters.len();
                 line.silent_ticks = if line.promised > 0 { line.silent_ticks.saturating_add(1) } else { 0 };
+
+                // The partition needs another look if woken consumers have not claimed, if the last look has missed, or
+                // if a delivery has become due. No command announces any of these.
                 if line.silent_ticks > 1 || line.misses > 0 || line.next_due.is_some_and(|due| due <= now) {
                     self.changed.insert(partition.clone());
                 }
@@ -162,6 +167,7 @@ impl TopicWaits {
         let Some(state) = machine.state() else { return Ok(()) };
         let moment = Moment { time: machine.time(cx), ..state.header().moment() };
 
+        // A partition leaves the set only after its look, so that a failure of the key index loses no wake-up.
         while let Some(partition) = self.changed.first() {
             let lines = self.lines.get_mut(partition).into_iter().flatten();
             for ((topic_id, awaited), line) in lines.filter(|(_, line)| !line.waiters.is_empty()) {
@@ -206,11 +212,14 @@ impl Line {
     /// Wakes waiters for so many messages, and returns their number.
     fn wake<S: StateStore>(&mut self, ready: u64, cx: &mut Context<'_, S>) -> usize {
         let before = self.waiters.len();
+        // Consumers that were woken and have not claimed may be gone. Their messages must not stay promised to them.
         let wakes_all = ready == u64::MAX || (ready > 0 && self.silent_ticks > 1);
         if self.silent_ticks > 1 {
             self.promised = 0;
             self.silent_ticks = 0;
         }
+
+        // Messages that are promised wake nobody else, or all consumers would race for each message.
         while (wakes_all || self.promised < ready)
             && let Some(waiter) = self.waiters.pop_front()
         {

@@ -83,6 +83,7 @@ impl Requests {
                     cx,
                 );
             }
+            // A watch with a position needs no proof: any replica can tell the changes that it has applied since.
             Operation::Changes(request) => {
                 self.ranges.queue_changes(read(Target::Changes(request), Consistency::Stale), cx)
             }
@@ -111,6 +112,7 @@ impl Requests {
                 queued.unwrap_or_else(|error| cx.reply(id, Err(error)));
             }
             Operation::WaitDurable { token } => {
+                // The write may be decided already, and then no further entry need come to end the wait.
                 self.durable_waits.push(DurableWait { request: id, token, deadline });
                 if let Some(state) = machine.state() {
                     self.answer_durable_waits(state, cx);
@@ -149,6 +151,7 @@ impl Requests {
 
         check_for_client(&request.operation, machine)?;
         match &request.operation {
+            // A leader without a usable state must still be able to give its leadership away.
             Operation::TransferLeader { .. } => Ok(()),
             Operation::Backup(_) => check_leading(consensus, machine, cx),
             Operation::Get { consistency: Consistency::Linearizable, .. }
@@ -212,6 +215,8 @@ impl Requests {
             _ => return Ok(true),
         };
 
+        // The size is only an estimate, since the values may change before the command is applied. So a miss fetches
+        // nothing, and counts with the size that the index knows.
         let mut bytes = 0;
         for key in keys {
             let found = Tree::attempt(cx.store, self.replica, false, |tree| state.get(tree, key));
@@ -219,6 +224,8 @@ impl Requests {
                 Ok(entry) => entry.map_or(0, |entry| entry.value.as_bytes().len()),
                 Err(miss) => miss.record_bytes,
             };
+
+            // A transaction that reads more is refused as too large, and returns no values.
             if bytes > TRANSACTION_BYTES_MAX {
                 break;
             }
@@ -229,7 +236,8 @@ impl Requests {
 
     /// Queues a command of the node's own, unless too many wait. No request waits for it.
     pub(crate) fn queue_own(&mut self, command: Command) -> bool {
-        // Elsewhere the writes of clients don't count.
+        // In the meta shard all waiting commands count. In other shards only upkeep counts, so that busy clients can't
+        // keep a split or a raise of the level out.
         let waiting = if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.upkeep() };
         let is_too_much =
             if command == Command::Mark { self.proposals.has_mark() } else { waiting >= OWN_COMMANDS_MAX };
@@ -343,6 +351,8 @@ impl Requests {
         self.check_room(kind_of(transaction), consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         check_extended(machine, transaction.level(), transaction.needs_time(), consensus)?;
+
+        // The first key decides whether the request is at the right shard. Other keys may belong to other shards.
         transaction.keys().take(1).try_for_each(|key| check_row(state, epoch, key, consensus, cx))
     }
 
@@ -395,15 +405,18 @@ impl Requests {
         cx: &Context<'_, S>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
-        // A delete may need one.
+        // Opening a session counts as essential, because a delete that frees the disk may need one.
         self.check_room(WriteKind::Essential, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
+
+        // Below this level no shard drops sessions for the node's bound, so only a refusal keeps their memory bounded.
         if state.level() < Level::SESSION_TRIMMING
             && cx.pressure.sessions_bytes() >= cx.settings.node_sessions_bytes_max()
         {
             let message = "the node holds as many sessions as it may; upgrade all nodes, so that they drop old ones";
             return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
         }
+
         let Some(key) = key else { return Ok(()) };
         check_row(state, None, key, consensus, cx)?;
         // A split that an earlier leader proposed is in the map's plans until the shard has applied it.

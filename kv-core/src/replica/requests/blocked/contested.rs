@@ -42,6 +42,7 @@ impl Contested {
             }
             Some(_) => {}
             None => {
+                // Ended contests are removed only here, where a new one needs room.
                 self.0.retain(|_, contest| contest.until > steady);
                 let contest = Contest { is_reserved: false, since: steady, until: steady.plus_micros(FORGET_MICROS) };
                 // The copy does not keep the whole entry of the log in memory.

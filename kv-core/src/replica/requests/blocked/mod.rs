@@ -157,17 +157,25 @@ impl Blocked {
     /// expiry that has waited longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| Some((self.contested.reserved_micros(key, steady)?, key.clone()));
+        // Readers leave a reserved key to the writers. The answer names the longest reservation, so that one pause of
+        // the coordinator covers all.
         if prepare.is_read_only
             && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max()
         {
             return Some(StepAnswer::GivesWay(key, micros));
         }
+
+        // A key that a write or an expiry waits for goes to no new transaction. Otherwise a stream of transactions
+        // could lock it again each time, and the write would never get its turn.
         let is_wanted = |key: &Key| {
             let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
             let waiting = waiters.map_or(&[][..], |waiters| &waiters.writes);
             if self.overdue.contains(key) || waiting.iter().any(|queued| writes(&queued.command)) {
                 return true;
             }
+
+            // Only commands that read wait for this key. They keep a writer out as well, but that counts towards a
+            // reservation of the key for writers.
             let is_read = !waiting.is_empty() && self.contested.reserved_micros(key, steady).is_none();
             if is_read && !prepare.is_read_only {
                 self.contested.held_up(key, steady);
@@ -202,6 +210,8 @@ impl Blocked {
             _ => return,
         };
         let keys = key.into_iter().chain(transaction.into_iter().flat_map(Transaction::keys));
+
+        // A lock that keeps its key unchanged belongs to a transaction that only reads that key.
         for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
             self.contested.held_up(key, steady);
         }
@@ -272,6 +282,8 @@ impl Blocked {
         let before = std::mem::take(&mut self.overdue);
         due.retain(|(_, key)| {
             let is_locked = state.lock_of(key).is_some();
+            // A key stays on the list after its lock is gone, or the next transaction could lock it before the expiry
+            // is applied.
             if is_locked || before.contains(key) {
                 self.overdue.insert(key.clone());
             }
@@ -303,6 +315,8 @@ fn writes(command: &Command) -> bool {
 /// A lock up to this revision for which a read must wait.
 #[inline]
 fn lock_before(read: &Read, revision: Revision, state: &ShardState) -> Option<LockId> {
+    // A lock that writes nothing hides nothing. A lock that was given after the read's first look belongs to a
+    // transaction that commits after the read began.
     let hides = |lock: &&KeyLock| {
         lock.intent != Intent::Keep && lock.revision <= revision && read.consistency != Consistency::Stale
     };

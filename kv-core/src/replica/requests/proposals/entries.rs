@@ -42,6 +42,8 @@ impl Proposals {
             return;
         }
         if consensus.is_handing_over() {
+            // The commands stay queued. They are proposed if the hand-over fails, and refused as not applied if it
+            // succeeds.
             point!(WriteWaitedForAHandOver);
             return;
         }
@@ -57,6 +59,8 @@ impl Proposals {
         if self.generation != OwnGeneration::Applied && !self.propose_generation(consensus, machine, cx) {
             return self.refuse_group(queued, cx);
         }
+
+        // An entry is applied in one piece, so the commands are cut into entries whose work one turn can bear.
         while !queued.is_empty() {
             let commands = queued.iter().map(|queued| &queued.command);
             let later = queued.split_off(entry_commands(commands, cx.settings.answer_bytes_max / 2));
@@ -80,6 +84,8 @@ impl Proposals {
             return true;
         }
         let generation = Generation::draw(xxh3_64(&cx.unique.next_number().to_le_bytes()));
+
+        // `propose_group` does not report a refusal. Only a longer log shows that raft has taken the entry.
         let last = consensus.last_index();
         self.propose_group(vec![Queued::own(Command::BeginGeneration(generation))], consensus, machine, cx);
         if consensus.last_index() > last {
@@ -95,7 +101,8 @@ impl Proposals {
                 Error::overloaded("the shard has too much that is proposed but not yet committed", RETRY_AT_ONCE_MS);
             cx.reply(request, Err(error));
         }
-        // A search for leftover records does not come back to these.
+
+        // The search for the leftover records of a split has moved on, and would not queue these commands again.
         let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
         group.into_iter().filter(is_of_sweep).for_each(|queued| self.queue(queued));
     }
@@ -115,6 +122,8 @@ impl Proposals {
             command => command.needs_time(),
         };
 
+        // Replicas must apply an entry alike, so none may read its own clock. The leader puts its time before the
+        // commands.
         if group.iter().any(needs_time) {
             group.insert(0, Queued::own(Command::Time(machine.time(cx))));
         }
@@ -124,6 +133,9 @@ impl Proposals {
         let term = consensus.term();
         let mut share = Share::default();
         let mut kept = Vec::with_capacity(group.len());
+
+        // Each command joins the totals before the next is judged, since it may keep a later one from an early
+        // acknowledgement.
         for Queued { mut waiting, command, durability } in group {
             let early = durability == Durability::Async && self.may_acknowledge_early(&command, consensus, machine, cx);
             if early {

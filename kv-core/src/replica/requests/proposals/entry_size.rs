@@ -24,6 +24,7 @@ pub(super) fn entry_commands<'a>(
     let mut held = 0;
     let cut = commands.position(|command| {
         bytes += encoded_bytes_about(command);
+        // A plain put reads no old record, so only its own bytes count.
         if !matches!(
             command,
             Command::Write(Write { action: Action::Put(_), condition: Condition::Always, return_previous: false, .. })
@@ -33,6 +34,8 @@ pub(super) fn entry_commands<'a>(
         }
         bytes > ENTRY_BYTES_MAX || held > held_bytes_max
     });
+
+    // A command that exceeds the bounds by itself still needs an entry.
     cut.map_or(all, |cut| cut.max(1))
 }
 

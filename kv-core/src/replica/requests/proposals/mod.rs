@@ -220,6 +220,8 @@ impl Proposals {
 
     /// Adds a command of the entry at `index` to the totals.
     fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, share: &mut Share) {
+        // Each amount is added twice: to the totals, and to the entry's share, which `take` subtracts when the entry is
+        // applied.
         let session_bytes = sessions::session_bytes_added_max(command);
         self.session_bytes += session_bytes;
         share.session_bytes += session_bytes;
@@ -256,6 +258,8 @@ impl Proposals {
             self.early_bytes += bytes;
             share.early_commands += 1;
             share.early_bytes += bytes;
+
+            // The bound on age concerns the oldest write, so one time for each entry is enough.
             if self.early.back().is_none_or(|(last, _)| *last < index) {
                 self.early.push_back((index, Some(now)));
             }
@@ -287,6 +291,8 @@ impl Proposals {
         self.marks -= share.marks;
         self.expiries -= share.expiries;
 
+        // A session is tracked here only while it has commands that are not applied. After that the state knows its
+        // sequences and its floor.
         for stamp in &share.stamps {
             if let Some((open, _)) = self.open.get_mut(&stamp.session) {
                 if let Some(count) = open.get_mut(stamp.sequence) {
@@ -349,6 +355,7 @@ impl Proposals {
     /// Takes all entries out of the totals: the leadership is lost.
     pub(super) fn take_all(&mut self) -> Vec<Waiting> {
         let proposed = std::mem::take(&mut self.proposed);
+        // Commands that were never proposed stay queued. They are in no log, so their outcome is not in doubt.
         let queued = std::mem::take(&mut self.queued);
         *self = Self {
             count: queued.len(),
@@ -368,7 +375,7 @@ impl Proposals {
             waiting.deadline = waiting.deadline.minus_micros(micros);
         }
         for (_, at) in &mut self.early {
-            // Not a time long ago: a clock may stand close to its zero now.
+            // The time becomes unknown. A time long ago would not do, since the clock may be close to its zero.
             *at = None;
         }
     }
@@ -381,6 +388,7 @@ impl Proposals {
     /// Whether a write with this stamp is certain to be neither refused nor answered from memory once all before it are
     /// applied.
     fn stamp_is_certain(&self, state: &ShardState, stamp: SessionStamp) -> bool {
+        // The session must take the write as the state is now.
         let known = state.session(stamp.session).filter(|session| {
             session.owner() == stamp.user
                 && !session.has_applied(stamp.sequence)
@@ -391,6 +399,9 @@ impl Proposals {
             point!(AsyncWaitedForItsSession);
             return false;
         };
+
+        // It must still take it after the entries before it. Those may hold the same sequence, raise the floor above
+        // it, or fill the session.
         let unapplied = self.open.get(&stamp.session);
         let (open, floor) = unapplied.map_or((0, Sequence(0)), |(open, floor)| (open.len(), *floor));
         let twice = unapplied.is_some_and(|(open, _)| open.contains(stamp.sequence));

@@ -121,6 +121,8 @@ impl Ranges {
 
     /// Queues a request for the changes behind a revision. It needs no proof.
     pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
+        // An empty answer must leave well before the deadline, so that a quiet watch hears of progress and not of a
+        // timeout.
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
         self.watches.note_request();
@@ -188,6 +190,8 @@ impl Ranges {
         while self.has_ranges_to_read(machine) && cx.budget.may_scan() {
             self.starved_ticks = 0;
 
+            // A scan or a listing needs the memtables in the order of their keys. Sorting takes from the same budget,
+            // and goes on in the next turn if that runs out.
             let needs_order = self.queue.front().is_some_and(|range| match &range.read.target {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
@@ -220,6 +224,7 @@ impl Ranges {
                     self.cold.extend(number.map(|number| (number, range)));
                 }
                 Err(error) => {
+                    // The key index has failed. The read keeps its place, for the state that is loaded next.
                     self.queue.push_front(range);
                     return Err(error);
                 }
@@ -275,6 +280,8 @@ impl Ranges {
         let mut told =
             Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted };
         if let Some(after) = request.after {
+            // A place ahead of the state may only mean that this replica lags. The watch is told that it has lost its
+            // place only after the state is proven to be current.
             let fit = state.header().fit(request.generation, after);
             if fit == Fit::NotYet && range.proof != Proof::Given {
                 return Ok(None);
@@ -284,6 +291,9 @@ impl Ranges {
                 return Ok(Some(Ok(Answer::Changes(None))));
             }
 
+            // A watch moves on to the child of a split only after it has got all changes up to the split. A listing
+            // goes on only when the changes are complete, since it shows the present state. With nothing to tell, the
+            // request waits.
             let is_at_end = told.revision == revision;
             if shard != self.shard && is_at_end {
                 point!(WatchLeftAShard);
@@ -341,6 +351,7 @@ fn add_changes(
     after: Revision,
     budget: &mut usize,
 ) -> bool {
+    // Keys that the watch has not listed yet need no changes: the listing will show them as they are then.
     let known = request.range.clone().and(KeyRange { from: Default::default(), to: request.unlisted.clone() });
     if known.is_empty() {
         return true;
@@ -357,6 +368,7 @@ fn add_changes(
         }
         let is_full = told.changes.len() >= PAGE_ENTRIES_MAX || (bytes > 0 && bytes + event.bytes() > PAGE_BYTES_MAX);
         if (is_told && is_full) || looked_at >= CHANGES_LOOKED_AT_MAX {
+            // The answer ends just before this change, so that the next request begins with it.
             told.revision = Revision(event.place.0 - 1);
             break;
         }

@@ -88,6 +88,9 @@ impl Watches {
         if !history.is_cut() || !lasts {
             return;
         }
+
+        // A quiet watch moves on here, but its caller's token does not. An empty answer renews the token before the
+        // history has moved past it.
         if self.renewals_left == 0 && revision.0.abs_diff(self.renewed.0) > reach / 4 {
             self.renewed = revision;
             self.renewals_left = self.waiting.len();
@@ -151,6 +154,8 @@ impl Watches {
             range.proof = Proof::NotNeeded;
             request.after = Some(state.revision());
         } else if consensus.leads() {
+            // The place is ahead of the state. Only a proof tells whether the state lags or the place is lost: a leader
+            // gets it by a round, and a follower by its next probe.
             let read = Read { consistency: Consistency::Linearizable, ..range.read };
             return reads.waiting.push(Waiter::Read(read));
         } else if range.proof == Proof::NotNeeded {
@@ -166,6 +171,7 @@ impl Watches {
         let now = (state.revision(), state.arc());
         let before = std::mem::replace(&mut self.seen, now);
         if before != now && !self.waiting.is_empty() {
+            // If the arc has changed, or the history has a gap, the changed keys don't tell who is concerned.
             let events = machine.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
             let keys = events.map(|events| events.map(|event| event.key).collect());
             self.wake_for(queue, keys, before.0, now.0);
@@ -184,6 +190,7 @@ impl Watches {
         let woken = self.waiting.extract_if(.., |range| {
             let (Target::Changes(request), Some(keys)) = (&mut range.read.target, &keys) else { return true };
             if request.after > Some(now) {
+                // The state has not reached this request's place yet.
                 return false;
             }
             if range.proof != Proof::NotNeeded {
@@ -216,6 +223,7 @@ impl Watches {
             return;
         }
 
+        // An empty answer says that nothing has changed. Only a replica that knows its state to be recent may say that.
         let is_recent = (consensus.leads() && consensus.has_caught_up())
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
 

@@ -52,6 +52,7 @@ pub(super) enum Left {
 impl Lease {
     /// Notes that a replica has answered a round that began at `from`.
     pub(super) fn grant(&mut self, replica: ReplicaId, from: Time, micros: u64) {
+        // Answers may come out of order, and a late one must not replace the grant of a newer round.
         if micros > 0 && self.grants.get(&replica).is_none_or(|grant| grant.from <= from) {
             self.grants.insert(replica, Grant { from, micros });
         }
@@ -71,6 +72,8 @@ impl Lease {
             return Left::Nothing;
         }
         let is_within_part = |part: u64| {
+            // A grant from before a pause of the node does not count, since the clock may have missed some of that
+            // time.
             let holds =
                 |grant: &Grant| grant.from >= awake_since && steady.micros_since(grant.from) < grant.micros / part;
             let has_promised = |replica| replica == consensus.id() || self.grants.get(&replica).is_some_and(holds);

@@ -141,7 +141,7 @@ impl Reads {
     /// The clock went back: no age is known any more, and reads wait no longer than before.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         self.follower.fresh_as_of = None;
-        // The time at which a round began is of the old clock: a round that is resent has an age that is known.
+        // The start times of the rounds are of the old clock. The reads get new rounds, whose age is known.
         self.start_again();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
             Waiter::Read(read) => Some(read),
@@ -233,6 +233,7 @@ impl Reads {
         cx: &mut Context<'_, S>,
     ) {
         if self.must_resend {
+            // The round or its answers may have been lost.
             point!(RoundAskedAgain);
             self.send_round(consensus, cx);
         }
@@ -255,12 +256,15 @@ impl Reads {
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
 
+        // Under a lease no other replica can have been elected, so the commit index is current without a round.
         let left = self.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
         if left != Left::Nothing && consensus.term() == self.term {
             point!(ReadByLease);
             cx.outbox.rounds.count_leased(waiters.len());
             debug_assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
             self.prove(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
+
+            // A lease that runs low is renewed by a round without reads, unless a round is under way already.
             if left == Left::Much || !self.rounds.is_empty() {
                 return;
             }
@@ -322,6 +326,7 @@ impl Reads {
             return Err(MessageRefusal::SenderNotInGroup);
         };
         if !consensus.leads() || consensus.term() != self.term {
+            // The answer is for a leadership that has ended, and proves nothing about the present one.
             point!(RoundOfThePastProven);
             return Ok(false);
         }
@@ -348,6 +353,8 @@ impl Reads {
         );
 
         let mut has_proven = false;
+
+        // An answer counts for all earlier rounds too. So the first round without a majority ends the search.
         while let Some(round) = self.rounds.front() {
             let recognised = &self.recognised;
             let is_proven = consensus.configuration().is_majority(|replica| {

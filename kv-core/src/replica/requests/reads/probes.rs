@@ -72,6 +72,8 @@ impl FollowerReads {
     pub(in crate::replica::requests) fn tick(&mut self, election_ticks: u64) {
         let Some(probe) = &mut self.probe else { return };
         probe.ticks += 1;
+
+        // A probe that has its index does not time out: it only waits until the state has applied that far.
         if probe.in_vain || (probe.index.is_none() && probe.ticks >= election_ticks) {
             point!(ProbeAskedAgain if !probe.in_vain);
             self.probe = None;
