@@ -70,6 +70,7 @@ impl<S: StateStore> Node<S> {
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output>) {
+        // A stalled log is noted before the replicas tick, so that its leaders can hand over in this very tick.
         let Surroundings { pressure, outbox, settings, .. } = &mut self.surroundings;
         outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
@@ -129,6 +130,7 @@ impl<S: StateStore> Node<S> {
 
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
         let Self { surroundings, replicas, .. } = self;
+        // Any message shows that the peer is alive, whatever it says.
         surroundings.health.heard(from);
         match message {
             PeerMessage::LeadershipAsk { round, leaderships } => {
@@ -168,6 +170,8 @@ impl<S: StateStore> Node<S> {
             PeerMessage::ClusterTell(fact) => meta::reported(from, *fact, replicas, surroundings.view(), outputs),
             PeerMessage::DiskUsage(usage) => {
                 self.planning.usage_told(from, &usage, replicas, &surroundings.map);
+                // The settings go back as the answer. A node without a replica of the meta shard gets them in no other
+                // way.
                 self.setting_sync.tell(from, outputs);
             }
             PeerMessage::Settings(told) => {
@@ -202,6 +206,7 @@ impl<S: StateStore> Node<S> {
             return;
         }
 
+        // A quiescent replica's stand-in takes an ordinary heartbeat, so that the replica is not woken for it.
         if let PeerMessage::Raft { shard, message } = &message
             && self.surroundings.pressure.lets_replicas_rest()
             && self.replicas.hear_heartbeat(from, *shard, message)
@@ -213,6 +218,8 @@ impl<S: StateStore> Node<S> {
         let replicas = &mut self.replicas;
         let cx = &mut self.surroundings.lend(outputs);
         match &message {
+            // raft may see a snapshot only after its files have arrived and were verified, so one must come as an
+            // offer.
             PeerMessage::Raft { message, .. } if message.snapshot.is_some() => {
                 let reason = MessageRefusal::SnapshotWithoutOffer;
                 return refuse(from, Some(shard), reason, cx.outputs);
@@ -224,7 +231,7 @@ impl<S: StateStore> Node<S> {
             &PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 return self.snapshot_sender.receiver_ended(from, stream, complete, replicas, cx);
             }
-            // The replica gets this message too.
+            // The replica gets this message too, since a peer without a state changes its verdicts on checkpoints.
             &PeerMessage::StateAsk { at_least, at_most, .. } => {
                 self.snapshot_sender.state_asked(from, shard, at_least..=at_most, replicas, cx);
             }
@@ -265,12 +272,17 @@ impl<S: StateStore> Node<S> {
         if let Err(error) = self.check_operation(&request.operation) {
             return outputs.push(Output::Reply { request: request.id, result: Err(error) });
         }
+
+        // The steps of a backup go to the node, which keeps the files that they read.
         if let Operation::Backup(backup) = &request.operation
             && let (&BackupRequest::Step(cut, step), Some(_)) = (&**backup, self.replicas.get(request.shard))
         {
             let cx = &mut self.surroundings.lend(outputs);
             return self.backup_files.step(request.id, (request.shard, cut), step, &mut self.replicas, cx);
         }
+
+        // A transaction with several hash tags may span shards, and the node of its primary shard coordinates it. At
+        // any other node `submit` tells the caller where that shard is.
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         match &request.operation {
             Operation::Transact(transaction)
@@ -299,7 +311,8 @@ impl<S: StateStore> Node<S> {
         }
         self.peers.check_operation(operation, view.map.map())?;
 
-        // Otherwise the caller would wait for a raise until its deadline.
+        // An operator holds the cluster below the level that the operation needs. Without this refusal the caller would
+        // wait for a raise until its deadline.
         let held = view.level();
         if held < Level::NEWEST && operation.level() > held.max(Level::TOPICS) && self.levels.is_held(&self.replicas) {
             let needed = operation.level();
@@ -314,12 +327,18 @@ impl<S: StateStore> Node<S> {
         self.surroundings.outbox.batcher.synced(report.number);
         self.pings.note_sync(report.sync_micros, self.surroundings.clock.steady());
         self.surroundings.pressure.note_log(report, &self.surroundings.settings);
+
         let cx = &mut self.surroundings.lend(outputs);
         self.replicas.synced(report.number, cx, |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
+
+        // Files of removed replicas may be deleted, and a table of users may be stored, only once their blocks are
+        // synced.
         self.lifecycle.synced(report.number, cx.outputs);
         self.user_sync.synced(report.number, cx.outputs);
+
+        // The log can't free its oldest segment while these shards still have entries in it.
         for shard in &report.pinned_by {
             self.replicas.work_on(*shard, cx, |replica, cx| replica.relieve_log(cx));
         }
@@ -327,6 +346,7 @@ impl<S: StateStore> Node<S> {
 
     fn fetched(&mut self, fetch: &Fetch, outputs: &mut Vec<Output>) {
         self.surroundings.outbox.fetches.end(fetch);
+        // The replica that began the fetch may have been removed meanwhile, and replaced by another one of its shard.
         if self.replicas.get(fetch.shard).is_some_and(|replica| replica.id() == fetch.replica) {
             let cx = &mut self.surroundings.lend(outputs);
             self.replicas.work_on(fetch.shard, cx, |replica, cx| replica.fetched(fetch, cx));
@@ -354,6 +374,8 @@ impl<S: StateStore> Node<S> {
             CheckpointEvent::Offered { stream, .. }
             | CheckpointEvent::OfferFailed { stream }
             | CheckpointEvent::PieceRead { stream, .. } => {
+                // Backups and snapshots read their files by the same jobs. An event for no stream of a backup is a
+                // snapshot's.
                 let Some(event) = self.backup_files.checkpoint_event(*stream, event, replicas, cx) else { return };
                 return self.snapshot_sender.checkpoint_event(event, replicas, cx);
             }
@@ -381,6 +403,7 @@ impl<S: StateStore> Node<S> {
         let is_confirmed = matches!(event, CheckpointEvent::Confirmed { .. });
         replicas.work_on(shard, cx, |replica, cx| replica.checkpoint_event(event, cx));
 
+        // Backups and splits copy only confirmed checkpoints, and may have been waiting for this one.
         if is_confirmed {
             self.backup_files.confirmed(shard, replicas, cx);
             let (splits, mut scope) = self.lend_to_splits(outputs);

@@ -51,10 +51,13 @@ pub fn open_log<D: LogDisk>(
     if has_checkpoints {
         return Err(OpenLogError::WithoutIdentity { what: "checkpoints" });
     }
+
     match Log::create(disk()?, settings.clone()) {
         Err(LogError::Exists) => {}
         made => return Ok((made?, Recovered::default())),
     }
+
+    // A first start that was interrupted leaves a log without an identity. That is harmless only if the log is empty.
     let (log, recovered) = Log::open(disk()?, settings)?;
     if recovered != Recovered::default() {
         return Err(OpenLogError::WithoutIdentity { what: "a log that is in use" });

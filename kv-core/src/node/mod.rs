@@ -119,6 +119,8 @@ impl<S: StateStore> Node<S> {
         self.surroundings.begin_turn(now, self.replicas.begin_turn(), self.replicas.shards().len());
         self.surroundings.budget.share_among(self.replicas.shards().len());
 
+        // All inputs are taken before any replica advances, so that the writes of a shard share an entry and all reads
+        // share a round.
         let mut has_ticked = false;
         let first_output = outputs.len();
         for input in inputs.drain(..) {
@@ -126,6 +128,7 @@ impl<S: StateStore> Node<S> {
             self.take(input, outputs);
         }
 
+        // The rounds leave after the last pass, when every shard has added its claim.
         self.advance_replicas(outputs);
         self.go_on_with_replies(first_output, outputs);
         self.surroundings.outbox.rounds.emit(outputs);
@@ -133,6 +136,8 @@ impl<S: StateStore> Node<S> {
         if self.surroundings.budget.has_applied(&self.surroundings.settings) {
             self.upkeep.note_applied();
         }
+
+        // A turn without a tick looks only at the replicas that it has touched, since a visit of all is costly.
         if has_ticked {
             self.checkpoint_and_trim(outputs);
         } else {
@@ -146,6 +151,9 @@ impl<S: StateStore> Node<S> {
             let is_disk_full = self.surroundings.pressure.is_disk_full();
             outputs.push(Output::LogBatch(LogBatch { is_disk_full, ..block }));
         }
+
+        // A reply to one of the node's own requests must never reach the shell. The next turn handles those that are
+        // left.
         self.coordinator.take_replies(first_output, outputs);
         self.replicas.end_turn();
     }

@@ -190,6 +190,8 @@ fn open_replicas(
         let replica = recovered.replica;
         let row = founding.shards.iter().find(|row| row.shard == shard);
         let founded = row.filter(|row| row.replica_on(node) == Some(replica));
+
+        // Until members can change, a node has no replicas but those of the founding.
         if founded.is_none() && log.level < Level::MEMBERS {
             let what = format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
             return Err(OpenError::Damaged { what });
@@ -211,6 +213,9 @@ fn open_replicas(
 fn start_replicas<S: StateStore>(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_, S>) {
     let is_preferred = |shard: ShardId| cx.map.row(shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
     let mut order = replicas.shards().to_vec();
+
+    // A node has many states to prove. Those come first that the cluster is waiting for: the map, and the shards that
+    // this node is to lead.
     order.sort_unstable_by_key(|shard| (!is_preferred(*shard) && *shard != META_SHARD, *shard));
     for shard in order {
         replicas.work_on(shard, cx, |replica, cx| replica.load(cx));

@@ -88,6 +88,7 @@ impl CommitAttempt {
         self.unanswered -= keys.len();
 
         match result {
+            // The grant must name exactly the keys of the part, since the `Decide` relies on a lock for each.
             Ok(StepAnswer::Granted(granted)) if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) => {
                 return self.take_locks(whole, granted, room_bytes);
             }

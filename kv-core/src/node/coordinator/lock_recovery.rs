@@ -64,6 +64,7 @@ impl LockRecovery {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_, S>,
     ) {
+        // A list keeps a committed lock until its write is done. These are done, and leave their lists in one step.
         for locks in std::mem::take(&mut self.finished).chunks(TRANSACTION_KEYS_MAX) {
             sender.send(Step::Forget(locks.to_vec()), Purpose::Forget, shards, cx);
         }
@@ -85,6 +86,8 @@ impl LockRecovery {
             };
             locks.chunks(TRANSACTION_KEYS_MAX).map(move |locks| (owner.primary, Step::Resolve(resolve(locks))))
         });
+
+        // A lock stands on a list only if its transaction has committed, so it is finished without a question.
         let finishes = listed.iter().flat_map(|(primary, locks)| {
             locks.chunks(TRANSACTION_KEYS_MAX).map(|locks| (*primary, Step::Finish(locks.to_vec())))
         });
@@ -99,6 +102,8 @@ impl LockRecovery {
     }
 
     fn scan(&mut self, replicas: &Replicas, being_freed: &BTreeSet<LockId>) -> Abandoned {
+        // A lock that one scan sees most likely belongs to a running transaction. Only one that two scans see counts as
+        // abandoned.
         let old_locks = std::mem::take(&mut self.seen_locks);
         let old_listed = std::mem::take(&mut self.seen_listed);
         let mut abandoned = Abandoned::default();

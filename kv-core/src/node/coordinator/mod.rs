@@ -129,6 +129,8 @@ impl Coordinator {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_, S>,
     ) {
+        // A step that comes on a detour is passed on to the leader. Any other goes to the replica here like a client's
+        // request, and its reply goes back to the peer.
         if let Some((shard, step)) = self.sender.detours.pass_on(from, number, shard, step, shards.replicas, cx) {
             let asker = Asker::Peer(from, number);
             self.sender.own_requests.submit(asker, shard, Operation::Step(step), SERVED_MICROS, shards, cx);

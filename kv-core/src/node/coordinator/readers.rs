@@ -98,6 +98,8 @@ impl Readers {
 
     /// The next transaction that has waited for a key which is free now.
     pub(super) fn next(&mut self) -> Option<u64> {
+        // A key stays on the list while it is free and has waiters. The waiter that is returned may be gone, or may
+        // have to wait for another key, and then the next one gets its turn.
         while let Some(key) = self.freed.last() {
             if let Some(turns) = self.keys.get_mut(key).filter(|turns| turns.is_free()) {
                 if let Some(transaction) = turns.waiting.pop_front() {

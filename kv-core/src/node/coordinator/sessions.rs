@@ -49,6 +49,7 @@ impl OwnSessions {
 
     /// The attempt with this sequence has ended, so the shard may forget its outcome.
     pub(super) fn close(&mut self, shard: ShardId, stamp: SessionStamp) {
+        // The shard may have dropped the attempt's session meanwhile, and its sequence means nothing in the new one.
         if let Some(Some((session, window))) = self.0.get_mut(&shard)
             && *session == stamp.session
         {

@@ -133,6 +133,8 @@ impl StepSender {
         cx: &mut Context<'_, S>,
     ) {
         let PendingStep { step, purpose, deadline, relay, .. } = whole;
+        // The map may have changed since the last sending. If a split has divided the step, each part gets a number and
+        // a relay of its own, so that a late answer to the whole is not taken for that of a part.
         let parts = step.divide(|position| cx.map.row_at(position).map(|row| row.shard));
         let (number, relay) = if parts.len() == 1 { (number, relay) } else { (None, None) };
         for (shard, step) in parts {
@@ -189,6 +191,7 @@ impl StepSender {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_, S>,
     ) -> Option<EndedStep> {
+        // An unknown number belongs to a step that this node has passed on for a peer, or to one that has ended.
         let Some(mut pending) = self.pending.remove(&number) else {
             self.detours.answered(number, result, cx.outputs);
             return None;
@@ -204,6 +207,7 @@ impl StepSender {
                 return Some(pending.end(Ok(answer)));
             }
             (Err(failure), Some(shard)) => {
+                // If the peer names a leader that this node can't reach, the peer is asked once to pass the step on.
                 let detour = Detours::marked(shard, from, failure.leader, shards.peers, NodeView::of(cx));
                 let Some(marked) = detour.filter(|_| !pending.is_on_detour) else {
                     let retry = self.judge_failure(&mut pending, (from, shard), failure, shards, cx);
@@ -229,20 +233,26 @@ impl StepSender {
         shards: &mut LocalShards<'_>,
         cx: &Context<'_, S>,
     ) -> Retry {
+        // A replica here knows its shard's leader. For other shards the sender keeps a guess, and this failure ends it.
+        // Behind a silent node the next one in the row becomes the guess.
         let is_elsewhere = shards.replicas.get(shard).is_none();
         let is_silent = (failure.kind == ErrorKind::Timeout || cx.health.is_lost(from)) && is_elsewhere;
         let next = if is_silent { node_behind(from, shard, cx.map) } else { None };
         self.leaders.remove(&shard);
         self.leaders.extend(next.map(|next| (shard, next)));
+
+        // The map may be outdated: the shard may have been split, or have moved to other nodes.
         if failure.kind == ErrorKind::StaleEpoch || is_elsewhere {
             point!(StepMetASplit if failure.kind == ErrorKind::StaleEpoch);
             shards.map_sync.fetch_soon();
         }
+
         let leader = failure.leader.filter(|leader| cx.map.node(*leader).is_some());
         // A step that frees locks is sent again under overload: locks that stay would add to the load.
         let is_patient = failure.kind == ErrorKind::Overloaded && pending.step.transaction().is_none();
         let kind = if is_patient { ErrorKind::NoQuorum } else { failure.kind };
         let error = Error::unknown(kind, "a step has failed").with(|detail| detail.leader = leader);
+
         debug_assert!(pending.relay.is_some(), "a step that was sent has a relay");
         let retry = pending.relay.as_mut().map_or(Retry::No, |relay| relay.failed(from, &error, cx.steady));
         if next.is_some() {

@@ -146,6 +146,8 @@ impl Transactions {
 
         let primary = shards.replicas.state(shard);
         let turns = Readers::turns_of(&transaction, primary);
+
+        // The turn comes before the sequence, so that a reader that waits takes no place in the session's window.
         if !self.readers.admit(number, &turns) {
             return self.set_phase(number, Phase::Yielding);
         }
@@ -210,6 +212,8 @@ impl Transactions {
         let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
         if let Ok(StepAnswer::GivesWay(key, micros)) = &result {
+            // Writers have this key for a while. Other readers of it wait at this node, and don't lock their other keys
+            // in vain.
             self.readers.close(key, *micros, cx.steady);
         }
         self.bytes += attempt.prepared(transaction, &prepare.part, result, room_bytes);
@@ -262,6 +266,8 @@ impl Transactions {
             (Decision::NotDone(NotDone::Refused(refusal)), _) => transacted(Transacted::Refused(refusal)),
             (Decision::NotDone(NotDone::TooLarge), _) => Err(Transaction::too_large()),
             (Decision::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
+            // A retry needs a new sequence. The node can take one from its own session, but a caller with a session
+            // must hear of the abort and take its own.
             (Decision::NotDone(NotDone::Aborted), None) if has_own_session => return self.pause(number, cx),
             (Decision::NotDone(NotDone::Aborted), None) => transacted(Transacted::Aborted),
             (Decision::Forgotten, _) => {
@@ -270,6 +276,8 @@ impl Transactions {
             }
         };
 
+        // A retry that gets through shows that its shard is not stuck, so that shard does not back off at the next
+        // tick.
         let retry = self.open.get(&number).filter(|open| open.aborts > 0 && result.is_ok());
         self.progressing.extend(retry.map(|open| open.shard));
         self.end(number, result, cx.outputs);
@@ -319,6 +327,7 @@ impl Transactions {
 
     /// Forgets a transaction, and answers its caller unless that has an answer already.
     fn end(&mut self, number: u64, result: Result<Answer, Error>, outputs: &mut Vec<Output>) {
+        // Leaving the attempt gives back its bytes, its turns and its sequence. The new phase does not matter.
         self.set_phase(number, Phase::Opening);
         let Some(open) = self.open.remove(&number) else { return };
         self.bytes -= charge_of(&open.transaction);
@@ -354,6 +363,7 @@ impl Transactions {
                 Phase::Pausing(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
                 Phase::Pausing(_) if open.aborts > 1 && !is_late && backing_off.contains(&open.shard) => {}
                 Phase::Pausing(_) => beginning.push(*number),
+                // `begin_attempt` ends a transaction that is late, with a timeout.
                 Phase::Opening | Phase::Yielding if is_late => beginning.push(*number),
                 Phase::Attempting(_) | Phase::Opening | Phase::Yielding => {}
             }

@@ -46,6 +46,8 @@ impl Divisibility {
         }
 
         let measurement = self.0.entry(leader.id()).or_default();
+
+        // Sums that were taken before a split say nothing about the present arc.
         measurement.slices.take_if(|slices| Some(slices.arc) != size.arc);
         let enough_bytes = split_bytes / PARTS;
         if measurement.slices.is_some_and(|slices| slices.can_be_parted(enough_bytes)) {
@@ -61,6 +63,8 @@ impl Divisibility {
             let job = CheckpointJob::SumSlices { shard: leader.shard(), replica: leader.id(), enough_bytes };
             outputs.push(Output::Checkpoint(Box::new(job)));
         }
+
+        // The planner splits no shard whose size comes without an arc.
         ShardSize { arc: None, ..size }
     }
 

@@ -57,6 +57,7 @@ impl Levels {
     /// Tells the shell if connections need a higher level than before, or no longer do.
     #[inline]
     pub(crate) fn require(&mut self, map: &CheckedMap, batcher: &Batcher, outputs: &mut Vec<Output>) {
+        // The map may lag behind the log. An entry of a higher level counts as soon as it is written, or about to be.
         let known = map.map().members.level.max(self.log_level).max(batcher.level());
         let required = known.max(self.raising.unwrap_or_default());
         if required != self.required {
@@ -70,14 +71,19 @@ impl Levels {
         let view = NodeView::of(cx);
         let present = view.level();
         let is_due = !self.is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;
+
+        // A raise that was begun is proposed again until the map shows it, without a new look at the peers.
         let begun = self.raising.take().filter(|level| is_due && *level > present);
         let agreed = || peers.agreed_level(view).filter(|level| *level > present);
         let Some(level) = begun.or_else(|| is_due.then(agreed)?) else { return };
         debug_assert!(level <= view.settings.level, "a node proposes no level that its own build lacks");
         point!(LevelRaised if begun.is_none());
+
+        // Peers with older builds are shut out first, since they could not read the entry of the raise.
         self.raising = Some(level);
         self.require(cx.map, &cx.outbox.batcher, cx.outputs);
         debug_assert!(self.required >= level, "older peers are shut out before the raise is proposed");
+
         let mut map = view.map.map().clone();
         // The operator of a cluster that an older build may have founded does not expect it to change by itself.
         map.members.awaits_acceptance = peers.has_met_older() || !self.is_first_start;

@@ -101,6 +101,8 @@ impl Lifecycle {
         replicas: &Replicas,
         cx: &mut Context<'_, S>,
     ) -> bool {
+        // Only the map can justify a replica, so that no single peer can have this node create one. It must name the
+        // replica for this node, and the sender as a node of the same shard.
         let place = ReplicaPlace { replica, node: cx.node };
         let map = cx.map;
         let is_planned =
@@ -109,6 +111,9 @@ impl Lifecycle {
             point!(ReplicaRequestedTooEarly);
             return false;
         }
+
+        // The leader repeats its request until the replica answers, so one that exists, is being copied or was removed
+        // is passed over in silence.
         if !configuration.places().any(|known| known == place) || configuration.check().is_err() {
             refuse(from, Some(shard), MessageRefusal::InvalidReplicaCreation, cx.outputs);
         } else if replicas.get(shard).is_none() && !self.is_copying(replica) && !self.has_tombstone(replica) {
@@ -173,6 +178,8 @@ impl Lifecycle {
         for (shard, replica) in removed.map(|replica| (replica.shard(), replica.id())).collect::<Vec<_>>() {
             point!(ReplicaRemoved);
             replicas.remove(shard, cx);
+
+            // The files stay until this block is synced: `synced` deletes them.
             let block = cx.outbox.batcher.push(vec![Record::Tombstone { shard, replica }]);
             debug_assert!(self.leaving.last().is_none_or(|(last, _)| *last <= block), "blocks are written in order");
             self.leaving.push((block, replica));
@@ -207,6 +214,7 @@ impl Lifecycle {
             let plan = configuration.plan;
             meta::report(ClusterCommand::Follow { shard, index, plan, voters, others }, replicas, view, outputs);
         }
+
         let gone = self.find_gone(replicas, view, outputs);
         if !gone.is_empty() {
             meta::report(ClusterCommand::Gone { node: view.node, replicas: gone }, replicas, view, outputs);
@@ -224,6 +232,8 @@ impl Lifecycle {
                 && !self.leaving.iter().any(|(_, leaving)| leaving == replica)
         };
         let gone = removed.map(|(replica, _)| *replica).filter(is_gone);
+
+        // The meta shard forgets a replica that is reported as gone, and nobody would delete its files afterwards.
         let (gone, unlogged): (Vec<_>, Vec<_>) =
             gone.partition(|replica| self.has_tombstone(*replica) || self.unlogged.contains(replica));
         for replica in unlogged {

@@ -110,12 +110,17 @@ impl MapSync {
         if !is_due {
             return;
         }
+
+        // The description is sent again until the map shows it, since nobody answers that message.
         if let Some(own) = &self.own
             && view.map.node(view.node) != Some(own)
             && !record(own, replicas)
         {
             meta::send_to_leader(&PeerMessage::DescribeNode(own.clone()), replicas, view, outputs);
         }
+
+        // A replica of the meta shard that hears its leader brings new maps by itself. One that hears none may have
+        // been removed from its group, and would keep its old map for ever.
         let has_meta = replicas.get(META_SHARD).is_some_and(|own| own.state().is_some() && own.hears_leader());
         if !has_meta && let Some(to) = self.next_source(view) {
             debug_assert_ne!(to, view.node, "a node asks only others for a map");
@@ -128,6 +133,9 @@ impl MapSync {
     fn next_source(&mut self, view: NodeView<'_>) -> Option<NodeId> {
         debug_assert!(self.strangers.len() <= STRANGERS_MAX, "the strangers stay within their bound");
         self.fetches += 1;
+
+        // All nodes that held the meta shard on the map here may have given it up since. So every other request goes to
+        // any node.
         let mut nodes: Vec<NodeId> = match self.fetches % 2 {
             0 if view.level() > Level::FIRST || !self.strangers.is_empty() => {
                 view.nodes().chain(self.strangers.iter().copied()).collect()
@@ -183,6 +191,7 @@ impl MapSync {
             return false;
         }
         let Some(told) = map.with_changes(changes) else {
+            // The changes don't fit the map here, so the next request asks for a whole map.
             self.needs_whole = true;
             return false;
         };
@@ -200,6 +209,8 @@ impl MapSync {
         outputs: &mut Vec<Output>,
     ) -> bool {
         self.needs_whole = false;
+        // Until members can change, a map can differ from that of the founding only in addresses, and only a node with
+        // the meta shard may send one. Later any layout is possible, so the sender must be trusted or confirmed.
         let can_members_change = told.members.level >= Level::MEMBERS;
         let is_possible = (can_members_change || self.has_founding_layout(told))
             && told.version.0 <= VERSION_MAX
@@ -255,6 +266,7 @@ pub(crate) fn described(
     outputs: &mut Vec<Output>,
 ) {
     let texts = [&description.peer_address, &description.client_address, &description.zone];
+    // A node may describe only itself, and only as the incarnation that the map knows.
     let is_honest = description.node == from
         && description.weight > 0
         && texts.iter().all(|text| text.len() <= ADDRESS_BYTES_MAX)

@@ -46,6 +46,8 @@ impl Peers {
         if let Some(level) = level {
             self.left_out.remove(&peer);
             self.has_met_older |= level < own_level;
+
+            // A peer that comes back with another build starts its count anew.
             let ticks = known.filter(|known| known.level == level).map_or(0, |known| known.ticks);
             self.contacts.insert(peer, Contact { level, ticks });
         }
@@ -75,6 +77,9 @@ impl Peers {
             "only silent nodes are left out"
         );
         let mut others = view.peers().filter(|node| !self.left_out.contains(node));
+
+        // During a rolling upgrade an operator may still want to go back, and a raise would forbid that. So once an
+        // older build was met, each peer must have run the new one for a while.
         others.try_fold(view.settings.level, |lowest, node| {
             let contact = self.contacts.get(&node)?;
             (!self.has_met_older || contact.ticks >= view.settings.raise_ticks).then_some(lowest.min(contact.level))
@@ -111,6 +116,8 @@ impl Peers {
             2 * row.replicas.iter().filter(|place| is_upgraded(place.node)).count() > row.replicas.len()
         };
         let mut older = names(view.nodes().filter(|node| !is_upgraded(*node)));
+
+        // The node is left out only if it is silent, and every shard has a majority of upgraded replicas without it.
         if let ClusterCommand::Stand { node, standing: Standing::Leaving } = command
             && !self.contacts.contains_key(node)
             && view.map.map().shards.iter().all(has_majority)

@@ -122,6 +122,7 @@ impl Pings {
             partner.told = Some((ping, self.ticks));
         }
 
+        // A stalled disk ends no sync, and would look idle. So the sync that is running counts too.
         let (ended, micros) = self.last_sync;
         let last_micros = if cx.steady.micros_since(ended) <= SYNC_FRESH_MICROS { micros } else { 0 };
         let running_micros = cx.outbox.batcher.whole_ticks_in_flight().saturating_mul(cx.settings.tick_micros);
@@ -154,6 +155,8 @@ impl Pings {
         }
 
         self.follow_map(view);
+
+        // A verdict expires, or a partner that has stopped pinging would keep this node slow for ever.
         for partner in self.partners.values_mut() {
             partner.told.take_if(|(_, came)| self.ticks - *came > view.settings.election_ticks);
         }

@@ -91,13 +91,16 @@ impl Planning {
         let sizes = led.map(|leader| (leader.shard(), self.divisibility.size_to_report(leader, split_bytes, outputs)));
         let usage = DiskUsage { room_bytes, shards: sizes.collect() };
         if !meta::is_led_here(replicas) {
-            // What a former leader has heard is outdated by the time it leads again.
+            // This node may lead the meta shard again later, and the reports that it holds would be outdated by then.
+            // Only the measurements of its own shards stay.
             let divisibility = std::mem::take(&mut self.divisibility);
             *self = Self { founders: self.founders, divisibility, ..Self::default() };
             return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
         }
+
         self.usage_told(view.node, &usage, replicas, view.map);
         self.note_oversized(view);
+
         let map = view.map.map();
         let planner_input = &self.planner_input(settings, peers, replicas, view);
         let is_reached = |node: NodeId| peers.hears(node);
@@ -134,6 +137,8 @@ impl Planning {
             let is_present = view.map.row(**shard).is_some_and(|row| row.arc == size.arc);
             limit > 0 && size.bytes > limit && is_present
         };
+
+        // A shard that stays too large keeps the tick at which it first was. One that shrinks in between starts anew.
         let since = |(shard, _): (&ShardId, _)| (*shard, self.oversized.get(shard).copied().unwrap_or(self.ticks));
         self.oversized = self.sizes.iter().filter(is_oversized).map(since).collect();
     }
@@ -150,6 +155,7 @@ impl Planning {
         let silences = meta::silences(replicas);
         let dead = silences.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
         PlannerInput {
+            // A node that has not reported yet counts as full, so that no data is planned on it.
             room: view.nodes().map(|node| (node, self.room.get(&node).copied().unwrap_or(0))).collect(),
             bytes: self.sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect(),
             oversized: self

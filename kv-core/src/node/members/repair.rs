@@ -108,6 +108,9 @@ impl Repair {
     fn silent(&mut self, own: NodeId, unheard: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
         self.reports.retain(|_, (at, _)| self.ticks - *at <= REPORT_TICKS);
         let hosts = &map.members.hosts;
+
+        // Witnesses are counted by host, since the members of a host share its links. This node is a witness against
+        // each node that it does not hear.
         let mut witnesses = BTreeMap::from_iter(unheard.iter().map(|node| (*node, BTreeSet::from([hosts.of(own)]))));
         let answering =
             hosts.of_all(map.nodes.iter().map(|node| node.node).filter(|node| !unheard.contains(node))).len();
@@ -157,6 +160,7 @@ impl Repair {
             Some(_) => hold(map, silent, dead),
         };
 
+        // A node that has come back goes first, and no hold applies to it. Each check changes one standing at most.
         let change = match (back, dead) {
             (Some(node), _) => ClusterCommand::Back { node },
             (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {

@@ -63,12 +63,15 @@ impl AddressClaims {
         }
 
         for node in map.nodes.iter().filter(|node| node.peer_address == by.peer_address).map(|node| node.node) {
+            // The wait starts anew when another directory claims the address.
             let claim = self.0.entry(node).or_insert((by.incarnation, 0));
             if claim.0 != by.incarnation {
                 *claim = (by.incarnation, 0);
             }
             let has_lasted = claim.1 >= CLAIM_MICROS;
 
+            // The old disk may be all that can bring back a shard without a majority, so the member stays while it has
+            // such a shard.
             let survives = |row: &ShardRow| {
                 2 * row.replicas.iter().filter(|place| peers.hears(place.node)).count() > row.replicas.len()
             };

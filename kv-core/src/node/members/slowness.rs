@@ -65,6 +65,7 @@ impl Slowness {
             return;
         };
 
+        // Only the start of a slowness can be a relapse. Further verdicts during it move its end, and double nothing.
         if self.reason.is_none() {
             let is_relapse = self.until.is_some_and(|ended| steady.micros_since(ended) < RELAPSE_MICROS);
             self.doublings = if is_relapse { DOUBLINGS_MAX.min(self.doublings + 1) } else { 0 };
@@ -80,6 +81,8 @@ impl Slowness {
 
     /// The reason for which most partners find this node slow, if they do.
     fn majority(&self, verdicts: Verdicts) -> Option<SlowReason> {
+        // An overloaded node answers late too, and its leaderships would only overload the next one. So late answers
+        // start no slowness then, although they prolong one.
         let may_be_overloaded = verdicts.has_unfit_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
         let delay = if may_be_overloaded && self.reason.is_none() { 0 } else { verdicts.delay };
 

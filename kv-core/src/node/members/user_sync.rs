@@ -76,10 +76,13 @@ impl UserSync {
         if !self.ticks.is_multiple_of(TELL_TICKS) {
             return;
         }
+
         let turn = self.ticks / TELL_TICKS % view.peers().count().max(1) as u64;
         if let Some(peer) = view.peers().nth(turn as usize) {
             self.tell_version(peer, outputs);
         }
+
+        // After a recovery the meta shard may have an older table, in which revoked users are still valid.
         if self.leads_older_meta(replicas) {
             meta::propose(ClusterCommand::UserStore(Box::new(UserStoreCommand::Restore(users))), replicas);
         }
@@ -111,6 +114,7 @@ impl UserSync {
             Some(users) if users.version() > version => {
                 PeerMessage::UsersTell { users: Arc::clone(users), is_current: is_meta_current(replicas) }
             }
+            // The peer has the newer table, and sends it when it hears this node's version.
             _ if version > self.version() => PeerMessage::UsersVersion(self.version()),
             _ => return,
         };
@@ -128,6 +132,8 @@ impl UserSync {
     ) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_news(&users) && (is_current || !is_locked) {
+            // The empty block raises the log's level, and the table is stored only after its sync. So a build that
+            // knows no users refuses this directory, and never runs it without authentication.
             cx.outbox.batcher.need_level(Level::MEMBERS);
             let fence = cx.outbox.batcher.push(Vec::new());
             debug_assert!(self.fence <= Some(fence), "a newer table waits for a block that is no earlier");

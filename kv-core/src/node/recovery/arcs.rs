@@ -60,6 +60,7 @@ impl Extent {
         let mut splits: Vec<_> = split_children.iter().map(|split_child| split_child.split.clone()).collect();
         for command in entries.flat_map(commands) {
             match command {
+                // A split that was proposed twice cuts only once: the second time its position is outside the arc.
                 Command::Split(split) if arc.first < split.cut && split.cut <= arc.last => {
                     kept.insert(split.child, Arc { first: split.cut, ..arc });
                     arc.last = Position(split.cut.0 - 1);
@@ -102,6 +103,8 @@ pub(super) fn divide_ring<'a>(
     let mut next = Some(Position(0));
     while let Some(first) = next {
         let (shard, reach) = kept.get(&first).copied().unwrap_or_else(|| {
+            // No kept replica begins here, so this part of the ring begins anew. It keeps the number of its shard on
+            // the map only if it begins where that shard did.
             let (_, (shard, arc)) = mapped.range(first..).next().expect("the arcs of a checked map cover the ring");
             if arc.first == first {
                 return (*shard, arc.last);
@@ -109,6 +112,8 @@ pub(super) fn divide_ring<'a>(
             highest = highest.next();
             (highest, arc.last)
         });
+
+        // A shard that still has the records of a kept child gives way to that child.
         let other = kept.range(first..=reach).map(|(begin, _)| *begin).find(|begin| *begin > first);
         let last = other.map_or(reach, |begin| Position(begin.0 - 1));
         arcs.insert(shard, Arc { first, last });

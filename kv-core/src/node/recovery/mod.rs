@@ -149,6 +149,8 @@ impl Recovery {
         let lost = known.filter(|node| !is_left(*node) && is_member(*node)).collect();
         let copies: Vec<NodeId> =
             survivors.iter().filter(|left| is_older_copy(left, survivors)).map(|left| left.node).collect();
+
+        // The lost nodes may have given out replica ids that no directory here knows, so new ids leap far ahead.
         let mut next_replica = highest_replica(newest, survivors).0 + RECOVERY_LEAP / 2;
         let mut held: BTreeMap<NodeId, usize> = survivors.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
@@ -178,6 +180,7 @@ impl Recovery {
         for shard in std::iter::once(META_SHARD).chain(arcs.keys().copied()) {
             let (place, left) = match best(shard) {
                 Some(best) => (best.place, left_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
+                // Nothing is left of this shard. It begins anew on the node that has got the fewest shards so far.
                 None => {
                     next_replica += 1;
                     let emptiest = held.iter().min_by_key(|(_, shards)| **shards).map(|(node, _)| *node);
@@ -281,6 +284,8 @@ impl Recovery {
             }
         }
 
+        // A map or the founding record names these replicas, but this log does not. Without a tombstone the node could
+        // create them after its start, beside the replica that is kept.
         let is_unwritten = |shard: ShardId, place: ReplicaPlace| {
             let log = &survivor.recovered;
             place.node == survivor.node
@@ -303,7 +308,9 @@ impl Recovery {
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
             let mut records = vec![created(shard.shard, shard.place, self.recoveries())];
             records.append(&mut self.go_on(shard.shard, &begun, survivor.node));
-            // A replica without a usable state may still be there.
+
+            // These records go with the second batch, behind the tombstones: the node may still have a replica of this
+            // shard that has no usable state.
             removed.push(records);
         }
         [go_on, removed]
@@ -362,6 +369,9 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, survivors: &'a [Surviving
         let checkpoint = header.map(|header| header.index);
         let arc = header.map_or_else(|| founding.row(shard)?.arc, |header| header.arc);
         let later = recovered.entries.iter().filter(|entry| Some(entry.index) > checkpoint);
+
+        // A replica needs a state from which its log goes on: a checkpoint that is not below the boundary, or the
+        // founding's empty state if no entry was given up.
         let has_first = begins_at == LogIndex(1) && founded(left.node, recovered.replica);
         let has_state = begins_at > LogIndex(0) && (checkpoint >= Some(begins_at) || has_first);
         has_state.then(|| Candidate {
@@ -419,6 +429,7 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
         changes.push(change);
     };
 
+    // A joint configuration admits no other change before it is left.
     if present.is_joint() {
         take(&mut present, ConfigurationStep::Leave);
     }
@@ -427,6 +438,7 @@ fn changes(mut present: Configuration, kept: ReplicaPlace) -> Vec<ConfigurationC
         take(&mut present, ConfigurationStep::Add(kept));
     }
 
+    // Only learners can be removed, so the other voters are demoted first.
     let demote: Vec<_> = present.voters.iter().copied().filter(|voter| *voter != kept.replica).collect();
     let promote: Vec<_> = present.learners.iter().copied().filter(|learner| *learner == kept.replica).collect();
     if !(demote.is_empty() && promote.is_empty()) {
@@ -487,6 +499,8 @@ fn map_after(
     map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
+
+    // The epochs leap above all that the lost nodes may have given, so that no row of theirs counts as newer.
     let epoch = Epoch((recoveries_of(newest) + 1) * RECOVERY_LEAP);
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
@@ -495,6 +509,8 @@ fn map_after(
         replicas: vec![place],
     };
     map.shards = shards.iter().map(row).collect();
+
+    // The recovery ends all splits and moves that were under way. Their other replicas get tombstones.
     map.members.splits.clear();
     map.members.level = Level::NEWEST;
     map.members.plans.clear();

@@ -88,11 +88,13 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     mut read: impl FnMut(usize),
 ) -> Result<SurvivingNode, RecoveryError> {
     let mut recovered = Log::read(&mut disks.log, settings)?;
-    // Of the logs of several nodes there is no room for the writes.
+    // The logs of all nodes are in memory at once, so only the commands that the plan needs are kept. The context is
+    // copied so that it does not keep its whole block alive.
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
         entry.data = commands_on_arcs(entry);
         entry.context = Bytes::copy_from_slice(&entry.context);
     }
+
     let mut checkpoints = BTreeMap::new();
     let mut damaged = BTreeMap::new();
     let mut truncated = BTreeSet::new();
@@ -102,6 +104,7 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
         damaged.insert(shard.replica, verified.damaged);
         truncated.extend(verified.is_log_truncated.then_some(*id));
     }
+
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
     Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts })
 }

@@ -176,6 +176,9 @@ impl BackupFiles {
     fn advance_one<S: StateStore>(&mut self, name: Name, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
         let (shard, id) = name;
         let Some(kept) = self.kept.get_mut(&name) else { return };
+
+        // Until the checkpoint thread keeps the files, the wait goes on only while the mark's checkpoint can still be
+        // confirmed here.
         let replica = replicas.get(shard).filter(|replica| kept.stream.is_some() || replica.may_confirm(kept.index));
         let Some(replica) = replica.filter(|_| cx.steady < kept.until) else {
             return self.release(name, cx);
@@ -185,9 +188,12 @@ impl BackupFiles {
             let stream = *kept.stream.insert(cx.unique.next_number());
             self.streams.insert(stream, name);
             cx.start_job(CheckpointJob::Keep { shard, replica: replica.id(), stream });
-            // The leader's next mark can't take this checkpoint's place any more.
+
+            // The files are kept, so a later checkpoint can't take their place. The leader may propose marks again.
             replicas.work_on(shard, cx, |replica, cx| replica.release_cut(id, cx));
         }
+
+        // The checkpoint may take longer than the caller's deadline, so the request is answered as pending in between.
         if kept.asked.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= OFFER_ANSWER_MICROS) {
             kept.answer(BackupAnswer::Pending, cx);
         }
@@ -214,6 +220,7 @@ impl BackupFiles {
                 answer(kept.reads.pop_front()?, BackupAnswer::Piece(bytes), cx);
                 self.reads -= 1;
             }
+            // The checkpoint thread has failed to offer or read the files, or has offered those of another checkpoint.
             _ => self.release(name, cx),
         }
         None

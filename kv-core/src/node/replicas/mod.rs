@@ -139,6 +139,7 @@ impl Replicas {
         let id = request.id;
         let durability = self.durability;
         if self.work_on(request.shard, cx, |replica, cx| replica.request(request, durability, cx)).is_none() {
+            // The replica has panicked, perhaps after it had queued the command, so the outcome is unknown.
             cx.reply(id, Err(Error::unknown(ErrorKind::Internal, "the replica failed on the request")));
         }
     }

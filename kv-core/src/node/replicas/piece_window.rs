@@ -18,6 +18,8 @@ pub(super) struct PieceWindow {
 impl PieceWindow {
     /// Takes a request. One that shows no progress means that pieces were lost.
     pub(super) fn request(&mut self, (file, offset): (u32, u64), ahead: u32) {
+        // A request for a piece that is already on its way only moves the window. Any other makes the sender go on from
+        // that piece.
         let is_under_way = file == self.wanted.0 && self.wanted.1 < offset && offset < self.sent;
         if !is_under_way {
             self.next = Some(offset);
@@ -36,6 +38,7 @@ impl PieceWindow {
 
     /// A piece of so many bytes was sent. An empty one could not be read.
     pub(super) fn note_sent(&mut self, (file, offset): (u32, u64), bytes: u64, file_bytes: u64) {
+        // A request that came during the read may have moved the window elsewhere, and then this piece does not count.
         if (file, Some(offset)) == (self.wanted.0, self.next) {
             self.piece_bytes = bytes;
             self.sent = offset.saturating_add(bytes);

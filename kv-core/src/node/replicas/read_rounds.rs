@@ -45,6 +45,8 @@ pub(crate) fn asked<S: StateStore>(
     if let Some((shard, reason)) = lie {
         refuse(from, Some(shard), reason, cx.outputs);
     }
+
+    // The promise is made before the answer leaves, since the leader will rely on it for a lease.
     if !shards.is_empty() {
         let promise_micros = promise(&shards, replicas, cx);
         cx.send(from, PeerMessage::LeadershipAnswer { round, shards, promise_micros });
@@ -92,6 +94,7 @@ pub(crate) fn answered<S: StateStore>(
     let mut lie = None;
     for shard in shards {
         match replicas.get_mut(*shard).map(|replica| replica.recognised(from, round.number, lease_micros)) {
+            // A replica needs a pass only if the answer has completed a round, so that its reads can be answered.
             Some(Ok(true)) => replicas.touch(*shard),
             Some(Ok(false)) => {}
             Some(Err(reason)) => lie = lie.or(Some((*shard, reason))),

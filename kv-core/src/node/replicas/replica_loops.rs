@@ -41,6 +41,8 @@ impl Replicas {
                 replica.tick(cx);
                 replica.needs_pass(cx)
             });
+
+            // A replica that has panicked gets a pass too, so that its new status is reported.
             if needs_pass != Some(false) {
                 self.touched.push(shard);
             }
@@ -71,6 +73,8 @@ impl Replicas {
     ) {
         let needs_pass = self.run(shard, cx, |replica, cx| {
             replica.step(from, message, cx);
+            // The answer to a heartbeat mostly leaves nothing to do, so heartbeats and their answers get a pass only if
+            // they need one.
             Heartbeat::of(message).is_none() || replica.needs_pass(cx)
         });
         if needs_pass != Some(false) {
@@ -173,6 +177,8 @@ impl Replicas {
         let may_rest = cx.pressure.lets_replicas_rest();
         let mut log_bytes = 0;
         for Slot { shard, quiescence, replica } in self.slots.all() {
+            // A replica stays quiescent until a checkpoint may be due by its age, unless the node's pressure wakes all
+            // of them.
             if let Some(quiescence) = quiescence.as_mut().filter(|_| may_rest)
                 && quiescence.visit()
             {
@@ -180,6 +186,7 @@ impl Replicas {
                 continue;
             }
             self.touched.push(shard);
+
             let slot = Slot { shard, quiescence: &mut *quiescence, replica: &mut *replica };
             let next = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
                 replica.tick_checkpoints(cx);

@@ -125,6 +125,8 @@ impl<'a> Slot<'a> {
         let Slot { quiescence, replica, .. } = self;
         let tables_bytes_before = replica.table_bytes();
         let missed = quiescence.take();
+
+        // The wake-up runs inside the guard too, since it steps raft.
         let worked = catch_unwind(AssertUnwindSafe(|| {
             if let Some(missed) = &missed {
                 replica.wake(missed);
@@ -141,6 +143,8 @@ impl<'a> Slot<'a> {
                 None
             }
         };
+
+        // This counts also after a panic: a replica that is taken out of service has dropped its memtables.
         *tables_bytes = *tables_bytes + replica.table_bytes() - tables_bytes_before;
         result
     }

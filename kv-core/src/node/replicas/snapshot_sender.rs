@@ -98,8 +98,12 @@ impl SnapshotSender {
             self.forget_streams(shard, to, replicas, cx);
             self.open(shard, to, Demand::Snapshot { replica, message: Box::new(message) }, replicas, cx)
         });
+
+        // raft waits for the end of every snapshot that it has asked for. If no stream could begin, it hears of a
+        // failure and asks again.
         replicas.work_on(shard, cx, |own, cx| {
-            // Also without a stream: the files of a receiver that waits for its next round stay pinned.
+            // This runs even without a stream, so that the files of a receiver that waits for its next round stay
+            // pinned.
             own.retain_log_for(replica, index, cx.settings.stream_ticks_max);
             if !is_begun {
                 own.snapshot_sent(replica, false);
@@ -151,6 +155,8 @@ impl SnapshotSender {
     ) -> bool {
         debug_assert!(self.streams.len() <= 2 * STREAMS_MAX, "the streams stay within their bound");
 
+        // New replicas and voters have separate places, so that moves never keep a voter waiting that a majority may
+        // need. A shard that takes more than a second at the rate of moves must also wait for other long moves.
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(to).is_none());
         let is_full = self.streams.values().filter(|other| other.is_new == is_new).count() >= STREAMS_MAX;
         let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
@@ -212,6 +218,7 @@ impl SnapshotSender {
         cx: &mut Context<'_, S>,
     ) {
         let Some(stream) = self.streams.get_mut(&number) else {
+            // The stream has ended while the checkpoint thread was choosing. Nobody else would release the files.
             return cx.outputs.push(job(CheckpointJob::Release { stream: number }));
         };
 
@@ -221,6 +228,7 @@ impl SnapshotSender {
             Demand::State(useful) if useful.contains(&manifest.index) => None,
             Demand::State(_) => return self.end(number, Ending::GivenUp, replicas, cx),
             Demand::Snapshot { message, .. } => {
+                // A checkpoint that is older than raft has asked for does not serve, so a newer one is made.
                 let Some((_, configuration)) = configuration.filter(|_| manifest.index >= wanted_index(message)) else {
                     self.end(number, Ending::GivenUp, replicas, cx);
                     if let Some(replica) = replicas.get_mut(shard) {
@@ -228,6 +236,9 @@ impl SnapshotSender {
                     }
                     return;
                 };
+
+                // The checkpoint thread may have chosen a newer checkpoint than raft has named. The message must
+                // describe the files that are sent.
                 let (index, term) = (manifest.index, manifest.term);
                 message.snapshot = Some(Box::new(SnapshotMark { index, term, configuration: configuration.clone() }));
                 Some(message.clone())
@@ -253,6 +264,8 @@ impl SnapshotSender {
         self.long_move.note_request(stream.shard, from);
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
+
+        // `KEEP_STREAM` asks for no piece. It only says that the receiver is still at work.
         if file != KEEP_STREAM {
             stream.window.request((file, offset), ahead);
             self.read_next_piece(number, settings, outputs);
@@ -263,6 +276,8 @@ impl SnapshotSender {
     fn read_next_piece(&mut self, number: u64, settings: &Settings, outputs: &mut Vec<Output>) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| !stream.is_reading) else { return };
         let Some((file, offset)) = stream.window.next() else { return };
+
+        // A rate of 0 means no limit. Otherwise the piece waits until ticks have paid for the bytes that were sent.
         if stream.is_new && (1..=self.owed_bytes).contains(&settings.move_bytes_per_tick()) {
             point!(PieceWaitedForTheRate);
         } else {
@@ -284,6 +299,8 @@ impl SnapshotSender {
         stream.is_reading = false;
         let description = stream.files.get(file as usize);
         stream.window.note_sent((file, offset), bytes.len() as u64, description.map_or(0, |file| file.bytes));
+
+        // When the stream ends, the files up to this index are pinned, so that a further round can build on them.
         stream.sent_index = stream.sent_index.max(description.and_then(index_of));
         let before: u64 = stream.files.iter().take(file as usize).map(|file| file.bytes).sum();
         stream.sent_bytes = offset.saturating_add(before + bytes.len() as u64);
@@ -352,7 +369,9 @@ impl SnapshotSender {
     /// too long, or whose replica no longer leads.
     pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
         self.pace(cx.settings, cx.outputs);
+        // A move is done when the map names the receiver as a replica of the shard.
         self.long_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));
+
         let mut over = Vec::new();
         for (number, stream) in &mut self.streams {
             stream.ticks += 1;

@@ -92,6 +92,9 @@ pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas
     // Each shard that gives up log makes a checkpoint. That is not worth it for the small shards, which together hold
     // at most a quarter of the bound.
     let large = sizes.partition_point(|(bytes, _)| *bytes > bound / 4 / sizes.len());
+
+    // First the large shards give up the log that nobody needs. If that is not enough, all shards also give up the log
+    // that receivers of snapshots need.
     for (attempt, (_, shard)) in sizes[..large].iter().chain(&sizes).enumerate() {
         if total <= bound {
             break;
@@ -144,6 +147,7 @@ pub(crate) fn trim_sessions(replicas: &mut Replicas, view: NodeView<'_>) {
     let mut over: Vec<(usize, ShardId)> = replicas.iter().filter(can_trim).map(surplus).collect();
     over.sort_unstable();
 
+    // The shards with the largest surplus go first. The others follow at a later call.
     let mut trimmed = 0;
     while let Some((surplus, shard)) = over.pop().filter(|(surplus, _)| *surplus > 0 && trimmed < TRIMMED_BYTES_MAX) {
         trimmed += surplus;

@@ -81,6 +81,9 @@ impl SplitCopies {
     ) {
         let node = scope.view.node;
         let (Some(to), Some(replica)) = (replica_on(node, split), scope.replicas.get(parent)) else { return };
+
+        // Once the parent is cut, the copy ahead has done its job. Before that, a finished copy is reported until the
+        // map shows it, and is made again for each new checkpoint so that little is left to copy after the cut.
         if replica.state().and_then(ShardState::arc).is_none_or(|arc| !arc.contains(split.cut)) {
             self.ahead.remove(&to);
         } else if self.ahead.contains_key(&to) && occasion != Occasion::NewCheckpoint {
@@ -108,6 +111,7 @@ impl SplitCopies {
     pub(super) fn forget_ended(&mut self, scope: &mut SplitScope<'_>) {
         self.ahead.retain(|replica, child| {
             let goes_on = scope.view.members().is_splitting(*child) || scope.lifecycle.is_copying(*replica);
+            // A child that has no row when its split ends was given up. Otherwise its replica has these files by now.
             if !goes_on && scope.view.map.row(*child).is_none() {
                 scope.lifecycle.delete_files(*replica, scope.outputs);
             }
@@ -181,6 +185,9 @@ impl SplitCopies {
         let map = scope.view.map.map();
         let members = scope.view.members();
         debug_assert!(self.complete_at <= Some(map.version), "the version of the map only grows");
+
+        // A map on which no replica was missing needs no second look. A missing one resets this, so that the search
+        // repeats.
         if self.complete_at == Some(map.version) {
             return;
         }

@@ -87,6 +87,7 @@ impl Leftovers {
         replicas: &mut Replicas,
     ) {
         self.reading.remove(&replica);
+        // The leadership may have ended, or the replica been replaced, while the slice was read.
         if replicas.leading(shard).is_none_or(|leader| leader.id() != replica) {
             return;
         }

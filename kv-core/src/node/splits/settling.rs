@@ -34,6 +34,9 @@ impl Settling {
                 && !scope.view.members().splits.values().any(|split| split.child == child.shard())
         };
         let Some(child) = state.header().offshoots.iter().find(goes_on) else { return };
+
+        // Below the level of `Drop` no sum is needed. Otherwise the leader waits for a confirmed checkpoint that has
+        // the cut, has the half summed there, and proposes the `Drop` at a later call.
         let command = match self.0.get(&leader.id()) {
             _ if !state.header().may_drop() => Command::Settle(child.shard()),
             Some(Some(summed)) if summed.shard == child.shard() => Command::Drop(Box::new(*summed)),

@@ -66,7 +66,8 @@ impl<S> Surroundings<S> {
     #[inline]
     pub(super) fn begin_turn(&mut self, now: Time, tables_bytes: usize, replicas: usize) {
         let elapsed_micros = self.clock.advance(now);
-        // The steady clock loses no time between two such pauses, so that leases can go by it.
+        // A long gap between two turns counts as a pause, and ends all leases. Shorter gaps are counted in full by the
+        // steady clock, so a lease can go by it.
         if elapsed_micros > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
             self.outbox.rounds.note_pause(self.clock.steady());
         }
