@@ -86,6 +86,9 @@ impl BackupReader {
             } else if is_users_key(&key) {
                 self.users = Users::decode(record)?;
             }
+
+            // A parent's files may still have the commit list of a split child, which is out of date. Only the shard
+            // that has the primary key is believed.
             self.listed.extend(listed_of_key(&key).filter(|(primary, _)| shard.has(*primary)));
             Ok(())
         })
@@ -118,9 +121,12 @@ impl BackupReader {
         shard: &BackupShard,
         mut give: impl FnMut(BackupEntry),
     ) -> Result<(), String> {
+        // A lock is committed exactly if the list of its primary shard has it. The keys of all other locks keep their
+        // old values.
         let is_committed = |lock: &&KeyLock| self.listed.contains(&(lock.owner.primary, lock.id()));
         let committed = self.locks.iter().filter(|lock| shard.has(lock.id().position)).filter(is_committed);
         let mut committed: BTreeMap<_, _> = committed.map(|lock| (&lock.key, lock)).collect();
+
         shard.read(files, |key, record| {
             let Some(name) = shard.own_key(SPACE_ENTRIES, &key) else { return Ok(()) };
             let key = Key::new(name).map_err(|_| CodecError("a key"))?;
@@ -133,6 +139,8 @@ impl BackupReader {
             }
             Ok(())
         })?;
+
+        // The committed locks that are left have met no entry: their transactions create these keys.
         committed.into_values().filter_map(|lock| written_by(lock, None)).for_each(give);
         Ok(())
     }

@@ -55,6 +55,8 @@ pub fn verify_checkpoints<F: FileDisk>(
         let content = chains(files, &place)?;
         found.extend(content.chains.into_iter().map(|chain| (chain, place.clone())));
     }
+
+    // A checkpoint below the log's boundary is of no use, since the entries that follow it are gone.
     found.retain(|(chain, _)| chain.footer.header.index >= recovered.boundary.index);
     found.sort_by_key(|(chain, _)| std::cmp::Reverse(chain.footer.header.index));
     let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);

@@ -25,6 +25,7 @@ pub(crate) fn confirmed_name(index: LogIndex, digest: Digest) -> String {
 fn parse(name: &str) -> Option<(LogIndex, Digest)> {
     let (index, digest) = name.strip_prefix(PREFIX)?.split_once('-')?;
     let said = (LogIndex(index.parse().ok()?), Digest(u128::from_str_radix(digest, 16).ok()?));
+    // Only the exact spelling counts, because a note is later removed by the name that these numbers give.
     (confirmed_name(said.0, said.1) == name).then_some(said)
 }
 
@@ -44,10 +45,13 @@ pub(crate) fn note_confirmed<F: FileDisk>(
     is_here: impl Fn((LogIndex, Digest)) -> bool,
 ) -> Result<(), DiskError> {
     let earlier = read_confirmed(files, directory)?;
+
     let path = format!("{directory}/{}", confirmed_name(index, digest));
     files.write(&path, 0, b"1")?;
     files.sync(&path)?;
     files.sync_directory(directory)?;
+
+    // Old notes go only after the new one is durable, so that a crash never leaves the replica without any.
     for (index, digest) in earlier.into_iter().filter(|note| *note != (index, digest) && !is_here(*note)) {
         files.remove(&format!("{directory}/{}", confirmed_name(index, digest)))?;
     }

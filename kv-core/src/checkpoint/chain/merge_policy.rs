@@ -96,10 +96,14 @@ impl MergeBounds {
         let confirmed = known.confirmed_files();
         let is_full = files.len() >= self.files_max;
         let unpinned = files.partition_point(|file| Some(file.index) <= pin);
+
+        // As long as none of the files is confirmed, they are merged only when the chain has no room for another.
         let Some((base, deltas)) = confirmed.split_first() else {
             return Due { long: (is_full && has_room).then_some(0..files.len()), ..Due::default() };
         };
 
+        // Merges of deltas take confirmed ones above the pin. Runs of similar size come first, because they rewrite the
+        // fewest bytes for their gain. A crowded chain without such a run settles for the cheapest one.
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
         let large = self.similar(files, free.clone()).next().filter(|run| self.is_large(files, run));
@@ -107,26 +111,35 @@ impl MergeBounds {
             None if is_crowded => {
                 self.cheapest(files, free, is_full).filter(|run| is_full || !self.is_large(files, run))
             }
+            // Unconfirmed deltas have filled the chain. They may be merged, but only among themselves.
             None if is_full => Some(unpinned.max(confirmed.len())..files.len()).filter(|above| above.len() > 1),
             similar => similar,
         };
 
+        // A base merge frees whatever the confirmed files hold beyond the live state. Dropped records don't count as
+        // obsolete: they don't grow, so they are no reason to break a pin or to slow checkpoints down.
         let live = known.confirmed_size().live_bytes;
-        // Dropped records don't grow, so they are no reason to break a pin or to slow checkpoints down.
         let newest = deltas.last().unwrap_or(base);
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
         let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
         let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
+
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
             frees(PINNED_PERCENT) || (is_full && small.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
+
+            // Small deltas alone are not worth the syncs of a base merge, unless a merge of deltas would cost those
+            // syncs anyway.
             let worthwhile = if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES };
-            // A restore only adds keys. It would have the base rewritten each time that the shard has doubled.
+
+            // A restore only adds keys, so this rule would rewrite the base each time that the shard has doubled.
             let is_outweighed = bytes(deltas) > base.logical_bytes.max(worthwhile) && !known.footer.header.is_closed();
-            // The drop of a child that is cut off will have the base rewritten anyway.
+
+            // Between a cut and the drop of its child the threshold is much higher, since the drop will have the base
+            // rewritten anyway.
             frees(if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 })
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
@@ -138,9 +151,13 @@ impl MergeBounds {
         let lacks_places = confirmed.len() > FILES_NEARLY_MAX && small.is_some();
         let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
         point!(MergeForAFullDisk if base.is_some() && frees_room_for_puts);
-        // The base merge takes these deltas too. But it may have to wait for those of other replicas.
+
+        // The base merge takes these deltas too, so a small merge would be wasted. But the base merge may have to wait
+        // for those of other replicas, and a crowded chain can't wait so long.
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
 
+        // The further the obsolete bytes are past the point at which the merge was due, the more checkpoints are slowed
+        // down. A few MiB don't endanger the disk, however small the state is.
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
         let lateness = (percent.saturating_sub(OBSOLETE_PERCENT.end) / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
         Due {
@@ -177,6 +194,10 @@ impl MergeBounds {
                 let bytes = file.logical_bytes.max(TINY_FILE_BYTES);
                 sum += bytes;
                 largest = largest.max(bytes);
+
+                // The run must weigh at least three quarters of `width` files like its largest. So every source ends up
+                // in a file several times its size, which bounds how often a byte is rewritten. The longest such run
+                // wins.
                 if count >= self.width() && 4 * sum >= 3 * largest * self.width() as u64 {
                     run = Some(start..start + count);
                 }

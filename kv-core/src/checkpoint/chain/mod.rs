@@ -90,6 +90,7 @@ pub fn newest_footers<F: FileDisk>(files: &mut F) -> Result<BTreeMap<ReplicaId, 
         let Some(replica) = number.map(ReplicaId).filter(|replica| directory(*replica) == name) else { continue };
         let Some(set) = sets(&files.list(&name)?).last().copied() else { continue };
         if let Some(chain) = chains(files, &set_directory(replica, set))?.chains.into_iter().next() {
+            // After a kill the file may be visible under a name that a power cut would still take away.
             sync_names(files, replica, set)?;
             footers.insert(replica, chain.footer);
         }
@@ -135,6 +136,7 @@ pub(crate) fn chains<F: FileDisk>(files: &mut F, directory: &str) -> Result<SetC
         }
         content.names.push(name);
     }
+
     // The newest first. If a base and a delta hold the same state, the base comes first, since it needs no other file.
     ends.sort_by_key(|end| std::cmp::Reverse((end.footer.index(), end.footer.kind())));
     content.chains = (0..ends.len()).filter_map(|newest| chain_to(&ends, newest)).collect();
@@ -154,6 +156,8 @@ fn chain_to(ends: &[FileEnd], newest: usize) -> Option<Chain> {
         // A file is always based on one with a lower index, so the loop ends.
         next = ends.iter().position(|end| (end.footer.index(), end.footer.footer.digest) == (index, digest));
     }
+
+    // A file is missing, so these deltas lead back to no base.
     None
 }
 

@@ -103,12 +103,15 @@ impl ClosingFile {
             let path = self.writer.unfinished_path();
             let name = path.rsplit('/').next().unwrap_or_default();
             let reader = FileReader::open_to_index(files, self.writer.directory(), name, self.plan)?;
+
+            // The reader checks the file only against the hash in its tail, so that hash must be the writer's.
             let found = &reader.end().description;
             if (found.bytes, found.hash) != (self.description.bytes, self.description.hash) {
                 return Err(Damaged(format!("{path} is another file")));
             }
             self.reader = Some(Box::new(reader));
         }
+
         let reader = self.reader.as_mut().expect("it was opened above");
         let mut slice = Slice::default();
         let is_end = reader.skip(files, &mut slice)?;

@@ -39,6 +39,8 @@ impl Compression {
             return None;
         }
 
+        // The block that reaches the limit stays raw too. With a block size of 0 the writer collects no further records
+        // for compression.
         self.bytes_left = self.bytes_left.saturating_sub(records.len());
         if self.bytes_left == 0 {
             self.block_bytes = 0;
@@ -54,6 +56,7 @@ impl Compression {
             return None;
         }
 
+        // Each failure in a row doubles the number of skipped attempts, so data that do not compress cost little CPU.
         let payload = compress(records);
         if payload.is_some() {
             self.skips_after_failure = 1;

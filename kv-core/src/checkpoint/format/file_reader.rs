@@ -73,11 +73,14 @@ pub(crate) fn read_end<F: FileSource>(files: &mut F, directory: &str, name: &str
     let Some(tail_offset) = size.checked_sub(TAIL_BYTES as u64) else {
         return Err(damaged(CodecError("a tail")));
     };
+
+    // The tail has no checksum of its own, so the footer's length is bounded before so many bytes are read.
     let tail = read_exactly(files, &path, tail_offset, TAIL_BYTES)?;
     let tail = decode_tail(tail, size).map_err(damaged)?;
     if tail.footer_bytes > FOOTER_BYTES_MAX {
         return Err(damaged(CodecError("a footer of at most 16 MiB")));
     }
+
     let footer = read_exactly(files, &path, tail.footer_offset, tail.footer_bytes)?;
     if checksum(tail.footer_offset, &footer) != tail.footer_crc {
         return Err(damaged(CodecError("the checksum of the footer")));
@@ -168,6 +171,9 @@ impl FileReader {
         if self.proven {
             return Ok(None);
         }
+
+        // The reader is one record ahead of its caller. So it returns the last record only after the whole file is
+        // verified.
         if self.block.remaining() == 0 {
             if self.at() == self.end.footer_offset {
                 self.prove(files)?;
@@ -175,8 +181,12 @@ impl FileReader {
             }
             self.next_block(files)?;
         }
+
         let record = read_record(&mut self.block).map_err(|what| self.damaged(what))?;
         self.records += 1;
+
+        // Merges and indexes rely on the order of the keys. A checksum shows only that the bytes are as they were
+        // written.
         if self.head.as_ref().is_some_and(|(last, _)| *last >= record.0) {
             return Err(self.damaged(CodecError("keys that rise")));
         }
@@ -192,6 +202,7 @@ impl FileReader {
             return Err(self.damaged(CodecError("blocks that end at the footer")));
         }
 
+        // The bytes that the footer says compression has saved bound how far a block may expand.
         let head = BlockHead::decode(self.take(files, BLOCK_HEAD_BYTES)?).map_err(|what| self.damaged(what))?;
         let payload = self.take(files, head.payload_bytes)?;
         let records = head.records(at, payload, self.saved_bytes_left).map_err(|what| self.damaged(what))?;

@@ -104,9 +104,13 @@ impl FileWriter {
 
     /// Adds the next record. Its key must be above the last one.
     pub(crate) fn push(&mut self, key: &[u8], value: Option<&[u8]>) {
+        // A record that would overfill the block begins the next one. So a long record has a block to itself, and a
+        // lookup of its neighbours does not decompress it.
         if self.undecided + key.len() + value.map_or(0, <[u8]>::len) > self.compression.block_bytes {
             self.decide();
         }
+
+        // A new raw block gets room for its head, which is filled in when length and CRC are known.
         if self.buffer.len() == self.sealed {
             self.buffer.extend_from_slice(&[0; BLOCK_HEAD_BYTES]);
         }
@@ -116,6 +120,7 @@ impl FileWriter {
         self.undecided += self.buffer.len() - before;
         self.records += 1;
 
+        // Without compression the block size is 0, so each record joins the raw block at once.
         if self.undecided >= self.compression.block_bytes {
             self.decide();
         }
@@ -130,12 +135,15 @@ impl FileWriter {
 
         let begin = self.buffer.len() - record_bytes;
         let Some(payload) = self.compression.attempt(&self.buffer[begin..]) else {
+            // The records are in the raw block already, so nothing has to move.
             if self.buffer.len() - self.sealed >= BLOCK_HEAD_BYTES + BLOCK_BYTES {
                 self.close_raw_block();
             }
             return;
         };
 
+        // The compressed block takes the place of these records. Raw records before them have lower keys, so their
+        // block is closed first.
         point!(BlockCompressed);
         self.buffer.truncate(begin);
         self.close_raw_block();
@@ -196,6 +204,7 @@ impl FileWriter {
         self.sealed = self.buffer.len();
         self.flush(files)?;
 
+        // The hash covers all bytes before it, including the rest of the tail, so it needs a write of its own.
         let hash = self.hasher.digest128();
         files.write(&self.unfinished_path(), self.offset, &hash.to_le_bytes())?;
         self.offset += 16;

@@ -104,10 +104,13 @@ impl MergedReader {
     ) -> Result<bool, Damaged> {
         while !slice.is_full() {
             let Some((key, value)) = self.next(files)? else { return Ok(true) };
+
+            // Dropped records count for the slice, so that a step stays short in a long run of them.
             slice.count(&key, value.as_deref());
             if self.footer().is_some_and(|footer| footer.header.is_dropped(&key)) {
                 continue;
             }
+
             if let Some(value) = &value {
                 self.sum.add(&key, value);
                 self.size.add(&key, value);
@@ -125,11 +128,14 @@ impl MergedReader {
     /// The next key with its newest record, which may be a tombstone.
     fn next<F: FileSource>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
         let Some(newest) = self.order.pop() else { return Ok(None) };
+
+        // The newest record hides those of the same key in older files, so their readers pass it too.
         while let Some(older) = self.order.last().copied().filter(|older| self.key(*older) == self.key(newest)) {
             self.order.pop();
             self.readers[older].advance(files)?;
             self.line_up(older);
         }
+
         let record = self.readers[newest].advance(files)?;
         self.line_up(newest);
         Ok(record)

@@ -95,6 +95,8 @@ impl StoredIndex {
             put_varint(&mut out, size.live_bytes);
         }
         self.index.encode(&mut out);
+
+        // With the file's hash mixed in, the intact index of another file fails the check too.
         let checksum = xxh3_128(&out) ^ self.file_hash;
         put_u128(&mut out, checksum);
         out
@@ -105,6 +107,7 @@ impl StoredIndex {
         if checksum != xxh3_128(&bytes) ^ file_hash {
             return Err(CodecError("the checksum of a stored index"));
         }
+
         let mut reader = Reader::new(bytes);
         let format = reader.u8()?;
         if ![FORMAT_RAW, FORMAT_COMPRESSED].contains(&format) {

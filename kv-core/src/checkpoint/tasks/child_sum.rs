@@ -63,8 +63,11 @@ impl ChildSumTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, Damaged> {
+        // The first step opens the checkpoint. The sum starts over if a load or a merge has replaced its files since.
         let Some(Reading { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx)) else {
             let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };
+
+            // There is no result if the confirmed checkpoint is from before the cut, or the child is settled already.
             let kept = header.offshoots.iter().find(|kept| kept.shard() == self.child);
             let Some(kept) = kept else { return Ok(Progress::Done) };
             let child =
@@ -86,6 +89,7 @@ impl ChildSumTask {
         if !is_end {
             return Ok(Progress::More);
         }
+
         self.result = Some(DroppedChild { sum: sum.value(), ..*child });
         Ok(Progress::Done)
     }

@@ -94,8 +94,11 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
             self.scrubs.remove(&replica);
             return Ok(());
         };
+
         let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
         let end = pass.step((&mut self.files, &self.store), replica, known, step);
+
+        // A pass ends with its last slice or its first error. The next pass lists the files anew.
         if !matches!(end, Ok(false)) {
             self.scrubs.remove(&replica);
         }
@@ -113,6 +116,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
         self.scrubs.remove(&replica);
         self.copied.remove(&replica);
         self.remove_tree(replica);
+
         let root = directory(replica);
         let names = self.files.list(&root)?;
         let numbers = sets(&names);
@@ -122,6 +126,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
         if !numbers.is_empty() {
             self.files.sync_directory(&root)?;
         }
+
         let set = numbers.last().copied().unwrap_or(0);
         self.replicas.insert(replica, ReplicaFiles { set, has_failed: true, ..ReplicaFiles::default() });
         Ok(())

@@ -86,6 +86,7 @@ impl LeftoverTask {
             }
         }
 
+        // A scan that has not filled the slice has reached the end of the tree.
         slice.report(step);
         if slice.is_full() {
             return Ok(Progress::More);

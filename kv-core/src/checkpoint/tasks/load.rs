@@ -125,7 +125,8 @@ impl LoadTask {
         step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         match self.work(cx, step) {
-            // Another checkpoint may be intact, or the tree can be rebuilt. A failing disk ends the load at once.
+            // An older checkpoint may be intact. `Next` itself fails only when no candidate is left, which ends the
+            // load.
             Err(Failure::Files(Damaged(reason))) if !matches!(self.phase, Phase::Next) => {
                 point!(OlderCheckpointTried if !self.candidates.is_empty());
                 self.reasons.push(reason);
@@ -133,6 +134,7 @@ impl LoadTask {
                 self.phase = Phase::Next;
                 Ok(Progress::More)
             }
+            // A wrong stored index may be the cause, so the tree is rebuilt from the files themselves.
             Err(Failure::Store(_)) if self.rebuilds < REBUILDS_MAX => {
                 point!(TreeFailed);
                 self.rebuilds += 1;
@@ -167,6 +169,8 @@ impl LoadTask {
             Phase::Reindex(..) => self.reindex(cx, step)?,
             Phase::Resident => self.read_resident(cx, step)?,
             Phase::Clean => {
+                // After a kill, the names of the loaded files may not be durable yet. They must be, before the files
+                // that they replace are removed.
                 if !self.chain.files.is_empty() {
                     sync_names(&mut cx.files, self.wanted.replica, self.set)?;
                 }
@@ -181,8 +185,13 @@ impl LoadTask {
     /// Switches to the files of an install if that has not been done yet, and lists the checkpoints.
     fn begin<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         let replica = self.wanted.replica;
+
+        // Offers and the scrub refer to files that this load may remove.
         cx.offers.drop_replica(replica);
         cx.scrubs.remove(&replica);
+
+        // Only a replica's first load in this process trusts the indexes of an earlier run. A later load may have been
+        // caused by damage.
         self.trust = if cx.replicas.contains_key(&replica) { Trust::None } else { Trust::Stored };
         let had_failed = cx.replicas.remove(&replica).is_some_and(|known| known.has_failed);
 
@@ -191,14 +200,19 @@ impl LoadTask {
         let mut content = chains(&mut cx.files, &set_directory(replica, self.set))?;
 
         if let Some(install) = &self.wanted.install {
-            // If a later checkpoint is already based on the install's files, those in staging are not needed.
+            // The log still names an install after it is complete. If the set has reached the install's index, the
+            // files in staging are not needed, unless that set has failed to load.
             let newest = content.chains.first().map(|chain| chain.footer.header.index);
             let is_installed = !had_failed && newest.is_some_and(|newest| newest >= install.index);
             if !is_installed && is_proven(cx, replica, install, &names)? {
+                // One rename makes the files the newest set, so a crash leaves either the old files or the new ones.
                 let next = set_directory(replica, self.set + 1);
                 point!(InstallFinishedByLoad);
                 cx.files.rename(&staging_directory(replica, install.staging), &next)?;
                 cx.files.sync_directory(&directory(replica))?;
+
+                // A verification in this process has just read the files and stored their indexes, so they need no
+                // proof.
                 if cx.stagings.installed(replica, install.staging) {
                     self.trust = Trust::Proven;
                 }
@@ -217,15 +231,20 @@ impl LoadTask {
     fn try_next<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
         while let Some(mut chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
+            // The log no longer has the entries that follow this checkpoint, and the other candidates are older still.
             if header.index < self.wanted.at_least {
                 break;
             }
+
+            // At the index of an install, only the state that the log names will do.
             let install = self.wanted.install.as_ref().filter(|install| install.index == header.index);
             if install.is_some_and(|install| install.digest != chain.footer.digest) {
                 self.reasons.push("the files of an install have another digest".to_owned());
                 continue;
             }
 
+            // If this process has just copied the checkpoint from a split's parent, it has verified the files and
+            // filled the tree on the way.
             if let Some(copied) = cx.copied.remove(&self.wanted.replica)
                 && copied.footer == chain.footer
                 && let Some(newest) = chain.files.last_mut()
@@ -244,7 +263,9 @@ impl LoadTask {
         let Wanted { at_least, install, .. } = &self.wanted;
         let at_least = *at_least;
         let is_replaced = install.is_some();
-        // The log reaches back to the initial state, so nothing is lost, whatever happened to the files.
+
+        // While the log reaches back to the initial state, nothing is lost, whatever happened to the files. After an
+        // install it never does.
         if let Some(initial) = self.wanted.initial.take_if(|initial| initial.index >= at_least && !is_replaced) {
             point!(BeganFromTheLogAlone if !self.reasons.is_empty());
             let digest = RecordSum::default().digest(&initial);
@@ -253,6 +274,7 @@ impl LoadTask {
             self.phase = Phase::Reset;
             return Ok(());
         }
+
         Err(Failure::Files(Damaged(format!("no checkpoint at or above index {at_least} can be read"))))
     }
 
@@ -264,6 +286,9 @@ impl LoadTask {
         // The old tree gives its memory back before the new one is planned.
         cx.store.reset(self.wanted.replica)?;
         self.resident.clear();
+
+        // Without trust the stored indexes go too, so that no later start serves from files that this load finds
+        // damaged.
         self.phase = if self.trust == Trust::None {
             cx.store.retain_indexes(self.wanted.replica, |_| false);
             let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
@@ -288,6 +313,8 @@ impl LoadTask {
         let mut slice = cx.slice();
         let is_end = merge.slice(&mut cx.files, &mut slice, &mut Vec::new())?;
         slice.report(step);
+
+        // The indexes are stored and attached only after the digest has matched, so the tree never reads a wrong state.
         if is_end {
             merge.prove()?;
             for (number, index) in merge.take_indexes().into_iter().enumerate() {
@@ -308,7 +335,9 @@ impl LoadTask {
         let stored = StoredIndex::load(&cx.store, self.wanted.replica, file.hash);
         let size = stored.as_ref().and_then(|stored| stored.size);
         let plan = cx.store.plan(file.bytes);
-        // Without the index of the base most has to be read anyway, which may as well prove it.
+
+        // Two cases call for a read of the whole chain. Without the index of the base, most of the data has to be read
+        // anyway. And if the newest index lacks the size of the state, only all records together give it.
         if (number == 0 && stored.is_none()) || (number + 1 == self.chain.files.len() && size.is_none()) {
             point!(TreeRebuilt);
             self.trust = Trust::None;
@@ -318,6 +347,7 @@ impl LoadTask {
         {
             self.attach(&cx.store, number, stored)?;
         } else {
+            // The index is missing, or was made for a larger memory budget. Its own file is enough to make it again.
             point!(FileReindexed);
             let reader = FileReader::open_to_index(&mut cx.files, &self.directory(), &file.name, Some(plan))?;
             self.chain.files[number].size = size;
@@ -360,6 +390,9 @@ impl LoadTask {
         step: &mut StepReport,
     ) -> Result<(), Failure> {
         let mut slice = cx.slice();
+
+        // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one span covers
+        // them. Each step goes on behind the last key that was read.
         let from = self.resident.last().map_or(vec![SPACE_LOCKS], |(last, _)| [&last[..], &[0]].concat());
         let count_max = slice.records_left();
         let span = Span {
@@ -374,6 +407,7 @@ impl LoadTask {
             slice.count(&key, Some(&value));
             self.resident.push((key, value));
         }
+
         slice.report(step);
         if !slice.is_full() {
             self.phase = Phase::Clean;
@@ -387,12 +421,16 @@ impl LoadTask {
         let replica = self.wanted.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);
+
+        // Older sets and the staging directories of earlier runs go. A stream may be filling one of this run right now.
         for name in cx.files.list(&root)? {
             if name != set && !cx.stagings.has_name(replica, &name) {
                 cx.files.remove(&format!("{root}/{name}"))?;
             }
         }
 
+        // Any other file in the set is unfinished, was merged, or belongs to a checkpoint that could not be used. Notes
+        // of confirmation stay as long as their checkpoints do.
         cx.store.retain_indexes(replica, |hash| self.chain.files.iter().any(|file| file.description.hash == hash));
         let mut keep = self.chain.names();
         keep.extend(self.confirmed().map(|(index, digest)| confirmed_name(*index, *digest)));

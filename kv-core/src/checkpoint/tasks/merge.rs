@@ -105,7 +105,9 @@ impl MergeTask {
         match &mut self.phase {
             Phase::Open => {
                 let merge = MergedReader::open(&mut cx.files, &self.directory, &names(&self.merged))?;
-                // Deltas alone have no digest that would show a whole file in the place of another.
+
+                // A source that was exchanged for another intact file would pass its own hash, and deltas alone have no
+                // digest that would show it. So the files must be the ones that the worker knows.
                 let found = merge.readers().iter().map(|reader| &reader.end().description);
                 if !found.eq(self.merged.iter().map(|file| &file.description)) {
                     return Err(Damaged(format!("files in {} have changed", self.directory)).into());
@@ -122,6 +124,8 @@ impl MergeTask {
                 self.phase = Phase::Records(merge, Box::new(writer));
             }
             Phase::Records(..) => self.records(cx, step)?,
+            // The last two steps of closing run together in `switch`, so that no other task sees the renamed file
+            // before the chain has it.
             Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(&mut cx.files, step)?),
             Phase::Close(_) => return self.switch(cx, step).map(|()| Progress::Done),
         }
@@ -135,11 +139,17 @@ impl MergeTask {
         step: &mut StepReport,
     ) -> Result<(), Failure> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
+
+        // Other threads read the sources until the tree has the new file, and the rename may take the name of the
+        // newest source before that. Open files stay readable.
         let mut old: Vec<_> = names(&self.merged).iter().map(|name| format!("{}/{name}", self.directory)).collect();
         old.iter().for_each(|path| cx.store.keep_open(self.replica, path));
+
         closing.store_index(&cx.store, self.replica, self.size);
         closing.step(&mut cx.files, step)?;
-        // After the rename there is no way back, so even a full disk stops the process.
+
+        // The rename may have replaced a source, so the merge can't be abandoned any more. From here on even a full
+        // disk stops the process.
         let synced =
             closing.step(&mut cx.files, step).map_err(|error| DiskError::new(DiskErrorKind::Io, error.message));
         let description = synced?.expect("the sync of the name is the last step");
@@ -154,9 +164,13 @@ impl MergeTask {
         point!(BaseMerged if kind == Kind::Base);
         point!(DeltasMerged if kind == Kind::Delta && file.index > known.confirmed);
         point!(SimilarDeltasMerged if kind == Kind::Delta && file.index <= known.confirmed);
+
+        // A base merge has compared all records with the digest, which is all that a proof would do.
         if kind == Kind::Base {
             known.note_proven(file.index);
         }
+
+        // The sources are looked up again, because a merge in the other slot may have shifted them in the chain.
         let first = known.files.iter().position(|file| file.index == self.merged[0].index);
         let first = first.expect("only a merge takes files away, and no two merges share one");
         debug_assert!(known.files[first..].starts_with(&self.merged), "the sources of a merge stay as they are");
@@ -164,6 +178,8 @@ impl MergeTask {
         known.assert_chain();
         closing.attach(&cx.store, self.replica)?;
 
+        // The sources go last, when the new file is durable and the tree reads it. A merged delta has the path of its
+        // newest source, so that path stays.
         cx.store.retain_indexes(self.replica, |hash| self.merged.iter().all(|file| file.description.hash != hash));
         old.retain(|path| *path != closing.writer.path());
         Ok(cx.offers.remove_unless_offered(&mut cx.files, old)?)
@@ -191,6 +207,8 @@ impl MergeTask {
             return Ok(());
         }
 
+        // Only a whole chain adds up to a digest. The check comes before the file is finished, so a wrong base never
+        // replaces its sources.
         if self.based_on.is_none() {
             merge.prove()?;
             self.size = Some(merge.size());

@@ -40,12 +40,15 @@ impl ProofTask {
             Some(reader) => reader,
             None => self.reader.insert(MergedReader::open(&mut cx.files, &self.directory, &self.names)?),
         };
+
         let mut slice = cx.slice();
         let is_end = reader.slice_with_tombstones(&mut cx.files, &mut slice, &mut Vec::new())?;
         slice.report(step);
         if !is_end {
             return Ok(Progress::More);
         }
+
+        // Each file has matched its own hash by now. Only the digest shows that together they are the right state.
         reader.prove()?;
         cx.replicas.entry(self.replica).and_modify(|known| known.note_proven(self.index));
         Ok(Progress::Done)

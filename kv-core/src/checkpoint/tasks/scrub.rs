@@ -88,6 +88,9 @@ impl Scrub {
         let mut left = SLICE_BYTES_MAX;
         for _ in 0..SLICE_FILES_MAX {
             let Some(file) = self.files.front().filter(|_| left > 0) else { return Ok(()) };
+
+            // A merge may have replaced the file since the pass began. The new file was read back when it was written,
+            // and the next pass will cover it.
             if known.files.iter().any(|have| have.description == *file) {
                 let read = self.part.read(files, &format!("{directory}/{}", file.name), file, left)?;
                 step.bytes += read;
@@ -96,6 +99,7 @@ impl Scrub {
                     return Ok(());
                 }
             }
+
             self.files.pop_front();
             self.part = Part::default();
         }
@@ -116,11 +120,15 @@ impl Part {
         // Otherwise the system would return pages from its cache, which say nothing about the disk.
         files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
         let bytes = files.read(path, self.offset, bytes_max).map_err(unreadable)?;
+
+        // The hash covers all bytes but the last ones, which store it. Those can rot too, so they are compared as well.
         let hashed = (file.bytes - HASH_BYTES as u64).saturating_sub(self.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(hashed).unwrap_or(bytes.len()));
         self.hasher.update(hashed);
         self.tail.extend_from_slice(tail);
         self.offset += bytes.len() as u64;
+
+        // An empty read before the expected end means that the file was cut short.
         let is_over = self.offset >= file.bytes || bytes.is_empty();
         let is_whole =
             self.offset == file.bytes && self.hasher.digest128() == file.hash && self.tail == file.hash.to_le_bytes();

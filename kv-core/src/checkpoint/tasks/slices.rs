@@ -50,6 +50,7 @@ impl SlicesTask {
         cx: &mut WorkerContext<F, S>,
         step: &mut StepReport,
     ) -> Result<Progress, Damaged> {
+        // The first step opens the checkpoint. The sums start over if a load or a merge has replaced its files since.
         let Some((reader, slices)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
             let opened = ConfirmedReader::open(self.replica, cx)?;
             self.reading = opened.and_then(|(reader, header)| Some((reader, Slices::empty(header.arc?))));

@@ -165,6 +165,8 @@ impl SplitCopyTask {
         let source = known.directory(self.from);
         let files = known.confirmed_files();
 
+        // A prepared base follows each newer confirmed checkpoint, so that little is left to copy after the cut. That
+        // ends once the parent's arc has been cut, or the child has enough files.
         let catch_ups = cx.prepared.get(&self.to).map_or(0, |base| base.catch_ups + 1);
         if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
             let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
@@ -175,6 +177,7 @@ impl SplitCopyTask {
             }
         }
 
+        // The child's first state needs a checkpoint that includes the split. A base can come from any.
         let least = match &self.goal {
             Goal::Base(_) => LogIndex(0),
             Goal::First(split_child) => split_child.index,
@@ -195,6 +198,7 @@ impl SplitCopyTask {
         });
         let size = base.map(|base| base.size);
         let read = files.last().map(|newest| (newest.index, newest.digest)).unwrap_or_default();
+
         // The base is of use only while the parent still has the file that it was copied from, and so the deltas behind
         // it.
         let base = base.and_then(|base| {
@@ -205,6 +209,7 @@ impl SplitCopyTask {
         let names = names(&files[base.as_ref().map_or(0, |(_, from)| *from)..]);
         let target = set_directory(self.to, 1);
 
+        // Without a usable base the copy starts over, so whatever an earlier attempt has left goes first.
         if base.is_none() {
             self.abandon(cx)?;
             cx.files.create_directory(&target)?;
@@ -219,6 +224,8 @@ impl SplitCopyTask {
             // The job has waited for so long that the parent may have discarded the records.
             Goal::First(_) => return Err(Damaged("the split is settled already".to_owned()).into()),
             Goal::Base(split) => {
+                // The split is only planned, so the child gets the header that it would have if the cut were at this
+                // checkpoint.
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
                     return Err(Damaged("the shard is split already".to_owned()).into());
                 };
@@ -226,6 +233,7 @@ impl SplitCopyTask {
             }
         };
 
+        // A delta goes on from the digest and the size of the prepared base. A full copy starts from nothing.
         let based_on = base.as_ref().map(|(footer, _)| (footer.header.index, footer.digest));
         let writer = FileWriter::new(target, &split_child.header(), based_on, cx.compressed_block_bytes);
         let sum = base.as_ref().map(|(footer, _)| RecordSum::of_footer(footer.digest, &footer.header));
@@ -260,6 +268,8 @@ impl SplitCopyTask {
                 // The state follows from a confirmed one, so it may be given to peers at once.
                 let confirmed = (footer.header.index, footer.digest);
                 note_confirmed(&mut cx.files, &set_directory(replica, 1), confirmed, |_| false)?;
+
+                // The child's first load finds the state in `copied`, and so does not verify the files again.
                 cx.prepared.remove(&replica);
                 cx.copied.insert(replica, made);
                 step.events.push(CheckpointEvent::SplitCopied { shard, replica, footer });
@@ -295,6 +305,8 @@ impl Copy {
                     }
                 }
             }
+
+            // A tombstone of the parent matters only if the child has an older file with a record to hide.
             for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
                 if let Some(value) = value {
                     self.sum.add(key, value);
@@ -317,6 +329,8 @@ impl Copy {
         let header = self.split_child.header();
         let footer = Footer { digest: self.sum.digest(&header), header };
         let description = self.writer.finish(&mut cx.files, footer.clone())?;
+
+        // Closing needs the writer by value. The one left in its place is never used, since this phase ends here.
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), &footer.header, None, 0));
         let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
         let made = CopiedState { footer, ..std::mem::take(&mut self.made) };

@@ -77,6 +77,8 @@ impl WriteTask {
             Phase::Close(closing, footer) => {
                 closing.store_index(&cx.store, self.replica, Some(self.size));
                 if let Some(description) = closing.step(&mut cx.files, step)? {
+                    // The file is durable even if the tree can't take it. So the checkpoint is recorded and reported
+                    // first, and only then a failure of the tree.
                     let footer = std::mem::take(footer);
                     let attached = closing.attach(&cx.store, self.replica);
                     let saved_bytes = closing.writer.saved_bytes();
@@ -119,6 +121,9 @@ impl WriteTask {
         if self.header.index <= known.footer.header.index {
             return Err(Damaged("the checkpoint is not above the one before".to_owned()).into());
         }
+
+        // The first checkpoint creates the directories. Closing the file syncs only the innermost one, so the names
+        // above it are synced here.
         if known.set == 0 {
             known.set = 1;
         }
@@ -127,9 +132,13 @@ impl WriteTask {
         if known.files.is_empty() {
             sync_names(&mut cx.files, self.replica, known.set)?;
         }
+
+        // A large delta stays mostly raw, because a merge will compress it. A first base is compressed in full.
         let based_on = known.files.last().map(|file| (file.index, file.digest));
         let writer = FileWriter::new(directory, &self.header, based_on, cx.compressed_block_bytes);
         let writer = Box::new(if based_on.is_some() { writer.for_fresh_delta() } else { writer });
+
+        // Digest and size go on from those of the previous checkpoint, so only the changed records have to be read.
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
         self.order = self.table.order();
         self.size = known.size();
@@ -156,7 +165,8 @@ impl WriteTask {
             *done += 1;
         }
 
-        // The digest is a sum over the records, so each changed key takes its old record out and adds its new one.
+        // The digest is a sum over the records, so each changed key takes its old record out and adds its new one. The
+        // tree may answer for only the first few keys, if their values are large.
         let mut looked_up = 0;
         while looked_up < keys.len() {
             for old in cx.store.get_first(self.replica, &keys[looked_up..])? {
@@ -171,8 +181,8 @@ impl WriteTask {
                     self.size.add(key, value);
                 }
 
-                // A tombstone is needed only where it has a record to hide. No merge would come for a first base
-                // with dropped records.
+                // A tombstone is needed only where it has a record to hide. Records of a child that this checkpoint
+                // drops are left out too: if the file is the first base, no merge would become due to remove them.
                 if (value.is_some() || old.is_some()) && !is_of_any(dropped, key) {
                     writer.push(key, value);
                 }
@@ -183,8 +193,11 @@ impl WriteTask {
         slice.report(step);
 
         if *done == self.order.len() {
+            // The records of dropped children were counted like all others, so their listed sums and sizes come out
+            // once, at the end.
             sum.subtract_dropped(dropped);
             self.size.subtract_dropped(dropped);
+
             let footer = Footer { digest: sum.digest(&self.header), header: self.header.clone() };
             let description = writer.finish(&mut cx.files, footer.clone())?;
             if let Phase::Records { writer, .. } = std::mem::replace(&mut self.phase, Phase::Begin) {

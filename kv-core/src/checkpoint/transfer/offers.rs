@@ -91,20 +91,24 @@ impl Offers {
         is_for_peer: bool,
     ) -> CheckpointEvent {
         let failed = CheckpointEvent::OfferFailed { stream };
+
+        // Offers for a backup don't count, because a backup needs all shards at once.
         let has_room = !is_for_peer || self.offers.values().filter(|offer| offer.is_for_peer).count() < OFFERS_MAX;
         let Some(known) = known.filter(|known| known.is_loaded && has_room) else {
             return failed;
         };
+
         let files = known.confirmed_files();
         let Some(newest) = files.last().filter(|_| files.len() <= MANIFEST_FILES_MAX) else { return failed };
         let directory = known.directory(replica);
-        // Damage since then is found by the receiver, or by the reads here. The replica itself finds it when it loads
-        // or merges.
+
+        // Only the newest footer is read here. Damage elsewhere shows when the pieces are read, or at the receiver.
         let Ok(end) = read_end(disk, &directory, &newest.description.name) else { return failed };
         let Footer { header, digest } = end.footer.footer;
         if end.description != newest.description {
             return failed;
         }
+
         let paths = names(files).iter().map(|name| format!("{directory}/{name}")).collect();
         self.offers.insert(stream, Offer { shard, replica, index: header.index, paths, reading: None, is_for_peer });
         let files = files.iter().map(|file| file.description.clone()).collect();
@@ -139,6 +143,8 @@ impl Offers {
     /// Ends an offer, and removes the files that only this offer still needed.
     pub(crate) fn release<F: FileDisk>(&mut self, files: &mut F, stream: u64) -> Result<(), DiskError> {
         self.offers.remove(&stream);
+
+        // Other offers may share these files. Those that are still offered go back into the set.
         let unneeded = std::mem::take(&mut self.unneeded);
         self.remove_unless_offered(files, unneeded)
     }
@@ -189,12 +195,14 @@ impl Offer {
             return Some((Bytes::new(), damage("was offered and can't be read")));
         };
 
+        // The hash needs the pieces in order from the file's start. A piece that is sent again leaves it as it is, and
+        // a stream that resumes in the middle of a file is checked only by its receiver.
         if offset == 0 {
             self.reading = Some(Reading { file, offset: 0, hasher: Box::default() });
         }
-        // Pieces that are sent again leave the hash as it is.
         let next = self.reading.take_if(|reading| reading.file == file && reading.offset == offset);
         let Some(mut reading) = next else { return Some((bytes, None)) };
+
         let hashed = size.saturating_sub(HASH_BYTES).saturating_sub(offset).min(bytes.len() as u64);
         reading.hasher.update(&bytes[..usize::try_from(hashed).map_or(0, |hashed| hashed)]);
         reading.offset += bytes.len() as u64;

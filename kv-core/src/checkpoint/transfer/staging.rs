@@ -130,6 +130,7 @@ impl Stagings {
         let description = staging.manifest.files.get(file as usize).ok_or_else(unknown)?;
         let received = staging.received.get_mut(file as usize).ok_or_else(unknown)?;
 
+        // A piece may come twice, or after one that was lost. It is then dropped, and the event says where to go on.
         point!(PieceElsewhere if offset != *received);
         if offset == *received {
             let end = offset + bytes.len() as u64;
@@ -195,6 +196,7 @@ impl StageTask {
         step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         if !self.has_begun {
+            // The manifest comes from a peer and its names become paths, so it is checked before anything is created.
             check_manifest(&self.manifest)?;
             self.begin(files, stagings)?;
             self.has_begun = true;
@@ -209,9 +211,13 @@ impl StageTask {
             return Ok(Progress::Done);
         };
 
+        // Links go unread only in a further round, and only in an unbroken run from the base on, because the
+        // verification takes that run for the replica's own state.
         let is_further_round = stagings.in_rounds.contains(&self.replica)
             && self.kept == self.next
             && known.is_some_and(|known| known.is_loaded);
+
+        // Outside such a round, a file that an earlier stream has begun is continued, even if the replica has it too.
         let known = known.filter(|_| is_further_round || self.received[self.next] == 0);
         let Some(known) = known.filter(|known| known.files.iter().any(|have| have.description == *file)) else {
             self.next += 1;
@@ -229,6 +235,7 @@ impl StageTask {
             self.kept += 1;
             self.next += 1;
         } else {
+            // The replica's own file may have rotted, so it counts as received only once its hash is checked.
             let from = (!is_linked).then_some(from);
             self.copy = Some(Copy { from, to, offset: 0, hasher: Xxh3::new(), tail: Vec::new() });
         }
@@ -239,17 +246,23 @@ impl StageTask {
     /// once, so that a load, which removes unused directories, leaves it alone.
     fn begin<F: FileDisk>(&mut self, files: &mut F, stagings: &mut Stagings) -> Result<(), Failure> {
         let directory = staging_directory(self.replica, self.staging);
+
+        // Only this process knows how much of each file has arrived. Without that record the directory's content is
+        // unknown, and it starts empty.
         let earlier = stagings.directories.remove(&self.id()).filter(|earlier| earlier.manifest == self.manifest);
         match earlier {
             Some(earlier) => self.received = earlier.received,
             None => files.remove(&directory)?,
         }
         files.create_directory(&directory).map_err(stage_failure)?;
+
+        // Verified directories stay, since an install in the log may name them.
         let others =
             stagings.directories.iter().filter(|((replica, _), other)| *replica == self.replica && !other.is_verified);
         for id in others.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.take_over(files, stagings, id)?;
         }
+
         debug_assert_eq!(self.received.len(), self.manifest.files.len(), "each file has its count of bytes");
         debug_assert!(
             stagings.directories.iter().all(|((replica, _), other)| *replica != self.replica || other.is_verified),
@@ -305,6 +318,9 @@ impl StageTask {
 
     fn continue_copy<F: FileDisk>(&mut self, files: &mut F, step: &mut StepReport) -> Result<(), Failure> {
         let (Some(copy), Some(file)) = (&mut self.copy, self.manifest.files.get(self.next)) else { return Ok(()) };
+
+        // A read error counts as the end of the file. The check below then fails, and the file is fetched from the
+        // peer.
         let bytes =
             files.read(copy.from.as_ref().unwrap_or(&copy.to), copy.offset, SLICE_BYTES_MAX).unwrap_or_default();
 

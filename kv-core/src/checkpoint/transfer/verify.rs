@@ -93,6 +93,8 @@ impl VerifyTask {
             reader.prove()?;
         }
 
+        // In a further round the reader has seen only the new deltas, so the size of the whole state comes from the
+        // increment.
         let header = header.clone();
         let mut indexes = reader.take_indexes();
         if let Some((newest, increment)) = indexes.last_mut().zip(self.increment.as_ref()) {
@@ -100,7 +102,8 @@ impl VerifyTask {
         }
         indexes.iter().for_each(|index| index.store(store, self.replica));
 
-        // Peers only send confirmed checkpoints.
+        // Peers send only confirmed checkpoints. The note is written last, because after a restart it is the only proof
+        // that the directory is synced and verified.
         let directory = staging_directory(self.replica, self.staging);
         note_confirmed(files, &directory, (index, digest), |_| false).map_err(stage_failure)?;
         staging.is_verified = true;
@@ -122,10 +125,12 @@ impl VerifyTask {
             return Err(Damaged("files are lacking".to_owned()).into());
         }
 
+        // Each step syncs only one file, so that the other lanes get their turns.
         if let Some(file) = offered.get(self.synced) {
             self.synced += 1;
             return files.sync(&format!("{directory}/{}", file.name)).map_err(lost_or_fatal);
         }
+
         files.sync_directory(&directory).map_err(lost_or_fatal)?;
         check_as_offered(files, &directory, &staging.manifest)?;
 

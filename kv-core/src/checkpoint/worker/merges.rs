@@ -114,10 +114,13 @@ impl NoRoom {
             Task::Proof(_) => (0, 0),
         };
 
-        // Under a quota the disk reports space that the node can't use. Retries by that figure would never end.
+        // A retry needs clearly more room than this attempt could fill. If the disk reports that much already, as it
+        // does under a quota, the figure says nothing, and retries by it would never end.
         let more_bytes = written_bytes + (written_bytes / 10).max(GAINED_BYTES_MIN);
         let retry_at_free_bytes = (free_bytes < more_bytes).then_some(more_bytes);
 
+        // Deletes must free a tenth of the state. Otherwise every few deleted keys would start another attempt that
+        // fills the disk.
         let retry_below_bytes = live_bytes / 10 * 9;
         Self { shard: failed.shard, scrubs_left: SCRUBS_WITHOUT_ROOM, retry_below_bytes, retry_at_free_bytes }
     }
@@ -166,6 +169,8 @@ impl MergeLane {
     /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
     /// that the running one has written are part of that room.
     pub(super) fn room_bytes<F, S>(&self, cx: &WorkerContext<F, S>) -> u64 {
+        // The new base is at most about as large as its sources. With compression turned off, compressed sources grow
+        // back to their logical size.
         let merged_bytes =
             |file: &ChainFile| if cx.compressed_block_bytes > 0 { file.description.bytes } else { file.logical_bytes };
         let largest: Option<u64> = cx.replicas.values().map(|known| known.files.iter().map(merged_bytes).sum()).max();
@@ -194,6 +199,7 @@ impl MergeLane {
         splits: &SplitLane,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
+        // A small merge of the same replica chose its sources before the long task pinned them, so it has to give way.
         if self.long.running.is_none() && self.begin_long(cx, splits) {
             if let Some(long) = &self.long.running {
                 self.small.abandon(&mut cx.files, long.replica)?;
@@ -201,6 +207,8 @@ impl MergeLane {
             return Ok(true);
         }
 
+        // The queue holds only replicas. The files are chosen here, because checkpoints, pins and other merges may have
+        // changed them meanwhile. By now a long merge may be due instead, or none.
         if self.small.running.is_none()
             && let Some((shard, replica)) = self.small.queued.pop_front()
         {
@@ -218,6 +226,8 @@ impl MergeLane {
         let Some(running) = &mut slot.running else { return Ok(false) };
         let Running { shard, replica, .. } = *running;
 
+        // Confirmations and pins arrive between steps, so each step checks again that the merge may replace its
+        // sources.
         let is_in_the_way = running.is_in_the_way(cx, splits);
         point!(MergeGaveWay if is_in_the_way);
         let result = match &mut running.task {
@@ -229,6 +239,7 @@ impl MergeLane {
         match result {
             Ok(Progress::More) => {}
             Ok(Progress::Done) => {
+                // One merge can make the next one due, and an idle shard has no checkpoint that would queue it.
                 slot.running = None;
                 self.queue_if_due(cx, splits, shard, replica);
             }
@@ -241,6 +252,8 @@ impl MergeLane {
                 self.without_room.insert(replica, no_room);
             }
             Err(failure) => {
+                // Any other failure of the disk stops the process. Damage concerns only this replica: it has to be
+                // loaded again, so its task in the other slot ends too.
                 let reason = failure.reason()?;
                 point!(MergeFoundDamage if matches!(running.task, Task::Merge(_)));
                 point!(ProofFoundDamage if matches!(running.task, Task::Proof(_)));
@@ -259,9 +272,12 @@ impl MergeLane {
 
     /// Takes the next replica that waits for a long task, and begins that if it is still due. False if none waits.
     fn begin_long<F, S>(&mut self, cx: &WorkerContext<F, S>, splits: &SplitLane) -> bool {
+        // The copy of a split waits for the proof of its parent, so that proof goes first. Other proofs alternate with
+        // long merges, so that neither kind starves.
         let awaited = splits.parents().find(|parent| self.unproven.contains_key(parent));
         let proof = awaited.or_else(|| self.next_proof().filter(|_| !self.was_proof || self.long.queued.is_empty()));
         self.was_proof = proof.is_some();
+
         if let Some((replica, shard)) = proof.and_then(|replica| self.unproven.remove_entry(&replica)) {
             // A base merge may have proven it meanwhile.
             let task =
@@ -269,6 +285,7 @@ impl MergeLane {
             self.long.running = task.map(|task| Running { shard, replica, task, pin: None, lateness: 0 });
             return true;
         }
+
         let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
         let pin = self.pin(cx, splits, replica);
         let Due { long, lateness, .. } = self.due(cx, splits, replica);
@@ -296,8 +313,9 @@ impl MergeLane {
         };
         let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk);
 
+        // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
+        // them takes precedence over a base merge, which would break the pin to shorten the chain.
         let passed = splits.passed(cx, replica).filter(|_| self.long.running_for(replica).is_none());
-        // That also frees the places for which a base merge would break the pin.
         let small = passed.filter(|_| due.small.is_none()).and_then(|passed| self.bounds.due_up_to(known, passed));
         if small.is_some() { Due { small, ..Due::default() } } else { due }
     }
@@ -334,6 +352,8 @@ impl MergeLane {
         replica: ReplicaId,
     ) {
         self.scrubs_before_proofs = self.scrubs_before_proofs.saturating_sub(1);
+
+        // When the wait is over, the merge is tried again even without any sign of more room.
         match self.without_room.remove(&replica) {
             Some(no_room @ NoRoom { scrubs_left: 2.., .. }) => {
                 self.without_room.insert(replica, NoRoom { scrubs_left: no_room.scrubs_left - 1, ..no_room });
@@ -369,9 +389,13 @@ impl Running {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
     fn is_in_the_way<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane) -> bool {
         let Task::Merge(task) = &self.task else { return false };
+
+        // A split's pin does not protect deltas that the child has copied already.
         let is_passed = !task.is_base() && splits.passed(cx, self.replica) >= Some(task.sources().1);
         let is_pinned = !is_passed && cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
-        // A base merge that began in spite of a pin can't wait. It takes no name, and offered files outlive it.
+
+        // A base merge that began in spite of a pin is too urgent to give way. It harms no receiver: the new base takes
+        // the name of no source, and offered files stay until their streams end.
         let is_forced = task.is_base() && self.pin.is_some();
         (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))
     }

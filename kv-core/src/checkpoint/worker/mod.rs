@@ -120,14 +120,19 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
     pub fn submit(&mut self, job: CheckpointJob) {
         let queue = match &job {
             CheckpointJob::Scrub { shard, replica, is_disk_full, free_bytes } => {
+                // The merges get these figures from every scrub job, even one whose slices are dropped below because an
+                // earlier scrub still waits.
                 self.merges.is_disk_full = *is_disk_full;
                 self.merges.free_bytes = *free_bytes;
+
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));
                 self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);
                 return;
             }
             &CheckpointJob::Pin { replica, index } => {
+                // A replica that ends its pin has caught up with its last snapshot, so a later snapshot is not a
+                // further round.
                 if index.is_none() {
                     self.cx.stagings.end_rounds(replica);
                 }
@@ -174,6 +179,8 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 if is_done {
                     break;
                 }
+
+                // The turn moves on even if the lane has more to do, so that a long task can't hold up the other lanes.
                 let lane = self.turn;
                 self.turn = (self.turn + 1) % LANES;
                 match self.lane(lane, &mut step) {
@@ -292,6 +299,8 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 }
                 step.events.push(event);
 
+                // A receiver would refuse this file on every attempt, so the replica has to be loaded again. A replica
+                // that is not loaded has been told already.
                 if let Some(DamagedFile { shard, replica, reason }) = damage
                     && let Some(known) = cx.replicas.get_mut(&replica).filter(|known| known.is_loaded)
                 {
@@ -332,19 +341,27 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
         step: &mut StepReport,
     ) -> Result<(), DiskError> {
         let Some(known) = self.cx.replicas.get_mut(&replica).filter(|known| known.is_loaded) else { return Ok(()) };
+
+        // A load may have replaced the files since the job was given. Nor may a late job move the confirmed checkpoint
+        // back.
         let is_here = |note| known.files.iter().any(|file| (file.index, file.digest) == note);
         if !is_here((index, digest)) || index < known.confirmed {
             return Ok(());
         }
+
         let directory = set_directory(replica, known.set);
         match note_confirmed(&mut self.cx.files, &directory, (index, digest), is_here) {
             // Without room there is no note. The replica will report it again.
             Err(error) if error.kind == DiskErrorKind::Full => return Ok(()),
             other => other?,
         }
+
+        // The replica gives up log on this event, so the event comes only after the note is durable.
         known.confirmed = index;
         known.assert_chain();
         step.events.push(CheckpointEvent::Confirmed { shard, replica, index });
+
+        // The merge policy goes by the confirmed files, so a merge may have become due.
         self.merges.queue_if_due(&self.cx, &self.splits, shard, replica);
         Ok(())
     }

@@ -64,9 +64,11 @@ impl SplitLane {
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
         let Some(task) = &mut self.task else {
-            // A child counts as proven, so its copy waits for the proof of the parent.
+            // The child's first load trusts the copy and has no proof of its own, so the copy waits for the proof of
+            // the parent.
             let next = self.jobs.iter().position(|job| parent(job).is_none_or(|parent| !cx.is_unproven(parent)));
             let Some(job) = next.and_then(|next| self.jobs.remove(next)) else { return Ok(self.step_sum(cx, step)) };
+
             self.task = Some(match job {
                 CheckpointJob::Prepare { from, to, split } => {
                     Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, Goal::Base(split))))
@@ -90,6 +92,7 @@ impl SplitLane {
             Ok(Progress::More) => return Ok(true),
             Ok(Progress::Done) => {}
             Err(failure) => {
+                // No acknowledged write depends on these tasks, so even a full disk ends only the task.
                 let reason = failure.reason_even_if_full()?;
                 match &self.task {
                     Some(Task::SplitCopy(task)) => {
@@ -150,10 +153,13 @@ impl SplitLane {
 
     /// The checkpoint up to which a child has copied a replica's files, if no task here and no receiver reads those.
     pub(super) fn passed<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId) -> Option<LogIndex> {
+        // A child's first copy reads all files of the parent. Later copies read only the deltas behind its last source.
         let copies_all = |task: &SplitCopyTask| task.from() == replica && !cx.prepared.contains_key(&task.to());
         let are_read = matches!(&self.task, Some(Task::SplitCopy(task)) if copies_all(task))
             || self.sums.iter().any(|task| task.replica() == replica)
             || cx.offers.pins(replica).next().is_some();
+
+        // With several children, only the files that all of them have copied count as passed.
         cx.prepared.values().filter(|base| base.from == replica && !are_read).map(|base| base.source.0).min()
     }
 
@@ -192,6 +198,7 @@ impl SplitLane {
             dropped.push((task.shard(), task.to()));
         }
 
+        // Every copy must end in an event, even one that never began.
         let reason = "the replica that it comes from is gone";
         step.events.extend(dropped.into_iter().map(|(shard, replica)| CheckpointEvent::SplitCopyFailed {
             shard,

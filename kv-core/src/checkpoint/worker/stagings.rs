@@ -82,7 +82,9 @@ impl StagingLane {
 
         if let Err(failure) = result {
             let reason = failure.reason_even_if_full()?;
-            // The damage may be in a file that was linked without being read.
+
+            // The damage may be in a file that was linked without being read, so the next stream must check all files
+            // that it keeps.
             cx.stagings.end_rounds(replica);
             cx.stagings.discard(&mut cx.files, replica, staging)?;
             step.events.push(CheckpointEvent::StageFailed { replica, staging, reason });
@@ -98,6 +100,7 @@ impl StagingLane {
     ) -> ((ReplicaId, StagingId), Result<(), Failure>) {
         match job {
             CheckpointJob::Stage { replica, manifest } => {
+                // The new stream takes over or removes the directory that a paused verification was reading.
                 self.paused.remove(&replica);
                 let task = StageTask::new(replica, manifest);
                 let id = task.id();

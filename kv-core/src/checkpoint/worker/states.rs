@@ -69,6 +69,9 @@ impl StateLane {
         if let Some(job) = self.next_job(cx, others.merges).and_then(|next| self.jobs.remove(next)) {
             return self.begin(job, cx, others, step).map(|()| true);
         }
+
+        // A checkpoint leaves every other turn to a load. It leaves even more turns while a base merge is late: the
+        // memtables then fill and slow the clients down, until the merge has caught up.
         self.turns = self.turns.wrapping_add(1);
         let write_turns = 1 + others.merges.lateness().max(self.load.is_some().into());
         if self.write.is_some() && self.turns.is_multiple_of(write_turns) {
@@ -93,6 +96,8 @@ impl StateLane {
                     others.merges.queue_proof(loading.shard, loading.replica);
                 }
             }
+            // These two failures say nothing about the files, and a peer's checkpoint would meet them too. So the load
+            // is repeated later.
             Err(Failure::Store(error)) => step.events.push(put_off(cx, *loading, error.to_string())),
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 step.events.push(put_off(cx, *loading, error.message));
@@ -139,6 +144,7 @@ impl StateLane {
     ) -> Result<(), DiskError> {
         match job {
             CheckpointJob::Forget { replica } => {
+                // A merge ends first, or it would go on with files that are gone.
                 others.merges.abandon(&mut cx.files, replica)?;
                 cx.forget(replica)?;
             }
@@ -180,11 +186,15 @@ impl StateLane {
         };
         let busy =
             [self.load.as_ref().map(|(_, loading)| loading.replica), self.write.as_ref().map(|task| task.replica())];
+
+        // The chain must stay short enough to be offered to a peer. But a checkpoint waits only for a merge that is
+        // running or queued, since nothing else would end the wait.
         let awaits_merge = |replica: ReplicaId| {
             let count = cx.replicas.get(&replica).map_or(0, |known| known.files.len());
             count >= merges.bounds.files_max && merges.is_merging(replica)
         };
 
+        // A job may overtake those of other replicas, but never one of its own.
         self.jobs.iter().enumerate().position(|(at, job)| {
             let has_place = match job {
                 CheckpointJob::Write { replica, .. } => self.write.is_none() && !awaits_merge(*replica),
