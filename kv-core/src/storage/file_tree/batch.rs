@@ -39,15 +39,20 @@ impl<F: OpenFile> FileTree<F> {
             let mut slots = BTreeMap::new();
             let mut sections = Vec::new();
             for (at, files) in std::mem::take(&mut open) {
+                // The keys from here on are left to the next call. The first key always goes on, so that each call
+                // makes progress.
                 if bytes >= BATCH_BYTES_MAX && at > 0 {
                     values.truncate(at);
                     break;
                 }
+
                 let section_in = |file: usize| Some((file, self.files[file].index.section_for(keys[at])?));
                 let Some((file, number)) = (0..files).rev().find_map(section_in) else {
                     self.count_absent_key(files < self.files.len());
                     continue;
                 };
+
+                // Keys in the same section share one read.
                 let slot = *slots.entry((file, number)).or_insert_with(|| {
                     bytes += self.files[file].extent(number).record_bytes;
                     sections.push((&self.files[file], number));

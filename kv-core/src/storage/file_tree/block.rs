@@ -101,6 +101,8 @@ impl BlockHead {
             return Ok(payload);
         }
 
+        // The length is checked before memory is allocated for it. No writer keeps a compressed block that saves
+        // nothing.
         let length = Reader::new(payload.clone()).u32()? as usize;
         let saved_bytes = length.saturating_sub(self.block_bytes()) as u64;
         if length > BLOCK_BYTES_MAX || !(1..=saved_bytes_max).contains(&saved_bytes) {

@@ -90,6 +90,9 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
             let Some(number) = (if self.span.reverse { self.ahead.next_back() } else { self.ahead.next() }) else {
                 break;
             };
+
+            // The index has the key of a section with one record, so the read can wait. It is saved if a newer file
+            // hides the record, or the scan ends before it.
             let place = self.file.index.place(number);
             if place.is_single {
                 self.unread = self.is_within(self.file.index.first_key(place)).then_some(number);
@@ -102,6 +105,8 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
 
     fn read(&mut self, number: usize) -> Result<(), E> {
         let mut extent = self.file.extent(number);
+
+        // The read-ahead grows with the bytes that the scan has read, so a short scan fetches little in vain.
         if self.stored_bytes >= self.announces_at && !self.ahead.is_empty() {
             let count = self.stored_bytes.min(AHEAD_BYTES_MAX);
             self.announces_at = self.stored_bytes + count;
@@ -121,6 +126,8 @@ impl<'a, F: OpenFile, E: From<StoreError>> Cursor<'a, F, E> {
                 self.left.push(record);
             }
         }
+
+        // Records are popped from the end, so the next one in the scan's direction must be the last.
         if !self.span.reverse {
             self.left.reverse();
         }

@@ -102,6 +102,8 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If the files would not form a chain.
     pub fn with(&self, file: F, index: FileIndex) -> Result<Self, StoreError> {
+        // The file replaces all files after the state that it is based on, up to its own state. For a new delta there
+        // are none.
         let first = self.files.partition_point(|old| Some(old.index.state) <= index.based_on);
         let end = self.files.partition_point(|old| old.index.state <= index.state);
         let fits_before = self.files[..first].last().map(|before| before.index.state) == index.based_on;
@@ -109,6 +111,7 @@ impl<F: OpenFile> FileTree<F> {
         if !fits_before || !fits_after {
             return Err(StoreError(format!("{} does not fit the other files of its tree", file.path())));
         }
+
         point!(FileTreeMerged if first < end);
         // Deltas that were written during a merge stay behind the merged file.
         let mut files = self.files.clone();
@@ -250,6 +253,8 @@ impl<F: OpenFile> FileTree<F> {
         let mut bytes = 0;
 
         loop {
+            // The bound on bytes read ends a scan only once it has a record, because its caller goes on behind the last
+            // key.
             found.read_bytes = cursors.iter().map(|cursor| cursor.read_bytes).sum();
             let has_read_enough = is_in_turn && found.read_bytes >= TURN_READ_BYTES_MAX && !found.records.is_empty();
             found.has_more = has_read_enough || span.is_full(found.records.len(), bytes);
@@ -276,6 +281,8 @@ impl<F: OpenFile> FileTree<F> {
                 return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())).into());
             }
 
+            // In a turn tombstones are returned and count for the bounds, so that a long run of deleted keys can't hold
+            // up the node.
             if value.is_some() || is_in_turn {
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
                 found.records.push((key, value));

@@ -199,6 +199,8 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
     let Some(first) = segment.get(offset..offset + SECTOR_BYTES) else {
         return BlockRead::Damaged("no room is left for the block that closes the segment");
     };
+
+    // A sector is written whole or not at all. So a bad header under the right stamp is damage, and no torn write.
     let header = match read_header(first, stamp, level_max) {
         Ok(Some(header)) => header,
         Ok(None) if Stamp::read(first) == Some(stamp) => return BlockRead::Damaged("the header of a block is damaged"),

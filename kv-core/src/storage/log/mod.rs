@@ -125,6 +125,9 @@ impl<D: LogDisk> Log<D> {
     /// `Exists` if there is a log. `Disk` if it can't be created.
     pub fn create(mut disk: D, settings: LogSettings) -> Result<Self, LogError> {
         check(&settings)?;
+
+        // An interrupted creation leaves only segments without a block. Anything else is a log, and must not be removed
+        // even if it is damaged.
         let files = disk.segments()?;
         let mut bytes = Vec::new();
         for (number, size) in &files {
@@ -168,6 +171,7 @@ impl<D: LogDisk> Log<D> {
         };
         let mut log = Self::new(disk, settings, recovery.table, recovery.oldest, tail, recovery.spares);
 
+        // The process stopped after it had closed a segment, and before the next one got its table.
         if log.tail.offset == 0 {
             point!(SegmentOpenedAtStart);
             log.encode_table();
@@ -197,11 +201,14 @@ impl<D: LogDisk> Log<D> {
         // The flag is cleared only at the end, so any error below leaves the log refusing further batches.
         self.failed = true;
         self.encode(batch)?;
+
+        // A block never spans two segments, and each segment keeps room for the block that closes it.
         if self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
             self.rotate()?;
         }
 
-        // The first shard mostly shows that nothing has changed, which saves a walk over all of them for each block.
+        // Usually one of the first shards still holds the oldest segment, which saves a walk over all shards for each
+        // block.
         let oldest = if self.table.held_by(self.oldest).next().is_some() { self.oldest } else { self.oldest_needed() };
         let applied = self.table.apply(&batch.records, self.tail.segment);
         applied.map_err(|what| LogError::Refused(what.to_owned()))?;
@@ -209,6 +216,9 @@ impl<D: LogDisk> Log<D> {
 
         self.tail.level = self.tail.level.max(batch.level);
         self.tail.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
+
+        // Older segments may go only now that a synced block names this one as the oldest. Otherwise recovery would
+        // report them as missing.
         self.recycle(oldest)?;
         if batch.is_disk_full {
             self.remove_spares()?;
@@ -275,17 +285,22 @@ impl<D: LogDisk> Log<D> {
 
     /// Closes the segment and begins the next one, so that the waiting block fits.
     fn rotate(&mut self) -> Result<(), LogError> {
+        // A batch that would not fit into a fresh segment either is refused before anything is written.
         self.encode_table();
         let needed = self.block_between.block_bytes() + self.block.block_bytes() + CLOSE_BYTES;
         if needed > self.settings.segment_bytes {
             let segment_bytes = self.settings.segment_bytes;
             return Err(LogError::Refused(format!("table and batch take {needed} bytes of {segment_bytes}")));
         }
+
+        // The next segment must exist before the closing block names it, or recovery would report it as missing.
         self.make_next()?;
         self.block_between.clear();
         self.block_between.put(&close_payload(self.tail.segment));
         let oldest = self.oldest_needed();
         self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Close, oldest)?;
+
+        // The closing block has overwritten the table in their shared buffer, so the table is encoded again.
         let next = self.spares.pop_front().expect("a segment was prepared above");
         debug_assert_eq!(next.0, self.tail.segment.0 + 1, "the closing block has named this segment");
         self.tail = Tail { segment: next, offset: 0, number: 1, ..self.tail };
@@ -317,6 +332,7 @@ impl<D: LogDisk> Log<D> {
         while self.oldest < oldest {
             let last = self.spares.back().map_or(self.tail.segment, |spare| *spare);
             if self.spares.len() < self.settings.spares_max {
+                // The new number invalidates all stamps in the segment, so it need not be zeroed.
                 let next = SegmentNumber(last.0 + 1);
                 self.disk.rename(self.oldest, next)?;
                 self.spares.push_back(next);
@@ -346,6 +362,8 @@ impl<D: LogDisk> Log<D> {
         let bytes = segments * self.settings.segment_bytes as u64;
         let is_too_large =
             bytes > self.settings.log_bytes_max / 2 || (batch.is_disk_full && segments > FULL_DISK_SEGMENTS);
+
+        // Checkpoints can't free the current segment, so no shard is asked for one if that is all there is.
         let pinned = is_too_large && self.oldest < self.tail.segment;
         let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
 

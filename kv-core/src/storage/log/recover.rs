@@ -206,6 +206,7 @@ impl Recovery {
                     self.number += 1;
                 }
                 BlockRead::Torn => {
+                    // An intact log ends in this way too, since the free space behind it lacks the expected stamp.
                     self.check_that_none_follows(segment)?;
                     if let Some((offset, block, stamp)) = last {
                         self.keep_last_block(offset, block, stamp);
@@ -249,6 +250,8 @@ impl Recovery {
                 // Only the first table seeds the state. Each later one must agree with the records that were read
                 // since.
                 if first_of_log {
+                    // The entries up to the table's last indexes were in segments that are gone, so each shard's
+                    // entries begin behind those.
                     let first = |row: &super::table::Row| row.last.0.saturating_add(1);
                     let entries = table.rows.iter();
                     self.entries = entries.map(|(shard, row)| (*shard, Entries::new(first(row)))).collect();
@@ -313,6 +316,8 @@ impl Recovery {
 
     /// Checks that no block follows. If one does, the current block should not be torn or missing.
     fn check_that_none_follows(&self, segment: &[u8]) -> Result<(), LogError> {
+        // Stamps of earlier epochs are the old content of a recycled segment, and this block's own are its torn
+        // remains. Only a later stamp proves that this block was synced.
         let later =
             |stamp: &Stamp| stamp.epoch > self.current || stamp.epoch == self.current && stamp.number > self.number;
         let own = Stamp { epoch: self.current, number: self.number };
@@ -320,6 +325,7 @@ impl Recovery {
         let mut stamps = block::stamps(&segment[self.offset..]).inspect(|(_, stamp)| is_torn |= *stamp == own);
         let follows = stamps.find(|(_, stamp)| later(stamp));
         drop(stamps);
+
         point!(TornBlockCut if is_torn && follows.is_none());
         match follows {
             Some((distance, stamp)) => Err(self.corrupt(format!(
@@ -366,6 +372,9 @@ impl Recovery {
         if self.last_block_bytes.is_empty() {
             return Err(LogError::corrupt(self.oldest, 0, "the first block of the log is missing"));
         }
+
+        // The last block names the oldest segment that must exist. Still older ones do no harm: the process stopped
+        // before it had recycled them.
         if self.oldest_stated < self.oldest {
             return Err(LogError::corrupt(self.oldest_stated, 0, "the segment is missing"));
         }
@@ -373,6 +382,8 @@ impl Recovery {
         let mut shards = BTreeMap::new();
         for (shard, row) in &self.table.rows {
             let entries = self.entries.remove(shard).unwrap_or_else(|| Entries::new(0));
+            // Every entry from the boundary to the last index must have been read. Otherwise one that is still needed
+            // was in a segment that is gone.
             let complete = entries.first.checked_sub(1) == Some(row.boundary.index.0)
                 && entries.entries.len() as u64 == row.last.0 - row.boundary.index.0;
             if !complete {
@@ -414,12 +425,16 @@ impl Entries {
 
     /// Adds an entry, and removes all entries at or above its index. It must not leave a gap.
     fn push(&mut self, mut entry: LogEntry) {
+        // The data is a slice of its block's payload. A copy keeps a single entry from holding that whole block in
+        // memory.
         entry.data = self.data.copy(&entry.data, self.data_bytes);
         self.data_bytes += entry.data.len();
+
         match entry.index.0.checked_sub(self.first).and_then(|position| usize::try_from(position).ok()) {
             // A later leader has overwritten the entries from here on.
             Some(position) => self.entries.truncate(position),
             None => {
+                // The entry overwrites one from a segment that is gone, and with it all that were read since.
                 self.first = entry.index.0;
                 self.entries.clear();
             }
@@ -431,6 +446,8 @@ impl Entries {
     fn cut(&mut self, boundary: LogIndex) {
         let gone = usize::try_from(boundary.0.saturating_add(1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.entries.drain(..gone.min(self.entries.len()));
+
+        // Later entries get a new chunk, so that they don't keep the removed ones in memory.
         self.data = EntryData::default();
         self.data_bytes = 0;
         self.first = self.first.max(boundary.0.saturating_add(1));

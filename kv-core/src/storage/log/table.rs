@@ -205,6 +205,8 @@ impl Row {
                 self.held.push_back((held, last));
                 break;
             }
+
+            // The segment stays held if it also has live entries below the overwritten ones.
             let below = self.held.back().map_or(self.boundary.index, |(_, last)| *last);
             if below.0 < index.0 - 1 {
                 self.held.push_back((held, LogIndex(index.0 - 1)));
@@ -240,10 +242,12 @@ impl Row {
         if new.index > self.last {
             return Err("a boundary above the shard's last entry");
         }
+
         // The boundary means that a checkpoint at or above it is durable, so an install below it is complete.
         if self.install.as_ref().is_some_and(|install| install.index < new.index) {
             self.install = None;
         }
+
         while self.held.front().is_some_and(|(_, last)| *last <= new.index) {
             self.held.pop_front();
         }

@@ -46,6 +46,8 @@ impl IndexBuilder {
             None => records.saturating_mul(BASE_BITS_PER_KEY).min(part(bytes_max, 2 * 8, 3)),
             Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min(part(bytes_max, 9 * 8, 10)),
         };
+        // The best number of hashes is ln 2, about two thirds, times the bits for each key. If that gives none, the
+        // file gets no filter and its sections get the memory.
         let hashes = part(bits, 2, records.max(1).saturating_mul(3)).min(HASHES_MAX);
         let size = usize::try_from(bits).ok().filter(|_| hashes > 0);
         let filter = size.map(|bits| BloomFilter::with_num_bits(bits).seed(&0).hashes(hashes as u32));
@@ -75,6 +77,7 @@ impl IndexBuilder {
             let key = block.key(&record);
             self.add_to_filter(key);
 
+            // A full section ends before this record only if the memory allows another section. Otherwise it grows on.
             if let Some((first, last, begin)) = open
                 && record.whole.end - begin > self.section_bytes
                 && self.has_room(offset + record.whole.start as u64, self.bound(first, last).len())
@@ -102,7 +105,11 @@ impl IndexBuilder {
         }
         let (first, last) = keys.ok_or(CodecError("a block with records"))?;
 
+        // Raw sections get their zero in this list only when a compressed one follows, or at the end.
         self.index.decompressed.resize(self.index.places.len(), 0);
+
+        // A compressed block can't be read in parts. If memory is short, it joins the section before it, provided that
+        // one is compressed too.
         let before = self.index.decompressed.last().map_or(0, |bytes| *bytes as usize);
         let can_share = before > 0 && before + records.len() <= SHARED_SECTION_BYTES;
         if can_share && !self.has_room(extent.start, self.bound(first, last).len()) {
@@ -142,6 +149,8 @@ impl IndexBuilder {
 
     /// The bound of the next section, which has these keys.
     fn bound<'a>(&self, first: &'a [u8], last: &[u8]) -> &'a [u8] {
+        // One byte more than the prefix shared with the key before is the shortest bound above that key. A section with
+        // one record keeps its whole key, so that lookups and scans know the key without a read.
         let shared = first.iter().zip(&self.last_key).take_while(|(ours, theirs)| ours == theirs).count();
         first.get(..=shared).filter(|_| first != last).unwrap_or(first)
     }

@@ -68,6 +68,8 @@ impl FileIndex {
         let places = list(reader, |reader| {
             Ok(PackedPlace { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
         })?;
+
+        // Lookups slice the bounds at these offsets without a further check.
         let keys_end = places.last().map_or(0, |last| last.key_end as usize);
         if based_on >= Some(state) || keys_end != keys.len() || !places.is_sorted_by_key(|place| place.key_end) {
             return Err(CodecError("states and bounds that follow each other"));

@@ -186,6 +186,9 @@ impl FileIndex {
         if !self.may_have(key) {
             return None;
         }
+
+        // The key can only be in the last section whose bound is not above it. If that section has one record, the
+        // index alone tells whether it is this key.
         let number = self.count_while(|bound| bound <= key).checked_sub(1)?;
         let place = self.place(number);
         (!place.is_single || self.first_key(place) == key).then_some(number)
@@ -193,6 +196,7 @@ impl FileIndex {
 
     /// The sections that may have keys from `from` on and below `to`.
     pub(super) fn sections_within(&self, from: &[u8], to: &[u8]) -> Range<usize> {
+        // The range begins one section early, with the one into which `from` falls.
         let first = self.count_while(|bound| bound <= from).saturating_sub(1);
         first..self.count_while(|bound| bound < to)
     }
