@@ -93,6 +93,7 @@ impl ShardState {
 
                 Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
                 Command::Note(note) => self.note(note),
+                // Only the running restore writes to a closed shard. Late writes of one that is over are refused.
                 Command::Restore(number, puts) if self.header.notes.restore.is_writing(*number) => {
                     self.transact(tree, at, puts, false)?
                 }
@@ -116,6 +117,7 @@ impl ShardState {
             };
 
             outcomes.push(outcome);
+            // A small entry can read many large values, and its outcomes would hold them all in memory.
             if self.read_bytes > kept_bytes_max {
                 outcomes.last_mut().into_iter().for_each(CommandOutcome::drop_values);
             }
@@ -136,6 +138,7 @@ impl ShardState {
         term: Term,
         change: &ConfigurationChange,
     ) -> Result<(), NotAdmitted> {
+        // The index advances even if the change is not admitted, because the entry is in the log all the same.
         self.advance(index, term);
         let present = self.header.configurations.last().map(|(_, configuration)| configuration);
         let next = present.ok_or(NotAdmitted)?.after(change)?;
@@ -242,6 +245,7 @@ impl ShardState {
         let mut revisions = Vec::with_capacity(due.len());
         let mut of_topics = BTreeMap::<_, Vec<_>>::new();
         for (deadline, key) in due {
+            // The leader chose these keys from an earlier state. A split, a restore or a lock may have come in between.
             let of_topic = Expired::concerns(key, self.header.level);
             let stays = *deadline > self.header.time
                 || !self.header.owns(key)
@@ -255,6 +259,7 @@ impl ShardState {
             }
         }
 
+        // Topics react only after all keys are gone, once for each partition.
         self.writer(tree).note_expired(of_topics)?;
         Ok(CommandOutcome::Expired(revisions))
     }
@@ -300,6 +305,7 @@ impl ShardState {
     ///
     /// All splits end here: the arc ends at `last`, and the records beyond it are leftover records.
     fn recover(&mut self, level: Level, last: Position, leap: Option<Leap>) -> CommandOutcome {
+        // A base merge may have removed the records of dropped children already, so their arcs can't come back.
         let last = last.min(self.header.last_not_dropped());
         let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
         if arc.last != last || !self.header.offshoots.is_empty() {
@@ -307,6 +313,7 @@ impl ShardState {
             self.header.offshoots.clear();
             self.header.strays_since = self.header.index;
         }
+
         self.header.level = self.header.level.max(level);
         if let Some(leap) = leap {
             self.header.revision.0 = leap.from(self.header.revision.0);
@@ -314,6 +321,8 @@ impl ShardState {
             self.header.revision.0 += RECOVERY_LEAP;
             self.header.last_session.0 += RECOVERY_LEAP;
         }
+
+        // The arc may have grown, and with it come rows of deadlines that earlier searches have passed over.
         self.deadlines = Deadlines::unknown(&self.header);
         CommandOutcome::Recovered
     }
@@ -334,10 +343,12 @@ impl ShardState {
         let Some(arc) = self.header.arc else { return CommandOutcome::Misplaced };
         // A leader may propose the same split again. Its cut then lies outside the arc.
         let is_inside = arc.first < split.cut && split.cut <= arc.last;
+        // Sessions kept for a child count as dropped by the child's id, so a new child with that id would lose its own.
         let is_id_used = self.header.dropped.iter().any(|child| child.shard == split.child);
         if !is_inside || is_id_used || self.header.level < Level::MEMBERS {
             return CommandOutcome::Divided;
         }
+
         point!(ShardSplit);
         // A client may send a write again after its key has moved, so the child needs the outcomes.
         for (id, session) in self.sessions.iter() {
@@ -349,7 +360,9 @@ impl ShardState {
 
     fn drop_child(&mut self, child: &DroppedChild) -> CommandOutcome {
         self.header.drop_child(child);
-        // They count for the bounds of locks, and a replica that loads this state will not have them.
+
+        // The child's locks go from memory too. They count against the bound on locks, and a replica that loads this
+        // state will not have them, so the two would decide differently.
         self.locks.forget_all(|key| self.header.is_dropped(key));
         CommandOutcome::Divided
     }

@@ -23,6 +23,8 @@ impl ShardState {
     /// # Errors
     /// If the key index fails.
     pub fn digest_of_all<S: StateStore>(&self, tree: &Tree<'_, S>) -> Result<Digest, StoreError> {
+        // Newer changes overwrite older ones. Sessions reach the memtable only at a freeze, so their changes come from
+        // a clone.
         let mut changed: BTreeMap<RecordKey, Option<Bytes>> = BTreeMap::new();
         if let Some((_, frozen)) = &self.memtables.frozen {
             changed.extend(frozen.sorted().map(copied));

@@ -86,12 +86,14 @@ impl ShardState {
         let mut meta = MetaShard::default();
 
         for (id, encoded) in session_records {
+            // Below this level the numbers of sessions only rise, so one above the last number shows damage.
             if id > header.last_session && header.level < Level::GENERATIONS {
                 return Err(CodecError("sessions up to the last number given"));
             }
             sessions.restore(id, encoded)?;
         }
 
+        // The files keep the records of a dropped child until the next base merge, but those are no part of the state.
         for (key, encoded) in resident.into_iter().filter(|(key, _)| !header.is_dropped(key)) {
             match key.first() {
                 Some(&(SPACE_LOCKS | SPACE_LISTED)) => locks.restore(&key, encoded)?,
@@ -170,6 +172,7 @@ impl ShardState {
     /// # Panics
     /// If the memtable frozen before is still held.
     pub fn freeze(&mut self) -> (FrozenMemtable, StateHeader) {
+        // A session changes with each of its writes, so it is encoded only here, once for each checkpoint.
         for (key, record) in self.sessions.take_changes() {
             self.memtables.active.set(&key, record.as_deref());
         }

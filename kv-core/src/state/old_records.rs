@@ -40,6 +40,8 @@ impl ShardState {
                 }
             });
         }
+
+        // A command on a topic computes further keys from the records that it reads, so only a trial run finds those.
         may_compute && self.lacking_of_topics(commands, &mut note)
     }
 
@@ -66,6 +68,8 @@ impl ShardState {
             }
         }
 
+        // The trial runs on what is in memory. It notes a lacking record and takes it for absent, so further keys may
+        // show up once that record is gathered.
         let mut is_lacking = false;
         let mut lookup = |key: &Key| {
             let record = self.memtables.known(&entry_key(key)).unwrap_or_else(|| {

@@ -44,6 +44,7 @@ impl<S: StateStore> Writer<'_, S> {
         if let Some(command) = &transaction.topic {
             let moment = self.header.moment();
             let plan = self.look(|lookup| command.plan(moment, lookup))?;
+            // The writes are done before the result is looked at, because the refusal `Again` has writes too.
             plan.writes.into_iter().try_for_each(|write| self.write_planned(write))?;
             match plan.result {
                 Ok(done) => result = Some(done),
@@ -86,6 +87,8 @@ impl<S: StateStore> Writer<'_, S> {
                 (self.delete(&key, old.as_ref()), key, None)
             }
         };
+
+        // The delete of an absent key draws no revision, and is no change.
         if revision > Revision(0) {
             self.computed.push(Change { key, value, revision, place: revision });
         }

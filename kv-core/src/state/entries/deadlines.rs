@@ -80,8 +80,11 @@ impl Deadlines {
         now: LogTime,
     ) -> Result<Vec<(LogTime, Key)>, StoreError> {
         let mut budget = SEARCH_BYTES_MAX;
-        // The first row may be gone long before its deadline. Then no time has to be noted for it.
+
+        // The first row may be gone long before its deadline. So before the leader notes the time for that row, the
+        // search checks that it is still there.
         let is_doubted = self.is_note_due(header, now);
+
         let count_max = EXPIRY_KEYS_MAX + self.added_rows.min(EXTRA_KEYS_MAX);
         let mut next = self.first_row.clone();
         let mut due = Vec::new();
@@ -104,6 +107,7 @@ impl Deadlines {
             let walked = memtables.walk(tree, &span)?;
             budget = budget.saturating_sub(walked.cost);
 
+            // The rows of a split child stay here for a while, but only the child may expire their keys.
             let is_own = |name: &[u8]| header.arc.is_some_and(|arc| arc.contains(ring::position(name)));
             let rows = walked.records.iter().filter_map(|(row, _)| {
                 let (deadline, name) = deadline_of_key(row).filter(|(_, name)| is_own(name))?;
@@ -112,9 +116,13 @@ impl Deadlines {
             let rows: Vec<_> = rows.collect();
 
             next = walked.last.map(|last| successor(&last)[..].into());
+            // The next search begins at the first own row, even if that is due. The row stays until its expiry is
+            // applied, and the proposal may be lost.
             if due.is_empty() {
                 self.first_row = rows.first().map(|(deadline, key)| deadline_key(*deadline, key)).or(next.clone());
             }
+
+            // Rows are ordered by deadline, so the first one that is not due ends the search.
             next = next.filter(|_| rows.last().is_none_or(|(deadline, _)| *deadline <= now));
             due.extend(rows.into_iter().filter(|(deadline, _)| *deadline <= now));
         }

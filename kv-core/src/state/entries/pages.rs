@@ -54,6 +54,7 @@ pub(crate) fn page<S: StateStore>(
         return totals(memtables, tree, &span, grouping, arc);
     }
 
+    // Tombstones and records of other arcs use up a walk without filling the page, so a page may take several walks.
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut cost = 0;
@@ -71,21 +72,27 @@ pub(crate) fn page<S: StateStore>(
                 continue;
             }
             let found = found(key.slice(1..), record, request.scan.keys_only, now)?;
+
+            // An entry that is too large ends the page before it, so `next` leads to that entry again.
             if request.entry_bytes_max.is_some_and(|bytes_max| found.bytes() > bytes_max) {
                 // The copy frees the record, which the key may be a part of.
                 let next = if reverse { successor(&key[1..]) } else { Bytes::copy_from_slice(&key[1..]) };
                 let page = Page { arc, entries, next: Some(next), left_out: Some(found.bytes()), groups: Vec::new() };
                 return Ok((page, cost));
             }
+
             bytes += found.bytes();
             entries.push(found);
             is_full = entries.len() >= count_max || bytes >= bytes_max;
             if is_full {
+                // The walk may have read further records, but the next page must go on from this one.
                 last = Some(key);
                 break;
             }
         }
 
+        // A range includes `from` and excludes `to`. So only a forward scan needs the successor to get past the last
+        // key.
         let Some(last) = last else { break };
         let next = if reverse { last } else { successor(&last) };
         if is_full || cost >= PAGE_COST_MAX {
@@ -147,6 +154,7 @@ fn visit_entries<S: StateStore>(
         return Ok((None, 0));
     }
 
+    // A gap must contain no live record, so only the tombstones before the first one count.
     let mut tombstones = 0;
     let mut has_met_live = false;
     let mut first_live = None;

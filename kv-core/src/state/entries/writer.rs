@@ -92,6 +92,7 @@ impl<S: StateStore> Writer<'_, S> {
             (Action::Delete, _) => self.delete(key, old.as_ref()),
             (Action::Renew(_) | Action::Persist, None) => return Ok(Remembered::Conflict { current }),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
+                // Only the deadline changes, so the key keeps its revision.
                 self.hold(key, current, &old.entry.value, deadline);
                 self.deadlines.move_row(self.memtables, key, held, deadline);
                 current
@@ -99,6 +100,7 @@ impl<S: StateStore> Writer<'_, S> {
             (Action::Increment(by, _), _) => {
                 return Ok(match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
                     Ok(number) => {
+                        // An increment's time to live applies only if it creates the counter.
                         let deadline = if old.is_some() { held } else { deadline };
                         Remembered::Counted {
                             revision: self.put(key, held, &counter::value_of(number), deadline),
@@ -170,10 +172,14 @@ impl<S: StateStore> Writer<'_, S> {
         // Nothing below refuses: the transaction writes all its keys or none.
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
+            // The shard that holds the lock does this write, at the revision that the lock has drawn.
             if let Some(lock) = find(granted, &mutation.key) {
                 revisions.push(if lock.is_written { lock.revision } else { Revision(0) });
                 continue;
             }
+
+            // A put without a time to live needs no old record. If the key had a deadline, its row stays until it is
+            // due.
             let is_blind = matches!(mutation.put, Some((_, Lifetime::Forever)));
             let old = if is_blind { None } else { self.read(&mutation.key)? };
             revisions.push(match &mutation.put {
@@ -216,6 +222,8 @@ impl<S: StateStore> Writer<'_, S> {
         let old = self.read(key)?.filter(|stored| stored.deadline == Some(deadline));
         point!(KeyExpired if old.is_some());
         point!(ExpiryOvertaken if old.is_none());
+
+        // The row goes even if the key stays. A put may have left it behind, and it would be due again and again.
         self.deadlines.move_row(self.memtables, key, Some(deadline), None);
         Ok(old.map(|old| (self.delete(key, Some(&old)), old.entry)))
     }
@@ -233,6 +241,7 @@ impl<S: StateStore> Writer<'_, S> {
             let place = self.delete(&key, old.as_ref());
             return Ok(old.map(|_| Change { key, value: None, revision, place }));
         };
+
         let held = old.and_then(|old| old.deadline);
         let deadline = self.deadline_of(lifetime, held);
         self.hold(&key, revision, &value, deadline);

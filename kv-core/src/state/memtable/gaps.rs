@@ -61,6 +61,7 @@ impl Gaps {
             !touches && old.tombstones >= TOMBSTONES_LEAST
         });
 
+        // A small gap pushes out no large one. It may exceed the bound, until the next call drops or extends it.
         if self.0.len() == GAPS_MAX && new.tombstones >= TOMBSTONES_LEAST {
             self.0.remove(0);
         }

@@ -152,6 +152,8 @@ impl Memtable {
     fn grow(&mut self) {
         let slots = vec![Slot::default(); (self.slots.len() * 2).max(SLOTS_MIN)];
         let mask = slots.len() - 1;
+
+        // Each slot has its hash, so no key has to be read or hashed again.
         for slot in std::mem::replace(&mut self.slots, slots).into_iter().filter(|slot| slot.record > 0) {
             let mut at = slot.hash as usize & mask;
             while self.slots[at].record > 0 {

@@ -180,6 +180,8 @@ impl Memtables {
         let mut bytes = 0;
         let mut tombstones = 0;
         loop {
+            // The tree's records are merged with the memtables' keys. If both have a key, the stored record is used up
+            // too, but the newest memtable's record is the one shown.
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
             let record = match (next, changed.peek()) {
                 (Some((key, value)), newer) if newer != Some(&key[..]) => Visited::Stored(key, value),
@@ -203,6 +205,8 @@ impl Memtables {
                 None => tombstones += 1,
             }
 
+            // The tree may have further keys behind the last one that was read. Going on with the memtables alone would
+            // skip them.
             let is_at_unread = has_more && stored.peek().is_none();
             let is_last = is_at_unread || span.is_full(live, bytes) || tombstones >= TOMBSTONES_MAX;
             let last = is_last.then(|| Bytes::copy_from_slice(key));

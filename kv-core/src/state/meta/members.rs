@@ -29,6 +29,7 @@ impl ClusterState {
             };
         }
 
+        // A replacement may take the address of a node that is dead or on its way out.
         let is_in_use = |node: &&NodeDescription| {
             let goes = matches!(self.standing(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
             !goes && node.peer_address == newcomer.peer_address
@@ -46,7 +47,9 @@ impl ClusterState {
         self.note_standing(self.last_node, standing, changes);
         if let Some(host) = newcomer.host {
             self.note_host(self.last_node, host, changes);
-            // Those that give replicas to the new member may give it all their leaderships, and need their share again.
+
+            // The host's other members hand replicas to the new one, and may lose all their leaderships that way. So
+            // they are filled again too.
             self.refill(host, changes);
         }
 
@@ -116,6 +119,8 @@ impl ClusterState {
             }
         }
 
+        // When a single member goes, its siblings divide the load anew. Otherwise one of them could end up with twice
+        // its share.
         let has = self.standing(node);
         if host != node && has != had && matches!(has, Standing::Draining | Standing::Removed) {
             self.refill(host, changes);
@@ -148,9 +153,12 @@ impl ClusterState {
         }
 
         if standing == Standing::Removed {
+            // A node can't go while a row may name it, nor a first member while others run in its process.
             if self.rows.values().any(|row| row.names(node)) || self.hosts.members(node).len() > 1 {
                 return Err(NotChanged::HoldsReplicas(node));
             }
+
+            // A removed node will never report that it has deleted these replicas, so they leave the list now.
             let gone: Vec<_> =
                 self.removed.iter().filter(|(_, at)| **at == node).map(|(replica, _)| *replica).collect();
             for replica in gone {
@@ -166,6 +174,7 @@ impl ClusterState {
     }
 
     pub(super) fn note_standing(&mut self, node: NodeId, standing: Standing, changes: &mut Changes) {
+        // Active is the default, and has no record.
         let record = match standing {
             Standing::Active => {
                 self.standings.remove(&node);
@@ -177,6 +186,7 @@ impl ClusterState {
             }
         };
         changes.push((key(KIND_STANDING, node.0), record));
+
         if standing == Standing::Removed && self.hosts.0.remove(&node).is_some() {
             changes.push((key(KIND_HOST, node.0), None));
         }

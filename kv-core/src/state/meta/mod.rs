@@ -201,9 +201,11 @@ impl ClusterState {
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Vec<NodeDescription> {
+        // Every raise of the level comes here, but only the first one finds no rows.
         if !self.rows.is_empty() {
             return Vec::new();
         }
+
         for row in &map.shards {
             let row = ClusterRow { row: row.clone(), followed: LogIndex(0), plan: None };
             let highest = row.row.replicas.iter().map(|place| place.replica).max();
@@ -211,6 +213,7 @@ impl ClusterState {
             changes.push(row.record());
             self.rows.insert(row.row.shard, row);
         }
+
         self.await_acceptance(map.members.awaits_acceptance, changes);
         self.last_node = map.nodes.iter().map(|node| node.node).max().unwrap_or_default();
         changes.push(self.counters());
@@ -295,6 +298,7 @@ impl ClusterState {
             }
             ClusterCommand::Gone { node, replicas } => {
                 for replica in replicas {
+                    // Only the node that had a replica can tell that it is deleted.
                     if self.removed.get(replica) == Some(node) {
                         self.removed.remove(replica);
                         changes.push((key(KIND_REMOVED, replica.0), None));
@@ -313,6 +317,8 @@ impl ClusterState {
         for number in user_store.apply(command).map_err(NotChanged::Users)? {
             changes.push((key(KIND_AUDIT_EVENT, number), user_store.events.get(&number).map(AuditEvent::encode)));
         }
+
+        // All users are in one record, which is written again only if the command has replaced them.
         if !Arc::ptr_eq(&before, &user_store.users) {
             changes.push((key(KIND_USERS, 0), Some(user_store.users.encode())));
         }
@@ -327,8 +333,10 @@ impl ClusterState {
 
     fn note_minute(&mut self, silent: &[NodeId], nodes: &BTreeMap<NodeId, NodeDescription>, changes: &mut Changes) {
         let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
+        // Nodes that answer again are aged too, until their last silent minute has left the hour.
         let known: BTreeSet<NodeId> =
             self.silences.keys().copied().chain(silent.iter().copied().filter(is_member)).collect();
+
         for node in known {
             let minute = silent.contains(&node) && self.standing(node) != Standing::Removed;
             let silence = self.silences.get(&node).copied().unwrap_or_default().after(minute);

@@ -26,6 +26,7 @@ impl ClusterState {
             return Err(NotChanged::UnderWay);
         }
 
+        // The proposer chose the nodes by a row that may have changed since.
         if row.row.epoch != epoch {
             return Err(NotChanged::Outdated);
         }
@@ -47,6 +48,7 @@ impl ClusterState {
             let kept = row.row.replicas.iter().chain(planned).find(|place| place.node == *node);
             let place = match kept {
                 Some(place) => *place,
+                // The node's old replica is still being removed, and a node has at most one replica of a shard.
                 None if known.iter().any(|place| place.node == *node) => return Err(NotChanged::StillThere(*node)),
                 None => {
                     last_replica = last_replica.next();
@@ -56,6 +58,7 @@ impl ClusterState {
             replicas.push(place);
         }
 
+        // A repeated command changes nothing, so the plan keeps the number that the group may have noted already.
         if replicas == *planned {
             return Ok(());
         }
@@ -66,6 +69,8 @@ impl ClusterState {
 
         // The plan lists all other known replicas, since the group may still have them.
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
+
+        // Nothing refuses the plan from here on. A planned split would put its child on the old nodes, so it gives way.
         self.give_up_split(shard, changes);
         self.unmark_chosen(shard, changes);
 
@@ -134,6 +139,8 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
         let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
+
+        // Without a plan the row has nothing to follow. A report that comes late must not take the row back.
         let Some(number) = row.plan.as_ref().map(|plan| plan.number) else { return Ok(()) };
         if index < row.followed || voters.is_empty() {
             return Ok(());
@@ -145,13 +152,13 @@ impl ClusterState {
             return Err(NotChanged::Outdated);
         }
 
-        // Until the group has noted the plan, a leader may still carry out an earlier one: all that was planned may be
-        // there.
+        // Until the group has noted this plan, its leader may still carry out an earlier one. So any known replica may
+        // still turn up in the group, and none counts as removed.
         let is_noted = noted == number;
         row.followed = index;
         let planned = row.plan.as_ref().map_or(&[][..], |plan| &plan.replicas);
 
-        // In the order of the plan, then in that of the row.
+        // The first replica is the preferred leader, so the order matters: that of the plan, then that of the row.
         let mut replicas: Vec<ReplicaPlace> = Vec::with_capacity(voters.len());
         for place in planned.iter().chain(&row.row.replicas).chain(voters) {
             if voters.contains(place) && !replicas.contains(place) {
@@ -159,6 +166,7 @@ impl ClusterState {
             }
         }
 
+        // A replica is removed once neither the group nor the plan has it. Its node then deletes it.
         let is_here = |place: &ReplicaPlace| {
             !is_noted || voters.contains(place) || others.contains(place) || planned.contains(place)
         };
@@ -168,7 +176,8 @@ impl ClusterState {
             plan.others = known.into_iter().filter(|place| !plan.replicas.contains(place)).collect();
         } else if let Some(plan) = &mut row.plan {
             plan.others = others.iter().filter(|place| !plan.replicas.contains(place)).copied().collect();
-            // Demoted voters are there until they are removed.
+
+            // Voters that the plan does not want stay listed until the group has removed them.
             plan.others.extend(voters.iter().filter(|place| !plan.replicas.contains(place)));
             let is_done = plan.others.is_empty() && others.is_empty() && voters.len() == plan.replicas.len();
             if is_done {
@@ -177,6 +186,7 @@ impl ClusterState {
         }
 
         debug_assert!(removed.iter().all(|place| !replicas.contains(place)), "no voter is listed as removed");
+        // A new epoch outdates the commands that were based on the row, so only a real change raises it.
         if replicas != row.row.replicas {
             row.row.replicas = replicas;
             row.row.epoch = row.row.epoch.next();

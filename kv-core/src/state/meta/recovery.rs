@@ -21,6 +21,8 @@ impl ClusterState {
         changes: &mut Changes,
     ) -> Vec<NodeDescription> {
         let is_left = |node: &NodeId| map.nodes.iter().any(|left| left.node == *node);
+
+        // The recovery's map replaces all rows, which ends their plans too.
         for shard in std::mem::take(&mut self.rows).into_keys() {
             changes.push((key(KIND_ROW, shard.0), None));
         }
@@ -45,6 +47,9 @@ impl ClusterState {
         for node in nodes.keys().filter(|node| !is_left(node)) {
             self.note_standing(*node, Standing::Removed, changes);
         }
+
+        // A surviving node takes replicas again, even if this state had it as dead or removed. A drain or a removal
+        // that is under way goes on.
         for node in map.nodes.iter().map(|node| node.node) {
             if matches!(self.standing(node), Standing::Active | Standing::Dead | Standing::Removed) {
                 self.note_standing(node, Standing::Filling, changes);

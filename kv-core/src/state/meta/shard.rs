@@ -59,6 +59,8 @@ impl MetaShard {
         if header.arc.is_some() {
             return CommandOutcome::Misplaced;
         }
+
+        // The revision is the map's version, so a description that repeats the known one must not raise it.
         if self.nodes.get(&node.node) != Some(node) {
             header.next_revision();
             self.record_node(records, node);
@@ -97,6 +99,8 @@ impl MetaShard {
             }
         }
 
+        // The first raise creates the rows of the cluster. Until then there is nothing that another command could
+        // change.
         if let ClusterCommand::Raise { level, map } = command {
             if header.level < *level {
                 header.level = *level;
@@ -109,8 +113,10 @@ impl MetaShard {
             return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Level));
         }
 
+        // A plan gets the version of the first map that shows it as its number.
         let version = MapVersion(header.revision.next().0);
         let (outcome, newcomer) = self.cluster.apply(command, (header.level, version), &self.nodes, &mut changes);
+        // A repeated `Join` returns a node that is recorded already, which is no change.
         let newcomer = newcomer.filter(|node| self.nodes.get(&node.node) != Some(node));
 
         // The revision is the map's version, so only changes that show in the map raise it.

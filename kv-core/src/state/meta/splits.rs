@@ -40,10 +40,12 @@ impl ClusterState {
             return Err(NotChanged::Outdated);
         }
         let arc = row.arc.filter(|arc| arc.first < arc.last).ok_or(NotChanged::Indivisible)?;
+        // Splits under way count too, because each of them adds a row.
         if self.rows.len() + self.splits.len() > level.shards_max() {
             return Err(NotChanged::Indivisible);
         }
 
+        // `last_shard` covers the ids that have no row: those of splits that gave way, and those lost in a recovery.
         let known = self.rows.keys().copied().chain(self.splits.values().map(|split| split.child));
         let child = known.max().unwrap_or_default().max(self.last_shard).next();
 
@@ -73,6 +75,8 @@ impl ClusterState {
         point!(SplitGaveWay);
         self.note_split(shard, None, changes);
         split.replicas.into_iter().for_each(|place| self.note_removed(place, changes));
+
+        // The child never gets a row, so the counter has to keep its id from being drawn again.
         self.last_shard = self.last_shard.max(split.child);
         changes.push(self.counters());
     }
@@ -92,12 +96,16 @@ impl ClusterState {
     /// The shard's group has cut its arc.
     pub(super) fn divide(&mut self, shard: ShardId, child: ShardId, changes: &mut Changes) -> Result<(), NotChanged> {
         let split = self.splits.get(&shard).filter(|split| split.child == child).ok_or(NotChanged::NoShard)?;
+
+        // A repeated report finds the child's row, and must not cut the arc again.
         let is_divided = self.rows.contains_key(&child);
         let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
         let Some(arc) = row.row.arc.filter(|_| !is_divided) else { return Ok(()) };
+
         row.row.arc = Some(Arc { last: Position(split.cut.0 - 1), ..arc });
         row.row.epoch = split.epoch;
         changes.push(row.record());
+
         let arc = Some(Arc { first: split.cut, ..arc });
         let new = ShardRow { shard: child, arc, epoch: split.epoch, replicas: split.replicas.clone() };
         let new = ClusterRow { row: new, followed: LogIndex(0), plan: None };
@@ -108,6 +116,7 @@ impl ClusterState {
 
     /// The new shard goes on by itself.
     pub(super) fn settle(&mut self, shard: ShardId, child: ShardId, changes: &mut Changes) {
+        // The split must stay until `divide` has made the child's row from it.
         let is_known = self.splits.get(&shard).is_some_and(|split| split.child == child);
         if is_known && self.rows.contains_key(&child) {
             self.note_split(shard, None, changes);

@@ -47,6 +47,7 @@ impl StateHeader {
         let mut from_there = self.generations.iter().skip_while(|(known, _)| Some(*known) != generation);
         let is_known = from_there.next().is_some() || generation.is_none();
         match from_there.next() {
+            // The next generation began after `end`, so later revisions of the watch's generation never happened here.
             Some((_, end)) if revision > *end => Fit::Never,
             _ if is_known && revision <= self.revision => Fit::Yes,
             _ => Fit::NotYet,

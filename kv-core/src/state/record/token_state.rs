@@ -57,6 +57,9 @@ pub(crate) fn flip_tag(header: &StateHeader, cluster: ClusterId, token: Token) -
 pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token: Token) -> TokenState {
     let has_tag = token.term.0 >> TERM_BITS != 0;
     let token = flip_tag(header, cluster, token);
+
+    // The tag of this cluster's last restore has cancelled out. Bits that are left show a token from before that
+    // restore, from a later one, or from another cluster.
     match (token.term.0 >> TERM_BITS, header.notes.restore.number) {
         (0, _) | (_, 0) => durability(header, token),
         // This replica may not have applied a later restore yet.
@@ -66,9 +69,11 @@ pub(crate) fn tagged_durability(header: &StateHeader, cluster: ClusterId, token:
 }
 
 pub(crate) fn durability(header: &StateHeader, token: Token) -> TokenState {
+    // The index is not applied yet. But once a later term is applied, no entry of the token's term can follow.
     if token.index > header.index {
         return if header.term > token.term { TokenState::Lost } else { TokenState::Undecided };
     }
+
     let after = header.terms.partition_point(|(_, first)| *first <= token.index);
     match after.checked_sub(1).and_then(|row| header.terms.get(row)) {
         Some((term, _)) if *term == token.term => TokenState::Durable,

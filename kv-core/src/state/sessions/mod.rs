@@ -192,11 +192,13 @@ impl Sessions {
 
     /// The answer to a write in a session that must not be run; `None` if it must be run.
     pub(crate) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
+        // Another user's session is answered like an unknown one, so that nobody gets the outcomes of another's writes.
         let Some(kept) = self.sessions.get_mut(&stamp.session).filter(|kept| kept.session.owner == stamp.user) else {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
         };
 
+        // A rising floor drops outcomes, so the session's bytes are taken out of the total here and added again below.
         let session = &mut kept.session;
         self.bytes -= session.bytes;
         session.last_applied = at;
@@ -219,6 +221,8 @@ impl Sessions {
         };
 
         self.bytes += session.bytes;
+
+        // Even a repeated or refused write has changed the time of the last use, which is part of the session's record.
         if !std::mem::replace(&mut kept.is_changed, true) {
             self.changed.insert(stamp.session);
         }
@@ -232,10 +236,14 @@ impl Sessions {
         debug_assert!(kept.is_changed, "the next checkpoint writes the session with its new outcome");
         kept.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
         self.bytes += kept.session.bytes;
+
+        // The session must be in `with_entries` before the bounds are enforced, or a whole session might be dropped
+        // while previous entries could still go.
         if kept.session.entries > 0 && kept.with_entries.is_none() {
             kept.with_entries = Some(kept.session.last_applied);
             self.with_entries.insert(kept.session.last_applied, stamp.session);
         }
+
         self.keep_bounds();
     }
 
@@ -243,12 +251,15 @@ impl Sessions {
     /// session with twice its bound of outcomes is dropped, which decides the transaction too.
     pub(crate) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: Remembered) {
         let kept = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
+
+        // A `Resolve` has not passed `answer`, so the floor rises here. That may make room before the bound is checked.
         self.bytes -= kept.session.bytes;
         kept.session.raise_floor(stamp.floor);
         self.bytes += kept.session.bytes;
         if kept.session.open() >= 2 * self.bounds.open_max {
             return self.forget(stamp.session);
         }
+
         self.note_change(stamp.session);
         self.remember(stamp, outcome);
     }
@@ -266,6 +277,8 @@ impl Sessions {
             "a checkpoint gets every session that changed"
         );
 
+        // The tombstones come first. The number of a dropped session may have been given again, and the later record
+        // wins.
         let mut records: Vec<_> =
             std::mem::take(&mut self.gone).into_iter().map(|id| (session_key(id), None)).collect();
         for id in std::mem::take(&mut self.changed) {

@@ -175,6 +175,7 @@ impl Locks {
 
     /// A lock on a key of a transaction.
     pub(crate) fn blocking(&self, transaction: &Transaction) -> Option<&KeyLock> {
+        // Most of the time a shard has no lock, and then no key has to be looked up.
         self.by_key.first_key_value()?;
         transaction.keys().find_map(|key| self.of(key)).or_else(|| self.in_partition_of(transaction))
     }
@@ -186,6 +187,7 @@ impl Locks {
 
     /// A lock on any key of a partition.
     pub(crate) fn in_partition(&self, partition: &Partition) -> Option<&KeyLock> {
+        // The keys of a partition share a prefix, so the first lock at or behind that prefix decides.
         let prefix = partition.prefix();
         let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
         key.starts_with(prefix).then_some(lock)

@@ -47,7 +47,9 @@ impl<S: StateStore> Participant<'_, S> {
         if !step.positions().into_iter().all(|position| self.writer.header.has_position(position)) {
             return Ok(CommandOutcome::NotInArc);
         }
-        // The other steps end transactions that were decided before, or abort them.
+
+        // A restore keeps transactions from locking or committing. The other steps only abort transactions or end
+        // decided ones, so they go on.
         if self.writer.header.is_closed() && matches!(step, Step::Prepare(_) | Step::Decide(_)) {
             return Ok(CommandOutcome::Closed);
         }
@@ -105,6 +107,8 @@ impl<S: StateStore> Participant<'_, S> {
             let put = part.mutations.iter().find(|mutation| mutation.key == *key).map(|mutation| &mutation.put);
             let is_read = part.reads.contains(key);
             let by = part.increments.iter().find(|(counter, _)| counter == key).map(|(_, by)| *by);
+
+            // A put needs no old record. A delete does, because deleting an absent key writes nothing.
             let old = if is_read || by.is_some() || put == Some(&None) { self.writer.read(key)? } else { None };
             let added = by.map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by));
             let sum = match added.transpose() {
@@ -153,10 +157,14 @@ impl<S: StateStore> Participant<'_, S> {
         // An outcome in the session stands, whether an earlier `Decide` or a `Resolve` has left it.
         let is_full = match self.sessions.answer(*stamp, at) {
             None => self.locks.list().len() >= LISTED_MAX,
+            // A write would be refused, but other shards hold locks that wait for a decision. So the transaction is
+            // aborted.
             Some(CommandOutcome::SessionFull) => true,
             Some(outcome) => return Ok(decision_of(outcome)),
         };
 
+        // Keys without a granted lock are the primary shard's own. They were never locked for this transaction, so they
+        // must be free now.
         let is_own = |key: &Key| granted.binary_search_by(|granted| granted.key.cmp(key)).is_err();
         // A split may have taken one of the primary shard's own keys away since the transaction began.
         let is_free = |key: &Key| self.writer.header.owns(key) && self.locks.of(key).is_none();
@@ -177,6 +185,7 @@ impl<S: StateStore> Participant<'_, S> {
                 self.locks.enlist(&mut self.writer.memtables.active, transaction.position(), lock.id());
             }
 
+            // Only the own keys change here. The others change in their shards, with the `Finish` of their locks.
             let own = transaction.mutations.iter().zip(revisions.iter().copied());
             let own = own.filter(|(mutation, revision)| is_own(&mutation.key) && *revision > Revision(0));
             changes.extend(own.map(|(mutation, revision)| {
@@ -199,6 +208,7 @@ impl<S: StateStore> Participant<'_, S> {
 
     /// The decision, with those of these locks that are on the commit list.
     fn answer(&self, decision: Decision, primary: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
+        // The session may have forgotten the outcome. The list then still tells which locks have committed.
         let listed: Vec<_> = locks.filter(|lock| self.locks.list().contains(&(primary, *lock))).collect();
         point!(ListOutlivedItsOutcome if decision == Decision::Forgotten && !listed.is_empty());
         StepAnswer::Decided(decision, listed)
