@@ -179,6 +179,8 @@ impl Cut {
         self.is_first_round = false;
         self.stalled_micros = if has_progressed { 0 } else { self.stalled_micros + round_micros };
 
+        // The stage repeats until every shard has answered. The patience counts from the last progress of any shard,
+        // because a node writes its checkpoints one after the other.
         if let Some((shard, _)) = self.shards.iter().find(|(_, part)| !part.is_answered) {
             if self.stalled_micros < self.patience_micros {
                 return Ok(());
@@ -193,6 +195,8 @@ impl Cut {
             return Ok(());
         }
 
+        // The leaders report their own arcs. A gap means that a shard has split off a child that this cut does not
+        // include.
         if !cover_the_ring(self.shards.values().filter_map(|part| part.state.arc)) {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a shard is being split"));
         }
@@ -284,10 +288,13 @@ impl ShardCut {
         self.is_answered |= has_progressed;
         self.offers.sort_by_key(|(node, _)| self.nodes.iter().position(|other| other == node));
 
+        // Only `Prepare` and `Offer` may take another round, so only they get over a leader's timeout.
         let may_repeat = matches!(stage, Stage::Prepare | Stage::Offer);
         if self.is_answered || !self.pending.is_empty() || (may_repeat && is_leader_late) {
             return Ok(has_progressed);
         }
+
+        // `Invalid` says most. `NotLeader` says least, because every follower answers `Prepare` with it.
         let rank = |error: &Error| (error.kind() != ErrorKind::Invalid, error.kind() == ErrorKind::NotLeader);
         Err(errors.into_iter().min_by_key(rank).unwrap_or_else(|| Error::not_applied(ErrorKind::NoQuorum, "no answer")))
     }

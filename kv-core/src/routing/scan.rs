@@ -183,6 +183,8 @@ impl Merge {
         let count_max = (count + count / 4).min(PAGE_ENTRIES_MAX).min(left);
         let bytes_max = bytes + bytes / 4;
 
+        // A part that still holds its share is not asked, which bounds the memory. Parts whose next entry exceeds a
+        // share must wait for their turn.
         let short = self.parts.iter().filter(|part| part.found.len() < count && part.bytes < bytes);
         let rests = short.filter_map(|part| Some((part, part.rest.as_ref()?)));
         let (long, usual): (Vec<_>, Vec<_>) = rests.partition(|(part, _)| part.left_out > bytes_max);
@@ -201,6 +203,9 @@ impl Merge {
     fn due<'a>(&self, mut long: Vec<(&'a Part, &'a KeyRange)>, share_bytes: usize) -> Vec<(&'a Part, &'a KeyRange)> {
         long.sort_by(|(_, a), (_, b)| if self.reverse { b.to.cmp(&a.to) } else { a.from.cmp(&b.from) });
         let Some((_, first)) = long.first() else { return long };
+
+        // The scan is stuck if the first long entry is the next key, and nothing before it is left to give out. Then
+        // that entry is fetched even if it exceeds the budget.
         let complete = self.complete();
         let held = || self.parts.iter().flat_map(|part| &part.found);
         let is_next = if self.reverse {
@@ -209,6 +214,8 @@ impl Merge {
             complete.to.as_ref() == Some(&first.from)
         };
         let is_needed = is_next && !held().any(|found| complete.contains(found.key.as_bytes()));
+
+        // All others are fetched ahead only while they fit beside the long entries that the scan already holds.
         let mut bytes: usize = held().map(Found::bytes).filter(|bytes| *bytes > share_bytes).sum();
         let fitting = long.iter().take_while(|(part, _)| {
             bytes += part.left_out;
@@ -235,7 +242,8 @@ impl Merge {
             true => asked.clone().and(KeyRange { from: Bytes::new(), to: Some(next) }),
         });
 
-        // A page brings the scan forward, or finds its next entry longer than was known.
+        // A page must advance the scan, or report a longer next entry than was known. Otherwise the same request would
+        // repeat for ever.
         let left_out = page.left_out.unwrap_or(0);
         if rest.as_ref() == Some(&asked) && left_out <= part.left_out {
             return Err(unexpected_answer());
@@ -276,6 +284,8 @@ impl Merge {
     pub fn next_page(&mut self) -> Vec<Found> {
         let reverse = self.reverse;
         let complete = self.complete();
+
+        // A key outside `complete` must wait, because a shard may still have an earlier one.
         let head_of = |at: usize, part: &mut Part| {
             part.found.front().filter(|found| complete.contains(found.key.as_bytes()))?;
             Some(Head { found: part.found.pop_front()?, at, reverse })
@@ -283,6 +293,7 @@ impl Merge {
         let mut heads: BinaryHeap<Head> =
             self.parts.iter_mut().enumerate().filter_map(|(at, part)| head_of(at, part)).collect();
 
+        // The first entry is taken whatever its size, or an entry above the bound would never be given out.
         let mut page = Vec::new();
         let mut bytes = 0;
         while page.len() < PAGE_ENTRIES_MAX

@@ -114,6 +114,7 @@ impl<'a> Tally<'a> {
 
     /// The groups that have keys, ascending.
     pub(crate) fn finish(mut self) -> Vec<(Bytes, Totals)> {
+        // Only the beginning of another group stores the current one.
         self.begin(b"");
         self.earlier.into_iter().collect()
     }

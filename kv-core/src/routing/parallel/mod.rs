@@ -120,15 +120,19 @@ impl Count {
     /// `Internal` if the page can't be the answer; `Invalid` if there are too many groups.
     pub fn take(&mut self, asked: PageRequest, page: Page) -> Result<(), Error> {
         let range = asked.scan.range;
+
+        // A page that does not advance would make the count ask the same again for ever.
         if !asked.arc.begins_with(page.arc) || page.next.as_ref().is_some_and(|next| *next <= range.from) {
             return Err(Error::not_applied(ErrorKind::Internal, "a shard's page does not fit the count"));
         }
+
         let Page { arc: covered, entries, groups, next, .. } = page;
         let rest = next.map(|from| KeyRange { from, to: range.to.clone() }).filter(|rest| !rest.is_empty());
         self.unasked.extend(rest.map(|range| Partition { range, arc: covered }));
         // After a split the page covers only a part of the arc. The other part goes on where this page began.
         self.unasked.extend(asked.arc.behind(covered).map(|arc| Partition { range, arc }));
 
+        // An older node has sent entries instead of totals. They are added up here.
         let mut tally = Tally::new(&self.grouping);
         entries.iter().for_each(|found| tally.count(found.key.as_bytes(), found.entry.value.as_bytes()));
         for (prefix, totals) in groups.into_iter().chain(tally.finish()) {
@@ -139,6 +143,7 @@ impl Count {
             });
             group.merge(&totals);
         }
+
         if self.groups_bytes > GROUPS_BYTES_MAX {
             let found = self.groups.len();
             let mib = GROUPS_BYTES_MAX >> 20;

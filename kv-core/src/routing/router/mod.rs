@@ -138,6 +138,9 @@ impl Router {
                 true
             }
         };
+
+        // A map that is not newer clears `map_wanted` too. If the router's map is still stale, the next refusal sets it
+        // again.
         self.map_wanted = false;
         if taken {
             self.witnesses = restore::Witnesses::of(map);
@@ -162,10 +165,14 @@ impl Router {
             let is_left_over = own.node(node).is_none() && self.dropped == Some(restore::fingerprint(map));
             return if is_left_over { Ok(false) } else { self.take_map(map) };
         }
+
         self.map_wanted = false;
         if !self.witnesses.outvote(own, node, map, now) {
             return Ok(false);
         }
+
+        // The cluster was restored, so the known leaders and the health of the nodes are void too. The router begins
+        // anew.
         let mut restored = Self { restores: self.restores + 1, dropped: Some(self.witnesses.own), ..Self::default() };
         restored.take_map(map)?;
         *self = restored;
@@ -263,9 +270,11 @@ impl Router {
     /// That time may have been a short deadline of the caller. So the node is considered down only if no message at all
     /// has come from it for [`ANSWER_MICROS_MIN`] since the first unanswered operation, of any caller.
     fn node_was_silent(&mut self, node: NodeId, sent_at: Time, now: Time, random: u64) -> bool {
+        // The node has sent something since, so it is up, and only this operation was slow.
         if self.answered_since(node, sent_at) {
             return false;
         }
+
         let health = self.health.entry(node).or_default();
         let asked_at = sent_at.max(health.answered_at);
         let since = health.silent_since.map_or(asked_at, |since| since.min(asked_at));
@@ -308,6 +317,7 @@ impl Router {
         if let Some(index) = self.map.as_ref().and_then(|map| map.node(node).and(map.row_index(shard))) {
             self.set_leader(index, Some(node));
         } else {
+            // The map lacks the node or the shard, so the sender of the hint knows a newer one.
             self.map_wanted = true;
         }
     }

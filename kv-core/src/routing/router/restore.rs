@@ -62,6 +62,7 @@ impl Witnesses {
 
     fn note(&mut self, node: NodeId, fingerprint: u64, now: Time) {
         self.answers.retain(|_, answer| now.micros_since(answer.last) < DISSENT_MICROS_MAX);
+        // A node that changes its answer may only be catching up, so its time begins again.
         let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
         let first = same.map_or(now, |answer| answer.first);
         self.answers.insert(node, Answer { fingerprint, first, last: now });

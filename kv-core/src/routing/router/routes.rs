@@ -35,6 +35,7 @@ impl Routes {
             arcs.flat_map(|arc| [arc.first.0.wrapping_sub(1), arc.last.0]).chain([u64::MAX]).collect();
         lasts.sort_unstable();
         lasts.dedup();
+
         let route = |last| match map.row_at(Position(last)) {
             Some(row) => Route { last, shard: row.shard, epoch: row.epoch, node: choice(row, leader(row.shard)) },
             None => Route { last, ..Route::default() },

@@ -37,6 +37,7 @@ impl Throttle {
         self.age(now);
         let beyond = self.meant.saturating_sub(self.taken.saturating_mul(TIMES));
         let holds = (random >> 32) % u64::from(self.meant.saturating_add(SLACK)) < u64::from(beyond);
+        // An operation that is held back counts like a refused one.
         self.meant = self.meant.saturating_add(u32::from(holds));
         holds
     }

@@ -52,6 +52,9 @@ impl Window {
         if let Some(open) = offset.and_then(|offset| self.open.get_mut(offset)) {
             *open = false;
         }
+
+        // The floor moves only over closed sequences: the shard must keep the outcome of a write that may still be
+        // repeated.
         while self.open.front() == Some(&false) {
             self.open.pop_front();
             self.closed += 1;

@@ -88,7 +88,6 @@ impl WatchToken {
         let at = self.places.partition_point(|place| place.arc.last < position);
         match self.places.get_mut(at) {
             Some(place) if event.kind == EventKind::Exists => place.unlisted = Some(successor(event.key.as_bytes())),
-
             Some(place) => place.after = Some(event.place),
             None => {}
         }
@@ -157,6 +156,7 @@ impl WatchToken {
 
         let mut places = Vec::with_capacity(count);
         for _ in 0..count {
+            // The arcs are adjacent, so the token stores only where each one ends.
             let arc = Arc { first: Position(first.ok_or(NO_TOKEN)?), last: Position(reader.u64()?) };
             let shard = ShardId(reader.varint()?);
             let flags = reader.u8()?;
@@ -172,6 +172,8 @@ impl WatchToken {
         }
 
         reader.finish()?;
+
+        // The format follows from the content. This comparison also refuses formats that this release does not know.
         Some(Self { cluster, range, is_listing, places }).filter(|token| token.format() == format).ok_or(NO_TOKEN)
     }
 }

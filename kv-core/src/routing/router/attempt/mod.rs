@@ -215,6 +215,7 @@ impl Attempt {
         if let Some(sent) = self.sent.take() {
             router.node_answered(sent.node, now);
             router.node_took(sent.node, false, now);
+            // Any replica answers such a read, so its success does not show who leads.
             if self.kind != OperationKind::ReadAnywhere {
                 router.take_leader(sent.shard, sent.node);
             }
@@ -281,6 +282,7 @@ impl Attempt {
                 self.skip_node(router, sent);
                 Reaction::Again
             }
+            // The refusal has brought a newer row, so the next attempt need not wait for a map.
             Remedy::FreshMap if moved => Reaction::Again,
             Remedy::FreshMap => {
                 router.map_wanted = true;
@@ -358,6 +360,8 @@ impl Attempt {
     }
 
     fn send(&mut self, router: &mut Router, now: Time, random: u64) -> Decision {
+        // The usual case: the first attempt of a round goes to the leader. The packed routes find it without a look at
+        // the rows.
         if let Destination::Position(position) = self.destination
             && self.kind != OperationKind::ReadAnywhere
             && self.sends_in_round == 0
@@ -376,6 +380,8 @@ impl Attempt {
         let epoch = row.epoch;
         let count = row.replicas.len();
 
+        // A read that any replica may answer begins at a random one, which spreads the load. All others begin at the
+        // leader.
         let (leader, start) = match self.kind {
             OperationKind::ReadAnywhere => (None, random as usize % count),
             _ => (router.leader(shard), 0),
@@ -416,10 +422,14 @@ impl Attempt {
             self.problem = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.back_off(HELD_BACK_MICROS, now, random);
         }
+
         debug_assert!(now < self.deadline, "an operation is sent only before its deadline");
         router.begin_trial(node, now);
         self.sends_in_round += 1;
         self.sent = Some(Sent { node, shard, at: now });
+
+        // A write without a session can't be repeated once it may have arrived, so ending its attempt early would gain
+        // nothing.
         let remaining = self.deadline.micros_since(now);
         let answer_micros_max = match self.kind {
             OperationKind::Write => remaining,

@@ -121,6 +121,9 @@ impl Relay {
     pub fn failed(&mut self, node: NodeId, error: &Error, now: Time) -> Retry {
         let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
         self.unknown |= is_write && error.outcome() == Outcome::Unknown;
+
+        // A node that has taken long counts as silent whatever its error, so that the next attempts try the others
+        // first.
         let waited = now.micros_since(self.asked_at);
         let is_silent = node != self.own && (error.kind() == ErrorKind::Timeout || waited >= ANSWER_MICROS_MIN);
         if is_silent {
@@ -141,6 +144,9 @@ impl Relay {
         if self.is_here_only || !elsewhere || !is_harmless || !is_in_time {
             return Retry::No;
         }
+
+        // Only the first few hints are followed at once. Two nodes that name each other would otherwise be asked in a
+        // busy loop.
         self.tries = self.tries.saturating_add(1);
         self.asked_own |= node == self.own;
         self.hint = error.leader().filter(|leader| *leader != node && !self.is_skipped(*leader, now));

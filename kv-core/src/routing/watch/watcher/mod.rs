@@ -156,9 +156,12 @@ impl Watcher {
         let mut asks = Vec::new();
         let mut listing = self.arcs_being_listed();
         for (place, tries) in self.token.places.iter().zip(&mut self.tries) {
+            // An arc that has its place waits until all have one. The caller must hear `Started` before any event.
             if tries.asked.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
             }
+
+            // Each arc that is being listed puts a key into the token, so only a few are listed at a time.
             if place.awaits_listing() {
                 if listing >= LISTING_MAX {
                     continue;
@@ -248,6 +251,9 @@ impl Watcher {
                 let is_early = tries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
                 self.owes_progress |= is_early && after.is_some_and(|after| after < changes.revision);
                 let is_referred = changes.shard != shard;
+
+                // Only the leader answers a request without a revision. The watch does not stay with it, since any
+                // replica serves the next ones.
                 *tries = Tries { node: after.map(|_| node), answered_at: Some(now), is_referred, ..Tries::default() };
                 return self.take(at, changes, now);
             }
@@ -260,6 +266,8 @@ impl Watcher {
         }
         tries.tried.insert(node);
 
+        // One replica's word is not enough to give the history up: another may remember more. While the watch waits for
+        // the others, it reports progress so that its caller does not take it for broken.
         let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
         let waiting_since = tries.lacking_since.filter(|_| !tries.lacking.is_empty());
         let has_waited =
@@ -291,8 +299,8 @@ impl Watcher {
         let mut news = Vec::new();
         let mut tell = |events: Vec<Event>, token: &WatchToken| news.push((News::Events(events), token.clone()));
 
-        // `WatchToken::pass` builds on the token before. So the caller hears of every change of a place but its
-        // revision.
+        // `WatchToken::pass` derives each token from the one before, and an event carries only its revision. So a new
+        // arc or generation must reach the caller as news of its own.
         if let Some(rest) = place.arc.behind(arc) {
             point!(WatchMetASplit);
             self.token.places[at].arc = arc;
@@ -310,6 +318,8 @@ impl Watcher {
             tell(Vec::new(), &self.token);
         }
 
+        // The changes go out with the old `unlisted`. A caller that resumes from their token has not seen the listed
+        // entries yet.
         self.token.places[at].shard = shard;
         self.token.places[at].after = Some(revision);
         let has_moved = shard != place.shard;
@@ -325,6 +335,7 @@ impl Watcher {
             tell(listed, &self.token);
         }
 
+        // `Started` must be the first news. Until then the answers only fill in places, and its token has them all.
         if !self.is_started {
             news.clear();
         }
@@ -353,6 +364,8 @@ impl Tries {
         if let Some(node) = untried(self) {
             return (node, 0);
         }
+
+        // All replicas were asked in vain, so a new round begins after a pause.
         self.tried.clear();
         self.rounds = self.rounds.saturating_add(1);
         (untried(self).unwrap_or_default(), PAUSE_MICROS << (self.rounds - 1).min(3))
