@@ -83,6 +83,7 @@ impl IdentityFile {
         if reader.u8()? != FORMAT {
             return Err(CodecError("an identity file of format 1"));
         }
+
         let node = NodeId(reader.varint()?);
         let incarnation = Incarnation(reader.u128()?);
         let lowest = if reader.bool()? { Some(Incarnation(reader.u128()?)) } else { None };
@@ -170,6 +171,7 @@ pub(super) fn write(
 ) -> Result<(), DiskError> {
     let mut bytes = Vec::new();
     put_u64(&mut bytes, MAGIC);
+    // Release 0.1.1 can't read such a record. A format of its own makes it say so, instead of reporting damage.
     if record.is_some_and(|record| record.placement == Placement::ByZones) {
         put_u32(&mut bytes, FORMAT_BY_ZONES);
         put_bytes(&mut bytes, &[&[format as u8], content].concat());
@@ -179,6 +181,9 @@ pub(super) fn write(
     }
     let hash = xxh3_64(&bytes);
     put_u64(&mut bytes, hash);
+
+    // A crash may have left a longer unfinished file, whose tail would survive the write. The sync comes before the
+    // rename, so that the name never points to incomplete content.
     disk.remove(UNFINISHED_PATH)?;
     disk.write(UNFINISHED_PATH, 0, &bytes)?;
     disk.sync(UNFINISHED_PATH)?;

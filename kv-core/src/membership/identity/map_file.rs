@@ -61,6 +61,7 @@ fn decode(bytes: &Bytes, cluster: ClusterId) -> Result<ShardMap, CodecError> {
     if Reader::new(bytes.slice(length..)).u64()? != xxh3_64(&bytes[..length]) {
         return Err(CodecError("a stored map whose hash is right"));
     }
+
     let mut reader = Reader::new(bytes.slice(..length));
     if reader.u64()? != MAGIC || reader.u8()? != FORMAT || reader.u128()? != cluster.0 {
         return Err(CodecError("a stored map of format 1 and of this cluster"));

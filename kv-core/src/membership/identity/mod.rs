@@ -166,6 +166,9 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
     if theirs != own.cluster {
         return Err(Refusal::OtherCluster { ours: own.cluster, theirs });
     }
+
+    // This comes before the checks of membership. A node that a recovery has left behind has an outdated map, and must
+    // not ban members by it.
     if hello.cluster_incarnation.number < own.cluster_incarnation.number {
         return Err(Refusal::LeftBehind { node: hello.node });
     }

@@ -161,6 +161,7 @@ impl Starts {
         }
 
         if let Some(known) = self.known(peer) {
+            // The same run greets again, as after a broken connection.
             if start.run == known.run {
                 // A greeting may arrive after one later increase, but not after two. Further back means that the
                 // directory was replaced while the node ran.
@@ -171,7 +172,8 @@ impl Starts {
                     return Ok(false);
                 }
             } else {
-                // If a directory knows the run, but with a lower number, it was copied in the middle of that run.
+                // Another run must descend from the known one. A directory that lists the known run with a lower number
+                // was copied in the middle of that run. A full list may have forgotten the run.
                 let goes_on = |before: &Start| before.run == known.run && before.number >= known.number;
                 let is_known = met.earlier.iter().any(|before| before.run == known.run);
                 let descends = met.earlier.iter().any(goes_on) || (!is_known && met.earlier.len() >= EARLIER_MAX);
@@ -180,6 +182,7 @@ impl Starts {
                     return Err(Refusal::OlderCopy { node: peer });
                 }
 
+                // The start is a later one, but the earlier process still answers: two processes use one directory.
                 if known_answers {
                     point!(SecondStartRefused);
                     return Err(Refusal::StillRuns { node: peer });

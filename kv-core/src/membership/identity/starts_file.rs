@@ -64,6 +64,7 @@ impl Starts {
         let Some(half_bytes) = stored_half_bytes(disk)? else { return Ok(None) };
         let first = disk.read(STARTS_PATH, 0, half_bytes)?;
         let second = disk.read(STARTS_PATH, half_bytes as u64, half_bytes)?;
+        // `store` writes the first half first, so that one is the newer if both are intact.
         let found = Self::decode(first.clone()).or_else(|_| Self::decode(second.clone()));
         let starts = found.map_err(|_| IdentityError::Damaged)?;
         if first == second {
@@ -86,6 +87,9 @@ impl Starts {
         } else {
             stored.unwrap_or(HALF_BYTES)
         });
+
+        // Overwriting needs no free space. Each half is synced before the next is touched, so a crash tears at most
+        // one.
         if stored == Some(half.len()) {
             for offset in [0, half.len() as u64] {
                 disk.write(STARTS_PATH, offset, &half)?;
@@ -93,6 +97,8 @@ impl Starts {
             }
             return Ok(());
         }
+
+        // The file is new or must grow. It gets its name only when it is complete.
         disk.remove(UNFINISHED_PATH)?;
         disk.write(UNFINISHED_PATH, 0, &[&half[..], &half[..]].concat())?;
         disk.sync(UNFINISHED_PATH)?;

@@ -25,10 +25,14 @@ pub fn place_by_zones(
     let zones = Zones::of(nodes);
     let mut nodes = Vec::from_iter(ring.nodes.iter().copied().cloned());
     let all = ids(&nodes);
+
+    // More groups are smaller ones, so the highest count that works wins. Dealing the nodes out in the order of their
+    // zones spreads each zone over the groups.
     nodes.sort_by(|one, other| one.zone.cmp(&other.zone));
     let are_equal = nodes.iter().all(|node| node.weight == nodes[0].weight);
     let mut counts = (2..=nodes.len() / replication.max(1) as usize).rev().filter(|_| are_equal);
     let grouped = counts.find_map(|count| place_in_groups(&nodes, count, &zones, shards, replication));
+
     let placed = grouped.unwrap_or_else(|| place_in(&nodes, &zones, shards, replication));
     placed.into_iter().chain([(META_SHARD, choose(&zones, &all, zones.meta_replicas_max(&all)))]).collect()
 }
@@ -48,11 +52,15 @@ fn place_in_groups(
     if groups.iter().any(|(group, _)| crowding(group) != crowding(nodes)) {
         return None;
     }
+
+    // Groups can differ in size, so each shard goes to the one that then has the fewest shards for each node.
     for (shard, first) in shards {
         let (_, dealt) = groups.iter_mut().min_by_key(|(group, dealt)| (dealt.len() + 1) * 1_000 / group.len())?;
         dealt.insert(*shard, *first);
     }
+
     let placed = Vec::from_iter(groups.iter().flat_map(|(group, dealt)| place_in(group, zones, dealt, replication)));
+    // Only nodes of one zone are compared: keeping the crowding low may load the zones differently.
     let is_even = |zone: &[NodeDescription]| {
         let loads = zone.iter().map(|node| placed.iter().filter(|(_, on)| on.contains(&node.node)).count());
         loads.clone().max() <= loads.min().map(|least| least + 1)

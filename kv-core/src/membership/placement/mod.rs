@@ -84,15 +84,19 @@ pub fn place(
         let left = shards.len() - index;
         let rooms: Vec<usize> = (0..replicas.len()).map(|node| replicas_bounds[node] - replicas[node]).collect();
         let walk = ring.walk(*first);
+
+        // Wide nodes are chosen first, as many as the later shards can't do without. Any node with room fills the rest.
         let wide = |node: usize| rooms[node] >= left;
         let needed = wide_nodes_needed(&rooms, left, replication);
         let chosen = choose(&ring, &walk, needed, Vec::new(), wide);
         let chosen = choose(&ring, &walk, replication, chosen, |node| rooms[node] > 0);
+
         for node in &chosen {
             replicas[*node] += 1;
         }
         placed.push(chosen);
     }
+
     put_preferred_leaders_first(&mut placed, &bounds(&weights, shards.len(), shards.len()));
     let ids = |chosen: Vec<usize>| chosen.into_iter().map(|node| ring.nodes[node].node).collect();
     shards.keys().copied().zip(placed.into_iter().map(ids)).collect()
@@ -152,6 +156,7 @@ fn step_of(row: &ShardRow, target: &[NodeId]) -> Option<Step> {
     let preferred = *target.first()?;
     let missing = target.iter().find(|node| row.replica_on(**node).is_none());
     let surplus = row.replicas.iter().map(|place| place.node).find(|node| !target.contains(node));
+    // A surplus replica goes before a further one is added, so the shard has at most one too many.
     if let Some(node) = missing
         && (row.replicas.len() <= target.len() || surplus.is_none())
     {
@@ -253,6 +258,8 @@ fn put_preferred_leaders_first(placed: &mut [Vec<usize>], preferred_max: &[usize
         {
             continue;
         }
+
+        // All nodes of the shard are at their bound or above it, so the subtraction can't underflow.
         let places = 0..placed[shard].len();
         let least = places.min_by_key(|place| preferred[placed[shard][*place]] - preferred_max[placed[shard][*place]]);
         if let Some(place) = least {

@@ -147,6 +147,7 @@ impl Tolerance {
             let live: Vec<_> = row.nodes().into_iter().filter(|node| is_live(row.shard, *node)).collect();
             let spare = live.len().saturating_sub(row.replicas.len() / 2 + 1);
 
+            // The worst case loses the largest zones first, and `sizes` is in that order.
             let mut lost = 0;
             let borne = zones.sizes(&live).into_iter().take_while(|size| {
                 lost += size;

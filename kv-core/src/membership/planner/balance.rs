@@ -26,6 +26,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 Some((at, self.next_move(receiver, fits)?))
             });
             let Some((failed, (row, nodes))) = next else { return };
+            // The receivers before this one have found no move, and are not searched again in this call.
             receivers.drain(..failed);
             self.plan(row, nodes);
         }
@@ -37,7 +38,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
         let lacks_replicas =
             |row: &ShardRow| self.is_only_copy(row) || row.replicas.len() < self.wanted(row.shard, row.replicas.len());
-        // A node that is silent for now has kept the others from giving.
+        // A silent node may have kept shards from moving, so finding no move would not prove that a node has its share.
         let is_one_silent = self.active.iter().any(|node| !(self.situation.is_reached)(*node));
         if is_changing || is_one_silent || map.shards[1..].iter().any(lacks_replicas) {
             return;
@@ -92,6 +93,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             nodes[at] = receiver.node;
             nodes
         };
+
+        // Balance must not undo the work of `spread`, or the two would move a replica back and forth.
         let keeps_apart = |row: &ShardRow, nodes: &[NodeId]| {
             hosts.are_apart(nodes) && self.zones.crowding(nodes) <= self.zones.crowding(&row.nodes())
         };
@@ -132,7 +135,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             }
         }
 
-        // Another host may be moving a shard of the receiver's slice, which will soon be free.
+        // The shard that the receiver should get may be busy with a move on another host, and will soon be free.
         let is_awaited = |row: &ShardRow| {
             let gives = |node: &NodeId| givers.contains_key(node) && hosts.shares(*node, &[receiver.node]);
             self.partners.is_in_slice(row, receiver.node)
@@ -142,7 +145,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         };
 
         let (((is_in_slice, _), ..), row, nodes) = best?;
-        // Slices are uneven only until all their shards have split.
+        // A shard outside the receiver's slice adds partners. So the receiver waits while a split or the end of a move
+        // may still bring it one inside.
         (is_in_slice || !(self.splits_are_due() || map.shards.iter().any(is_awaited))).then_some((row, nodes))
     }
 
@@ -158,6 +162,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let lacks_on_host = lacks(on_host);
         let lacks_in_cluster = lacks(&self.active);
         let gives = |giver: &&NodeDescription| {
+            // The giver must have more than the receiver will have after the move, by weight. Otherwise the replica
+            // could move back.
             let is_worth_it =
                 self.loads[&giver.node].replicas * receiver.weight as usize > (own + 1) * giver.weight.max(1) as usize;
             is_worth_it && if on_host.contains(&giver.node) { lacks_on_host } else { lacks_in_cluster }

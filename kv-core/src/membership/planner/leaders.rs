@@ -106,6 +106,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             (evens_all || map.members.standing(node.node) == Standing::Filling)
                 && (self.situation.is_reached)(node.node)
         };
+
+        // The giver must lead more than the receiver will afterwards, and no leader leaves the leader zone. Otherwise
+        // the changes might never end.
         let is_worth_it = move |giver: &NodeDescription, receiver: &NodeDescription| {
             preferred(giver) * receiver.weight as usize > (preferred(receiver) + 1) * giver.weight as usize
                 && (self.is_in_leader_zone(receiver) || !self.is_in_leader_zone(giver))

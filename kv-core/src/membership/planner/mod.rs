@@ -167,6 +167,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
         let mut rows: Vec<_> =
             map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
+        // The meta shard goes first, since every other repair depends on it. Then come the shards that are closest to
+        // losing their majority.
         rows.sort_by_key(|row| (row.shard != META_SHARD, self.reached(row), row.shard));
 
         for row in rows {
@@ -175,6 +177,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 continue;
             }
             let Some(nodes) = self.without_the_lost(row).or_else(|| self.nodes_for(row)) else { continue };
+            // Another order of the same nodes moves no data, so `plans_left` does not limit it. Nor does it limit the
+            // meta shard.
             if is_another_order(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
                 self.plan(row, nodes);
             }
@@ -236,7 +240,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let known: Vec<NodeId> = planned.iter().chain(further).copied().collect();
         let (mut nodes, going): (Vec<NodeId>, Vec<NodeId>) =
             known.into_iter().partition(|node| is_good(node) || (is_back(node) && present.contains(node)));
-        // A move within a host has both of its members here.
+        // During a move within a host both of its members are in the list. The planned one comes first, and stays.
         let mut hosts = BTreeSet::new();
         nodes.retain(|node| hosts.insert(members.hosts.of(*node)));
 
@@ -277,6 +281,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             return None;
         }
 
+        // Only an operator's removal of a node may leave the shard bearing fewer failures.
         let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
         if borne(nodes.len()) < to_bear && !is_removal {
             return None;
@@ -384,6 +389,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         self.partners.note(row, &nodes);
         self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
 
+        // The loads count the plan at once, so that the next choice of this call does not pick the same node for being
+        // empty.
         for node in nodes.iter().filter(|node| row.replica_on(**node).is_none()) {
             let load = self.loads.entry(*node).or_default();
             load.incoming += 1;

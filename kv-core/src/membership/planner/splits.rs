@@ -28,18 +28,20 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let planner_input = self.situation.planner_input;
         let members = &map.members;
         let splits = map.members.splits.values();
+        // A planned split counts as a shard already, though its child has no row yet. The meta shard does not count.
         let mut shards = map.shards.len() - 1 + splits.clone().filter(|split| map.row(split.child).is_none()).count();
         if members.awaits_acceptance || (planner_input.oversized.is_empty() && shards >= planner_input.shards_min) {
             return;
         }
 
         let widest = map.shards.iter().map(width).max().unwrap_or(0);
-        // Widths differ by factors of two, and by rounding.
+        // Widths differ by factors of two, and by rounding. So the threshold lies halfway between two such widths.
         let is_wider = |row: &ShardRow, part: u64| width(row) / 3 > widest / part / 2;
         let mut busy: BTreeSet<NodeId> = splits.flat_map(|split| &split.replicas).map(|place| place.node).collect();
 
         let mut rows: Vec<&ShardRow> =
             map.shards.iter().filter(|row| is_wider(row, NARROWER_MAX) && self.can_split(row)).collect();
+        // Oversized shards go first, then those whose child adds to the least loaded nodes.
         rows.sort_by_cached_key(|row| {
             (Reverse(planner_input.oversized.contains(&row.shard)), self.load_of_half(row), row.shard)
         });
@@ -49,6 +51,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 return;
             }
             let is_large = planner_input.oversized.contains(&row.shard);
+            // To reach the least number of shards, only the widest are split, which keeps the arcs even.
             let is_needed = shards < planner_input.shards_min && members.plans.is_empty() && is_wider(row, 2);
             if (is_large || is_needed) && row.replicas.iter().all(|place| !busy.contains(&place.node)) {
                 point!(SplitBySize if is_large);

@@ -26,7 +26,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         if map.members.level < Level::ZONE_PLACEMENT || map.members.awaits_acceptance || self.zones.named() == 0 {
             return;
         }
-        // Each aim takes a count of all hosts, and most shards have the same.
+        // Finding an aim means counting all hosts by zone. Most shards have the same aim, so it is cached.
         let mut aims = BTreeMap::new();
         for row in &map.shards {
             let present = row.nodes();
@@ -56,10 +56,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 nodes.push(node);
             }
         }
+
+        // The nodes that stay get their old order back, so that the preferred leader does not change without need.
         nodes.sort_by_key(|node| present.iter().position(|other| other == node));
         while nodes.len() < replicas {
             nodes.push(self.successor(row, &nodes)?);
         }
+
         (self.zones.crowding(&nodes) <= crowding).then_some(nodes)
     }
 

@@ -158,6 +158,8 @@ impl Founder {
                 }
             }
             None => {
+                // The node announces its incarnation only once that is on disk. The lowest member is bound to itself
+                // from the start.
                 let incarnation = founder.draw_incarnation();
                 let lowest = founder.is_lowest().then_some(incarnation);
                 founder.persist(IdentityFile { incarnation, lowest, ..founder.file.clone() }, &mut outputs);
@@ -176,6 +178,7 @@ impl Founder {
                 self.send(to, self.announcement(), &mut outputs);
             }
             if let Some(listed) = &mut self.listed {
+                // The time for listening may end with this tick, and no message would prompt the record then.
                 listed.tick();
                 self.record_if_all_are_bound(&mut outputs);
             }
@@ -206,9 +209,11 @@ impl Founder {
             (Phase::Founded, FoundingMessage::Unfounded(other)) => self.answer_founded(from, &other, &mut outputs),
             (Phase::Unfounded, FoundingMessage::Unfounded(other)) => self.heard_unfounded(from, other, &mut outputs),
             (Phase::Unfounded, FoundingMessage::Offer(record)) => self.offered(record, &mut outputs),
+            // A refusal of an earlier incarnation may still be in the network, and says nothing about this one.
             (Phase::Unfounded, FoundingMessage::Refusal { incarnation, reason })
                 if incarnation == self.file.incarnation =>
             {
+                // For a listed node this is no error: the cluster exists without this directory, so the node joins it.
                 if self.listed.is_some() && !matches!(reason, FoundingRefusal::OtherConfiguration { .. }) {
                     self.phase = Phase::Joining;
                     return outputs;
@@ -285,6 +290,8 @@ impl Founder {
             self.heard.insert(from, other);
             debug_assert!(self.heard.len() < self.start.settings.members.len(), "only other members are heard");
 
+            // The announcement asks for bindings once all are unfounded. It goes out at once, and again to a member
+            // that is not bound yet, so that the founding need not wait for ticks.
             if !was_complete && self.all_are_unfounded() {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
@@ -325,6 +332,8 @@ impl Founder {
             self.is_misconfigured = true;
             return self.stop(sentence, outputs);
         }
+
+        // The member's earlier announcement is void, and must not count towards a record.
         self.heard.remove(&from);
         if self.start.settings.members.contains_key(&from) {
             self.misconfigured.insert(from);
@@ -354,6 +363,7 @@ impl Founder {
         let Some(record) = &self.file.record else { return };
         let cluster = record.cluster_id();
         let digest = record.configuration_digest();
+        // The digest of a listed node also covers the addresses, so both forms are accepted.
         let digests = [digest, digest.with_addresses(record.members.iter().map(|member| &member.peer_address))];
         let reason = match record.member(from) {
             None => FoundingRefusal::NotNamed { cluster },
