@@ -171,6 +171,8 @@ impl ClusterSettings {
         let mut out = Vec::new();
         put_varint(&mut out, self.version);
 
+        // Unset settings at the end are left out, so that a build of level 3 can read the bytes until a later setting
+        // is used.
         let up_to_last = self.values.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
         for value in &self.values[..up_to_last.max(SETTINGS_OF_LEVEL_3)] {
             encode_value(*value, &mut out);
@@ -191,6 +193,7 @@ impl ClusterSettings {
             }
 
             let value = setting.decode_value(reader)?;
+            // `encode` never ends with an unset later setting, and each value has only one encoding.
             if is_optional && value.is_none() && reader.remaining() == 0 {
                 return Err(CodecError("settings that end with a value"));
             }

@@ -230,6 +230,8 @@ impl Reader {
         if count > count_max as u64 {
             return Err(CodecError("a list within bounds"));
         }
+
+        // The count comes from the input, so the allocation is also bounded by the bytes that are left.
         let mut items = Vec::with_capacity((count as usize).min(self.remaining() / 2));
         for _ in 0..count {
             items.push(item(self)?);

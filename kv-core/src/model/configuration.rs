@@ -195,6 +195,7 @@ impl Configuration {
 
         let mut next = Self { plan: change.plan, ..self.clone() };
         match &change.step {
+            // The demoted voters have counted in the old half until now.
             ConfigurationStep::Leave if self.is_joint() => {
                 next.learners.append(&mut next.learners_next);
                 next.learners.sort_unstable();
@@ -223,6 +224,7 @@ impl Configuration {
                     return Err(NotAdmitted);
                 }
 
+                // The old voters stay as the second half. Until `Leave`, each decision needs a majority of both halves.
                 next.voters_outgoing.clone_from(&self.voters);
                 next.voters.retain(|replica| !demote.contains(replica));
                 next.voters.extend(promote);
@@ -237,6 +239,7 @@ impl Configuration {
             }
 
             ConfigurationStep::Remove(replica) => {
+                // A voter must be demoted first, so that no removal changes a majority.
                 if !self.learners.contains(replica) {
                     return Err(NotAdmitted);
                 }
@@ -267,6 +270,8 @@ impl Configuration {
                 put_varint(out, replica.0);
             }
         }
+
+        // A configuration without a plan keeps the encoding of the first level, which older builds can read.
         let has_plan = self.plan > MapVersion(0);
         put_u8(out, (u8::from(self.auto_leave) * FLAG_AUTO_LEAVE) | (u8::from(has_plan) * FLAG_PLAN));
         put_varint(out, self.nodes.len() as u64);

@@ -63,6 +63,7 @@ impl Policy {
         let mut out = vec![u8::from(self.holds_level)];
         super::codec::put_varint(&mut out, self.invited.len() as u64);
         self.invited.iter().for_each(|pattern| put_bytes(&mut out, pattern.as_bytes()));
+        // Settings that were never changed are left out, and `decode` tells that by the end of the bytes.
         if self.settings.version() > 0 {
             out.extend(self.settings.encode());
         }

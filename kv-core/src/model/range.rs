@@ -22,6 +22,8 @@ impl KeyRange {
     /// The keys that begin with these bytes.
     #[must_use]
     pub fn prefix(prefix: &[u8]) -> Self {
+        // The end is the prefix with its last byte raised. Bytes of 0xff can't be raised and are dropped, and a prefix
+        // of only those has no end.
         let to =
             prefix.iter().rposition(|byte| *byte < u8::MAX).map(|last| [&prefix[..last], &[prefix[last] + 1]].concat());
         Self { from: Bytes::copy_from_slice(prefix), to: to.map(Bytes::from) }
@@ -89,6 +91,7 @@ impl KeyRange {
     /// The positions at which its keys may lie: one for a single key or a range within a hash tag, else all.
     #[must_use]
     pub fn arc(&self) -> Arc {
+        // All keys share the tag only if they share everything up to its closing brace. The 2 counts both braces.
         let tag_bytes = ring::hash_tag(&self.from).len();
         let open = self.from.iter().position(|byte| *byte == b'{').filter(|_| tag_bytes < self.from.len());
         if self.is_single() || open.is_some_and(|open| self.is_within(&self.from[..open + tag_bytes + 2])) {
@@ -105,6 +108,9 @@ impl KeyRange {
         let mut ends: Vec<_> =
             map.shards.iter().filter_map(|row| row.arc).filter(|arc| whole.contains(arc.last)).collect();
         ends.sort_unstable_by_key(|arc| arc.last);
+
+        // A client's map may have gaps or overlaps, since it takes single rows from refusals. So only the ends of its
+        // arcs are used, as places to cut.
         let mut pieces = Vec::new();
         let mut rest = Some(whole);
         for end in ends {

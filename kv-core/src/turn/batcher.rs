@@ -64,6 +64,7 @@ impl Batcher {
         // Only records that are too large for an empty block come here.
         for record in records {
             let bytes = record.bytes_about();
+            // A record that exceeds a block by itself gets one of its own.
             if self.last_bytes + bytes > self.block_bytes_max && self.last_bytes > 0 {
                 point!(RecordsCut);
                 self.open_block();

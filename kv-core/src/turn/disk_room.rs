@@ -104,6 +104,9 @@ impl DiskRoom {
         let unwritten_bytes = (tables_bytes as u64).saturating_mul(MEMTABLE_COPIES);
         let reserve_bytes = settings.disk_reserve_bytes.saturating_add(unwritten_bytes);
         let has_room_for = |bytes: u64| free_bytes >= reserve_bytes.saturating_add(bytes);
+
+        // The room for a merge is kept only from the time at which the disk first has it. Otherwise an upgrade would
+        // stop the puts of a nearly full node.
         if self.merge_reserve == MergeReserve::Wanted && self.merge_bytes.is_some_and(has_room_for) {
             self.merge_reserve = MergeReserve::Kept;
         }

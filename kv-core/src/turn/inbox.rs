@@ -138,10 +138,13 @@ impl<E> Inbox<E> {
         let Limits { turn_inputs_max, turn_bytes_max, .. } = self.limits;
         debug_assert_eq!(self.bytes, self.peer_bytes + self.request_bytes, "the bytes are those of the queues");
         self.remove_late(now, late);
+
+        // If all inputs fit into the turn, none needs priority, and they keep their order of arrival.
         if self.len() <= turn_inputs_max && self.bytes <= turn_bytes_max {
             self.take_all(now, into, late);
             return true;
         }
+
         point!(TurnCut);
         let mut room = Room { inputs: turn_inputs_max, bytes: turn_bytes_max };
         // The node's own inputs and its peers' go first, so that a flood of requests causes no election.
@@ -219,6 +222,7 @@ impl<E> Inbox<E> {
                 _ => &mut self.requests,
             };
             let Some(waiting) = queue.pop_front() else { break };
+            // Deadlines differ, so a late request may have stood behind one that `remove_late` stopped at.
             if waiting.until < now { &mut *late } else { &mut *into }.push(waiting.event);
         }
         self.bytes = 0;

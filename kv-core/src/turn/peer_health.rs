@@ -67,12 +67,14 @@ impl PeerHealth {
     pub(crate) fn tick(&mut self, election_ticks: u64) -> Vec<NodeId> {
         self.last_heard = None;
 
-        // By then raft's own timeouts have taken over. A peer that reaches this node only one way can lead again.
+        // A loss ends after an election timeout, since raft's own timeouts have taken over by then. So a peer that
+        // reaches this node in one direction only can lead again.
         self.lost.retain(|_, loss| {
             loss.ticks += 1;
             loss.ticks < election_ticks
         });
 
+        // A silent peer leaves the table, so it is reported once for each silence.
         let mut silent = Vec::new();
         self.silent_ticks.retain(|peer, ticks| {
             *ticks += 1;

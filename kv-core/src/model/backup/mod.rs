@@ -143,6 +143,7 @@ pub struct FileDescription {
 pub fn cover_the_ring(arcs: impl IntoIterator<Item = Arc>) -> bool {
     let mut arcs: Vec<_> = arcs.into_iter().collect();
     arcs.sort_unstable();
+    // `next` is the position at which the next arc must begin, and `None` once an arc has reached the ring's end.
     let follow = |next: Option<u64>, arc: &Arc| (next == Some(arc.first.0)).then(|| arc.last.0.checked_add(1));
     arcs.iter().try_fold(Some(0), follow) == Some(None)
 }

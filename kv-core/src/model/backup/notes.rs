@@ -102,9 +102,11 @@ impl BackupNotes {
         let is_same = (restore.number, restore.backup) == (own.number, own.backup);
         match restore.progress {
             progress if is_same => self.restore.progress = own.progress.max(progress),
+            // A late note of an earlier restore, or one of a rival with the same number.
             _ if restore.number <= own.number => {}
             Restore::CHECKING => self.restore = restore,
-            // This shard was never closed for it, or has lost that in a recovery. Clients may have written here.
+            // The restore has never closed this shard, or a recovery has lost the note. Clients may have written here,
+            // so the restore counts as ended and can't write.
             _ => self.restore = Restore { progress: Restore::ENDED, ..restore },
         }
     }

@@ -66,6 +66,7 @@ pub fn encode_batch(commands: &[Command]) -> Bytes {
 /// The same, for commands that are not in one slice.
 pub(crate) fn encode_commands<'a>(commands: impl ExactSizeIterator<Item = &'a Command> + Clone) -> Bytes {
     let mut out = Vec::with_capacity(16 + commands.clone().map(encoded_bytes_about).sum::<usize>());
+    // The format is the lowest that these commands allow, so older builds can read every batch that uses nothing new.
     put_u8(&mut out, u8::try_from(level_for(commands.clone()).0).unwrap_or(u8::MAX));
     put_varint(&mut out, commands.len() as u64);
     for command in commands {
@@ -368,6 +369,8 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
 
 fn decode_write(reader: &mut Reader) -> Result<Write, CodecError> {
     let flags = reader.u8()?;
+
+    // Each write has one encoding, so flags that `encode_write` never combines are refused.
     if flags > 127
         || flags & (FLAG_DELETE | FLAG_EXTENDED) == FLAG_DELETE | FLAG_EXTENDED
         || flags & (FLAG_SESSION | FLAG_USER) == FLAG_USER

@@ -35,6 +35,9 @@ impl MapChanges {
             return None;
         }
         let ShardMap { version, nodes, shards, mut members } = self.changed.clone();
+
+        // The changes list only the nodes and hosts that have changed. So both are merged with the old ones, and the
+        // standings say which nodes are gone.
         members.hosts.0.extend(map.members.hosts.0);
         members.hosts.0.retain(|member, _| self.changed.members.standing(*member) != Standing::Removed);
         let mut nodes = merged(map.nodes, nodes, |node| node.node.0);
@@ -46,6 +49,7 @@ impl MapChanges {
 
 /// The items of both lists, ascending by id. A new item replaces an old one with its id.
 fn merged<T>(old: Vec<T>, mut new: Vec<T>, id: impl Fn(&T) -> u64) -> Vec<T> {
+    // The sort is stable and `dedup` keeps the first of equal items, so the new ones must come first.
     new.extend(old);
     new.sort_by_key(&id);
     new.dedup_by_key(|item| id(item));

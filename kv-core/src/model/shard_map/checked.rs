@@ -121,6 +121,9 @@ impl CheckedMap {
                 None
             }
         };
+
+        // Only the first replacement is noted. `with_changes` needs the row as the map had it, not one from an earlier
+        // refusal.
         self.replaced.entry(row.shard).or_insert(old);
         self.index = MapIndex::new(&self.map);
         Ok(true)
@@ -145,7 +148,8 @@ impl CheckedMap {
     pub fn followed_by(&self, map: ShardMap) -> Result<Self, MapError> {
         let mut fresh = Self::new(map)?;
         fresh.history = self.history.after(&self.map, &fresh.map);
-        // A row from a refusal may be newer than the map of a node that lags.
+        // A row from a refusal may be newer than the map of a node that lags, so it is kept. One with another arc is
+        // not: it would leave a gap or an overlap in the new map.
         for row in self.replaced.keys().filter_map(|shard| self.row(*shard)) {
             if fresh.row(row.shard).is_some_and(|other| other.arc == row.arc) {
                 // A row that names an unknown node is refused, and the map's own row stays.
@@ -165,6 +169,7 @@ impl CheckedMap {
     /// The map that changes make of this one, not checked yet; `None` if they don't apply, and the whole map is needed.
     #[must_use]
     pub fn with_changes(&self, changes: &MapChanges) -> Option<ShardMap> {
+        // The sender has computed the changes against its own rows, so those from refusals are taken out first.
         let own = |row: &ShardRow| self.replaced.get(&row.shard).cloned().unwrap_or_else(|| Some(row.clone()));
         let nodes = self.map.nodes.clone();
         let shards = self.map.shards.iter().filter_map(own).collect();
@@ -242,6 +247,8 @@ fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
     if arcs.is_sorted_by(|(one, _), (next, _)| one.last < next.first) {
         return arcs;
     }
+
+    // Rows from refusals overlap others. The highest epoch is placed first, and so wins.
     arcs.sort_by_key(|(_, index)| (std::cmp::Reverse(rows[*index].epoch), *index));
     let mut kept: BTreeMap<Position, (Arc, usize)> = BTreeMap::new();
     for (arc, index) in arcs {

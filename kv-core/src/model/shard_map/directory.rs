@@ -15,9 +15,13 @@ pub(super) struct Directory {
 impl Directory {
     pub(super) fn new(numbers: Vec<u64>) -> Self {
         debug_assert!(numbers.is_sorted(), "the search within a bucket needs ascending numbers");
+
+        // There are at most two buckets for each number, and they span only the bits that the highest number uses.
         let highest = numbers.last().copied().unwrap_or(0);
         let bucket_bits = numbers.len().max(1).ilog2() + 1;
         let shift = (u64::BITS - highest.leading_zeros()).saturating_sub(bucket_bits);
+
+        // The counts are shifted by one bucket, so that their running sums are the starts.
         let mut starts = vec![0; (highest >> shift) as usize + 2];
         for number in &numbers {
             starts[(number >> shift) as usize + 1] += 1;
@@ -33,6 +37,7 @@ impl Directory {
         let number = number.min(*self.numbers.last()?);
         let bucket = (number >> self.shift) as usize;
         let (from, to) = (self.starts[bucket] as usize, self.starts[bucket + 1] as usize);
+        // If the bucket has no such number, the result is the last one of an earlier bucket.
         (from + self.numbers[from..to].partition_point(|known| *known <= number)).checked_sub(1)
     }
 

@@ -154,6 +154,7 @@ impl Members {
         if flags & FLAG_HOSTS != 0 {
             hosts.0 = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), NodeId(reader.varint()?))))?;
         }
+        // This refuses unknown flags, and the flag for hosts without any host.
         if flags & !FLAG_AWAITS_ACCEPTANCE != u8::from(!hosts.0.is_empty()) * FLAG_HOSTS {
             return Err(CodecError("known flags of the members"));
         }

@@ -61,6 +61,7 @@ impl ShardMap {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
+        // A map without changes of members keeps format 1, which release 0.1.0 can read.
         let has_members = self.members != Members::default();
         put_u8(&mut out, if has_members { FORMAT_WITH_MEMBERS } else { FORMAT });
         put_varint(&mut out, self.version.0);

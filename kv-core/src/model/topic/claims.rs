@@ -51,6 +51,7 @@ impl Draft<'_> {
     /// Declares the deliveries dead whose last attempt has run out of time.
     fn bury_exhausted(&self, group: &mut Group) {
         group.pending.retain(|pending| {
+            // An untried delivery has not failed its last attempt: a restore, for one, may have cut that short.
             let is_spared = self.moment.has_timers() && pending.is_untried();
             let dies = pending.due <= self.moment.time
                 && self.is_exhausted(pending)
@@ -64,6 +65,7 @@ impl Draft<'_> {
     }
 
     fn is_exhausted(&self, pending: &Pending) -> bool {
+        // A limit of 0 stands for none, and lies outside this range.
         (1..=pending.attempts).contains(&self.head.limits.attempts_max)
     }
 
@@ -90,6 +92,7 @@ impl Draft<'_> {
         };
         let (None, Some(offset)) = (retry, new) else { return Ok(retry) };
 
+        // The record is full, so an idle delivery moves into a timer. This claim must not hand that one out as well.
         if change.group.pending.len() >= PENDING_MAX {
             let evicted = self.evict(change)?;
             due.retain(|pending| pending.offset != evicted);
@@ -147,6 +150,7 @@ impl Draft<'_> {
             return u64::from(self.next_in_order(group).is_some() || (new > 0 && group.pending.is_empty()));
         }
 
+        // From level 4 on a claim can move idle deliveries into timers, so only running ones keep a new message out.
         let taken = if self.moment.has_timers() {
             group.pending.iter().filter(|pending| pending.is_running(now)).count()
         } else {
@@ -203,6 +207,7 @@ impl Draft<'_> {
     /// Ends a delivery that has failed. Its message dies, or comes again after the pause.
     fn end_attempt(&mut self, change: &mut Change<'_>, at: usize, pause: Ttl, is_final: bool) -> Planned<()> {
         let group = &mut change.group;
+        // If the group has no room for further dead messages, the message is retried instead of being lost.
         if (is_final || self.is_exhausted(&group.pending[at])) && group.dead.count() < DEAD_MAX {
             group.dead.insert(group.pending.remove(at).offset);
             return Ok(());
@@ -211,6 +216,9 @@ impl Draft<'_> {
         let waiting = group.pending.iter().filter(|pending| pending.token == 0).count();
         group.pending[at].token = 0;
         group.pending[at].due = self.moment.after(pause);
+
+        // Further retries wait in timers, so that they leave the record's places to new messages. An ordered topic
+        // keeps its retry in the record, where it holds the later messages back.
         if self.moment.has_timers() && !self.extra.is_ordered && waiting >= RETRIES_PENDING_MAX {
             self.move_to_timer(change, at)?;
         }

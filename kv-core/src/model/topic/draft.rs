@@ -137,6 +137,8 @@ impl<'a> Draft<'a> {
             return Err(Refusal::NoGroup);
         }
 
+        // Limits, age and purges drop messages without touching the groups. A group catches up with that here, when it
+        // is next read.
         let mut group = read_group(self.partition, &self.head, name, self.lookup)?;
         let stored = &self.head.stored;
         group.pending.retain(|pending| pending.is_running(self.moment.time) || stored.contains(pending.offset));
@@ -191,6 +193,7 @@ impl<'a> Draft<'a> {
             return Ok(());
         }
 
+        // A message whose key is gone already leaves the head, but there is nothing to park.
         let bytes = self.bytes_of(&self.partition.message(offset));
         if self.forget(offset, bytes)
             && let Some(bytes) = bytes
@@ -222,6 +225,7 @@ impl<'a> Draft<'a> {
             return false;
         }
         let bytes = bytes.unwrap_or_else(|| head.bytes / (head.stored.count() + 1));
+        // An empty partition has 0 bytes, which also clears the error of earlier estimates.
         head.bytes = head.stored.first().map_or(0, |_| head.bytes.saturating_sub(bytes));
         self.is_head_changed = true;
         true
@@ -235,6 +239,8 @@ impl<'a> Draft<'a> {
             return None;
         }
 
+        // A key that exists is left alone. When it expires, `take_expired` sets it again if a delivery is still to come
+        // due.
         let key = self.partition.clock();
         let ttl = Ttl::clamped(self.moment.until(last).millis().max(CLOCK_MILLIS_LEAST));
         (self.lookup)(&key).is_none().then(|| PlannedWrite::Put(key, Value::default(), Some(ttl)))
@@ -263,6 +269,8 @@ impl<'a> Draft<'a> {
             });
         }
 
+        // A record beyond its bounds would not decode again, and the partition would refuse all later commands. Only
+        // this command is refused instead.
         if self.extra != self.old_extra {
             let record = self.extra.is_within_bounds().then(|| self.extra.encode()).ok_or(Refusal::Damaged)?;
             writes.push(PlannedWrite::Put(self.partition.extra(), value_of(record)?, None));

@@ -71,6 +71,9 @@ pub fn after_expiry(
     lookup: Lookup<'_>,
 ) -> Vec<PlannedWrite> {
     let planned = Draft::open(partition, 0, moment, lookup).and_then(|draft| draft.take_expired(expired));
+
+    // An expiry can't be refused: its keys are deleted already. If the partition is missing or damaged, its timers are
+    // set again, so that their messages are not lost.
     planned.unwrap_or_else(|_| {
         let timers = expired.iter().filter_map(|expired| match expired {
             Expired::Timer(slot, entry) if Timer::decode(entry.clone()).is_ok() => {
@@ -96,6 +99,8 @@ impl Draft<'_> {
                 lowest = Some(offset.min(lowest.unwrap_or(u64::MAX)));
             }
         }
+        // An older message whose key is gone will never expire, so the head forgets it here. No existing key is
+        // deleted.
         while self.deletions_left > 0 && self.head.stored.first() < lowest && self.drop_oldest(false) {}
 
         for expired in expired {
@@ -114,6 +119,7 @@ impl Draft<'_> {
     }
 
     fn message_expired(&mut self, offset: u64, bytes: u64) -> Planned<()> {
+        // A message that the head does not name may be parked. Then its pin and the parked amount count it.
         if !self.forget(offset, Some(bytes)) {
             let pin = self.pin(offset)?;
             let Some(parked_bytes) = pin.parked_bytes else { return Ok(()) };
@@ -142,6 +148,7 @@ impl Draft<'_> {
                 false
             }
             Timer::Retry(retry) if is_counted => self.retry_is_due(retry).is_err(),
+            // The timer waits for the end of an import. One of another topic with this name is dropped.
             _ => is_own || self.head.topic_id == 0,
         };
         self.writes.extend(must_wait.then(|| renewal(self.partition, slot, entry)));

@@ -182,6 +182,8 @@ impl Lookups<'_> {
         let purged = OFFSETS_MAX * actions.iter().filter(|action| matches!(action, TopicAction::Purge(_))).count();
         let changed = self.offsets.len() + expired;
 
+        // The settings decide which messages are deleted, and the entry may change them between two commands. So a
+        // trial runs for the stored settings, which `Sweep` stands for, and again after each change.
         let draft = &mut self.draft;
         for change in [&TopicAction::Sweep].into_iter().chain(actions.iter().copied().filter(|it| changes_settings(it)))
         {

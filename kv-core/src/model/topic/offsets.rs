@@ -86,6 +86,8 @@ impl Offsets {
 
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
+        // Each range is stored as its distance from the lowest possible start, and its length less one. So any bytes
+        // decode to ascending ranges that don't touch.
         let mut lowest = 0;
         for range in &self.0 {
             put_varint(out, range.start - lowest);

@@ -23,6 +23,8 @@ impl Draft<'_> {
 
     pub(super) fn publish(&mut self, publishing: &Publishing) -> Planned<Publication> {
         let Publishing { messages, delay, id } = publishing;
+        // The id is checked before the limits, so that a repetition gets its first result even if the partition is full
+        // now.
         let id_key = id.as_ref().map(|id| self.partition.id(id));
         if let Some(key) = &id_key
             && let Some(earlier) = self.read(key)?

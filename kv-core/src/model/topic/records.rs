@@ -223,6 +223,7 @@ impl Group {
         let is_copy = reader.varint()? != revision.0;
         let next = number(&mut reader)?;
         let dead = Offsets::decode(&mut reader, next)?;
+
         let rest = reader.rest();
         let delivery = |numbers: &[[u8; 8]; 4]| {
             let [offset, token, due, attempts] = numbers.map(u64::from_le_bytes);
@@ -230,6 +231,7 @@ impl Group {
             Pending { offset, token, due: LogTime(due), attempts: u32::try_from(attempts).unwrap_or(u32::MAX) }
         };
         let pending: Vec<_> = rest.as_chunks().0.as_chunks().0.iter().take(PENDING_MAX).map(delivery).collect();
+
         let is_sound = rest.len() == PENDING_BYTES * pending.len()
             && dead.count() <= DEAD_MAX
             && pending.is_sorted_by(|one, other| one.offset < other.offset)

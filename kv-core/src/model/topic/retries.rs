@@ -38,6 +38,7 @@ impl Draft<'_> {
     /// Starts the timer of a delivery that leaves its group's record.
     pub(super) fn set_aside(&mut self, name: &Name, pending: &Pending) -> Planned<()> {
         let Pending { offset, due, attempts, .. } = *pending;
+        // The message was dropped while it was delivered, so there is nothing to retry.
         if !self.head.stored.contains(offset) {
             return Ok(());
         }
@@ -56,11 +57,13 @@ impl Draft<'_> {
 
     /// Takes a retry whose timer has fired. If its pin or its group is damaged, this fails before it changes anything.
     pub(super) fn retry_is_due(&mut self, retry: Retry) -> Planned<()> {
+        // This lookup only shows a damaged pin before anything has changed.
         self.pin(retry.offset)?;
         let Some(extra) = self.extra.group_with_id(retry.group_id) else { return self.drop_retry(retry).map(drop) };
         let name = extra.name.clone();
 
-        // The retries in the queue have waited longer.
+        // The retry goes straight into the group's record only if the return queue is empty, because the entries there
+        // have waited longer.
         if extra.returns.count() == 0 {
             let mut group = self.group(&name)?;
             let has_place = places_for_returns(&group, self.moment.time) > 0;
@@ -121,6 +124,7 @@ impl Draft<'_> {
     /// Deletes what waits in these slots, but no retry of an offset from `end` on. Returns the number of messages that
     /// are gone with that.
     pub(super) fn cancel(&mut self, end: u64, slots: &[Slot]) -> Planned<usize> {
+        // Lookups don't see the draft's own deletes, so a slot that is named twice would be counted twice.
         let mut slots = slots.to_vec();
         slots.sort_unstable();
         slots.dedup();
@@ -157,6 +161,8 @@ impl Draft<'_> {
     /// Ends a retry by giving its message back to the group.
     fn bring_back(&mut self, group: &mut Group, retry: Retry) -> Planned<()> {
         let Retry { offset, attempts, .. } = retry;
+
+        // A parked message returns into the head first, since a group keeps only offsets that the head names.
         if let Some(bytes) = self.unpin(retry, true)?
             && offset < self.head.next
             && !self.head.stored.contains(offset)

@@ -38,6 +38,8 @@ impl TopicCommand {
 
 impl Draft<'_> {
     fn run(mut self, action: &TopicAction) -> Planned<Plan> {
+        // The sweep depends on the groups and limits, so those change first. It runs before the action, so that a
+        // publish finds the room that it frees.
         let groups = self.head.groups.len();
         self.change_settings(action)?;
         self.sweep()?;
@@ -59,6 +61,7 @@ impl Draft<'_> {
             TopicAction::Configure(_) | TopicAction::Tune(_) | TopicAction::Sweep | TopicAction::Close => Ok(done(0)),
         };
 
+        // `Again` keeps its deletions, or the repeated command would be no closer to having room.
         match result {
             Err(refusal) if refusal != Refusal::Again => Err(refusal),
             result => Ok(Plan { writes: self.finish()?, result }),
@@ -116,6 +119,7 @@ impl Draft<'_> {
             self.deletions_left -= 1;
         }
 
+        // If the sweep has used up its deletions, more may be left, and the next command goes on.
         self.head.needs_sweep = self.deletions_left == 0;
         self.is_head_changed = true;
         Ok(())

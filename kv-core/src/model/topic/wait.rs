@@ -57,6 +57,8 @@ impl Awaited {
         const ALL: Availability = Availability { ready: u64::MAX, next_due: None };
         let Ok(mut draft) = Draft::open(partition, topic_id, moment, lookup) else { return ALL };
         match self {
+            // A subscriber waits only at the very end. Before it there are messages to read, and beyond it the place is
+            // of another history.
             Self::Offset(offset) if *offset == draft.head.next => Availability::default(),
             Self::Offset(_) => ALL,
             Self::Claimable(name) => draft.group(name).map_or(ALL, |group| Availability {

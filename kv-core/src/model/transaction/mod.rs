@@ -186,6 +186,8 @@ impl Transaction {
             return Err(Error::invalid("the transaction is empty; require, read or write a key"));
         }
 
+        // Counting the distinct keys needs a set. Three lists that are short enough together can't exceed the bound,
+        // and skip that.
         let longest = self.requirements.len().max(self.reads.len()).max(self.written_keys().count());
         let has_too_many = || self.keys().collect::<BTreeSet<_>>().len() > TRANSACTION_KEYS_MAX;
         if longest > TRANSACTION_KEYS_MAX || (3 * longest > TRANSACTION_KEYS_MAX && has_too_many()) {
@@ -209,6 +211,7 @@ impl Transaction {
 
     fn check_beside(&self, command: &TopicCommand) -> Result<(), Error> {
         match &command.action {
+            // A command that comes alone may be of any kind.
             _ if self.keys().nth(1).is_none() => {}
             // A duplicate would publish nothing, and still write the other keys.
             TopicAction::Publish(Publishing { id: Some(_), .. }) => {
@@ -219,6 +222,9 @@ impl Transaction {
             TopicAction::Append(_) | TopicAction::Publish(_) | TopicAction::Ack(..) => {}
             _ => return Err(Error::invalid("a transaction can only publish or acknowledge; send this command alone")),
         }
+
+        // The shard computes the partition's writes from its records, and another write there could contradict them.
+        // The first written key is the head itself.
         if self.written_keys().skip(1).any(|key| key.as_bytes().starts_with(command.partition.prefix())) {
             return Err(Error::invalid("the transaction writes a key of the partition that it uses; leave that out"));
         }
@@ -263,6 +269,8 @@ impl Transaction {
 
     /// Encodes all but its place in a session.
     pub(crate) fn encode_steps(&self, out: &mut Vec<u8>) {
+        // No transaction has 255 requirements, so the marker can take the place of their count. Transactions without it
+        // keep the encoding of level 2.
         if self.computes() {
             put_varint(out, COMPUTES);
             put_list(out, &self.increments, |out, (key, by)| {

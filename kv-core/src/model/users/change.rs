@@ -133,6 +133,7 @@ impl fmt::Display for UserChange {
 impl User {
     /// A second rotation keeps the first token too, because the answer with the second one may have been lost.
     fn rotated(mut self, token: TokenHash, seconds: u64, overlap: u64) -> Result<Self, Refused> {
+        // The overlap also shortens the validity of older tokens, so an overlap of 0 ends them all.
         self.former.push((self.token, u64::MAX));
         self.former.retain_mut(|(_, until)| {
             *until = seconds.saturating_add(overlap).min(*until);

@@ -90,6 +90,8 @@ impl UserStore {
             }
             UserStoreCommand::Restore(_) => {}
             UserStoreCommand::Record(proof, audit_event, change) => {
+                // The owner of a node's data directory needs no proof. That is the way back in when all tokens are
+                // lost.
                 if !matches!(change, Some(UserChange::NewAdministrator(_))) {
                     self.judge(proof, audit_event.seconds)?;
                 }
@@ -97,6 +99,7 @@ impl UserStore {
                     self.users = Arc::new(self.users.after(change, audit_event.seconds)?);
                 }
 
+                // A client's retries must not push other events out of the store.
                 if change.is_none() && self.events.last_key_value().is_some_and(|(_, last)| audit_event.repeats(last)) {
                     return Ok(Vec::new());
                 }

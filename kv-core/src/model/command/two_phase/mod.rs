@@ -320,6 +320,7 @@ impl Step {
     #[must_use]
     pub fn divide<G: Ord + Copy>(self, group_of: impl Fn(Position) -> G) -> BTreeMap<G, Self> {
         let groups: BTreeSet<G> = self.positions().into_iter().map(&group_of).collect();
+        // Most steps go to one group, and need no copy of their keys and values.
         if groups.len() <= 1 {
             return groups.into_iter().zip([self]).collect();
         }
