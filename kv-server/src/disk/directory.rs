@@ -119,6 +119,7 @@ impl DataDirectory {
     }
 
     fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
+        // The directory is locked before any read, so that no other process changes the files meanwhile.
         make(path)?;
         let lock = lock(path)?;
 
@@ -138,6 +139,9 @@ impl DataDirectory {
         if identity.is_some() {
             check_starts(path, owner.unwrap_or(node), &load_starts(path)?.unwrap_or_default())?;
         }
+
+        // The log is created before the identity. So it is not missing because of a crash, and an empty one would
+        // forget the node's votes.
         if identity.is_some() && !path.join("log").exists() {
             return Err(DirectoryError::Damaged(format!(
                 "{} has an identity but no log: what this node had acknowledged is gone; if the directory `log` was \

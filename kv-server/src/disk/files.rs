@@ -124,6 +124,8 @@ impl FileDisk for RealFiles {
             match fs::create_dir(&made) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    // The directory may be left from a process that ended before its sync, so it is synced once all the
+                    // same.
                     if self.durable.contains(&made) {
                         continue;
                     }
@@ -154,6 +156,8 @@ impl FileDisk for RealFiles {
             None => open_to_read(&path)?,
         };
         file.sync_all().map_err(|error| disk_error("sync", &path, &error))?;
+
+        // The cached pages go, so that a later check of the file reads what the disk has.
         forget_cached(&file, 0, None);
         Ok(())
     }
@@ -198,6 +202,7 @@ impl FileDisk for RealFiles {
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
         let (from, to) = (self.path(from)?, self.path(to)?);
+        // A handle or a sync that is remembered under either name would afterwards belong to another file.
         self.forget(&from);
         self.forget(&to);
         fs::rename(&from, &to).map_err(|error| disk_error("rename", &from, &error))

@@ -73,6 +73,8 @@ impl NextSegment {
             }
             _ => {}
         }
+
+        // No usable file exists or is being made. One of another length is given up first.
         self.stop();
         self.bytes = bytes;
         let stop = Arc::new(AtomicBool::new(false));
@@ -157,6 +159,7 @@ fn write_zeros(path: &Path, bytes: u64, stop: &AtomicBool) -> io::Result<File> {
         }
         let count = (bytes - offset).min(PIECE_BYTES as u64);
         file.write_all_at(&zeros[..usize::try_from(count).expect("at most a piece")], offset)?;
+        // Each piece is synced at once, so that a sync of the log never waits behind more than one.
         file.sync_data()?;
         offset += count;
     }

@@ -41,12 +41,16 @@ fn outlast_promises(directory: &Path, promise_micros: u64, wait: impl FnOnce(Dur
     if let Some(longest) = earlier.iter().map(|(_, micros)| *micros).max().filter(|micros| *micros > promise_micros) {
         wait(Duration::from_micros(longest));
     }
+
+    // The new length is synced before the node promises anything. The old files go last, so a crash in between only
+    // makes the next start wait again.
     if promise_micros > 0 {
         let path = directory.join(format!("{PREFIX}{promise_micros}"));
         let made = open(OpenOptions::new().write(true).create(true).truncate(false), &path);
         made.map_err(|error| disk_error("make", &path, &error))?;
         sync_directory(directory)?;
     }
+
     earlier.into_iter().filter(|(_, micros)| *micros != promise_micros).try_for_each(|(name, _)| files.remove(name))
 }
 

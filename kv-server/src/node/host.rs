@@ -66,6 +66,7 @@ impl Host {
             if index > 0 && member.shared().stop.is_retired() {
                 return Ending::Shutdown;
             }
+            // Any other member takes the whole host down with it, since a supervisor restarts only processes.
             self.members.iter().for_each(Server::shutdown);
             ending
         }));

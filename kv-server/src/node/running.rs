@@ -63,6 +63,9 @@ pub(super) fn run_loop(parts: EventLoopParts, around: Surroundings) -> io::Resul
         }
         Ok(())
     };
+
+    // The runtime is shut down without waiting, after a panic too. Otherwise a blocking task could delay the node's
+    // end.
     let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(serves)));
     runtime.shutdown_background();
     ran.unwrap_or_else(|panic| resume_unwind(panic))
@@ -85,6 +88,7 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
     let clients = open(listeners.client, Port::Clients)?;
 
     let closed = ClosedPorts::default();
+    // A port's task drops its guard when it ends, in whatever way. `shut_down` waits for that.
     let [peers_open, clients_open, http_data_open] =
         [&closed.peers, &closed.clients, &closed.http_data].map(|closed| closed.clone().drop_guard());
 
@@ -149,6 +153,8 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     } else {
         tracing::info!("the node stops; its cluster is not founded yet, or has not admitted it");
     }
+
+    // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
     if timeout(HAND_OVER_WAIT, shared.lifecycle.until_idle()).await.is_err() {
         tracing::warn!("not all leaderships could be handed over in time");
     }
@@ -167,6 +173,8 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         tracing::warn!("calls that did not end in time are aborted");
     }
 
+    // Answers that are still queued leave before their streams close. The connections of peers go last, since open
+    // calls may need them.
     shared.clients.streams.each(|sink| {
         sink.flush();
         sink.close(None);

@@ -106,12 +106,15 @@ impl Server {
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
+
+        // The directory is locked before anything reads it, and stays locked until the last thread has ended.
         let directory = open_directory(&mut config)?;
         keep_promises(directory.path(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, node, tls, host);
         let audit = protect(&config, &directory, &shared.security)?;
+
         let data = directory.path().to_owned();
         let directory_lock = directory.lock();
         let (log, recovered) = open_log(&directory, &config)?;
@@ -123,10 +126,14 @@ impl Server {
             shared.host.files_max(),
             &shared.metrics,
         );
+
         let description = describe(&config, &addresses, shared.security.tls.as_deref());
         if let Some(tls) = &shared.security.tls {
             tls.serve_clients_at(host_of(&description.client_address));
         }
+
+        // This comes after `open_log`: the identity may be written here, and a directory with an identity but no log
+        // counts as damaged.
         let entry = Entry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
 
         let (batches, batches_in) = mpsc::channel();
@@ -140,6 +147,7 @@ impl Server {
             }
             None => (None, Some(open)),
         };
+
         let parts = EventLoopParts {
             shared: Arc::clone(&shared),
             entry,
@@ -152,6 +160,7 @@ impl Server {
             description: OwnDescription::new(description, &config),
             keeps_room_for_merges: config.keeps_room_for_merges(),
         };
+
         let inbox = Arc::clone(&shared.inbox);
         let stop = Arc::clone(&shared.stop);
         let worker = checkpoint_thread::worker(files, store.clone(), config.compression);
@@ -160,6 +169,7 @@ impl Server {
             checkpoint_thread::start(worker, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
                 .map_err(no_thread)?,
         ];
+
         let (ended, has_ended) = watch::channel(false);
         let thread = start_loop_thread(parts, Surroundings { config, listeners, data }, move || {
             // The event loop has dropped its senders, which ends the other threads.

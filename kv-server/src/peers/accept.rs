@@ -109,13 +109,18 @@ impl Peer for PeerService {
         }
         policy::read_invitations(&self.shared, request.get_ref()).await.map_err(|error| error_to_status(&error))?;
         access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
+
         let Some(cluster) = self.shared.identity.cluster().map(|cluster| cluster.id.to_string()) else {
             return Err(error_to_status(&self.shared.lifecycle.not_founded()));
         };
+
+        // A caller that knows its cluster names it. A node of another cluster that has got this address must not admit
+        // the caller.
         if request.metadata().get(CLUSTER).is_some_and(|theirs| theirs.as_bytes() != cluster.as_bytes()) {
             let error = Error::not_applied(ErrorKind::WrongCluster, format!("this node belongs to cluster {cluster}"));
             return Err(error_to_status(&error));
         }
+
         let joined = membership::join(&self.shared, request.into_inner()).await;
         joined.map(Response::new).map_err(|error| error_to_status(&error))
     }
@@ -133,13 +138,14 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
         let first = receiving.next().await?.and_then(|first| first.content);
         Ok::<_, Status>((receiving, first))
     });
+
     let (mut receiving, hello) = match greeted.await {
         Ok(Ok((receiving, Some(Content::Hello(hello))))) => (receiving, hello),
         Ok(Err(status)) if !is_refusal(&status) => return,
         Ok(_) => return shared.metrics.peer_refused(v1::RefusalReason::Protocol.as_str_name()),
         Err(_) => return,
     };
-    // A full port does not close a connection with an open call.
+    // The connection counts as an open call, so that a full port does not close it to make room.
     let _call = state.call(0);
     let (content, peer) = answer(&shared, &origin, &hello).await;
     if let (Ok(()), Some(peer)) = (receiving.answer(&v1::Envelope { content: Some(content) }).await, peer) {
@@ -155,6 +161,7 @@ fn takes_frames(shared: &Shared) -> bool {
 
 /// The answer to a greeting, with the caller if it is accepted.
 async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<AcceptedPeer>) {
+    // A node that searches for moved peers does not know who has this address, so it greets whichever node answers.
     let to = if hello.searches { shared.identity.node().0 } else { hello.to };
     match handshake(shared, origin, &v1::PeerHello { to, ..hello.clone() }).await {
         Ok(peer) => {
@@ -162,6 +169,8 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
             if is_member {
                 shared.view.addresses.note(peer.node, &hello.address);
             }
+
+            // Only a real connection from another host shows that peers can reach this node's address.
             if !hello.searches && !shared.is_on_host(peer.node) {
                 shared.peering.contacts.accept(peer.node);
             }
@@ -182,6 +191,8 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
             (Content::Welcome(welcome), Some(peer))
         }
         Err(mut refusal) => {
+            // A node that has just joined compares this version with that of its admission. If it is lower, the refusal
+            // is no ban.
             if shared.identity.level >= Level::MEMBERS {
                 refusal.map_version = shared.view.map_version().0;
             }
@@ -223,6 +234,8 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
     }
 
+    // A listed node with an empty directory learns here that a cluster exists, so it founds no second one. The greeting
+    // counts even if it is refused below.
     if shared.identity.is_listed_and_unfounded()
         && let Ok((Some(cluster), _)) = read_ids(hello)
     {
@@ -254,10 +267,13 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     };
 
     let admission = judge(standing, hello)?;
-    // Nothing of the greeting is written to the disk before this.
+    // The caller's right is checked before its start is stored, so that a caller without it can't write to the disk.
     access::check(shared, origin, Attempt::Greet(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
     let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());
+
+    // An older copy of a member's directory has forgotten its votes. Its start is judged before any of its messages is
+    // read.
     let met = starts::introduction(hello.start, hello.run, &hello.earlier);
     if admission == Admission::Member {
         shared.peering.starts.check_peer(node, &met, &shared.view, &shared.stop).await.map_err(say)?;
@@ -369,20 +385,24 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
                 break;
             };
 
+            // A running peer raises the number of its start now and then, and announces that in a batch.
             if batch.start > 0 && peer.admission == Admission::Member {
                 counted(shared, peer, batch.start);
             }
 
             let mut messages = Vec::with_capacity(count_of(&batch));
             batch_from_wire(batch, |message| match message {
+                // A caller that is admitted only for the founding must not reach the shards.
                 Ok(FromPeer::Node(_)) if peer.admission != Admission::Member => {}
                 Ok(message) => messages.push(message),
                 Err(error) => refuse(MessageRefusal::UnknownMessage, &error),
             });
+            // This waits while the inbox is full, and the connection is not read meanwhile.
             shared.inbox.push_peer(peer.node, messages).await;
         }
     };
 
+    // The handshake was judged once. The connection ends as soon as any ground of that judgement changes.
     let is_member = peer.admission == Admission::Member;
     tokio::select! {
         () = take => {}

@@ -105,6 +105,8 @@ impl LaneTask {
     pub(super) async fn run(self) {
         let mut pause = PAUSE_MIN;
         for attempt in 0.. {
+            // A peer may have several addresses, such as the configured one and the map's. The attempts take them in
+            // turn.
             let addresses = self.shared.view.addresses_to_dial(self.to);
             let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
@@ -120,6 +122,8 @@ impl LaneTask {
                 Broken::Lost(reason) => (true, reason),
             };
 
+            // A broken connection may have lost messages that had already left the queue, so the core is told even if
+            // the queue was empty.
             if (lost || was_up) && self.shared.identity.cluster().is_some() {
                 self.shared.metrics.undelivered();
                 self.shared.inbox.push(Event::Input(Input::Undelivered { to: self.to, shard: None }));
@@ -184,6 +188,7 @@ impl LaneTask {
             }
         }
 
+        // The level that peers need may have risen during the handshake, so the queue checks it under its own lock.
         if !self.queue.connected(welcomed.level) {
             return Broken::NotMade(self.too_old(welcomed.level));
         }
@@ -192,6 +197,7 @@ impl LaneTask {
             self.shared.peering.contacts.reach(self.to, address);
         }
 
+        // Only the main connection tells whether the peer is alive. Both guards last until `send_queue` returns.
         let start = welcomed.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.peering.starts.mark_answering(self.to, start));
@@ -241,6 +247,8 @@ impl LaneTask {
     async fn send_queue(&self, welcomed: Welcomed, founded: bool) -> Broken {
         let Welcomed { link, start, level, .. } = welcomed;
         let starts = &self.shared.peering.starts;
+        // When this node raises the number of its start, an empty batch tells the peer, so that it can refuse a copy
+        // from before.
         let counted = pin!(starts.has_counted(starts.own().start.number));
         let envelopes = pin!(stream::unfold(counted, |mut counted| async move {
             let batch = tokio::select! {

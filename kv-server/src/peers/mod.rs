@@ -132,6 +132,8 @@ impl Peers {
         let lane = message.lane();
         let shard = message.shard();
         let bytes = message.bytes_about();
+
+        // Only partners get these lanes in advance. A node without a main lane is no member, and gets none.
         if lane != Lane::Main && self.lanes.contains_key(&(to, Lane::Main)) {
             self.open(to, lane);
         }
@@ -141,6 +143,7 @@ impl Peers {
             }
             None => self.put(to, lane, || (message_to_wire(message), bytes)),
         };
+
         if !is_taken {
             self.shared.metrics.undelivered();
             self.shared.inbox.push(Event::Input(Input::Undelivered { to, shard }));

@@ -153,6 +153,7 @@ impl LaneQueue {
         let mut bytes = 0;
         let mut count = 0;
         while let Some((_, more)) = waiting.messages.front() {
+            // The first message is taken whatever its size, or a long one would block the queue.
             if !messages.is_empty() && bytes + more > ENVELOPE_BYTES_MAX {
                 break;
             }

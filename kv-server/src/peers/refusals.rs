@@ -40,6 +40,7 @@ impl Refusals {
             v1::RefusalReason::Unspecified => return refusal.message,
         };
 
+        // A peer with an older map has not heard that this node has joined. Its ban must not stop the node.
         let admitted = shared.identity.cluster().and_then(|cluster| cluster.admitted);
         let told_kind = kind;
         let kind = admitted.map_or(kind, |admitted| kind.of_a_newcomer(admitted, MapVersion(refusal.map_version)));
@@ -57,7 +58,8 @@ impl Refusals {
                 let is_founded = shared.identity.cluster().is_some();
                 let trouble = if is_founded { Trouble::DataDirectory } else { Trouble::Configuration };
                 let failure = Failure::new(trouble, expelled.sentence);
-                // Refusals have no reason of their own for a removal, and older builds must be understood.
+                // The wire has no reason of its own for a removal, so the text tells it. That works with older builds
+                // too.
                 if is_founded && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string() {
                     shared.stop.retire(failure);
                 } else {

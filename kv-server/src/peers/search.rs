@@ -54,6 +54,9 @@ fn addresses_to_greet(shared: &Shared) -> BTreeMap<String, NodeId> {
     }) {
         return BTreeMap::new();
     }
+
+    // The peers that answer are asked, and the configured addresses. A missing peer's own addresses are left to its
+    // connection task.
     let mut addresses: BTreeMap<_, _> =
         shared.view.addresses.configured.iter().map(|address| (address.clone(), NodeId(0))).collect();
     for peer in peers() {
@@ -101,6 +104,7 @@ pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
     shared.identity.until_founded().await;
     let mut were_answering = false;
     while !shared.peering.contacts.was_called() {
+        // Peers must have answered at two looks in a row, so that they have had time to call back.
         if std::mem::replace(&mut were_answering, shared.hears_another_host()) && were_answering {
             return tracing::warn!(reason = shared.view.not_called(), "peers can't reach this node");
         }

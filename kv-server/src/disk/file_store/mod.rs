@@ -231,13 +231,18 @@ impl FileTrees for KeyIndex {
     fn plan(&self, file_bytes: u64) -> IndexPlan {
         let used = *lock(&self.share.used);
         let limits = &self.share.limits;
+
+        // The files of a start are attached one by one, so each is planned against the size of all of them.
         let per_mib = |memory: u64, files: u64| memory.saturating_mul(1 << 20) / files.max(1);
         let free = limits.memory_bytes_max.saturating_sub(used.memory_bytes);
         let all = used.file_bytes + file_bytes;
         let at_start = *lock(&self.share.file_bytes_at_start);
         let share =
             if all <= at_start { per_mib(limits.memory_bytes_max / 9 * 8, at_start) } else { per_mib(free, all / 8) };
+
+        // No single file gets more than half of the free memory.
         let bytes_per_mib = share.min(per_mib(free, 2 * file_bytes));
+
         if bytes_per_mib < SHORT_BYTES_PER_MIB
             && let Some(unsaid) = self.share.too_large.check()
         {
@@ -247,6 +252,7 @@ impl FileTrees for KeyIndex {
                 "the key index has too little memory for its files, which slows reads; add nodes, or stop this one, delete its directory `index` and raise --memory-bytes"
             );
         }
+
         IndexPlan { bytes_per_mib, section_bytes: SECTION_BYTES, seed: self.share.seed }
     }
 
@@ -257,6 +263,7 @@ impl FileTrees for KeyIndex {
     fn attach(&self, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let old = self.tree(tree)?;
         let share = Arc::clone(&self.share);
+
         let used = Used {
             memory_bytes: index.memory_bytes(),
             file_bytes: index.file_bytes(),

@@ -70,11 +70,14 @@ impl Readers {
     pub(super) fn run(&self, lane: Lane, job: impl FnOnce() + Send + 'static) {
         let mut state = lock(&self.0.state);
         state.queues[lane as usize].push_back(Box::new(job));
+
+        // A failure to start a thread is ignored: those that exist take the job later.
         if state.threads.len() < state.threads_wanted() {
             let pool = Arc::clone(&self.0);
             let builder = thread::Builder::new().name("reader".to_owned());
             state.threads.extend(builder.stack_size(STACK_BYTES).spawn(move || pool.work()));
         }
+
         let has_idle = state.running.iter().sum::<usize>() < state.threads.len();
         let own = if state.threads.is_empty() { state.queues[lane as usize].pop_back() } else { None };
         drop(state);

@@ -34,6 +34,7 @@ impl KeyIndex {
         self.share.meters.fetches.inc();
         let index = self.clone();
         self.share.readers.run(lane, move || {
+            // A flood of fetches would otherwise push sections out of the cache before the loop has used them.
             index.share.sections.wait_for_room();
             let read = || index.tree(fetch.replica)?.fetch(&fetch.lookup, &TreeFile::fetch);
             // The turn that repeats the lookup meets the same failure, and deals with it.
@@ -69,6 +70,9 @@ impl TreeFile {
         if !stalls.allow_a_read(began) {
             return None;
         }
+
+        // If the system can't tell whether a read would wait, the loop reads all the same, and `stalls` bounds the time
+        // lost.
         let stored = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
         let records = stored.and_then(|stored| self.decompress(extent, stored).ok());
         stalls.note_read(began, began.elapsed(), extent.record_bytes);
@@ -143,6 +147,7 @@ impl OpenFile for TreeFile {
             return Ok(all);
         }
 
+        // The cold sections are read in parallel, so that the disk works on many at once.
         let (done, results) = mpsc::channel();
         for part in cold.chunks(cold.len().div_ceil(CHECKPOINT_THREADS_MAX)) {
             let part = part.to_vec();
@@ -152,6 +157,8 @@ impl OpenFile for TreeFile {
                 let _another_has_failed = done.send(read.collect::<Vec<_>>());
             });
         }
+
+        // The results end only when all senders are gone, this one included.
         drop(done);
         for (at, read) in results.into_iter().flatten() {
             let (file, extent) = &extents[at];

@@ -85,6 +85,7 @@ impl SectionCache {
             state.turn_bytes += bytes;
         }
 
+        // A put evicts only about as much as it adds. `set_extra_bytes` does the rest when the bound has fallen.
         let _freed_without_the_lock = state.evict(bytes);
         drop(state);
     }

@@ -67,7 +67,7 @@ impl StoredIndexes {
 
     /// Stores and syncs an index: after a power cut, a replica that lacks its newest one would read all its files.
     pub(super) fn put(&self, replica: ReplicaId, hash: u128, bytes: &[u8]) {
-        // A file comes before sled, so an earlier index of the same hash must go.
+        // `get` prefers a file to sled, so an earlier file of the same hash must go.
         let _usually_absent = fs::remove_file(self.path(replica, hash));
         let stored = if bytes.len() > SLED_VALUE_BYTES_MAX {
             self.put_bulky(replica, hash, bytes).map_err(|error| error.to_string())
@@ -101,6 +101,7 @@ impl StoredIndexes {
             let _left = fs::remove_file(directory.join(name));
         }
         let _not_empty = fs::remove_dir(directory);
+
         let Ok(all) = self.small.range(replica, b"", usize::MAX) else { return };
         let is_kept = |key: &[u8]| key.try_into().is_ok_and(|hash| keep(u128::from_be_bytes(hash)));
         let unwanted: Vec<_> = all.iter().filter(|(key, _)| !is_kept(key)).map(|(key, _)| (&key[..], None)).collect();

@@ -82,7 +82,7 @@ impl State {
 
     fn open(&self) -> sled::Result<Db> {
         let path = directory(&self.root, self.generation);
-        // First, since the new database may need their room.
+        // The other databases are removed first, since the new one may need their room.
         remove_all(&self.root, &path);
         let configuration = sled::Config::new().path(path).cache_capacity(SLED_CACHE_BYTES as u64).flush_every_ms(None);
         for _ in 0..LOCKED_TRIES {
@@ -132,6 +132,9 @@ impl IndexStore {
             Ok(Err(error)) => error.to_string(),
             Err(panic) => format!("sled panicked: {}", caught_panic::message(panic.as_ref())),
         };
+
+        // The database may be damaged. It is leaked, since its shutdown could panic or hang, and the next call opens a
+        // new one.
         if let Some(database) = state.database.take() {
             tracing::warn!(%reason, "the store of indexes failed; the next start rebuilds them");
             std::mem::forget(database);

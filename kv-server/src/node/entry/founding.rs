@@ -113,6 +113,7 @@ impl Founding {
 
     fn perform(&mut self, mut outputs: Vec<FounderOutput>, peers: &Peers) -> bool {
         let mut is_founded = false;
+        // A stored file lets the protocol go on at once, and its new outputs are carried out in the next pass.
         while !outputs.is_empty() {
             for output in std::mem::take(&mut outputs) {
                 match output {

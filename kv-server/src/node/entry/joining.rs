@@ -77,6 +77,7 @@ impl Joining {
                 file
             }
         };
+
         shared.identity.set_incarnation(file.incarnation);
         if file.admittance.is_none() {
             shared.lifecycle.set_unready(Some("the node asks the cluster to take it in".to_owned()));
@@ -121,11 +122,14 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
     let mut waiting = String::new();
     let has_peer_list = shared.identity.has_peer_list;
     let taken_for_member = &shared.peering.taken_for_member;
+
+    // If peers call this node in a member's place, its first request can already ask to replace that member.
     if has_peer_list {
         let _has_a_new_address = timeout(CALL_WAIT, taken_for_member.cancelled()).await;
     }
 
     let first = shared.host.first();
+    // A further member asks only the first member of its host, so a single address stands for that in the reasons.
     for address in addresses.iter().take(if first.is_some() { 1 } else { usize::MAX }).cycle() {
         // Only calls that arrive here show that the address is this node's. One with a copy of a member's configuration
         // would otherwise replace that member at its next restart.
@@ -143,6 +147,8 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
 
         match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
+            // The admittance makes the node a member, so the users and the cluster's incarnation must be on disk before
+            // it.
             Ok(admittance) => match store_first(shared, cluster_incarnation, users).await {
                 Ok(true) => {
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
@@ -193,7 +199,7 @@ fn without_quoted_reasons(refusal: &str) -> String {
 async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinRequest) -> Result<v1::JoinResponse, Error> {
     let map = first.view.known_map()?;
     let host = first.identity.node();
-    // An older leader would overlook the host, and admit a machine of its own.
+    // A leader of an older build would ignore the host, and admit the member as a machine of its own.
     if map.map().members.level < Level::HOSTS {
         // The upgrade waits for this host to be ready, and at its end the members of all hosts join at once.
         further.lifecycle.excuse();

@@ -57,10 +57,12 @@ impl Membership {
     pub(crate) fn check_host(&self, shared: &Shared, directory: &Path) -> Result<(), Failure> {
         let host = self.map.as_ref().map_or(self.node, |map| map.members.hosts.of(self.node));
         let incarnation = self.map.as_ref().and_then(|map| map.node(host)).map(|first| first.incarnation);
+        // The incarnation shows whether the first member is still the one with which this member has joined.
         let is_there = match shared.host.first() {
             Some(first) => host != self.node && incarnation == Some(first.identity.incarnation()),
             None => host == self.node,
         };
+
         let advice = if host == self.node {
             "needs a machine of its own; move it there, and give it as --data"
         } else {

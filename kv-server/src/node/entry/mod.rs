@@ -107,6 +107,7 @@ impl Entry {
         let Self::Founding(founding) = self else { return false };
         let is_member = founding.message(from, message, peers);
         if let Some(joining) = founding.join_instead() {
+            // The connections have greeted their peers under the id that the node has just given up.
             peers.disconnect();
             joining.ask();
             *self = Self::Joining(joining);

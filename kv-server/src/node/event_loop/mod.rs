@@ -201,6 +201,7 @@ impl EventLoop {
 
         loop {
             tokio::select! {
+                // The order is a priority: a stop and the ticks must get through however full the inbox is.
                 biased;
                 () = &mut abrupt => return,
                 () = &mut asked, if !is_leaving => {
@@ -224,6 +225,8 @@ impl EventLoop {
             // After one turn the ticks are checked again, so that no load delays them.
             let is_last = shared.inbox.take(clock::now(), &mut events);
             self.turn(&mut events);
+
+            // Work that is left over, in the inbox or in the core, must wake the loop again without a new event.
             if !is_last || self.node.as_ref().is_some_and(Node::has_more) {
                 shared.inbox.more();
             }
@@ -239,6 +242,8 @@ impl EventLoop {
         for event in events.drain(..) {
             self.take(event);
         }
+
+        // After a panic the core's state can't be trusted, so the node ends instead of taking another turn.
         if let Some(node) = &mut self.node {
             let turned = catch_unwind(AssertUnwindSafe(|| {
                 self.shared.faults.in_turn(|| self.shared.stop.is_abrupt());
@@ -250,6 +255,7 @@ impl EventLoop {
                 return;
             }
         }
+
         self.perform();
         self.shared.metrics.turn(count, self.slow_turns.took("turn", began));
     }
@@ -302,6 +308,7 @@ impl EventLoop {
         if self.node.is_none() {
             self.answers.answer(pending, Err(self.shared.lifecycle.not_founded()), self.now);
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
+            // `end_polls` has ended the earlier ones. A new one would hold up the shutdown again.
             self.answers.answer(pending, Err(stopping()), self.now);
         } else {
             self.inputs.push(Input::Request(self.answers.expect(pending, request)));
@@ -317,6 +324,7 @@ impl EventLoop {
                 self.shared.lifecycle.set_idle(self.node.is_none());
             }
             Some(node) => {
+                // A node without peers has nobody to hand its leaderships to, so its shutdown does not wait for that.
                 let is_idle = node.is_idle() || (node.map().nodes.len() == 1 && !node.has_undecided());
                 self.inputs.extend(self.readiness.tick(node, &self.shared, self.now));
                 self.inputs.extend(self.busy.tick());
@@ -349,7 +357,8 @@ impl EventLoop {
         if life.number > 0 {
             tracing::info!(%life, "the cluster was recovered by `kv-server recover`, and this node goes on from that");
         }
-        // A further member that sees the map needs the cluster's id.
+        // The id is set before the map is published, because a further member of the host needs it once it sees the
+        // map.
         self.shared.identity.set_cluster(cluster);
         self.take_map(node.map().clone());
         self.shared.lifecycle.set_unready(Some("the replicas load their state".to_owned()));
@@ -370,12 +379,14 @@ impl EventLoop {
         self.peers.follow(&map);
         let own = self.shared.identity.node();
         map_log::log_changes(own, self.shared.view.map().as_deref(), &map);
+
         if map.members.standing(own) == Standing::Removed {
             self.shared.stop.retire(removed(own));
         }
         if let Some(recorded) = map.nodes.iter().find(|known| known.node == own) {
             self.inputs.extend(self.description.update(recorded, self.shared.identity.incarnation()));
         }
+
         let since = self.shared.view.map_version();
         if let Some(map) = self.shared.view.publish(map) {
             self.shared.clients.push_map(&map, since);
@@ -419,6 +430,7 @@ impl EventLoop {
             }
         }
 
+        // The emptied vector goes back, so that the next turn reuses its memory.
         self.outputs = outputs;
         self.answers.send();
     }

@@ -73,6 +73,7 @@ impl PendingRequests {
     /// Takes all requests that wait for changes, to answer them early. Their later results go nowhere.
     pub(crate) fn take_polls(&mut self) -> Vec<Pending> {
         let waiting = self.slots.iter_mut().filter_map(|slot| slot.pending.as_mut());
+        // The slot stays taken, because the core will still answer the request. That answer goes into a closed channel.
         let take = |pending: &mut Pending| {
             let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
             Pending { reply_to, ..*pending }

@@ -42,8 +42,12 @@ impl Readiness {
         if !self.ticks_ready.is_multiple_of(LOOK_TICKS) {
             return None;
         }
+
         let awaits_others = now.micros_since(self.began) < ADDRESSES_MICROS;
         let shards = voting_shards(node);
+
+        // Until the replaced member is removed, its shards lack a replica. Readiness would let a rolling restart go on
+        // to the next node.
         let replaces_unasked = shared.identity.has_peer_list || shared.host.first().is_some();
         let unready = match predecessor(node).filter(|_| replaces_unasked && !self.has_been_ready) {
             Some(old) => Some(format!("the replicas of node {old}, which this node replaces, are being rebuilt")),
@@ -53,6 +57,8 @@ impl Readiness {
         let is_address_proven =
             unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
         let uncalled = why_uncalled(shared, node, &shards, unready.is_some()).filter(|_| !is_address_proven);
+
+        // Clients refuse a bad certificate, so the core hands its leaderships to nodes that they can reach.
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.why_refused());
         let stood_aside = std::mem::replace(&mut self.stands_aside, uncertified.is_some());
         shared.lifecycle.set_unready(uncertified.or(uncalled).or(unready));

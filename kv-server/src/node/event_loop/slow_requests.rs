@@ -36,6 +36,7 @@ impl SlowRequests {
         if let Some(unnamed) = logged {
             tracing::warn!(what, %shard, took_ms, succeeded, unnamed, "a request was slow");
         }
+        // A request that is logged goes into the vitals in any case, so that the two agree.
         if self.note_limit.check().or(logged).is_some() {
             let seconds = clock::seconds();
             let method = what.to_owned();

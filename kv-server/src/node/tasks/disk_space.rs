@@ -19,6 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    // A failure is logged only the first time in a row.
     let mut is_told = true;
     loop {
         ticks.tick().await;

@@ -76,6 +76,7 @@ fn run(
 ) {
     let mut pauses = Pauses::new(Instant::now());
     while !stop.is_abrupt() {
+        // An idle worker waits for a job. A busy one only takes those that have come, and goes on with its steps.
         if worker.is_idle() {
             let Ok(job) = jobs.recv() else { return };
             worker.submit(job);

@@ -52,17 +52,22 @@ fn run(log: &mut Log<RealLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shar
         if shared.stop.is_abrupt() {
             break;
         }
+
+        // An injected fault may hold the thread here until the node is killed, and then the batch must not be written.
         let began = Instant::now();
         shared.faults.before_sync(|| shared.stop.is_abrupt())?;
         if shared.stop.is_abrupt() {
             break;
         }
+
         let mut report = log.append(&batch)?;
         let took = slow.took("sync of the log", began);
         report.sync_micros = took.as_micros() as u64;
         shared.metrics.log_synced(took, batch.records.len(), report.bytes);
         // The node sends messages that depend on this batch only after it has received this event.
         shared.inbox.push(Event::Input(Input::Synced(report)));
+
+        // The next segment is prepared after the report, so that the batch's writes don't wait for it.
         prepare(log, &slow, &mut lacks_room)?;
     }
     Ok(())

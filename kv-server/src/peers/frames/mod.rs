@@ -84,6 +84,7 @@ impl FrameReader {
     /// The next envelope that has arrived whole.
     fn take(&mut self) -> Result<Option<v1::Envelope>, Status> {
         let too_long = |_| Status::out_of_range(format!("a frame is longer than {PEER_MESSAGE_BYTES_MAX} bytes"));
+        // The bound keeps a flood of empty frames from holding up the event loop.
         for _ in 0..=self.empty_frames_max {
             match self.codec.decode(&mut self.buffer).map_err(too_long)? {
                 None => return Ok(None),
@@ -101,6 +102,7 @@ impl FrameReader {
         }
         while self.silent_ticks < self.patience.ticks {
             tokio::select! {
+                // Bytes that have arrived win over a tick, so a stall of this node is not taken for the peer's silence.
                 biased;
                 read = from.read_buf(&mut self.buffer) => {
                     self.silent_ticks = 0;
@@ -191,6 +193,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
             }
         };
 
+        // The callee's signs of life are read while a write is under way. So a silent peer ends even a write that
+        // hangs.
         tokio::select! {
             biased;
             ended = send => ended,
@@ -231,13 +235,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiving<S> {
             if held != self.counted_bytes {
                 self.state.count_partial(std::mem::replace(&mut self.counted_bytes, held), held);
             }
+
             if envelope.is_some() {
+                // The greeting has come, so signs of life are allowed from now on.
                 self.reader.empty_frames_max = EMPTY_FRAMES_MAX;
                 return Ok(envelope);
             }
             if self.reader.fill(&mut self.stream).await? == 0 {
                 return Ok(None);
             }
+
+            // Any bytes get an answer, so that the caller sees progress in the middle of a long frame.
             if self.answered.elapsed() >= ANSWER_PAUSE {
                 self.answer(&v1::Envelope::default()).await?;
             }
