@@ -99,6 +99,7 @@ impl Claim {
 
     /// Notes the success of a renewal that left at `sent`.
     pub(crate) fn renew(&self, sent: Moment) {
+        // The time may have run out before this answer came. Then the lock stays lost.
         if self.left().is_some() {
             self.renewed.send_modify(|renewed| *renewed = renewed.map(|_| sent));
         }
@@ -133,6 +134,8 @@ impl Claim {
     /// A lock that has merely expired or been deleted passes. The store refuses its token by itself, and can still tell the
     /// outcome of a write that is sent again.
     pub(crate) fn check(&self, read: &Read, newest: Ordinal) {
+        // Two things show a restore: the token's revision holds another value, or the shard has not reached that
+        // revision.
         let is_anothers =
             read.entry.as_ref().is_some_and(|held| held.revision == self.token && held.value != self.value);
         let mut checked = lock(&self.checked);

@@ -88,11 +88,14 @@ impl Cluster {
         if let Some((_, link)) = links.get(&(node, lane)).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }
+
+        // The version changes with the address of any node. This link stays if its own is the same.
         let address = self.routing.address(node)?;
         if let Some((checked_at, link)) = links.get_mut(&(node, lane)).filter(|(_, link)| link.address() == address) {
             *checked_at = version;
             return Some(link.clone());
         }
+
         let link = Arc::new(Link::open(
             &self.runtime,
             node,

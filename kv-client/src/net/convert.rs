@@ -233,6 +233,8 @@ pub(crate) fn changes(
         Some(v1::result::Result::Error(detail)) => return Err(error_from_wire(detail)),
         _ => return Err(mismatch()),
     };
+
+    // Only a request with a revision can find the history lacking, and no answer may go back behind that revision.
     match changes {
         None if asked.after.is_some() => Ok(None),
         Some(changes) if asked.arc.begins_with(changes.arc) && Some(changes.revision) >= asked.after => {

@@ -148,6 +148,7 @@ impl Window {
     /// Waits until there is room, and takes the next sequence.
     pub(crate) async fn take_when_there_is_room(self: &Arc<Self>) -> Stamp {
         loop {
+            // The wait begins before the attempt, so that a sequence that closes in between is not missed.
             let mut room = std::pin::pin!(self.room.notified());
             room.as_mut().enable();
             if let Some(stamp) = self.take() {

@@ -87,7 +87,7 @@ impl Cluster {
     /// not know the operation.
     pub(crate) async fn administer(&self, operation: &AdminOperation, deadline: Instant) -> Result<()> {
         let destination = Destination::Shard(operation.shard());
-        // The kind of operation that may be sent twice, and that has an outcome.
+        // `SessionWrite` is the kind that may be sent twice and whose outcome is tracked. No session is used.
         let mut execution = Execution::new(self, OperationKind::SessionWrite, destination, deadline);
         let mut refusal = None;
         loop {

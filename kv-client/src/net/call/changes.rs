@@ -32,6 +32,8 @@ impl Cluster {
 
         loop {
             let Next::Send(sending) = execution.next().await? else { continue };
+            // A replica without changes would wait for some. A short deadline makes it answer soon, and the client
+            // still waits for the full time.
             let told = if request.after.is_some() { deadline.min(Instant::now() + patience) } else { deadline };
             let operation = v1::op::Operation::Changes(changes_request_to_wire(request.clone()));
             let Some(result) = execution.send_telling(&sending, operation, told).await else {

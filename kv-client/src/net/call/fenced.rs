@@ -56,6 +56,8 @@ impl Cluster {
     }
 
     async fn check(self: &Arc<Self>, claim: &Claim, deadline: Instant) -> Result<()> {
+        // This is taken before the read. A stream that opens later may lead to a restored cluster, of which the read
+        // says nothing.
         let newest = Ordinal::newest();
         let get =
             Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable, read: KeyRead::Entry };

@@ -52,7 +52,8 @@ impl Cluster {
 
         loop {
             if let (None, Some(key)) = (&stamped, operation.session_key()) {
-                // Before the node is chosen, because the answer to the opening of a session shows who leads the shard.
+                // The stamp is taken before the node is chosen, because the answer to the opening of a session shows
+                // who leads the shard.
                 let shard = self.routing.router().route(key).map(|target| target.shard);
                 if let Some(shard) = shard {
                     stamped = Some((shard, self.take_stamp(shard, &execution).await?));
@@ -74,7 +75,8 @@ impl Cluster {
                 }
             };
 
-            // A write that may have been applied keeps its stamp, even if its key belongs to another shard by now.
+            // A session belongs to one shard, so a write whose key has moved needs a new stamp. But one that may have
+            // been applied keeps its stamp: only that prevents a second run.
             let elsewhere = stamped.as_ref().is_none_or(|(shard, _)| *shard != sending.shard);
             if kind == OperationKind::SessionWrite && elsewhere && !execution.attempt.is_uncertain() {
                 stamped = Some((sending.shard, self.take_stamp(sending.shard, &execution).await?));
@@ -102,6 +104,7 @@ impl Cluster {
                     return Ok(answer);
                 }
                 Err(error) => {
+                    // The session is dropped at once, so that other writes don't use it, even if this one gives up.
                     if let (CoreKind::SessionExpired, Some((shard, stamp))) = (error.kind(), &stamped) {
                         self.sessions.of(*shard).expired(stamp.session());
                     }
@@ -141,11 +144,13 @@ impl Cluster {
 
             let opening = session.opening(|| {
                 let cluster = Arc::clone(self);
+                // Other callers may share this opening, so a short deadline of the first must not cut it off.
                 let deadline = execution.deadline.max(Instant::now() + ANSWER_MIN);
                 let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
                 Opening::begin(&self.runtime, deadline, open)
             });
 
+            // The opening may have been begun for another caller, and so end before or after this one's deadline.
             let has_less_time = opening.deadline < execution.deadline;
             let opened = if opening.deadline > execution.deadline {
                 let opened = timeout_at(execution.deadline, opening.window).await;
@@ -272,6 +277,7 @@ impl<'a> Execution<'a> {
     async fn next(&mut self) -> Result<Next> {
         let routing = &self.cluster.routing;
         loop {
+            // The wait for a new map begins before the decision, so that no map is missed that arrives in between.
             let mut map_changed = std::pin::pin!(routing.map_changed.notified());
             let decision = {
                 let mut router = routing.router();
@@ -285,7 +291,8 @@ impl<'a> Execution<'a> {
                     Some(Failure::NoAnswer) => Last::NoAnswer,
                 };
                 let decision = self.attempt.next(&mut router, last, routing.time(Instant::now()), fastrand::u64(..));
-                // No node may lead the shard because the cluster was restored, and has it elsewhere or not at all.
+                // A shard without a leader may be a sign of a restore, after which it is elsewhere or gone. A fresh map
+                // shows that.
                 let is_map_suspect = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
                 if router.map_wanted() || is_map_suspect {
                     routing.map_wanted.notify_one();
@@ -355,12 +362,14 @@ impl<'a> Execution<'a> {
                 Err(failure) => (Some(link.address().to_owned()), failure),
             },
         };
-        // After a short deadline a missing answer says nothing about the node, and an earlier failure explains more.
+        // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
+        // earlier failure is kept, since it explains more.
         let was_short = sending.answer_max < ANSWER_MIN && Instant::now() >= until;
         if was_short && matches!(failure, LinkError::NotSent(_) | LinkError::Congested) {
             self.last = Some(Failure::NotSent);
             return None;
         }
+
         self.unreachable = None;
         self.leaderless = None;
         self.last = Some(match failure {

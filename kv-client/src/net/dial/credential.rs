@@ -24,6 +24,7 @@ pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
     let invalid = |message| Error::not_applied(ErrorKind::Invalid, message);
     let token = match (&settings.token, &settings.tls) {
         (Some(token), _) => token.0.clone(),
+        // The variable is read only with TLS, so a token in the environment never goes out in plain text by accident.
         (None, Some(_)) => std::env::var_os(TOKEN_VARIABLE).unwrap_or_default().to_string_lossy().into_owned(),
         (None, None) => String::new(),
     };
@@ -32,9 +33,11 @@ pub(crate) fn metadata(settings: &Settings) -> Result<MetadataMap> {
     if token.is_empty() {
         return Ok(metadata);
     }
+
     if settings.tls.is_none() && !settings.endpoints.iter().all(|address| is_loopback(address)) {
         return Err(invalid(NEEDS_TLS));
     }
+
     let is_word = token.len() <= TOKEN_BYTES_MAX && token.bytes().all(|byte| byte.is_ascii_graphic());
     let bearer = format!("Bearer {token}").parse::<AsciiMetadataValue>().ok().filter(|_| is_word);
     let mut bearer = bearer.ok_or_else(|| invalid("this is no token; a token is one word that begins with kv_"))?;

@@ -134,9 +134,11 @@ impl Dialer {
         stream_window_bytes: u32,
         connection_window_bytes: u32,
     ) -> Result<Channel, NotConnected> {
+        // The given addresses were checked at the start, but the map may name others.
         if self.tls.is_none() && !self.metadata.is_empty() && !is_loopback(address) {
             return Err(NotConnected::Denied(NEEDS_TLS.to_owned()));
         }
+
         let endpoint = transport::endpoint(address)?
             .connect_timeout(self.timeout)
             .tcp_nodelay(true)
@@ -145,6 +147,7 @@ impl Dialer {
             .keep_alive_while_idle(true)
             .initial_stream_window_size(stream_window_bytes)
             .initial_connection_window_size(connection_window_bytes);
+
         let Some((tls, last)) = &self.tls else { return transport::connect_plain(endpoint).await };
         let config = newest(tls.clone(), last).await;
         let connecting = Box::pin(transport::connect_tls(endpoint, config, None));

@@ -145,6 +145,8 @@ impl Link {
         let pending = Pending { user, shard, epoch, operation, deadline, streams_max, bytes, is_urgent, reply };
         let number = self.shared.push(pending)?;
 
+        // Any message of the node shows that it is alive, also one for another caller. So the check for silence is put
+        // off for as long as messages come.
         let mut check_at = patience.first_check;
         let is_silent = loop {
             if let Ok(received) = tokio::time::timeout_at(check_at, &mut result).await {
@@ -159,7 +161,8 @@ impl Link {
             }
         };
 
-        // The order matters: once the receiver is closed, the operation is no longer taken out of the queue.
+        // The receiver is closed first, because from then on the link drops the operation instead of sending it. Only
+        // then is the answer of `was_sent` final.
         result.close();
         match result.try_recv() {
             Ok(received) => received,

@@ -108,13 +108,17 @@ impl Shared {
         if state.queue.len() >= QUEUE_OPERATIONS_MAX {
             return Err(LinkError::Full);
         }
+
+        // A read or an async write must not wait, and takes the held operations with it.
         if pending.is_urgent {
             state.pacing.release();
         }
         state.queue.push_back(pending);
         state.entered += 1;
         let number = state.entered;
+
         let connected = state.outstanding_max.is_some();
+        // A held message leaves by its timer or with the node's next answer, so the sender needs no wake-up for it.
         if state.pacing.is_holding() {
             drop(state);
         } else {
@@ -193,12 +197,14 @@ impl Shared {
             if next.reply.is_closed() {
                 continue;
             }
+            // The cluster may have been restored before this stream was opened. The caller must check its locks first.
             if next.streams_max < state.ordinal {
                 let _gone = next.reply.send(Err(LinkError::NewStream));
                 continue;
             }
 
             bytes += next.bytes;
+            // The time left is computed now, so that the wait in the queue counts.
             let left_ms = next.deadline.saturating_duration_since(now).as_millis();
             ops.push(v1::Op {
                 id: state.outstanding.insert(next.reply).data().as_ffi(),
@@ -231,6 +237,8 @@ impl Shared {
         state.pacing.release();
         let is_something_held = !state.queue.is_empty();
         drop(state);
+
+        // The callers are completed without the lock, which their next operations need.
         for (reply, result) in replies {
             // The send fails if the caller has stopped waiting.
             let _gone = reply.send(match result.result {
@@ -239,7 +247,8 @@ impl Shared {
             });
         }
         if is_something_held {
-            // After the callers: on a runtime with one thread their next operations then leave in the same message.
+            // The sender is woken after the callers. On a runtime with one thread their next operations then leave in
+            // the same message.
             wake(self.lock());
         }
     }
@@ -262,6 +271,8 @@ impl Shared {
         let sent: Vec<_> = state.outstanding.drain().map(|(_, reply)| reply).collect();
         let queued = std::mem::take(&mut state.queue);
         wake(state);
+
+        // Only operations that have left the queue may have reached the node. The others certainly had no effect.
         for reply in sent {
             let _gone = reply.send(Err(LinkError::Broken(reason.clone())));
         }

@@ -57,6 +57,7 @@ impl Streams {
         let mut state = self.lock();
         state.open.remove(&stream);
         state.has_gap = state.open.is_empty();
+        // If even the oldest open stream began after this one's last message, a restore may lie between the two.
         state.open.first().is_some_and(|oldest| *oldest > alive_at)
     }
 

@@ -75,6 +75,7 @@ impl Task {
         let Some(Message::Welcome(welcome)) = first else {
             return Err("it does not answer as a kv node does".to_owned());
         };
+        // The address may belong to another node by now, and the router must not take its answers for this one's.
         if welcome.node != self.node.0 {
             return Err(format!("node {} answers where node {} is expected", welcome.node, self.node));
         }
@@ -98,7 +99,7 @@ impl Task {
                 Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
                     open.alive_at = Ordinal::newest();
                     self.host.heard(self.node);
-                    // The map first, so that callers that are redirected already find the newer one.
+                    // The map is taken first, so that callers that are redirected already find the newer one.
                     if let Some(map) = batch.map {
                         self.host.take_map(map);
                     }

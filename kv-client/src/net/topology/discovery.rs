@@ -83,6 +83,8 @@ pub(crate) async fn discover(
             return Err(Error::not_applied(ErrorKind::WrongCluster, told(&reasons).join("; ")));
         }
 
+        // Asking again can't help if every address denies this client. At the end, a name that is still being resolved
+        // is given as the reason for its silence.
         let is_denied = |endpoint: &String| reasons.get(endpoint.as_str()).is_some_and(is_denial);
         if Instant::now() + PAUSE >= deadline || endpoints.iter().all(is_denied) {
             let lookups = join_all(awaited.iter().map(|endpoint| unresolved(endpoint))).await;

@@ -42,6 +42,8 @@ pub(crate) async fn keep_fresh(routing: Arc<Routing>, endpoints: Vec<String>, di
 async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
     let mut doubting_rounds = 0;
     loop {
+        // A restore shows only when nodes keep telling the same other map. So while there is doubt, the client asks
+        // again unprompted.
         doubting_rounds = if routing.doubts_map() { doubting_rounds + 1 } else { 0 };
         match doubting_rounds {
             0 => routing.map_wanted.notified().await,
@@ -129,7 +131,8 @@ async fn subscribe(routing: &Routing, dialer: &Dialer, failures: &mut u32) -> Re
             told.filter(|told| convert::cluster(&told.cluster) == Some(routing.cluster())).and_then(|told| told.map);
         let map = map.ok_or_else(|| "the node has ended it".to_owned());
         map.and_then(|map| routing.take(map)).map_err(NotConnected::Unreachable)?;
-        // The call brings a whole map for each change. One call for each map skips those in between.
+        // The call would bring a whole map for each change. Ending it after one map skips those that come during the
+        // pause.
         drop(maps);
         sleep(SUBSCRIPTION_PAUSE).await;
     }

@@ -170,11 +170,15 @@ impl Routing {
     /// As [`take`](Self::take).
     pub(crate) fn hear(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
         if let Some(base) = &map.base {
+            // The node is behind the client's map. It lags or was restored, and only whole maps can tell which.
             if map.version < base.since {
                 self.want_whole_map();
             }
             return self.take(map);
         }
+
+        // The count of restores is published under the router's lock, so that no call routes by the new map with an old
+        // session.
         let mut router = self.router();
         let taken = router.hear_map(node, &map_from_wire(map), self.time(Instant::now()));
         let restores = router.restores();

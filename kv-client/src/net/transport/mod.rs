@@ -144,6 +144,8 @@ pub async fn connect_tls(
     let stream = open_tls(&endpoint, config, further_name).await?;
     let address = address_of(&endpoint);
     let origin: Uri = format!("https://{address}").parse().map_err(|error| unreachable(&error))?;
+
+    // The handshake is done already, so the connector hands out that one stream, and fails if tonic connects again.
     let mut stream = Some(TokioIo::new(stream));
     let once = service_fn(move |_: Uri| {
         std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
@@ -168,6 +170,7 @@ pub async fn open_tls(
         Some(error) => NotConnected::Denied(explain("its certificate", error)),
         None => NotConnected::Closed,
     })?;
+
     let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     if let Some(name) = further_name.filter(|name| !shown.is_some_and(|shown| names(shown, name))) {
         return Err(NotConnected::Denied(format!("its certificate lacks the name {name}")));

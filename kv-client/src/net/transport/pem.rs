@@ -45,7 +45,8 @@ impl Pem {
     pub fn read(path: &Path) -> Result<Self, String> {
         let name = shown_path(path);
         let mut bytes = Vec::new();
-        // The second form is the first in Base64, as stores of secrets have it.
+        // A path that holds a key's text must not be quoted in an error. The second form is the first in Base64, as
+        // stores of secrets have it.
         if name.contains("-----BEGIN") || name.contains("LS0tLS1CRUdJT") {
             return Err("a certificate or a key is given as text; give the name of its file".to_owned());
         }

@@ -134,6 +134,7 @@ impl Resolver {
     /// The newest answer. Addresses from before are used if the lookup takes longer than `newer_wait`.
     async fn addresses(&self, host: &str, newer_wait: Duration) -> Answer {
         let mut name = self.look_up(host);
+        // With known addresses a connection hardly waits. Without any answer so far, it has nothing to fall back on.
         let wait = match name.borrow().last {
             Some((Ok(_), _)) => newer_wait,
             Some((Err(_), _)) => NEWER_WAIT,
@@ -164,7 +165,7 @@ impl Resolver {
             let lookup = Arc::clone(&self.lookup);
             let host = host.to_owned();
             let tell = answered.clone();
-            // A runtime would wait for a blocking task of its own when it ends.
+            // The lookup gets a thread of its own, because a runtime that ends would wait for a blocking task.
             if let Err(error) = thread::Builder::new().name("resolver".to_owned()).spawn(move || tell(lookup(&host))) {
                 answered(Err(error));
             }

@@ -59,15 +59,20 @@ impl Connections {
     pub(super) fn take(&self, cluster: &Cluster, tried: &BTreeSet<NodeId>) -> Option<Arc<Connection>> {
         let members = cluster.routing.members();
         let mut open = lock(&self.0);
+
+        // The list holds one reference itself, so a higher count means that watches use the connection. One idle
+        // connection is kept for the next watch.
         let mut has_idle = false;
         open.retain(|connection| {
             let is_sound = members.contains(&connection.node) && !connection.is_broken.load(Ordering::Relaxed);
             is_sound && (Arc::strong_count(connection) > 1 || !std::mem::replace(&mut has_idle, true))
         });
+
         let has_room = |one: &&Arc<Connection>| !tried.contains(&one.node) && Arc::strong_count(one) <= WATCHES_MAX;
         if let Some(connection) = open.iter().find(has_room) {
             return Some(connection.clone());
         }
+
         let untried = members.difference(tried).filter_map(|node| Some((*node, cluster.routing.address(*node)?)));
         let (node, address) = fastrand::choice(untried.collect::<Vec<_>>())?;
         let dialer = cluster.dialer.clone();

@@ -131,6 +131,7 @@ impl Follower {
             };
             let error = match read {
                 Ok(Ok((news, token))) => {
+                    // The next call, at whichever node, goes on behind this token, so no event is lost or repeated.
                     self.subscription.start = Start::After(token.clone());
                     self.has_started = true;
                     return Ok((news, token));
@@ -156,6 +157,7 @@ impl Follower {
         if error.kind() == ErrorKind::Invalid || trouble.denials > 1 {
             return Err(error);
         }
+
         self.cluster.routing.map_wanted.notify_one();
         let last = trouble.last.insert(error);
         if self.has_started && trouble.since.get_or_insert_with(Instant::now).elapsed() >= FAILING_MAX {
@@ -171,9 +173,11 @@ impl Follower {
             if let Some(connection) = self.connections.take(&self.cluster, &self.trouble.tried) {
                 return Ok(connection);
             }
+            // All nodes were tried, and none of them knows watches. Another round would not help.
             if let Some(last) = self.trouble.last.as_ref().filter(|_| !self.has_started && !self.trouble.is_supported) {
                 return Err(last.clone());
             }
+
             let has_no_node = std::mem::take(&mut self.trouble.tried).is_empty();
             sleep((PAUSE * (1 << self.trouble.rounds.min(5))).mul_f64(0.5 + fastrand::f64() / 2.0)).await;
             self.trouble.rounds = self.trouble.rounds.saturating_add(1);
@@ -192,6 +196,7 @@ impl Follower {
         let request = self.cluster.dialer.request(stream::iter([watch_to_wire(range, start, *keys_only)]));
         let opened = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).watch(request).await;
         let responses = opened.map_err(|status| refused(&connection, &status))?.into_inner();
+
         let (news, token) =
             self.read(Call { responses, connection: connection.clone(), began: Instant::now() }).await?;
         let is_ours = token.check(self.cluster.routing.cluster(), &self.subscription.range).is_ok();
@@ -217,6 +222,7 @@ impl Follower {
 
     fn not_connected(&mut self, connection: &Connection, reason: &NotConnected) -> Error {
         connection.broke();
+        // One node's certificate may be bad while the others serve, so the watch is denied only if all handshakes fail.
         let distrusted = &mut self.trouble.distrusted;
         distrusted.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
         let is_denied = distrusted.is_superset(&self.cluster.routing.members());
