@@ -1,4 +1,4 @@
-//! Followers that reach their election timeouts while their nodes still trust the leader, and so do not hurry.
+//! Followers that campaign because of their election timeouts: their nodes still trust the leader, or are slow.
 
 use super::*;
 use crate::points::{self, Point};
@@ -9,20 +9,24 @@ fn status(cluster: &Cluster, node: NodeId) -> ShardStatus {
     cluster.nodes[&node].shard_status(SHARD).unwrap()
 }
 
-/// Gives a follower ticks until it asks for pre-votes. Its node keeps hearing from its peers, though not of any shard.
-fn time_out(cluster: &mut Cluster, follower: NodeId) {
-    let settings = Settings::default();
+/// Gives only this follower a tick. Its node keeps hearing from its peers, though not of any shard.
+fn tick(cluster: &mut Cluster, follower: NodeId) {
     let have = cluster.nodes[&follower].map().version;
     let peers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != follower).collect();
-    for _ in 0..2 * settings.election_ticks {
-        cluster.now = cluster.now.plus_micros(settings.tick_micros);
-        for peer in &peers {
-            cluster.give(follower, Input::Peer { from: *peer, message: PeerMessage::MapAsk { have } });
-        }
-        cluster.give(follower, Input::Tick);
-        cluster.settle();
+    cluster.now = cluster.now.plus_micros(Settings::default().tick_micros);
+    for peer in peers {
+        cluster.give(follower, Input::Peer { from: peer, message: PeerMessage::MapAsk { have } });
+    }
+    cluster.give(follower, Input::Tick);
+    cluster.settle();
+}
+
+/// Gives a follower ticks until it asks for pre-votes, and returns their number.
+fn time_out(cluster: &mut Cluster, follower: NodeId) -> u64 {
+    for ticks in 1..=4 * Settings::default().election_ticks {
+        tick(cluster, follower);
         if status(cluster, follower).role == Role::PreCandidate {
-            return;
+            return ticks;
         }
     }
     panic!("node {follower} never times out");
@@ -52,4 +56,53 @@ fn two_followers_that_time_out_together_produce_one_candidate() {
     for follower in followers {
         assert_eq!(status(&cluster, follower).term, term.next());
     }
+}
+
+/// A cluster whose leader is silent, and whose other messages are delayed. Returns it with the leader, the follower at
+/// `position`, whose node is slow, and the other follower.
+fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let leader = cluster.leader(SHARD);
+    let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
+    let slow = followers[position];
+
+    cluster.nodes.get_mut(&slow).unwrap().surroundings.pressure.note_slow(true);
+    cluster.hooks.silent = Some(leader);
+    cluster.delay(|_, _| true);
+    (cluster, [leader, slow, followers[1 - position]])
+}
+
+fn elect_after_the_timeout_of_a_slow_follower(position: usize) {
+    // Equal clusters draw equal timeouts, so a first one shows when the slow follower will time out.
+    let (mut rehearsal, [_, slow, _]) = start_with_a_slow_follower(position);
+    let timeout_ticks = time_out(&mut rehearsal, slow);
+
+    // The slow follower loses its leader just before that. It stands back, until the timeout makes it campaign.
+    let (mut cluster, [leader, slow, rival]) = start_with_a_slow_follower(position);
+    let loss = Input::Contact { peer: leader, level: None };
+    for _ in 1..timeout_ticks {
+        tick(&mut cluster, slow);
+    }
+    cluster.give(slow, loss.clone());
+    cluster.settle();
+    assert_eq!(status(&cluster, slow).role, Role::Follower);
+    tick(&mut cluster, slow);
+    assert_eq!(status(&cluster, slow).role, Role::PreCandidate);
+
+    // The two requests cross. No tick follows, so there is no leader if each replica yields to the other.
+    cluster.give(rival, loss);
+    cluster.settle();
+    assert_eq!(status(&cluster, rival).role, Role::PreCandidate);
+    cluster.end_delay();
+    cluster.settle();
+
+    let roles = [slow, rival].map(|node| status(&cluster, node).role);
+    assert!(roles.contains(&Role::Leader), "slow node {slow} and node {rival} are {roles:?}");
+}
+
+#[test]
+fn a_slow_follower_that_has_timed_out_is_ranked_like_any_other() {
+    // The two could yield to each other only if the slow one has the higher hash, which it has in one of these runs.
+    elect_after_the_timeout_of_a_slow_follower(0);
+    elect_after_the_timeout_of_a_slow_follower(1);
 }
