@@ -56,6 +56,23 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
 }
 
 #[test]
+fn a_node_reports_half_of_its_free_space_as_room_unless_a_merge_needs_more() {
+    const MIB: u64 = 1024 * 1024;
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let node = NodeId(1);
+    cluster.give(node, Input::KeepRoomForMerges);
+
+    let mut room_beside = |merge_bytes: u64| {
+        cluster.give(node, Input::Checkpoint(Box::new(CheckpointEvent::MergeRoom { bytes: merge_bytes })));
+        free(&mut cluster, Settings::default().disk_reserve_bytes + 1_000 * MIB);
+        cluster.nodes[&node].status().room_bytes
+    };
+    assert_eq!(room_beside(300 * MIB), 500 * MIB, "the other half has room for this merge");
+    assert_eq!(room_beside(800 * MIB), 200 * MIB, "puts end after so many bytes");
+    assert_eq!(room_beside(1_100 * MIB), 0, "puts have ended");
+}
+
+#[test]
 fn a_state_that_can_not_be_loaded_for_now_is_loaded_later() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let leader = cluster.leader(SHARD);
