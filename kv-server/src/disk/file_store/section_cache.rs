@@ -122,7 +122,48 @@ impl SectionCache {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::{Arc, Weak, mpsc};
+
     use super::*;
+
+    /// The bytes for which a [`WatchedSection`] counts.
+    const HALF_STEP_BYTES: usize = EVICTION_BYTES_MAX / 2;
+
+    /// When it is freed, this section sends the bytes that the cache has left, or `None` if the cache is locked.
+    struct WatchedSection {
+        bytes: Vec<u8>,
+        cache: Weak<SectionCache>,
+        freed: mpsc::Sender<Option<usize>>,
+    }
+
+    impl AsRef<[u8]> for WatchedSection {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+
+    impl Drop for WatchedSection {
+        fn drop(&mut self) {
+            let Some(cache) = self.cache.upgrade() else { return };
+            let bytes_left = cache.state.try_lock().ok().map(|state| state.bytes);
+            let _ = self.freed.send(bytes_left);
+        }
+    }
+
+    /// A full cache that has three steps of eviction beyond its base, and the reports of its sections.
+    fn watched_cache() -> (Arc<SectionCache>, mpsc::Receiver<Option<usize>>) {
+        let cache = Arc::new(SectionCache::new());
+        let extra_bytes = 3 * EVICTION_BYTES_MAX;
+        cache.set_extra_bytes(extra_bytes as u64);
+
+        let (sender, freed) = mpsc::channel();
+        for file in 0..(BASE_BYTES + extra_bytes) / HALF_STEP_BYTES {
+            let bytes = vec![0; HALF_STEP_BYTES - ENTRY_BYTES];
+            let section = WatchedSection { bytes, cache: Arc::downgrade(&cache), freed: sender.clone() };
+            cache.put((file as u64, 0), Bytes::from_owner(section));
+        }
+        (cache, freed)
+    }
 
     #[test]
     fn the_newest_sections_stay_within_the_bound() {
@@ -144,5 +185,23 @@ mod tests {
 
         cache.set_extra_bytes(0);
         assert_eq!(kept(), [3, 4, 5, 6]);
+    }
+
+    #[test]
+    fn the_cache_shrinks_in_steps_and_frees_sections_without_its_lock() {
+        let (cache, freed) = watched_cache();
+        cache.set_extra_bytes(0);
+
+        let expected = [2, 2, 1, 1, 0, 0].map(|steps_left| Some(BASE_BYTES + steps_left * EVICTION_BYTES_MAX));
+        assert_eq!(Vec::from_iter(freed.try_iter()), expected);
+    }
+
+    #[test]
+    fn a_put_between_those_steps_evicts_only_as_much_as_it_adds() {
+        let (cache, freed) = watched_cache();
+        lock(&cache.state).bytes_max = BASE_BYTES;
+        cache.put((u64::MAX, 0), Bytes::from(vec![0; HALF_STEP_BYTES - ENTRY_BYTES]));
+
+        assert_eq!(Vec::from_iter(freed.try_iter()), [Some(BASE_BYTES + 3 * EVICTION_BYTES_MAX)]);
     }
 }
