@@ -154,3 +154,8 @@ pub use tools::load;
 #[cfg(feature = "console")]
 #[doc(hidden)] // For `kv` and the server.
 pub use tools::topic_text;
+
+// A test of the default features: this comparison is ambiguous once the library links `serde_json`, here and in every
+// application. Only clippy compiles it, since an application's own features may make a dependency link that crate.
+#[cfg(all(clippy, feature = "cli", not(any(feature = "backup", feature = "json", feature = "object-store"))))]
+const _: fn(usize, &[usize]) -> bool = |count, numbers| count == numbers.iter().sum();
