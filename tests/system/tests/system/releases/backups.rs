@@ -13,9 +13,9 @@ use super::{
     topics_and_blobs::{check_blob, check_queue},
 };
 
-#[tokio::test]
-async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob() {
-    let folder = unpack("0.1.2/backups");
+/// The number of keys that make up the queue depends on the release.
+async fn are_restored_whole(release: &str, queue_keys: u64) {
+    let folder = unpack(&format!("{release}/backups"));
     let mut options = StoreOptions::default();
     let text = |name| fs::read_to_string(folder.path().join(name)).unwrap();
     options.identities = text("identity");
@@ -28,7 +28,8 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
             |token: &str| Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect();
         let admin = connect("").await.unwrap();
         let verified = store.verify(&backup).await.unwrap();
-        assert_eq!(verified.restore(&admin).await.unwrap(), 81 + 7 + 6, "keys, and those of the queue and the blobs");
+        let restored = verified.restore(&admin).await.unwrap();
+        assert_eq!(restored, 81 + queue_keys + 6, "keys, and those of the queue and the blobs");
         assert_eq!(verified.restore_users(&admin).await.unwrap(), ["app", "nightly"]);
         check(&connect(text("app.token").trim()).await.unwrap(), &backup.id).await;
         let left = admin.scan_prefix("lasting").await.unwrap()[0].ttl.unwrap();
@@ -36,4 +37,15 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
         check_blob(&admin).await;
         check_queue(&admin, &["pending", "waiting-1", "waiting-2"]).await;
     }
+}
+
+#[tokio::test]
+async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob() {
+    are_restored_whole("0.1.2", 7).await;
+}
+
+/// Their manifests have format 2, and their chains mix files of format 1 with files that have compressed blocks.
+#[tokio::test]
+async fn backups_of_0_1_3_are_restored_with_their_deadlines_users_queue_and_blob() {
+    are_restored_whole("0.1.3", 9).await;
 }
