@@ -72,11 +72,6 @@ impl MergeTask {
         self.based_on.is_none()
     }
 
-    /// The size of the state that its sources lead to; 0 if that is not known.
-    pub(crate) fn live_bytes(&self) -> u64 {
-        self.size.map_or(0, |size| size.live_bytes)
-    }
-
     /// The bytes that it has written so far.
     pub(crate) fn written_bytes(&self) -> u64 {
         match &self.phase {

@@ -45,6 +45,16 @@ struct Running {
     /// The replica's pin when the task began.
     pin: Option<LogIndex>,
     lateness: u32,
+    began: Sizes,
+}
+
+/// The sizes that decide whether a merge fits.
+#[derive(Clone, Copy)]
+struct Sizes {
+    /// The size of the replica's confirmed state.
+    live_bytes: u64,
+    /// The free space on the disk.
+    free_bytes: u64,
 }
 
 /// One task at a time, and the replicas that may need the next.
@@ -103,32 +113,31 @@ struct NoRoom {
     scrubs_left: u32,
     /// Or as soon as deletes have brought the confirmed state below this size, since it may then fit.
     retry_below_bytes: u64,
-    /// Or as soon as the disk has this much free space, which is more than the merge found.
-    retry_at_free_bytes: Option<u64>,
+    /// Or as soon as the disk has more free space than this.
+    retry_above_free_bytes: u64,
 }
 
 impl NoRoom {
-    fn of(failed: &Running, free_bytes: u64) -> Self {
-        let (live_bytes, written_bytes) = match &failed.task {
-            Task::Merge(merge) => (merge.live_bytes(), merge.written_bytes()),
-            Task::Proof(_) => (0, 0),
-        };
+    fn of(failed: &Running) -> Self {
+        let written_bytes = if let Task::Merge(merge) = &failed.task { merge.written_bytes() } else { 0 };
 
-        // A retry needs clearly more room than this attempt could fill. If the disk reports that much already, as it
-        // does under a quota, the figure says nothing, and retries by it would never end.
-        let more_bytes = written_bytes + (written_bytes / 10).max(GAINED_BYTES_MIN);
-        let retry_at_free_bytes = (free_bytes < more_bytes).then_some(more_bytes);
+        // Either figure can understate the room that the disk will report once the unfinished file is gone: a quota
+        // ends a merge early, and the last scrub may have seen the file of another merge.
+        let room_bytes = failed.began.free_bytes.max(written_bytes);
 
-        // Deletes must free a tenth of the state. Otherwise every few deleted keys would start another attempt that
-        // fills the disk.
-        let retry_below_bytes = live_bytes / 10 * 9;
-        Self { shard: failed.shard, scrubs_left: SCRUBS_WITHOUT_ROOM, retry_below_bytes, retry_at_free_bytes }
+        // Each attempt fills the disk, so a retry needs a tenth more room, or a tenth less data.
+        Self {
+            shard: failed.shard,
+            scrubs_left: SCRUBS_WITHOUT_ROOM,
+            retry_below_bytes: failed.began.live_bytes / 10 * 9,
+            retry_above_free_bytes: room_bytes.saturating_add((room_bytes / 10).max(GAINED_BYTES_MIN)),
+        }
     }
 
     /// Whether another attempt has a better chance than the one that failed.
     fn may_fit(&self, known: &ReplicaFiles, free_bytes: u64) -> bool {
         let has_shrunk = known.confirmed_size().live_bytes < self.retry_below_bytes;
-        has_shrunk || self.retry_at_free_bytes.is_some_and(|bytes| free_bytes >= bytes)
+        has_shrunk || free_bytes > self.retry_above_free_bytes
     }
 }
 
@@ -215,7 +224,8 @@ impl MergeLane {
             let pin = self.pin(cx, splits, replica);
             let task = |places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places)));
             let task = self.due(cx, splits, replica).small.map(task);
-            self.small.running = task.map(|task| Running { shard, replica, task, pin, lateness: 0 });
+            let began = self.sizes(cx, replica);
+            self.small.running = task.map(|task| Running { shard, replica, task, pin, lateness: 0, began });
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
         }
@@ -239,6 +249,10 @@ impl MergeLane {
         match result {
             Ok(Progress::More) => {}
             Ok(Progress::Done) => {
+                if self.was_long && matches!(running.task, Task::Merge(_)) {
+                    self.without_room.remove(&replica);
+                }
+
                 // One merge can make the next one due, and an idle shard has no checkpoint that would queue it.
                 slot.running = None;
                 self.queue_if_due(cx, splits, shard, replica);
@@ -247,7 +261,7 @@ impl MergeLane {
             // waits for a while, since each attempt fills the disk.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(MergeHadNoRoom);
-                let no_room = NoRoom::of(running, self.free_bytes);
+                let no_room = NoRoom::of(running);
                 slot.abandon(&mut cx.files, replica)?;
                 self.without_room.insert(replica, no_room);
             }
@@ -266,6 +280,11 @@ impl MergeLane {
         Ok(true)
     }
 
+    fn sizes<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId) -> Sizes {
+        let live_bytes = cx.replicas.get(&replica).map_or(0, |known| known.confirmed_size().live_bytes);
+        Sizes { live_bytes, free_bytes: self.free_bytes }
+    }
+
     fn next_proof(&self) -> Option<ReplicaId> {
         self.unproven.keys().next().copied().filter(|_| self.scrubs_before_proofs == 0)
     }
@@ -282,7 +301,8 @@ impl MergeLane {
             // A base merge may have proven it meanwhile.
             let task =
                 cx.is_unproven(replica).then(|| Task::Proof(Box::new(ProofTask::new(replica, &cx.replicas[&replica]))));
-            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, lateness: 0 });
+            let began = self.sizes(cx, replica);
+            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, lateness: 0, began });
             return true;
         }
 
@@ -290,7 +310,8 @@ impl MergeLane {
         let pin = self.pin(cx, splits, replica);
         let Due { long, lateness, .. } = self.due(cx, splits, replica);
         let task = long.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
-        self.long.running = task.map(|task| Running { shard, replica, task, pin, lateness });
+        let began = self.sizes(cx, replica);
+        self.long.running = task.map(|task| Running { shard, replica, task, pin, lateness, began });
         self.queue_if_due(cx, splits, shard, replica);
         true
     }

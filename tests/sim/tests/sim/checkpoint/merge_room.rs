@@ -86,6 +86,15 @@ fn failures_after_a_second(bench: &mut Bench, free_bytes: u64) -> u64 {
     points::take().of(Point::MergeHadNoRoom)
 }
 
+/// Lets a merge go on until it has written so many values.
+fn run_until_written(bench: &mut Bench, values: u64) {
+    let used_bytes = bench.disk.bytes_used();
+    while bench.disk.bytes_used() < used_bytes + values * VALUE_BYTES as u64 {
+        assert!(!bench.worker.is_idle(), "a merge runs");
+        bench.step();
+    }
+}
+
 #[test]
 fn deletes_that_are_confirmed_during_a_failing_merge_bring_a_retry_within_a_second() {
     let history = values_and_deletes(100, &[0..80, 80..97]);
@@ -99,11 +108,7 @@ fn deletes_that_are_confirmed_during_a_failing_merge_bring_a_retry_within_a_seco
 
     let _before = points::take();
     bench.confirm(&history.points[2].footer);
-    let used_bytes = bench.disk.bytes_used();
-    while bench.disk.bytes_used() < used_bytes + VALUE_BYTES as u64 {
-        assert!(!bench.worker.is_idle(), "a merge begins");
-        bench.step();
-    }
+    run_until_written(&mut bench, 1);
     bench.confirm(&history.points[3].footer);
     bench.run();
     assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
@@ -133,14 +138,22 @@ fn a_merge_without_room_is_tried_again_as_soon_as_the_disk_has_more() {
 #[test]
 fn free_space_behind_a_quota_brings_no_retry() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
     bench.write(&history, 1..=2);
-    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 5 * VALUE_BYTES as u64));
-    failures_after_a_second(&mut bench, 1 << 40);
-    bench.write(&history, [3]);
-    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+    bench.submit_write(&history, 3);
+    bench.run();
 
-    assert_eq!(failures_after_a_second(&mut bench, 1 << 40), 0);
+    // The disk has room for fifteen values, and the quota for ten.
+    let free_bytes = 15 * VALUE_BYTES as u64;
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 10 * VALUE_BYTES as u64));
+    failures_after_a_second(&mut bench, free_bytes);
+
+    // A scrub sees the disk while the unfinished file is on it.
+    bench.confirm(&history.points[3].footer);
+    run_until_written(&mut bench, 8);
+    assert_eq!(failures_after_a_second(&mut bench, 7 * VALUE_BYTES as u64), 1, "twenty values do not fit");
+
+    assert_eq!(failures_after_a_second(&mut bench, free_bytes), 0);
 }
 
 #[test]
