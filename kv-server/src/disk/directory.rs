@@ -410,6 +410,24 @@ mod tests {
     }
 
     #[test]
+    fn the_starts_survive_two_torn_writes_in_a_row() {
+        let path = tempfile::tempdir().unwrap();
+        used(path.path());
+        let mut files = RealFiles::at(path.path());
+        Starts::start(&mut files, true, 7).unwrap();
+
+        let file = path.path().join(STARTS_PATH);
+        for torn_half in [1, 0] {
+            let mut bytes = fs::read(&file).unwrap();
+            let begin = torn_half * bytes.len() / 2;
+            bytes[begin..begin + 512].fill(0);
+            fs::write(&file, bytes).unwrap();
+
+            assert!(Starts::load(&mut files).unwrap().is_some(), "half {torn_half}");
+        }
+    }
+
+    #[test]
     fn a_directory_is_used_by_one_process_at_a_time() {
         let path = tempfile::tempdir().unwrap();
         let first = DataDirectory::open(path.path(), NODE).unwrap();

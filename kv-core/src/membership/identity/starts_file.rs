@@ -67,10 +67,11 @@ impl Starts {
         // `store` writes the first half first, so that one is the newer if both are intact.
         let found = Self::decode(first.clone()).or_else(|_| Self::decode(second.clone()));
         let starts = found.map_err(|_| IdentityError::Damaged)?;
-        if first == second {
-            // The last sync may have failed, and the system may show data that is not on the disk. The next `store`
-            // overwrites the first half, and relies on this one.
-            disk.write(STARTS_PATH, half_bytes as u64, &second)?;
+
+        // The next `store` overwrites the first half, and relies on the second. A crash may have torn that one. Or its
+        // last sync may have failed, so that the system shows data that are not on the disk.
+        if first == second || Self::decode(second).is_err() {
+            disk.write(STARTS_PATH, half_bytes as u64, &first)?;
             disk.sync(STARTS_PATH)?;
         }
         Ok(Some(starts))
