@@ -157,6 +157,13 @@ impl Offers {
 
     /// Ends all offers of a replica, because its files are about to change.
     pub(crate) fn drop_replica(&mut self, replica: ReplicaId) {
+        // A load may fall back to the files that only these offers have kept, so no later release may remove them. The
+        // load removes them itself if it doesn't need them.
+        let dropped = self.offers.values().filter(|offer| offer.replica == replica);
+        for path in dropped.flat_map(|offer| &offer.paths) {
+            self.unneeded.remove(path);
+        }
+
         self.offers.retain(|_, offer| offer.replica != replica);
     }
 

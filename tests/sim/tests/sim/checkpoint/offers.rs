@@ -50,6 +50,29 @@ fn offered_files_stay_until_they_are_released_and_are_merged_then() {
 }
 
 #[test]
+fn a_release_spares_offered_files_to_which_a_load_has_fallen_back() {
+    let values = Vec::from_iter((0..100).map(|key| (key, Some(64 * 1024))));
+    let deletes = Vec::from_iter((0..90).map(|key| (key, None)));
+    let history = History::of(&[values, deletes]);
+    let mut bench = Bench::found(&history);
+    bench.write(&history, [1]);
+    offer(&mut bench, 1).unwrap();
+    let offered = bench.checkpoint_files();
+
+    // So much is obsolete that a base merge runs in spite of the offer. Then the new base is lost.
+    bench.write(&history, [2]);
+    let merged = Vec::from_iter(bench.checkpoint_files().into_iter().filter(|path| !offered.contains(path)));
+    assert_eq!(merged.len(), 1, "{merged:?}");
+    bench.disk.replace(&merged[0], Vec::new());
+    let loaded = bench.load(history.index(1), None, None);
+    assert_eq!(bench.check(&history, loaded), history.index(1));
+
+    bench.worker.submit(CheckpointJob::Release { stream: 1 });
+    bench.run();
+    assert_eq!(bench.checkpoint_files(), offered);
+}
+
+#[test]
 fn an_offered_file_that_rotted_is_found_by_its_sender() {
     let history = History::new(14, 4, 5, 40);
     for way in ["a bit", "its end", "all of it"] {
