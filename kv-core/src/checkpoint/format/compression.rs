@@ -14,8 +14,8 @@ const SKIPS_MAX: u32 = 32;
 
 /// The bytes of records at the start of a fresh delta that may be compressed. The rest stays raw until it is merged.
 ///
-/// Only sustained writes make larger deltas, and those are merged soon, so compressing them twice would waste CPU when
-/// it is scarce. A small delta costs little CPU, and may stay for long.
+/// Only sustained writes make larger deltas. All but the last few are merged soon, so compressing them would waste CPU
+/// when it is scarce. A small delta costs little CPU, and may stay for long.
 pub(crate) const FRESH_DELTA_COMPRESSED_BYTES: usize = 1024 * 1024;
 
 /// The compression of one file.

@@ -57,8 +57,15 @@ pub(super) struct Replicas {
 
 impl Replicas {
     pub(super) fn new(all: BTreeMap<ShardId, Replica>, durability: Durability, seed: u64) -> Self {
-        let (touched, unfinished, changed) = Default::default();
-        Self { slots: Slots::new(all), tables_bytes: 0, touched, unfinished, changed, durability, seed }
+        Self {
+            slots: Slots::new(all),
+            tables_bytes: 0,
+            touched: Default::default(),
+            unfinished: Default::default(),
+            changed: Default::default(),
+            durability,
+            seed,
+        }
     }
 
     pub(super) fn get(&self, shard: ShardId) -> Option<&Replica> {

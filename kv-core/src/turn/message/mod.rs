@@ -207,7 +207,7 @@ pub enum PeerMessage {
     Pong(Pong),
     /// Gives the table of users to a node with an older one.
     UsersTell {
-        /// The memtable.
+        /// The table of users.
         users: Arc<Users>,
         /// Whether the sender has a replica of the meta shard that has caught up.
         is_current: bool,

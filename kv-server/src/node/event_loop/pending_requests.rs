@@ -34,7 +34,7 @@ impl Pending {
 }
 
 /// All pending requests. A request id consists of a slot and the number of its uses, counted from 1, so that a
-/// duplicate or stray result never reaches another request.
+/// duplicate or late result never reaches another request.
 #[derive(Default)]
 pub(crate) struct PendingRequests {
     slots: Vec<Slot>,

@@ -1,4 +1,4 @@
-//! The threads beside the event loop: those that wait for the disk, and those that serve the connections of clients.
+//! The threads beside the event loop that write the log and the checkpoints.
 
 pub(crate) mod checkpoint_jobs;
 pub(crate) mod checkpoint_thread;

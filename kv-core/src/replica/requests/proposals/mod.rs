@@ -144,7 +144,7 @@ impl Proposals {
         }
     }
 
-    /// Share that the generation which this leader has proposed is applied.
+    /// Notes that the generation which this leader has proposed is applied.
     pub(super) fn note_generation_applied(&mut self) {
         self.generation = OwnGeneration::Applied;
     }
