@@ -53,7 +53,7 @@ struct Running {
 struct Sizes {
     /// The size of the replica's confirmed state.
     live_bytes: u64,
-    /// The free space on the disk.
+    /// The free space on the disk without the task's file; the least that a scrub has seen since.
     free_bytes: u64,
 }
 
@@ -103,7 +103,7 @@ pub(super) struct MergeLane {
     /// Whether the node refuses puts for lack of room.
     pub(super) is_disk_full: bool,
     /// The free space on the disk, as of the last scrub.
-    pub(super) free_bytes: u64,
+    free_bytes: u64,
 }
 
 /// A merge that has filled the disk.
@@ -168,6 +168,19 @@ impl MergeLane {
             && self.long.queued.is_empty()
             && self.next_proof().is_none()
             && self.long.running.as_ref().is_none_or(is_patient)
+    }
+
+    /// Notes the free space on the disk, which each scrub tells.
+    pub(super) fn note_free_bytes(&mut self, free_bytes: u64) {
+        self.free_bytes = free_bytes;
+
+        // Another program may fill the disk during a merge. When it gives that room back, the merge is worth a retry.
+        for running in [&mut self.small.running, &mut self.long.running].into_iter().flatten() {
+            if let Task::Merge(merge) = &running.task {
+                let room_bytes = free_bytes.saturating_add(merge.written_bytes());
+                running.began.free_bytes = running.began.free_bytes.min(room_bytes);
+            }
+        }
     }
 
     /// The [`Due::lateness`] of the running base merge.

@@ -123,7 +123,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
                 // The merges get these figures from every scrub job, even one whose slices are dropped below because an
                 // earlier scrub still waits.
                 self.merges.is_disk_full = *is_disk_full;
-                self.merges.free_bytes = *free_bytes;
+                self.merges.note_free_bytes(*free_bytes);
 
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));

@@ -136,6 +136,26 @@ fn a_merge_without_room_is_tried_again_as_soon_as_the_disk_has_more() {
 }
 
 #[test]
+fn a_merge_is_tried_again_when_another_program_gives_its_room_back() {
+    let history = values_and_deletes(100, &[0..40, 40..80]);
+    let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
+    bench.write(&history, 1..=2);
+    bench.submit_write(&history, 3);
+    bench.run();
+    let free_bytes = 30 * VALUE_BYTES as u64;
+    failures_after_a_second(&mut bench, free_bytes);
+
+    bench.confirm(&history.points[3].footer);
+    run_until_written(&mut bench, 4);
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used()));
+    assert_eq!(failures_after_a_second(&mut bench, 0), 1);
+
+    bench.disk.set_bytes_max(None);
+    assert_eq!(failures_after_a_second(&mut bench, free_bytes), 0);
+    assert_eq!(bench.checkpoint_files().len(), 1);
+}
+
+#[test]
 fn free_space_behind_a_quota_brings_no_retry() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
     let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
