@@ -30,10 +30,14 @@ pub(crate) fn compressed_values(stage: &mut Stage) -> Reached {
     const VALUES: usize = 32;
     stage.world.closing = true;
     let mut rng = stage.world.plan.stream("large values");
-    for number in 0..VALUES {
-        write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
+
+    // A fresh delta is compressed only in its first MiB, so each half gets a checkpoint of its own.
+    for half in [0..VALUES / 2, VALUES / 2..VALUES] {
+        for number in half {
+            write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
+        }
+        stage.pass(3 * SECOND);
     }
-    stage.pass(3 * SECOND);
 
     let before = stored_bytes(stage.world);
     let written = stage.world.plan.replication * (VALUES * LARGE_VALUE_BYTES) as u64;
