@@ -2,7 +2,7 @@
 
 use crate::fake;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use fake::{Cluster, Plan};
 use kv_client::{Client, Durability, ErrorKind, Fate, LogIndex, Outcome, Revision, ShardId, Term, Token};
@@ -10,6 +10,22 @@ use kv_proto::v1::{self, op::Operation};
 
 fn refusal(kind: v1::ErrorKind, outcome: v1::Outcome) -> v1::ErrorDetail {
     v1::ErrorDetail { kind: kind.into(), outcome: outcome.into(), message: "planned".into(), ..Default::default() }
+}
+
+/// Stops the client's clock until it is dropped, except for calls of `tokio::time::advance`.
+///
+/// A paused runtime jumps to its next timer whenever it waits for a socket, but not while a blocking task runs.
+struct StoppedClock {
+    _ends_blocking_task: std::sync::mpsc::Sender<()>,
+}
+
+impl StoppedClock {
+    fn new() -> Self {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        tokio::time::pause();
+        tokio::task::spawn_blocking(move || receiver.recv());
+        Self { _ends_blocking_task: sender }
+    }
 }
 
 #[tokio::test]
@@ -88,20 +104,41 @@ async fn an_expired_session_leaves_a_write_unknown_that_may_have_been_applied() 
 }
 
 #[tokio::test]
-async fn a_deadline_ends_a_call_and_says_whether_it_may_have_happened() {
+async fn a_write_without_an_answer_at_its_deadline_may_have_happened() {
     let cluster = Cluster::start(1);
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     cluster.store.lock().plans.push_back(Plan::Silence);
-    let began = Instant::now();
-    let error = client.put("a", "2").deadline(Duration::from_millis(100)).await.unwrap_err();
-    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
-    assert!(began.elapsed() >= Duration::from_millis(100));
 
-    // If the shard refuses until the deadline, the write has certainly not happened.
+    let _clock = StoppedClock::new();
+    let deadline = Duration::from_millis(100);
+    let put = tokio::spawn(async move { client.put("a", "2").deadline(deadline).await });
+    while !cluster.store.lock().plans.is_empty() {
+        tokio::task::yield_now().await;
+    }
+
+    tokio::time::advance(deadline - Duration::from_millis(2)).await;
+    tokio::task::yield_now().await;
+    assert!(!put.is_finished(), "the client waits until the deadline");
+
+    // Timers are rounded up to milliseconds.
+    tokio::time::advance(Duration::from_millis(3)).await;
+    let error = put.await.unwrap().unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
+}
+
+#[tokio::test]
+async fn a_write_that_is_refused_until_its_deadline_has_not_happened() {
+    let cluster = Cluster::start(1);
+    let client = cluster.client().await;
+    client.put("a", "1").await.unwrap();
     let refused = Plan::Refuse(refusal(v1::ErrorKind::NoQuorum, v1::Outcome::NotApplied));
     cluster.store.lock().plans.extend(vec![refused; 1_000]);
-    let error = client.put("a", "3").deadline(Duration::from_millis(100)).await.unwrap_err();
+
+    // On a running clock the deadline could pass while an attempt is under way, whose outcome is then unknown. This
+    // deadline is shorter than any pause between attempts, so the client gives up after the refusal.
+    let _clock = StoppedClock::new();
+    let error = client.put("a", "2").deadline(Duration::from_millis(2)).await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied), "{error}");
 }
 
@@ -320,7 +357,8 @@ async fn nodes_with_unreachable_announced_addresses_are_asked_where_they_answere
 
     // This client knows the other node only by the address that the node announces.
     let client = Client::builder().endpoints([&cluster.nodes[0].address]).deadline(Duration::from_millis(300));
-    let error = client.connect().await.unwrap().put("a", "2").await.unwrap_err();
+    let client = client.connect_deadline(Duration::from_secs(60)).connect().await.unwrap();
+    let error = client.put("a", "2").await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     let told = error.to_string();
     assert!(told.contains("--client-address"), "{told}");

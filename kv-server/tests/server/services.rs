@@ -272,7 +272,15 @@ async fn a_client_at_the_wrong_port_gets_an_explanation() {
     let addresses = cluster.addresses(1).unwrap();
     for address in [addresses.peer, addresses.http.unwrap()] {
         let client = kv_client::Client::builder().endpoints([address.to_string()]).deadline(Duration::from_millis(200));
-        let error = client.connect().await.unwrap_err();
-        assert!(error.to_string().contains("is this its address for clients?"), "{error}");
+
+        // On a busy machine the deadline may pass before the node has answered.
+        let began = std::time::Instant::now();
+        loop {
+            let error = client.clone().connect().await.unwrap_err();
+            if error.to_string().contains("is this its address for clients?") {
+                break;
+            }
+            assert!(began.elapsed() < PATIENCE, "{error}");
+        }
     }
 }
