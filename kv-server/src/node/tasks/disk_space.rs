@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use kv_client::text::shown_path;
 use kv_core::io::Input;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 
 use crate::{
     shared::inbox::{Event, Inbox},
@@ -12,29 +12,65 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Interval of checks. The kernel knows the free space without accessing the disk.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Bounds of the time between two checks. The kernel knows the free space without accessing the disk.
+const INTERVAL_MIN: Duration = Duration::from_millis(20);
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// A node that writes 1 GiB a second uses at most a quarter of the free space between two checks.
+const FREE_BYTES_PER_MILLISECOND: u64 = 4 << 20;
 
 /// Reports the free space on the disk of the data directory to the node.
 pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
-    let mut ticks = interval(INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // A failure is logged only the first time in a row.
     let mut is_told = true;
     loop {
-        ticks.tick().await;
         match rustix::fs::statvfs(&data) {
             Ok(disk) => {
                 is_told = true;
                 metrics.disk_size(disk.f_blocks.saturating_mul(disk.f_frsize));
                 let bytes = faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize));
                 inbox.push(Event::Input(Input::DiskFree { bytes }));
+                sleep(interval(bytes)).await;
             }
             Err(error) => {
                 if std::mem::take(&mut is_told) {
                     tracing::warn!(%error, path = %shown_path(&data), "the free space can't be determined");
                 }
+                sleep(INTERVAL_MAX).await;
             }
         }
+    }
+}
+
+/// The time until the next check. It shrinks with the free space, or fast writers would use up the whole reserve
+/// before the node refuses them, and the node would stop.
+fn interval(free_bytes: u64) -> Duration {
+    Duration::from_millis(free_bytes / FREE_BYTES_PER_MILLISECOND).clamp(INTERVAL_MIN, INTERVAL_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_fast_writer_is_noticed_while_half_of_the_reserve_is_left() {
+        for (reserve_bytes, bytes_per_second) in [(256 * MIB, 1024 * MIB), (32 * MIB, 400 * MIB)] {
+            for first_free_bytes in (1..10_000).map(|mib| reserve_bytes + mib * MIB) {
+                let mut free_bytes = first_free_bytes;
+                while free_bytes >= reserve_bytes {
+                    let written_bytes = bytes_per_second * interval(free_bytes).as_millis() as u64 / 1_000;
+                    free_bytes = free_bytes.saturating_sub(written_bytes);
+                }
+                assert!(free_bytes >= reserve_bytes / 2, "{free_bytes} of {first_free_bytes} bytes are left");
+            }
+        }
+    }
+
+    #[test]
+    fn a_disk_with_much_room_is_checked_once_a_second() {
+        assert_eq!(interval(4096 * MIB), Duration::from_secs(1));
+        assert_eq!(interval(u64::MAX), Duration::from_secs(1));
     }
 }
