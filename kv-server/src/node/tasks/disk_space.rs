@@ -4,7 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use kv_client::text::shown_path;
 use kv_core::io::Input;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     shared::inbox::{Event, Inbox},
@@ -19,17 +19,38 @@ const INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A node that writes 1 GiB a second uses at most a quarter of the free space between two checks.
 const FREE_BYTES_PER_MILLISECOND: u64 = 4 << 20;
 
+/// The result of one check.
+#[derive(Clone, Copy)]
+struct Report {
+    free_bytes: u64,
+    at: Instant,
+}
+
+impl Report {
+    /// A loss of space is reported at once, but a gain only a second after the last report. Otherwise a node near its
+    /// threshold would stop and resume puts at every check, and log that each time.
+    fn is_due_after(self, last: Self) -> bool {
+        self.free_bytes < last.free_bytes || self.at >= last.at + INTERVAL_MAX
+    }
+}
+
 /// Reports the free space on the disk of the data directory to the node.
 pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
     // A failure is logged only the first time in a row.
     let mut is_told = true;
+    let mut last_report: Option<Report> = None;
     loop {
         match rustix::fs::statvfs(&data) {
             Ok(disk) => {
                 is_told = true;
                 metrics.disk_size(disk.f_blocks.saturating_mul(disk.f_frsize));
                 let bytes = faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize));
-                inbox.push(Event::Input(Input::DiskFree { bytes }));
+
+                let report = Report { free_bytes: bytes, at: Instant::now() };
+                if last_report.is_none_or(|last| report.is_due_after(last)) {
+                    inbox.push(Event::Input(Input::DiskFree { bytes }));
+                    last_report = Some(report);
+                }
                 sleep(interval(bytes)).await;
             }
             Err(error) => {
@@ -66,6 +87,17 @@ mod tests {
                 assert!(free_bytes >= reserve_bytes / 2, "{free_bytes} of {first_free_bytes} bytes are left");
             }
         }
+    }
+
+    #[test]
+    fn a_loss_of_space_is_reported_at_once_and_a_gain_after_a_second() {
+        let last = Report { free_bytes: 100, at: Instant::now() };
+        let is_due = |free_bytes, later| Report { free_bytes, at: last.at + later }.is_due_after(last);
+
+        assert!(is_due(99, INTERVAL_MIN));
+        assert!(!is_due(100, INTERVAL_MIN));
+        assert!(!is_due(101, INTERVAL_MIN));
+        assert!(is_due(101, Duration::from_secs(1)));
     }
 
     #[test]
