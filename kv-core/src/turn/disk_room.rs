@@ -2,6 +2,9 @@
 //!
 //! Only a base merge frees deleted keys, and it writes the rest of its shard before it frees anything. So puts end
 //! while the disk still has room for that merge, beside the reserve.
+//!
+//! If the operator has chosen the reserve, puts leave the merge only room that belongs to the log. Puts could never
+//! count on that room, and a full node shrinks its log for the merge.
 
 use super::settings::Settings;
 use crate::storage::log::record::LogReport;
@@ -45,6 +48,10 @@ pub(crate) struct DiskRoom {
     log_bytes: u64,
     /// The bytes that the log has given up while the disk was full, and has not taken back.
     lent_bytes: u64,
+    /// The bytes by which the log is below its usual size; `None` until its first report.
+    unused_log_bytes: Option<u64>,
+    /// Whether puts leave those bytes free. As with [`MergeReserve`], they do once the disk has had that room.
+    keeps_unused_log_bytes: bool,
 }
 
 impl DiskRoom {
@@ -67,8 +74,14 @@ impl DiskRoom {
     /// The bytes that puts leave for a merge.
     fn kept_bytes(&self) -> u64 {
         let merge_bytes = self.merge_bytes.unwrap_or(0);
-        // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing.
-        if self.merge_reserve == MergeReserve::Kept { merge_bytes } else { merge_bytes.min(self.lent_bytes) }
+        if self.merge_reserve == MergeReserve::Kept {
+            return merge_bytes;
+        }
+
+        // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing. Slow writes
+        // never make the log large, so the room that it has not taken yet counts too.
+        let unused_log_bytes = self.unused_log_bytes.filter(|_| self.keeps_unused_log_bytes).unwrap_or(0);
+        merge_bytes.min(self.lent_bytes.max(unused_log_bytes))
     }
 
     /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
@@ -89,6 +102,8 @@ impl DiskRoom {
 
     pub(super) fn note_log(&mut self, report: &LogReport) {
         let bytes = report.bytes + report.spare_bytes;
+        self.unused_log_bytes = Some(report.usual_bytes.saturating_sub(bytes));
+
         let before = std::mem::replace(&mut self.log_bytes, bytes);
         if bytes > before {
             self.lent_bytes = self.lent_bytes.saturating_sub(bytes - before);
@@ -109,6 +124,9 @@ impl DiskRoom {
         // stop the puts of a nearly full node.
         if self.merge_reserve == MergeReserve::Wanted && self.merge_bytes.is_some_and(has_room_for) {
             self.merge_reserve = MergeReserve::Kept;
+        }
+        if let (Some(merge_bytes), Some(unused_log_bytes)) = (self.merge_bytes, self.unused_log_bytes) {
+            self.keeps_unused_log_bytes |= has_room_for(merge_bytes.min(unused_log_bytes));
         }
 
         self.room = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
@@ -169,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chosen_reserve_is_all_that_puts_leave() {
+    fn a_chosen_reserve_replaces_the_room_for_a_merge() {
         let mut disk = DiskRoom::default();
         disk.note_merge_bytes(500);
 
@@ -187,6 +205,26 @@ mod tests {
         note_log(&mut disk, 100);
         assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
         assert_eq!(room_at(&mut disk, 400), Room::Enough);
+
+        note_log(&mut disk, 400);
+        assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);
+    }
+
+    #[test]
+    fn the_room_that_the_log_has_not_taken_yet_is_for_merges() {
+        let note_log = |disk: &mut DiskRoom, bytes| {
+            disk.note_log(&LogReport { bytes, usual_bytes: 400, ..LogReport::default() });
+        };
+        let mut disk = DiskRoom::default();
+        disk.note_merge_bytes(500);
+        note_log(&mut disk, 100);
+        assert_eq!(room_at(&mut disk, 399), Room::Enough, "an upgrade stops no puts");
+
+        assert_eq!(room_at(&mut disk, 400), Room::Enough);
+        assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
+
+        disk.note_merge_bytes(20);
+        assert_eq!(room_at(&mut disk, RESERVE + 20), Room::Enough, "a small shard needs no more");
 
         note_log(&mut disk, 400);
         assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);

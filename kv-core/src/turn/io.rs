@@ -66,7 +66,7 @@ pub enum Input {
     Checkpoint(Box<CheckpointEvent>),
     /// A fetch has ended.
     Fetched(Box<Fetch>),
-    /// The free space on the disk, reported about once a second.
+    /// The free space on the disk, reported at least once a second, and more often as the disk fills.
     DiskFree {
         /// Free bytes for this process.
         bytes: u64,

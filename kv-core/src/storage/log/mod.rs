@@ -377,6 +377,7 @@ impl<D: LogDisk> Log<D> {
             block_bytes: self.block.block_bytes() as u64,
             bytes,
             spare_bytes: (self.spares.len() * self.settings.segment_bytes) as u64,
+            usual_bytes: ((1 + self.settings.spares_max) * self.settings.segment_bytes) as u64,
             can_shrink,
             pinned_by,
             sync_micros: 0,

@@ -39,6 +39,8 @@ pub struct LogReport {
     pub bytes: u64,
     /// Size of the segments that are kept for later, in bytes.
     pub spare_bytes: u64,
+    /// The size that the log keeps after a burst of writes unless the disk is full: one segment and all spares.
+    pub usual_bytes: u64,
     /// Whether a further batch would bring the log closer to its size on a full disk.
     pub can_shrink: bool,
     /// If the log is past half of its bound, or has to shrink for a full disk: the shards that still need the oldest segment.

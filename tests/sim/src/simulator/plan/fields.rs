@@ -67,7 +67,7 @@ impl Plan {
         fields!(
             self, visit,
             seed nodes shards replication faults_micros quiet_micros_max segment_bytes log_bytes_max chunk_bytes_max slice_records_max merge_deltas
-                drift_ppm_max faults_kept
+                spares_max drift_ppm_max faults_kept
                 streams_cut full_merges refetched;
             settings: tick_micros heartbeat_ticks election_ticks hand_over_ticks hand_over_pause_ticks checkpoint_ticks checkpoint_percent
                 active_bytes_max apply_bytes_max tables_bytes_max kept_bytes_max kept_node_bytes_max uncommitted_bytes_max

@@ -64,6 +64,8 @@ pub struct Plan {
     pub segment_bytes: u64,
     /// The size limit of a node's log. Beyond half of it the log asks for checkpoints, so that it can recycle segments.
     pub log_bytes_max: u64,
+    /// The most unused segments that a log keeps. With 0 the seed decides.
+    pub spares_max: usize,
     /// The most bytes of a checkpoint file that are sent in one piece.
     pub chunk_bytes_max: usize,
     /// The most records that the checkpoint thread handles in one step.
@@ -248,13 +250,14 @@ impl Plan {
         most.min(self.nodes) as usize
     }
 
-    /// The settings of the logs. The seed decides how many unused segments are kept.
+    /// The settings of the logs.
     #[must_use]
     pub fn log_settings(&self) -> LogSettings {
+        let drawn_spares = [2, 1, 8][(self.seed % 3) as usize];
         LogSettings {
             segment_bytes: self.segment_bytes as usize,
             log_bytes_max: self.log_bytes_max,
-            spares_max: [2, 1, 8][(self.seed % 3) as usize],
+            spares_max: if self.spares_max > 0 { self.spares_max } else { drawn_spares },
             level_max: self.members.newest(),
         }
     }

@@ -70,6 +70,14 @@ pub(crate) fn one_small_disk(plan: &mut Plan) {
     plan.settings.checkpoint_ticks = 20;
 }
 
+/// The operator has chosen the reserve, so puts leave only the room of the log. With all its spares the log would take
+/// half of the disk, but the writes are too slow to make it that large.
+pub(crate) fn chosen_reserve(plan: &mut Plan) {
+    one_small_disk(plan);
+    plan.storage.merge_room_percent = 0;
+    plan.spares_max = 17;
+}
+
 /// Puts fill the disk, and two fifths of their keys are deleted. Then puts must go on, without any help.
 pub(crate) fn full_disk(stage: &mut Stage) -> Reached {
     stage.world.closing = true;

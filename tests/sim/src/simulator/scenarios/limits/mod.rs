@@ -38,6 +38,7 @@ const SCENARIOS: &[Scenario] = &[
     ("each commit sets more deadlines than a small expiry ends", expiry::slow_syncs, expiry::writers_outrun_commits),
     ("values that were compressed are deleted", deletes::always_compressed, deletes::compressed_values),
     ("keys are deleted from a full disk", deletes::one_small_disk, deletes::full_disk),
+    ("keys are deleted from a full disk with a chosen reserve", deletes::chosen_reserve, deletes::full_disk),
 ];
 
 /// So many seeds in a row play each scenario once.
