@@ -12,38 +12,22 @@ pub const COMPRESSED_BLOCK_BYTES: usize = 8 * 1024;
 /// Most attempts that are skipped in a row. Data that do not compress thus cost a thirtieth of the attempts.
 const SKIPS_MAX: u32 = 32;
 
-/// The bytes of records at the start of a fresh delta that may be compressed. The rest stays raw until it is merged.
-///
-/// Only sustained writes make larger deltas. All but the last few are merged soon, so compressing them would waste CPU
-/// when it is scarce. A small delta costs little CPU, and may stay for long.
-pub(crate) const FRESH_DELTA_COMPRESSED_BYTES: usize = 1024 * 1024;
-
 /// The compression of one file.
 pub(super) struct Compression {
     /// [`COMPRESSED_BLOCK_BYTES`], fewer in simulations, or 0 for no compression.
     pub(super) block_bytes: usize,
-    /// After so many more bytes of records the rest of the file stays raw.
-    pub(super) bytes_left: usize,
     skips_left: u32,
     skips_after_failure: u32,
 }
 
 impl Compression {
     pub(super) fn new(block_bytes: usize) -> Self {
-        Self { block_bytes, bytes_left: usize::MAX, skips_left: 0, skips_after_failure: 1 }
+        Self { block_bytes, skips_left: 0, skips_after_failure: 1 }
     }
 
     /// The payload of a compressed block of these records, or `None` if they stay raw.
     pub(super) fn attempt(&mut self, records: &[u8]) -> Option<Vec<u8>> {
         if self.block_bytes == 0 {
-            return None;
-        }
-
-        // The block that reaches the limit stays raw too. With a block size of 0 the writer collects no further records
-        // for compression.
-        self.bytes_left = self.bytes_left.saturating_sub(records.len());
-        if self.bytes_left == 0 {
-            self.block_bytes = 0;
             return None;
         }
 

@@ -6,9 +6,7 @@ use xxhash_rust::xxh3::Xxh3;
 use crate::{
     checkpoint::{
         format::{
-            BLOCK_BYTES, FileFooter, HEAD_BYTES, Kind,
-            compression::{Compression, FRESH_DELTA_COMPRESSED_BYTES},
-            encode_end, encode_head, put_record,
+            BLOCK_BYTES, FileFooter, HEAD_BYTES, Kind, compression::Compression, encode_end, encode_head, put_record,
         },
         job::FileDescription,
     },
@@ -72,12 +70,6 @@ impl FileWriter {
             records: 0,
             saved_bytes: 0,
         }
-    }
-
-    /// Leaves all records raw but the first [`FRESH_DELTA_COMPRESSED_BYTES`].
-    pub(crate) fn for_fresh_delta(mut self) -> Self {
-        self.compression.bytes_left = FRESH_DELTA_COMPRESSED_BYTES;
-        self
     }
 
     /// The bytes that compression has saved so far.

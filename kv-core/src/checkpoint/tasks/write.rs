@@ -30,6 +30,12 @@ use crate::{
 /// Number of old records that are read at once. Values may have 1 MiB each, and are all returned at once.
 pub(crate) const LOOKUP_RECORDS_MAX: usize = 16;
 
+/// A delta with more bytes of keys and values stays raw until it is merged.
+///
+/// Only sustained writes make such deltas. All but the last few are merged soon, so compressing them would waste CPU
+/// when it is scarce. A small delta costs little CPU, and may stay for long.
+const COMPRESSED_DELTA_BYTES_MAX: usize = 512 * 1024;
+
 pub(crate) struct WriteTask {
     shard: ShardId,
     replica: ReplicaId,
@@ -133,17 +139,28 @@ impl WriteTask {
             sync_names(&mut cx.files, self.replica, known.set)?;
         }
 
-        // A large delta stays mostly raw, because a merge will compress it. A first base is compressed in full.
+        self.order = self.table.order();
         let based_on = known.files.last().map(|file| (file.index, file.digest));
-        let writer = FileWriter::new(directory, &self.header, based_on, cx.compressed_block_bytes);
-        let writer = Box::new(if based_on.is_some() { writer.for_fresh_delta() } else { writer });
+        let stays_raw = based_on.is_some() && self.is_large();
+        let compressed_block_bytes = if stays_raw { 0 } else { cx.compressed_block_bytes };
+        let writer = Box::new(FileWriter::new(directory, &self.header, based_on, compressed_block_bytes));
 
         // Digest and size go on from those of the previous checkpoint, so only the changed records have to be read.
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
-        self.order = self.table.order();
         self.size = known.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
         Ok(())
+    }
+
+    /// Whether the records exceed [`COMPRESSED_DELTA_BYTES_MAX`]. The memtable's own size would not do: it counts
+    /// replaced records too, and replicas with the same records must write the same file.
+    fn is_large(&self) -> bool {
+        let mut bytes = 0;
+        self.order.iter().any(|place| {
+            let (key, value) = self.table.record(*place);
+            bytes += key.len() + value.map_or(0, <[u8]>::len);
+            bytes > COMPRESSED_DELTA_BYTES_MAX
+        })
     }
 
     fn records<F: FileDisk, S: FileTrees>(

@@ -40,25 +40,26 @@ fn a_file_of_level_4_shrinks() {
 }
 
 #[test]
-fn a_large_fresh_delta_stays_mostly_raw_until_it_is_merged() {
+fn a_large_fresh_delta_stays_raw_until_it_is_merged() {
     let texts = |keys: Range<usize>| Changes::from_iter(keys.map(|key| (key, Some(b"text ".repeat(2_000)))));
-    let history =
-        history(vec![(COMPRESSED, texts(0..200)), (COMPRESSED, texts(200..500)), (COMPRESSED, texts(500..650))]);
+    let history = history([0..200, 200..250, 250..305, 305..650].map(|keys| (COMPRESSED, texts(keys))).into());
     let mut bench = Bench::found(&history);
 
     bench.write(&history, [1]);
     assert!(bench.stored_bytes() < 50_000, "all of a base is compressed: {}", bench.stored_bytes());
 
-    // Of its 3 MB only the first MiB is compressed.
     bench.write(&history, [2]);
-    assert!((1_900_000..2_100_000).contains(&bench.stored_bytes()), "{}", bench.stored_bytes());
-    assert_eq!(bench.tree(), history.points[2].records);
-    assert_eq!(bench.checkpoint_files().len(), 2);
+    assert!(bench.stored_bytes() < 60_000, "so is a delta of 500 kB: {}", bench.stored_bytes());
 
     bench.write(&history, [3]);
+    assert!((550_000..610_000).contains(&bench.stored_bytes()), "but none of 550 kB: {}", bench.stored_bytes());
+    assert_eq!(bench.tree(), history.points[3].records);
+    assert_eq!(bench.checkpoint_files().len(), 3);
+
+    bench.write(&history, [4]);
     assert_eq!(bench.checkpoint_files().len(), 1, "the deltas outweigh the base");
     assert!(bench.stored_bytes() < 160_000, "{}", bench.stored_bytes());
-    assert_eq!(bench.tree(), history.points[3].records);
+    assert_eq!(bench.tree(), history.points[4].records);
 }
 
 #[test]

@@ -28,12 +28,13 @@ pub(crate) fn always_compressed(plan: &mut Plan) {
 /// Values of 2 MiB are deleted. In the files they take an eighth of that, which alone would not be worth a merge.
 pub(crate) fn compressed_values(stage: &mut Stage) -> Reached {
     const VALUES: usize = 32;
+    const VALUES_OF_A_CHECKPOINT: usize = 4;
     stage.world.closing = true;
     let mut rng = stage.world.plan.stream("large values");
 
-    // A fresh delta is compressed only in its first MiB, so each half gets a checkpoint of its own.
-    for half in [0..VALUES / 2, VALUES / 2..VALUES] {
-        for number in half {
+    // A large delta would stay raw, so the values are spread over several checkpoints.
+    for first in (0..VALUES).step_by(VALUES_OF_A_CHECKPOINT) {
+        for number in first..first + VALUES_OF_A_CHECKPOINT {
             write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
         }
         stage.pass(3 * SECOND);
