@@ -5,6 +5,10 @@
 //! is due when it frees about a quarter of the state's size, when the deltas outweigh the base, or when a split child
 //! was dropped. On a full disk it is due as soon as it frees a twentieth.
 //!
+//! A compressed base costs more CPU to rewrite, and takes less room. So under sustained writes it waits for twice as
+//! many obsolete bytes. When they have ended, it is rewritten if that shrinks the stored files by a fifth or so, which
+//! also compresses the deltas that stayed raw.
+//!
 //! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
 //!
@@ -32,7 +36,7 @@ pub const FILES_MAX: usize = 60;
 const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
 /// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
 const WORTHWHILE_BYTES: u64 = 4 * MIB;
-/// The same for a shard of which most was deleted.
+/// The same for a shard of which most was deleted, and for the stored bytes of a node at rest.
 const EMPTIED_BYTES: u64 = MIB;
 /// A merge of fewer bytes ends before checkpoints have piled up.
 const LARGE_MERGE_BYTES: u64 = 64 * MIB;
@@ -42,7 +46,10 @@ const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// shards under an even load don't merge at the same time.
 const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
-/// The same while the disk has no room for puts.
+/// Under sustained writes, a compressed base waits for so many times those bytes. Such a base takes at most half of its
+/// logical size, so its chain still takes less room than an uncompressed one.
+const COMPRESSED_PATIENCE: u64 = 2;
+/// The obsolete bytes at which a base merge is due while the disk has no room for puts, in percent of the state.
 const FULL_DISK_PERCENT: u64 = 5;
 /// The same in spite of a pin. A move under writes at a quarter of its rate ends at about half of this.
 const PINNED_PERCENT: u64 = 200;
@@ -70,6 +77,15 @@ pub(crate) enum DiskState {
     NoRoomForMerge,
 }
 
+/// The compression of a node's new files, as far as it decides about merges.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Compressing {
+    Off,
+    /// Sustained writes have recently left a delta raw.
+    UnderLoad,
+    AtRest,
+}
+
 /// The merges that are due, as ranges of [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
@@ -90,7 +106,14 @@ impl MergeBounds {
     }
 
     /// The merges that are due for a replica, whose newest pin is given.
-    pub(crate) fn due(self, replica: ReplicaId, known: &ReplicaFiles, pin: Option<LogIndex>, disk: DiskState) -> Due {
+    pub(crate) fn due(
+        self,
+        replica: ReplicaId,
+        known: &ReplicaFiles,
+        pin: Option<LogIndex>,
+        disk: DiskState,
+        compressing: Compressing,
+    ) -> Due {
         let has_room = disk != DiskState::NoRoomForMerge;
         let files = &known.files;
         let confirmed = known.confirmed_files();
@@ -125,6 +148,9 @@ impl MergeBounds {
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
         let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
 
+        let is_compressed = 2 * base.description.bytes <= base.logical_bytes;
+        let patience = if is_compressed && compressing == Compressing::UnderLoad { COMPRESSED_PATIENCE } else { 1 };
+
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
             frees(PINNED_PERCENT) || (is_full && small.is_none())
@@ -140,7 +166,14 @@ impl MergeBounds {
 
             // Between a cut and the drop of its child the threshold is much higher, since the drop will have the base
             // rewritten anyway.
-            frees(if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 })
+            let is_cut = !known.footer.header.offshoots.is_empty();
+            let percent = if is_cut { 100 } else { (OBSOLETE_PERCENT.start + spread) * patience };
+
+            let shrinks_at_rest =
+                is_compressed && compressing == Compressing::AtRest && frees_stored(confirmed, live, percent);
+
+            frees(percent)
+                || shrinks_at_rest
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || is_outweighed
@@ -159,7 +192,8 @@ impl MergeBounds {
         // The further the obsolete bytes are past the point at which the merge was due, the more checkpoints are slowed
         // down. A few MiB don't endanger the disk, however small the state is.
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
-        let lateness = (percent.saturating_sub(OBSOLETE_PERCENT.end) / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
+        let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * patience);
+        let lateness = (late_percent / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
         Due {
             lateness: if base.is_some() { lateness } else { 0 },
             long: base.or(large.filter(|_| has_room && !lacks_places)),
@@ -219,6 +253,17 @@ fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
 }
 
+/// Whether these files take so many percent more room than a base of their live bytes would. The estimate assumes that
+/// the deltas compress as well as the old base. If they do not, the new base corrects it, so the merge is not repeated.
+fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64) -> bool {
+    let base = &files[0];
+    let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
+    let merged_bytes = live_bytes / 1_000 * stored_per_mille;
+
+    let stored_bytes: u64 = files.iter().map(|file| file.description.bytes).sum();
+    stored_bytes.saturating_sub(merged_bytes) > (merged_bytes / 100 * percent).max(EMPTIED_BYTES)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -248,6 +293,10 @@ mod tests {
             Self { written: 0, ..model }
         }
 
+        fn due(&self, pin: Option<LogIndex>, disk: DiskState, compressing: Compressing) -> Due {
+            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, pin, disk, compressing)
+        }
+
         fn file(&mut self, index: LogIndex, bytes: u64) -> ChainFile {
             self.written += bytes;
             let description = FileDescription { name: String::new(), bytes: bytes / 3, hash: 0 };
@@ -271,7 +320,7 @@ mod tests {
             self.most_files = self.most_files.max(self.known.files.len());
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
-                let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, self.pin, DiskState::Ample);
+                let due = self.due(self.pin, DiskState::Ample, Compressing::Off);
                 let Some(run) = due.long.or(due.small) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);
@@ -329,7 +378,7 @@ mod tests {
         model.known.confirmed = LogIndex(2);
         let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
         model.known.files.push(delta);
-        let due = |pin| MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, pin, DiskState::Ample);
+        let due = |pin| model.due(pin, DiskState::Ample, Compressing::Off);
         assert_eq!(due(None), Due { long: Some(0..2), ..Due::default() });
         assert_eq!(due(Some(LogIndex(2))), Due::default());
     }
@@ -339,7 +388,7 @@ mod tests {
         // A pin that follows the checkpoints, as those of moves and splits do.
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
-        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample);
+        let due = model.due(None, DiskState::Ample, Compressing::Off);
         assert!(due.long.is_none(), "{due:?}");
         assert!(due.small.is_some(), "{due:?}");
         let passed = |index| MergeBounds::of(MERGE_FILES).due_up_to(&model.known, LogIndex(index));
@@ -354,7 +403,7 @@ mod tests {
         let lateness = |obsolete_mib| {
             let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(1_000 * MIB) };
             model.checkpoint(obsolete_mib * MIB);
-            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample).lateness
+            model.due(None, DiskState::Ample, Compressing::Off).lateness
         };
         assert_eq!([340, 400, 600, 900].map(lateness), [0, 2, 9, 15]);
     }
@@ -364,18 +413,55 @@ mod tests {
         let is_due = |obsolete_mib, disk| {
             let mut model = Model::of(1_000 * MIB);
             model.checkpoint(obsolete_mib * MIB);
-            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, disk).long.is_some()
+            model.due(None, disk, Compressing::Off).long.is_some()
         };
         assert!(!is_due(49, DiskState::NoRoomForPuts));
         assert!(is_due(51, DiskState::NoRoomForPuts));
         assert!(!is_due(51, DiskState::Ample));
     }
 
+    /// A base of 900 MiB that takes so many on the disk, and a raw delta of overwrites.
+    fn overwritten(stored_mib: u64, delta_mib: u64) -> Model {
+        let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(900 * MIB) };
+        model.checkpoint(delta_mib * MIB);
+        model.known.files[0].description.bytes = stored_mib * MIB;
+        model.known.files[1].description.bytes = delta_mib * MIB;
+        model
+    }
+
+    #[test]
+    fn under_load_a_compressed_base_waits_for_twice_the_obsolete_bytes() {
+        let due = |stored_mib, delta_mib| {
+            overwritten(stored_mib, delta_mib).due(None, DiskState::Ample, Compressing::UnderLoad)
+        };
+        assert_eq!(due(300, 390), Due::default());
+        assert_eq!(due(300, 600), Due { long: Some(0..2), ..Due::default() });
+        assert_eq!(due(300, 650).lateness, 2);
+
+        assert!(due(451, 300).long.is_some(), "this base saves too little room for that");
+
+        let on_a_full_disk = overwritten(300, 50).due(None, DiskState::NoRoomForPuts, Compressing::UnderLoad);
+        assert!(on_a_full_disk.long.is_some());
+    }
+
+    #[test]
+    fn at_rest_a_compressed_base_is_merged_by_the_stored_bytes() {
+        let is_due = |stored_mib, delta_mib, pin, compressing| {
+            overwritten(stored_mib, delta_mib).due(pin, DiskState::Ample, compressing).long.is_some()
+        };
+        assert!(is_due(300, 100, None, Compressing::AtRest));
+        assert!(!is_due(300, 60, None, Compressing::AtRest));
+
+        assert!(!is_due(900, 100, None, Compressing::AtRest), "these data do not compress");
+        assert!(!is_due(300, 100, None, Compressing::Off), "the new base would be larger");
+        assert!(!is_due(300, 100, Some(LogIndex(2)), Compressing::AtRest), "a receiver builds on the files");
+    }
+
     #[test]
     fn small_merges_go_on_beside_one_of_large_deltas() {
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(4_000 * MIB) };
         [[100; 8], [2; 8]].concat().into_iter().for_each(|mib| model.checkpoint(mib * MIB));
-        let due = MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &model.known, None, DiskState::Ample);
+        let due = model.due(None, DiskState::Ample, Compressing::Off);
         assert_eq!((due.long, due.small), (Some(1..17), Some(9..17)));
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::scrub::Scrub;
 use crate::{
     checkpoint::{
-        chain::{directory, known::ReplicaFiles, set_directory, sets},
+        chain::{directory, known::ReplicaFiles, merge_policy::Compressing, set_directory, sets},
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
         step::{Failure, SLICE_RECORDS_MAX, Slice, StepReport},
         transfer::{offers::Offers, staging::Stagings},
@@ -17,6 +17,10 @@ use crate::{
         file_tree::FileTrees,
     },
 };
+
+/// Number of scrub slices, and so of seconds, after the last raw delta at which a node is at rest. That is longer than
+/// the default time between two checkpoints of a shard.
+const SCRUBS_BEFORE_REST: u32 = 90;
 
 /// A state of a split child that was copied from its parent.
 #[derive(Clone, Debug, Default)]
@@ -37,6 +41,8 @@ pub(crate) struct WorkerContext<F, S> {
     pub(crate) slice_records_max: usize,
     /// Most bytes of records in a compressed block of new files; 0 for no compression.
     pub(crate) compressed_block_bytes: usize,
+    /// The scrub slices that are left until the node is at rest.
+    scrubs_before_rest: u32,
 
     pub(crate) files: F,
     pub(crate) store: S,
@@ -62,6 +68,24 @@ impl<F, S> WorkerContext<F, S> {
         self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_some())
     }
 
+    pub(crate) fn compressing(&self) -> Compressing {
+        match (self.compressed_block_bytes, self.scrubs_before_rest) {
+            (0, _) => Compressing::Off,
+            (_, 0) => Compressing::AtRest,
+            _ => Compressing::UnderLoad,
+        }
+    }
+
+    /// Notes that a delta was too large to be compressed.
+    pub(crate) fn note_raw_delta(&mut self) {
+        self.scrubs_before_rest = SCRUBS_BEFORE_REST;
+    }
+
+    /// Called with each scrub slice, as a measure of time.
+    pub(crate) fn count_scrub(&mut self) {
+        self.scrubs_before_rest = self.scrubs_before_rest.saturating_sub(1);
+    }
+
     /// The bound for a new step.
     pub(crate) fn slice(&self) -> Slice {
         Slice::of(self.slice_records_max)
@@ -74,6 +98,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
         Self {
             slice_records_max: SLICE_RECORDS_MAX,
             compressed_block_bytes: COMPRESSED_BLOCK_BYTES,
+            scrubs_before_rest: 0,
             files,
             store,
             replicas: BTreeMap::new(),

@@ -149,6 +149,10 @@ impl WriteTask {
         let sum = RecordSum::of_footer(known.footer.digest, &known.footer.header);
         self.size = known.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
+
+        if stays_raw {
+            cx.note_raw_delta();
+        }
         Ok(())
     }
 

@@ -345,7 +345,7 @@ impl MergeLane {
             _ if self.is_disk_full => DiskState::NoRoomForPuts,
             _ => DiskState::Ample,
         };
-        let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk);
+        let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk, cx.compressing());
 
         // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
         // them takes precedence over a base merge, which would break the pin to shorten the chain.
@@ -377,7 +377,7 @@ impl MergeLane {
     }
 
     /// Called whenever the scrub comes to a replica, as a measure of time. Queues the merges that no checkpoint will
-    /// trigger: those that a pin, a restart or a full disk has held up.
+    /// trigger: those that a pin, a restart, a full disk or sustained writes have held up.
     pub(super) fn count_scrub<F, S>(
         &mut self,
         cx: &WorkerContext<F, S>,

@@ -127,6 +127,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
 
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));
+                self.cx.count_scrub();
                 self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);
                 return;
             }

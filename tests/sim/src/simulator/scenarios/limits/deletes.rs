@@ -1,4 +1,4 @@
-//! Deletes give their room on the disk back.
+//! Deletes and compression give room on the disk back.
 
 use kv_core::{
     command::{Action, Condition, Write},
@@ -52,6 +52,32 @@ pub(crate) fn compressed_values(stage: &mut Stage) -> Reached {
     let after = stored_bytes(stage.world);
     if after > before / 4 {
         stage.world.fail("deleted values leave the disk", format!("the files still have {after} of {before} bytes"));
+    }
+    Ok(())
+}
+
+/// A bulk load ends with a delta that stays raw, and is too small for a merge. The idle nodes must compress it later.
+pub(crate) fn bulk_load(stage: &mut Stage) -> Reached {
+    // So many values outweigh the first base, and are merged into a compressed one.
+    const BASE_VALUES: usize = 80;
+    const VALUES: usize = 120;
+    stage.world.closing = true;
+    let mut rng = stage.world.plan.stream("large values");
+
+    for numbers in [0..BASE_VALUES, BASE_VALUES..VALUES] {
+        for number in numbers {
+            write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
+        }
+        stage.pass(3 * SECOND);
+    }
+
+    let written = stage.world.plan.replication * (VALUES * LARGE_VALUE_BYTES) as u64;
+    (stored_bytes(stage.world) > written / 3).then_some(()).ok_or("the last values are in raw files")?;
+
+    stage.pass(100 * SECOND);
+    let stored = stored_bytes(stage.world);
+    if stored > written / 5 {
+        stage.world.fail("an idle node compresses its files", format!("{written} bytes still take {stored}"));
     }
     Ok(())
 }

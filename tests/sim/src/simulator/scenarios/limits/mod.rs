@@ -39,6 +39,7 @@ const SCENARIOS: &[Scenario] = &[
     ("values that were compressed are deleted", deletes::always_compressed, deletes::compressed_values),
     ("keys are deleted from a full disk", deletes::one_small_disk, deletes::full_disk),
     ("keys are deleted from a full disk with a chosen reserve", deletes::chosen_reserve, deletes::full_disk),
+    ("a bulk load leaves raw deltas", deletes::always_compressed, deletes::bulk_load),
 ];
 
 /// So many seeds in a row play each scenario once.
