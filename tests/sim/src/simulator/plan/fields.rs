@@ -93,7 +93,7 @@ impl Plan {
                 partitions publish_millis;
             backups: operators pause_micros_max delay_micros_max lopsided_percent;
             names: often trees_go_back;
-            storage: compression_percent small_blocks_percent merge_room_percent random_values_percent;
+            storage: compression_percent small_blocks_percent merge_room_percent random_values_percent prompt_reports;
         );
 
         let bounds = &mut self.settings.session_bounds;

@@ -428,6 +428,13 @@ impl World {
         if !self.is_current(node, start) || self.put_off(node, Event::Tick { node, start }) {
             return;
         }
+
+        if self.plan.storage.prompt_reports
+            && let Some(bytes) = self.machines[node].disk.bytes_free()
+        {
+            self.give(node, Input::DiskFree { bytes });
+        }
+
         // After a stall the node gets one tick, not all that were missed.
         let process = self.machines[node].process.as_ref().expect("the process is current");
         if !process.inbox.own().any(|input| matches!(input, Input::Tick)) {

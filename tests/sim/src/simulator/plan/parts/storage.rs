@@ -23,12 +23,19 @@ pub struct Storage {
     pub merge_room_percent: u32,
     /// Percentage of the workload's values that are random bytes. The others repeat one byte.
     pub random_values_percent: u32,
+    /// Whether a node hears of its free space at every tick while its disk is limited, like a server on a filling disk.
+    pub prompt_reports: bool,
 }
 
 impl Storage {
     /// Some of everything, for runs that are not drawn.
-    pub(crate) const MIXED: Self =
-        Self { compression_percent: 80, small_blocks_percent: 75, merge_room_percent: 50, random_values_percent: 50 };
+    pub(crate) const MIXED: Self = Self {
+        compression_percent: 80,
+        small_blocks_percent: 75,
+        merge_room_percent: 50,
+        random_values_percent: 50,
+        prompt_reports: true,
+    };
 
     /// Draws these choices. A quarter of all seeds compresses nothing, and so has the largest files.
     pub(crate) fn draw(seed: u64) -> Self {
@@ -36,6 +43,7 @@ impl Storage {
         Self {
             compression_percent: [0, 50, 80, 100][rng.usize(..4)],
             random_values_percent: [0, 50, 50, 90][rng.usize(..4)],
+            prompt_reports: rng.bool(),
             ..Self::MIXED
         }
     }

@@ -16,7 +16,7 @@ use crate::simulator::{
 const MIB: u64 = 1024 * 1024;
 /// The size of the disk that is filled. Two fifths of the values that it takes are enough for a base merge.
 const DISK_BYTES: u64 = 36 * MIB;
-/// Writes in a second. A node hears of its room and of the size of its files about once in that time.
+/// Writes in a second. A node hears of the size of its files about once in that time.
 const WRITES_PER_SECOND: u64 = 20;
 
 pub(crate) fn always_compressed(plan: &mut Plan) {
