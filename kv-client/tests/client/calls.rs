@@ -12,6 +12,9 @@ fn refusal(kind: v1::ErrorKind, outcome: v1::Outcome) -> v1::ErrorDetail {
     v1::ErrorDetail { kind: kind.into(), outcome: outcome.into(), message: "planned".into(), ..Default::default() }
 }
 
+/// The longest real time for which a clock stands still, so that a broken client fails its test instead of hanging.
+const STOPPED_MAX: Duration = Duration::from_secs(60);
+
 /// Stops the client's clock until it is dropped, except for calls of `tokio::time::advance`.
 ///
 /// A paused runtime jumps to its next timer whenever it waits for a socket, but not while a blocking task runs.
@@ -23,7 +26,7 @@ impl StoppedClock {
     fn new() -> Self {
         let (sender, receiver) = std::sync::mpsc::channel();
         tokio::time::pause();
-        tokio::task::spawn_blocking(move || receiver.recv());
+        tokio::task::spawn_blocking(move || receiver.recv_timeout(STOPPED_MAX));
         Self { _ends_blocking_task: sender }
     }
 }
@@ -113,7 +116,9 @@ async fn a_write_without_an_answer_at_its_deadline_may_have_happened() {
     let _clock = StoppedClock::new();
     let deadline = Duration::from_millis(100);
     let put = tokio::spawn(async move { client.put("a", "2").deadline(deadline).await });
+    let began = std::time::Instant::now();
     while !cluster.store.lock().plans.is_empty() {
+        assert!(began.elapsed() < STOPPED_MAX, "the client never sends the write");
         tokio::task::yield_now().await;
     }
 

@@ -101,8 +101,10 @@ macro_rules! reflection {
                 ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
                 server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
             };
+
             let cluster = start_cluster(1, 4, |_| {}).await;
             let mut client = ServerReflectionClient::new(channel(cluster.addresses(1).unwrap().client).await);
+
             let ask = |request| ServerReflectionRequest { host: String::new(), message_request: Some(request) };
             let requests = [
                 ask(MessageRequest::ListServices(String::new())),
@@ -110,6 +112,7 @@ macro_rules! reflection {
                 ask(MessageRequest::FileByFilename("kv/v1/peer.proto".to_owned())),
             ];
             let mut answers = client.server_reflection_info(tokio_stream::iter(requests)).await.unwrap().into_inner();
+
             let Some(MessageResponse::ListServicesResponse(list)) =
                 answers.message().await.unwrap().unwrap().message_response
             else {
@@ -130,6 +133,7 @@ macro_rules! reflection {
                     "kv.v1.Topics",
                 ]
             );
+
             let Some(MessageResponse::FileDescriptorResponse(files)) =
                 answers.message().await.unwrap().unwrap().message_response
             else {
@@ -137,6 +141,7 @@ macro_rules! reflection {
             };
             let is_put = |file: &Vec<u8>| String::from_utf8_lossy(file).contains("PutRequest");
             assert!(files.file_descriptor_proto.iter().any(is_put));
+
             assert!(answers.message().await.is_err(), "what nodes say to each other is not told");
         }
     };
