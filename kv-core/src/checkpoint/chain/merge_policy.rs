@@ -1,4 +1,4 @@
-//! Decides which files of a replica to merge, by their sizes before compression.
+//! Decides which files of a replica to merge. Sizes are those before compression, unless they are called *stored*.
 //!
 //! A *small merge* makes one delta of about eight adjacent deltas of similar size. So the number of files, and the
 //! number of times that a byte is rewritten, grow with the logarithm of the data. A *base merge* rewrites everything. It
@@ -6,8 +6,8 @@
 //! was dropped. On a full disk it is due as soon as it frees a twentieth.
 //!
 //! A compressed base costs more CPU to rewrite, and takes less room. So under sustained writes it waits for twice as
-//! many obsolete bytes. When they have ended, it is rewritten if that shrinks the stored files by a fifth or so, which
-//! also compresses the deltas that stayed raw.
+//! many obsolete bytes. When the writes have ended, the node is *at rest*. It then rewrites such a base if that shrinks
+//! the stored files by about a fifth, which also compresses the deltas that stayed raw.
 //!
 //! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
@@ -36,7 +36,7 @@ pub const FILES_MAX: usize = 60;
 const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
 /// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
 const WORTHWHILE_BYTES: u64 = 4 * MIB;
-/// The same for a shard of which most was deleted, and for the stored bytes of a node at rest.
+/// The same for a shard of which most was deleted, and for a node at rest.
 const EMPTIED_BYTES: u64 = MIB;
 /// A merge of fewer bytes ends before checkpoints have piled up.
 const LARGE_MERGE_BYTES: u64 = 64 * MIB;
@@ -49,6 +49,9 @@ const OBSOLETE_PERCENT: Range<u64> = 22..33;
 /// Under sustained writes, a compressed base waits for so many times those bytes. Such a base takes at most half of its
 /// logical size, so its chain still takes less room than an uncompressed one.
 const COMPRESSED_PATIENCE: u64 = 2;
+/// At rest, deltas of less than this share of the state are left as they are, in percent. Otherwise a trickle of writes
+/// would rewrite a base the more often the better it compresses.
+const AT_REST_DELTAS_PERCENT: u64 = 10;
 /// The obsolete bytes at which a base merge is due while the disk has no room for puts, in percent of the state.
 const FULL_DISK_PERCENT: u64 = 5;
 /// The same in spite of a pin. A move under writes at a quarter of its rate ends at about half of this.
@@ -83,7 +86,10 @@ pub(crate) enum Compressing {
     Off,
     /// Sustained writes have recently left a delta raw.
     UnderLoad,
-    AtRest,
+    /// It has written no raw delta for a while, and its disk has so much free space.
+    AtRest {
+        free_bytes: u64,
+    },
 }
 
 /// The merges that are due, as ranges of [`ReplicaFiles::files`].
@@ -148,8 +154,8 @@ impl MergeBounds {
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
         let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
 
-        let is_compressed = 2 * base.description.bytes <= base.logical_bytes;
-        let patience = if is_compressed && compressing == Compressing::UnderLoad { COMPRESSED_PATIENCE } else { 1 };
+        let is_compressed = compressing != Compressing::Off && 2 * base.description.bytes <= base.logical_bytes;
+        let patience = if is_compressed { COMPRESSED_PATIENCE } else { 1 };
 
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
@@ -158,22 +164,27 @@ impl MergeBounds {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
 
             // Small deltas alone are not worth the syncs of a base merge, unless a merge of deltas would cost those
-            // syncs anyway.
-            let worthwhile = if small.is_some() || large.is_some() { 0 } else { WORTHWHILE_BYTES };
+            // syncs anyway. A node at rest can afford them sooner, and so compresses the raw deltas of a small shard.
+            let worthwhile = match compressing {
+                _ if small.is_some() || large.is_some() => 0,
+                Compressing::AtRest { .. } => EMPTIED_BYTES,
+                _ => WORTHWHILE_BYTES,
+            };
 
             // A restore only adds keys, so this rule would rewrite the base each time that the shard has doubled.
             let is_outweighed = bytes(deltas) > base.logical_bytes.max(worthwhile) && !known.footer.header.is_closed();
 
             // Between a cut and the drop of its child the threshold is much higher, since the drop will have the base
             // rewritten anyway.
-            let is_cut = !known.footer.header.offshoots.is_empty();
-            let percent = if is_cut { 100 } else { (OBSOLETE_PERCENT.start + spread) * patience };
+            let percent = if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
+            let frees_enough = match compressing {
+                Compressing::AtRest { free_bytes } if is_compressed => {
+                    frees(percent) || frees_stored(confirmed, live, percent, free_bytes)
+                }
+                _ => frees(percent * patience),
+            };
 
-            let shrinks_at_rest =
-                is_compressed && compressing == Compressing::AtRest && frees_stored(confirmed, live, percent);
-
-            frees(percent)
-                || shrinks_at_rest
+            frees_enough
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EMPTIED_BYTES)
                 || is_outweighed
@@ -190,7 +201,8 @@ impl MergeBounds {
         let small = small.filter(|_| base.is_none() || is_crowded || is_full);
 
         // The further the obsolete bytes are past the point at which the merge was due, the more checkpoints are slowed
-        // down. A few MiB don't endanger the disk, however small the state is.
+        // down. A few MiB don't endanger the disk, however small the state is. The patience counts at rest too, or a
+        // pause of the writes would make a merge late that was not even due.
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
         let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * patience);
         let lateness = (late_percent / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
@@ -253,15 +265,19 @@ fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
 }
 
-/// Whether these files take so many percent more room than a base of their live bytes would. The estimate assumes that
-/// the deltas compress as well as the old base. If they do not, the new base corrects it, so the merge is not repeated.
-fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64) -> bool {
-    let base = &files[0];
+/// Whether a chain takes so many percent more room than a base of its live bytes would, and that base fits on the
+/// disk even if the deltas stay as large as they are. Otherwise they are assumed to compress as well as the old base.
+fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
+    let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
     let merged_bytes = live_bytes / 1_000 * stored_per_mille;
 
     let stored_bytes: u64 = files.iter().map(|file| file.description.bytes).sum();
-    stored_bytes.saturating_sub(merged_bytes) > (merged_bytes / 100 * percent).max(EMPTIED_BYTES)
+    let freed_bytes = stored_bytes.saturating_sub(merged_bytes);
+
+    freed_bytes > (merged_bytes / 100 * percent).max(EMPTIED_BYTES)
+        && bytes(deltas) > live_bytes / 100 * AT_REST_DELTAS_PERCENT
+        && merged_bytes + bytes(deltas) < free_bytes
 }
 
 #[cfg(test)]
@@ -275,12 +291,16 @@ mod tests {
         model::{backup::Restore, types::Digest},
     };
 
+    const AT_REST: Compressing = Compressing::AtRest { free_bytes: u64::MAX };
+
     /// A shard of constant size, whose deltas never share a key. Each merge happens as soon as it is due.
     #[derive(Default)]
     struct Model {
         known: ReplicaFiles,
         live_bytes: u64,
         pin: Option<LogIndex>,
+        /// `None` stands for [`Compressing::Off`].
+        compressing: Option<Compressing>,
         written: u64,
         most_files: usize,
         most_bytes: u64,
@@ -320,7 +340,7 @@ mod tests {
             self.most_files = self.most_files.max(self.known.files.len());
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
-                let due = self.due(self.pin, DiskState::Ample, Compressing::Off);
+                let due = self.due(self.pin, DiskState::Ample, self.compressing.unwrap_or(Compressing::Off));
                 let Some(run) = due.long.or(due.small) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);
@@ -331,17 +351,21 @@ mod tests {
 
     #[test]
     fn overwrites_are_written_at_most_nine_times_into_few_files_at_any_size() {
-        for (shard_mib, delta_kib) in [(40, 2_000), (400, 2_000), (4_096, 10_000), (4_096, 1_000)] {
-            let mut model = Model::of(shard_mib * MIB);
-            let mut put = 0_u64;
-            while put < 2 * model.live_bytes {
-                let bytes = delta_kib * (512 + xxh3_64(&put.to_le_bytes()) % 1_024);
-                model.checkpoint(bytes);
-                put += bytes;
+        let sizes = [(40, 2_000), (400, 2_000), (4_096, 10_000), (4_096, 1_000)];
+        for (compressing, tenths_max) in [(Compressing::Off, 14), (AT_REST, 14), (Compressing::UnderLoad, 18)] {
+            for (shard_mib, delta_kib) in sizes {
+                let mut model = Model { compressing: Some(compressing), ..Model::of(shard_mib * MIB) };
+                let mut put = 0_u64;
+                while put < 2 * model.live_bytes {
+                    let bytes = delta_kib * (512 + xxh3_64(&put.to_le_bytes()) % 1_024);
+                    model.checkpoint(bytes);
+                    put += bytes;
+                }
+
+                assert!(model.written <= 9 * put, "{compressing:?}, {shard_mib} MiB: {} for {put}", model.written);
+                assert!(model.most_files <= MERGE_FILES + 1);
+                assert!(model.most_bytes < model.live_bytes / 10 * tenths_max);
             }
-            assert!(model.written <= 9 * put, "{shard_mib} MiB: {} for {put}", model.written);
-            assert!(model.most_files <= MERGE_FILES + 1);
-            assert!(model.most_bytes < model.live_bytes / 10 * 14);
         }
     }
 
@@ -449,12 +473,30 @@ mod tests {
         let is_due = |stored_mib, delta_mib, pin, compressing| {
             overwritten(stored_mib, delta_mib).due(pin, DiskState::Ample, compressing).long.is_some()
         };
-        assert!(is_due(300, 100, None, Compressing::AtRest));
-        assert!(!is_due(300, 60, None, Compressing::AtRest));
+        assert!(is_due(300, 100, None, AT_REST));
+        assert!(!is_due(450, 95, None, AT_REST), "the merge would free too little");
 
-        assert!(!is_due(900, 100, None, Compressing::AtRest), "these data do not compress");
+        assert!(!is_due(500, 170, None, AT_REST), "these data compress too little");
+        assert!(!is_due(18, 80, None, AT_REST), "the merge would rewrite too much for so few writes");
         assert!(!is_due(300, 100, None, Compressing::Off), "the new base would be larger");
-        assert!(!is_due(300, 100, Some(LogIndex(2)), Compressing::AtRest), "a receiver builds on the files");
+        assert!(!is_due(300, 100, Some(LogIndex(2)), AT_REST), "a receiver builds on the files");
+        assert!(!is_due(300, 100, None, Compressing::AtRest { free_bytes: 350 * MIB }), "it might fill the disk");
+    }
+
+    #[test]
+    fn a_pause_of_the_writes_makes_no_merge_late() {
+        let due = overwritten(300, 500).due(None, DiskState::Ample, AT_REST);
+        assert_eq!(due, Due { long: Some(0..2), ..Due::default() });
+    }
+
+    #[test]
+    fn at_rest_the_raw_deltas_of_a_small_shard_are_merged() {
+        let mut model = Model::of(1_000);
+        model.live_bytes += 2 * MIB;
+        model.checkpoint(2 * MIB);
+
+        assert_eq!(model.due(None, DiskState::Ample, Compressing::UnderLoad).long, None);
+        assert_eq!(model.due(None, DiskState::Ample, AT_REST).long, Some(0..2));
     }
 
     #[test]

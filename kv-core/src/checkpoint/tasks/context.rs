@@ -68,10 +68,10 @@ impl<F, S> WorkerContext<F, S> {
         self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_some())
     }
 
-    pub(crate) fn compressing(&self) -> Compressing {
+    pub(crate) fn compressing(&self, free_bytes: u64) -> Compressing {
         match (self.compressed_block_bytes, self.scrubs_before_rest) {
             (0, _) => Compressing::Off,
-            (_, 0) => Compressing::AtRest,
+            (_, 0) => Compressing::AtRest { free_bytes },
             _ => Compressing::UnderLoad,
         }
     }

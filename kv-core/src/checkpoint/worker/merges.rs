@@ -345,7 +345,7 @@ impl MergeLane {
             _ if self.is_disk_full => DiskState::NoRoomForPuts,
             _ => DiskState::Ample,
         };
-        let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk, cx.compressing());
+        let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk, cx.compressing(self.free_bytes));
 
         // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
         // them takes precedence over a base merge, which would break the pin to shorten the chain.
