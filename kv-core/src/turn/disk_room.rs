@@ -50,7 +50,7 @@ pub(crate) struct DiskRoom {
     lent_bytes: u64,
     /// The bytes by which the log is below its usual size; `None` until its first report.
     unused_log_bytes: Option<u64>,
-    /// Whether puts leave those bytes free. As with [`MergeReserve`], they do once the disk has had that room.
+    /// Whether puts leave those bytes free. They do under a chosen reserve, once the disk has had that room.
     keeps_unused_log_bytes: bool,
 }
 
@@ -125,7 +125,10 @@ impl DiskRoom {
         if self.merge_reserve == MergeReserve::Wanted && self.merge_bytes.is_some_and(has_room_for) {
             self.merge_reserve = MergeReserve::Kept;
         }
-        if let (Some(merge_bytes), Some(unused_log_bytes)) = (self.merge_bytes, self.unused_log_bytes) {
+        if self.merge_reserve == MergeReserve::Off
+            && let Some(merge_bytes) = self.merge_bytes
+            && let Some(unused_log_bytes) = self.unused_log_bytes
+        {
             self.keeps_unused_log_bytes |= has_room_for(merge_bytes.min(unused_log_bytes));
         }
 
