@@ -15,8 +15,8 @@ use crate::{
     support::{checkpoint_files, data_files, metric, random_value, start_cluster, until_layout},
 };
 
-/// A batch of keys has 1 MB of values.
-const BATCH_KEYS: usize = 50;
+/// A batch of keys has 400 kB of values. A much larger delta would stay raw until the node is at rest.
+const BATCH_KEYS: usize = 20;
 const VALUE_BYTES: usize = 20_000;
 const BATCH_BYTES: f64 = (BATCH_KEYS * VALUE_BYTES) as f64;
 /// The place of the format in the head of a checkpoint file.
