@@ -67,12 +67,12 @@ impl DiskRoom {
 
     /// The free bytes that puts may take.
     pub(crate) fn bytes_for_puts(&self, settings: &Settings) -> u64 {
-        let left_bytes = settings.disk_reserve_bytes.saturating_add(self.kept_bytes());
+        let left_bytes = settings.disk_reserve_bytes.saturating_add(self.kept_bytes(settings));
         if self.is_full() { 0 } else { self.free_bytes().saturating_sub(left_bytes) }
     }
 
     /// The bytes that puts leave for a merge.
-    fn kept_bytes(&self) -> u64 {
+    fn kept_bytes(&self, settings: &Settings) -> u64 {
         let merge_bytes = self.merge_bytes.unwrap_or(0);
         if self.merge_reserve == MergeReserve::Kept {
             return merge_bytes;
@@ -80,8 +80,15 @@ impl DiskRoom {
 
         // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing. Slow writes
         // never make the log large, so the room that it has not taken yet counts too.
-        let unused_log_bytes = self.unused_log_bytes.filter(|_| self.keeps_unused_log_bytes).unwrap_or(0);
-        merge_bytes.min(self.lent_bytes.max(unused_log_bytes))
+        let unused_log_bytes = self.needed_log_bytes(settings).filter(|_| self.keeps_unused_log_bytes);
+        merge_bytes.min(self.lent_bytes).max(unused_log_bytes.unwrap_or(0))
+    }
+
+    /// The part of `unused_log_bytes` that a merge needs, if it also takes the reserve down to where deletes end.
+    /// So a small shard leaves the operator's threshold as it is.
+    fn needed_log_bytes(&self, settings: &Settings) -> Option<u64> {
+        let beyond_reserve = self.merge_bytes?.saturating_sub(settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES);
+        Some(beyond_reserve.min(self.unused_log_bytes?))
     }
 
     /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
@@ -125,16 +132,13 @@ impl DiskRoom {
         if self.merge_reserve == MergeReserve::Wanted && self.merge_bytes.is_some_and(has_room_for) {
             self.merge_reserve = MergeReserve::Kept;
         }
-        if self.merge_reserve == MergeReserve::Off
-            && let Some(merge_bytes) = self.merge_bytes
-            && let Some(unused_log_bytes) = self.unused_log_bytes
-        {
-            self.keeps_unused_log_bytes |= has_room_for(merge_bytes.min(unused_log_bytes));
+        if self.merge_reserve == MergeReserve::Off && self.needed_log_bytes(settings).is_some_and(has_room_for) {
+            self.keeps_unused_log_bytes = true;
         }
 
         self.room = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
             Room::Spent
-        } else if has_room_for(self.kept_bytes()) {
+        } else if has_room_for(self.kept_bytes(settings)) {
             Room::Enough
         } else {
             Room::ForDeletes
@@ -226,9 +230,10 @@ mod tests {
         assert_eq!(room_at(&mut disk, 400), Room::Enough);
         assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
 
-        disk.note_merge_bytes(20);
-        assert_eq!(room_at(&mut disk, RESERVE + 20), Room::Enough, "a small shard needs no more");
+        disk.note_merge_bytes(RESERVE / 2);
+        assert_eq!(room_at(&mut disk, RESERVE), Room::Enough, "the reserve has room for this merge");
 
+        disk.note_merge_bytes(500);
         note_log(&mut disk, 400);
         assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);
     }
