@@ -71,7 +71,7 @@ def command_line() -> ArgumentParser:
     number("--scale", float, 1, "a factor for all numbers of keys, to try the setup")
     number("--value-bytes", int, 1024, "size of the values in `cpu`, `shards` and `memory`")
     number("--checkpoint-ticks", int, 40, "the servers' flag, wherever a part waits for checkpoints")
-    number("--cpu-keys", int, 50_000, "keys in `cpu`")
+    number("--cpu-keys", int, 200_000, "keys in `cpu`")
     number("--cpu-shards", int, 3, "shards in `cpu`")
     number("--cpu-memory-mib", int, 256, "budget of a node for the writes of `cpu`; below 2048 memtables shrink")
     number("--deleted-keys", int, 200_000, "deleted keys in `tombstones`")
