@@ -6,8 +6,8 @@
 //! was dropped. On a full disk it is due as soon as it frees a twentieth.
 //!
 //! A compressed base costs more CPU to rewrite, and takes less room. So under sustained writes it waits for twice as
-//! many obsolete bytes. When the writes have ended, the node is *at rest*. It then rewrites such a base if that shrinks
-//! the stored files by about a fifth, which also compresses the deltas that stayed raw.
+//! many obsolete bytes. A node that has left no delta raw for a while is *at rest*. It rewrites such a base if that
+//! shrinks the stored files by about a fifth, which also compresses the deltas that stayed raw.
 //!
 //! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
@@ -165,9 +165,10 @@ impl MergeBounds {
 
             // Small deltas alone are not worth the syncs of a base merge, unless a merge of deltas would cost those
             // syncs anyway. A node at rest can afford them sooner, and so compresses the raw deltas of a small shard.
+            let has_raw_delta = deltas.iter().any(|delta| delta.description.bytes == delta.logical_bytes);
             let worthwhile = match compressing {
                 _ if small.is_some() || large.is_some() => 0,
-                Compressing::AtRest { .. } => EMPTIED_BYTES,
+                Compressing::AtRest { .. } if has_raw_delta => EMPTIED_BYTES,
                 _ => WORTHWHILE_BYTES,
             };
 
@@ -265,8 +266,9 @@ fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
 }
 
-/// Whether a chain takes so many percent more room than a base of its live bytes would, and that base fits on the
-/// disk even if the deltas stay as large as they are. Otherwise they are assumed to compress as well as the old base.
+/// Whether a chain takes so many percent more room than a base of its live bytes would. The estimate assumes that the
+/// deltas compress as well as the old base. Nothing needs this merge, so it must leave half of the free space even if
+/// they don't compress at all.
 fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
     let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
@@ -277,7 +279,7 @@ fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: 
 
     freed_bytes > (merged_bytes / 100 * percent).max(EMPTIED_BYTES)
         && bytes(deltas) > live_bytes / 100 * AT_REST_DELTAS_PERCENT
-        && merged_bytes + bytes(deltas) < free_bytes
+        && merged_bytes + bytes(deltas) < free_bytes / 2
 }
 
 #[cfg(test)]
@@ -480,7 +482,7 @@ mod tests {
         assert!(!is_due(18, 80, None, AT_REST), "the merge would rewrite too much for so few writes");
         assert!(!is_due(300, 100, None, Compressing::Off), "the new base would be larger");
         assert!(!is_due(300, 100, Some(LogIndex(2)), AT_REST), "a receiver builds on the files");
-        assert!(!is_due(300, 100, None, Compressing::AtRest { free_bytes: 350 * MIB }), "it might fill the disk");
+        assert!(!is_due(300, 100, None, Compressing::AtRest { free_bytes: 700 * MIB }), "it might fill the disk");
     }
 
     #[test]
@@ -494,7 +496,9 @@ mod tests {
         let mut model = Model::of(1_000);
         model.live_bytes += 2 * MIB;
         model.checkpoint(2 * MIB);
+        assert_eq!(model.due(None, DiskState::Ample, AT_REST).long, None, "this delta is compressed already");
 
+        model.known.files[1].description.bytes = 2 * MIB;
         assert_eq!(model.due(None, DiskState::Ample, Compressing::UnderLoad).long, None);
         assert_eq!(model.due(None, DiskState::Ample, AT_REST).long, Some(0..2));
     }
