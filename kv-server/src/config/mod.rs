@@ -101,8 +101,8 @@ pub struct Config {
     /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
     pub sets_weight: bool,
     /// Whether `settings.disk_reserve_bytes` was chosen although it has its default value. Unless the reserve is
-    /// chosen, puts also leave room for a merge of the largest replica. If it is, they leave only the room that the log
-    /// does not use.
+    /// chosen, puts also leave room for a merge of the largest replica. If it is, they leave only room that belongs to
+    /// the log.
     pub sets_disk_reserve: bool,
     /// Whether new checkpoint files are compressed. The node reads compressed files in any case.
     pub compression: bool,

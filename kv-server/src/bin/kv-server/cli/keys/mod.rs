@@ -163,8 +163,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_CHECKPOINT_TICKS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
-    /// Free disk space below which puts are refused; deletes are refused below half of it. If it is set, puts leave a
-    /// merge only the room that the log does not use [default: 256MiB, and room for a merge of the largest shard].
+    /// Free disk space below which puts are refused; deletes are refused below half of it. Puts also leave a merge up
+    /// to 128MiB that the log has not taken yet [default: 256MiB, and room for a merge of the largest shard].
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
