@@ -47,7 +47,7 @@ def new_cluster(options: Namespace, variant: Variant) -> AbstractContextManager[
 def puts(options: Namespace) -> Table:
     """`kv import` puts pieces of the cities' JSON from a pipe: first new keys in ascending order, then as many
     overwrites of uniformly chosen keys. The servers' CPU is that of all three, until checkpoints and merges have ended.
-    It leaves out the merge that a node at rest may do minutes later; the size of the files shows how much is left to it.
+    It leaves out the merge that a node at rest may do minutes later. The size of the files shows what is left.
     """
     return put_table(options, data.json_values(options.value_bytes, options.scale))
 
