@@ -1,80 +1,22 @@
-//! Tests how a cluster of real servers is founded, used, disturbed and repaired, on loopback sockets and real files.
+//! Tests real servers under faults inside a node, such as panics and failed syncs, and their streams and probes.
+//!
+//! Founding, kills, partitions and damaged directories are tested in `tests/system/tests/system/e2e/`.
 
 use std::{
     cell::{Cell, RefCell},
-    fs,
     time::Duration,
 };
 
 use kv_client::{Client, Durability, Followed, NodeId, ShardStatus};
 use kv_proto::v1::{self, kv_client::KvClient};
 use kv_server::{Ending, Trouble, testing::TestCluster};
-use tonic::{Code, Request, transport::Channel};
+use tonic::{Code, transport::Channel};
 
 use crate::support::{http_get, read_all, start_cluster, write_all};
 
 async fn unary(cluster: &TestCluster, node: u64) -> KvClient<Channel> {
     let address = cluster.addresses(node).unwrap().client;
     KvClient::connect(format!("http://{address}")).await.unwrap()
-}
-
-#[tokio::test]
-async fn one_node_is_a_cluster() {
-    let cluster = start_cluster(1, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..5).await;
-    read_all(&client, 0..5).await;
-}
-
-#[tokio::test]
-async fn three_nodes_found_a_cluster_that_any_of_them_serves() {
-    let cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..20).await;
-    for node in cluster.nodes() {
-        let mut unary = unary(&cluster, node).await;
-        for key in 0..20 {
-            let get = v1::GetRequest { key: format!("key-{key}").into(), ..Default::default() };
-            let got = unary.get(get).await.unwrap().into_inner();
-            assert_eq!(got.entry.unwrap().value, format!("value-{key}"));
-        }
-        let key = format!("unary-{node}");
-        let put = v1::PutRequest { key: key.clone().into(), value: "u".into(), ..Default::default() };
-        let written = unary.put(put).await.unwrap().into_inner();
-        assert!(written.revision.unwrap() > 0);
-        assert!(written.token.is_some());
-        assert_eq!(client.get(&key).await.unwrap().unwrap().value, "u");
-        unary.delete(v1::DeleteRequest { key: key.clone().into(), ..Default::default() }).await.unwrap();
-        assert_eq!(client.get(&key).await.unwrap(), None);
-    }
-}
-
-#[tokio::test]
-async fn bad_requests_are_refused_with_a_message_and_nothing_is_lost() {
-    let cluster = start_cluster(1, 4, |_| {}).await;
-    let mut unary = unary(&cluster, 1).await;
-    let put = |key: &'static str| v1::PutRequest { key: key.into(), value: "v".into(), ..Default::default() };
-    let empty = unary.put(put("")).await.unwrap_err();
-    assert_eq!(empty.code(), Code::InvalidArgument);
-    assert!(empty.message().contains("key is empty"), "{empty}");
-    let detail = kv_proto::status::from_details(empty.details()).unwrap();
-    assert_eq!(detail.outcome(), v1::Outcome::NotApplied);
-
-    let conditional = v1::PutRequest {
-        durability: v1::Durability::Async.into(),
-        condition: Some(v1::put_request::Condition::IfAbsent(true)),
-        ..put("k")
-    };
-    assert_eq!(unary.put(conditional).await.unwrap_err().code(), Code::InvalidArgument);
-
-    let mut elsewhere = Request::new(put("k"));
-    elsewhere.metadata_mut().insert(kv_proto::CLUSTER, "00000000000000000000000000000000".parse().unwrap());
-    let wrong = unary.put(elsewhere).await.unwrap_err();
-    assert_eq!(kv_proto::status::from_details(wrong.details()).unwrap().kind(), v1::ErrorKind::WrongCluster);
-
-    unary.put(put("k")).await.unwrap();
-    let get = v1::GetRequest { key: "k".into(), ..Default::default() };
-    assert_eq!(unary.get(get).await.unwrap().into_inner().entry.unwrap().value, "v");
 }
 
 #[tokio::test]
@@ -116,50 +58,6 @@ async fn a_stream_answers_every_operation_and_requires_a_greeting() {
     assert_eq!((kinds[&3], kinds[&4]), (v1::ErrorKind::Invalid, v1::ErrorKind::Invalid));
 }
 
-#[tokio::test]
-async fn acknowledged_writes_survive_a_kill_and_a_restart() {
-    let mut cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..30).await;
-    cluster.kill(1).unwrap();
-    write_all(&client, 30..60).await;
-    read_all(&client, 0..60).await;
-    cluster.restart(1).unwrap();
-    cluster.ready().await.unwrap();
-    cluster.kill(2).unwrap();
-    read_all(&client, 0..60).await;
-}
-
-#[tokio::test]
-async fn all_nodes_killed_at_once_come_back_with_everything() {
-    let mut cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..30).await;
-    for node in 1..=3 {
-        cluster.kill(node).unwrap();
-    }
-    for node in 1..=3 {
-        cluster.restart(node).unwrap();
-    }
-    cluster.ready().await.unwrap();
-    read_all(&client, 0..30).await;
-}
-
-#[tokio::test]
-async fn a_minority_cut_off_is_outvoted_and_comes_back() {
-    let cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..10).await;
-    cluster.partition(&[1], &[2, 3]).unwrap();
-    write_all(&client, 10..30).await;
-    // Once other nodes lead all shards, they report it as silent.
-    until_seen(&client, NodeId(1), |followed| !followed.active).await;
-    cluster.heal();
-    cluster.ready().await.unwrap();
-    read_all(&client, 0..30).await;
-    until_seen(&client, NodeId(1), |followed| followed.active).await;
-}
-
 /// Waits until the leader of each shard sees such a follower on the node, or the node leads the shard itself.
 async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool) {
     loop {
@@ -173,72 +71,6 @@ async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool)
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-}
-
-#[tokio::test]
-async fn a_wiped_directory_is_refused_under_its_old_id() {
-    let mut cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..10).await;
-    cluster.kill(3).unwrap();
-    fs::remove_dir_all(cluster.data(3)).unwrap();
-    cluster.restart(3).unwrap();
-    let ending = cluster.server(3).unwrap().ended().await;
-    let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
-    assert_eq!(failure.trouble, Trouble::DataDirectory);
-    assert!(failure.message.contains("wiped"), "{failure}");
-    read_all(&client, 0..10).await;
-}
-
-#[tokio::test]
-async fn a_damaged_log_is_refused_and_the_cluster_goes_on() {
-    let mut cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..20).await;
-    cluster.kill(2).unwrap();
-    let segment = fs::read_dir(cluster.data(2).join("log")).unwrap().map(|entry| entry.unwrap().path()).min().unwrap();
-    let mut bytes = fs::read(&segment).unwrap();
-    bytes[100] ^= 1;
-    fs::write(&segment, bytes).unwrap();
-    let refused = cluster.restart(2).unwrap_err();
-    assert_eq!((refused.trouble, refused.trouble.exit_code()), (Trouble::Damaged, 4), "{refused}");
-    assert!(refused.message.contains("Nothing was changed"), "{refused}");
-    read_all(&client, 0..20).await;
-}
-
-#[tokio::test]
-async fn the_key_index_may_be_deleted_or_damaged() {
-    let mut cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..20).await;
-    for node in 1..=3 {
-        cluster.kill(node).unwrap();
-    }
-    fs::remove_dir_all(cluster.data(1).join("index")).unwrap();
-    for entry in fs::read_dir(cluster.data(2).join("index")).unwrap() {
-        let database = entry.unwrap().path().join("db");
-        let mut bytes = fs::read(&database).unwrap();
-        bytes.iter_mut().step_by(7).for_each(|byte| *byte ^= 0x55);
-        fs::write(&database, bytes).unwrap();
-    }
-    for node in 1..=3 {
-        cluster.restart(node).unwrap();
-    }
-    cluster.ready().await.unwrap();
-    read_all(&client, 0..20).await;
-}
-
-#[tokio::test]
-async fn a_shutdown_is_orderly() {
-    let cluster = start_cluster(3, 4, |_| {}).await;
-    let client = cluster.client().await.unwrap();
-    write_all(&client, 0..10).await;
-    let server = cluster.server(1).unwrap();
-    server.shutdown();
-    let ended = tokio::time::timeout(Duration::from_secs(20), server.ended()).await.unwrap();
-    assert_eq!(ended, Ending::Shutdown);
-    write_all(&client, 10..20).await;
-    read_all(&client, 0..20).await;
 }
 
 #[tokio::test]

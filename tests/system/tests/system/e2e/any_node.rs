@@ -5,18 +5,20 @@ use tonic::Code;
 
 use crate::e2e::{
     raw,
-    support::{address, cluster, keys},
+    support::{address, client, cluster, keys},
 };
 
 #[tokio::test]
-async fn every_node_writes_and_reads_keys_of_every_shard() {
+async fn every_node_writes_reads_and_deletes_keys_of_every_shard() {
     let cluster = cluster(3).await;
+    let client = client(&cluster).await;
     for writer in 1..=3 {
         let mut writes_at = raw::unary(&address(&cluster, writer)).await;
         for key in keys(24) {
             let value = format!("{key} by {writer}");
             let written = writes_at.put(raw::put(key.clone(), value.clone())).await.unwrap().into_inner();
             assert!(written.revision > Some(0));
+            assert!(written.token.is_some());
         }
         for reader in 1..=3 {
             let mut reads_at = raw::unary(&address(&cluster, reader)).await;
@@ -24,6 +26,17 @@ async fn every_node_writes_and_reads_keys_of_every_shard() {
                 let entry = reads_at.get(raw::get(key.clone())).await.unwrap().into_inner().entry.unwrap();
                 assert_eq!(entry.value, format!("{key} by {writer}"), "written at {writer}, read at {reader}");
             }
+        }
+
+        // Single calls and kv-client see each other's writes.
+        for key in keys(24) {
+            assert_eq!(client.get(&key).await.unwrap().unwrap().value, format!("{key} by {writer}"));
+            client.put(&key, "by the client").await.unwrap();
+            let entry = writes_at.get(raw::get(key.clone())).await.unwrap().into_inner().entry.unwrap();
+            assert_eq!(entry.value, "by the client");
+
+            writes_at.delete(DeleteRequest { key: key.clone().into(), ..DeleteRequest::default() }).await.unwrap();
+            assert_eq!(client.get(&key).await.unwrap(), None);
         }
     }
 }

@@ -64,7 +64,7 @@ async fn keys_and_values_out_of_bounds() {
     for node in cluster.nodes() {
         let mut unary = raw::unary(&address(&cluster, node)).await;
         for (request, says) in [
-            (raw::put("", "x"), "empty"),
+            (raw::put("", "x"), "key is empty"),
             (raw::put(long_key.clone(), "x"), "4097 bytes"),
             (raw::put("x", long_value.clone()), "1048577 bytes"),
         ] {
@@ -76,6 +76,11 @@ async fn keys_and_values_out_of_bounds() {
 
         let status = unary.get(raw::get("")).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
+
+        // The refusals have not cost the connection.
+        unary.put(raw::put("valid", node.to_string())).await.unwrap();
+        assert_eq!(unary.get(raw::get("valid")).await.unwrap().into_inner().entry.unwrap().value, node.to_string());
+
         // A message over the limit is not even read.
         let status = unary.put(raw::put("x", vec![0; 5 * 1024 * 1024])).await.unwrap_err();
         assert!(matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted), "{status:?}");

@@ -2,9 +2,31 @@
 
 use std::time::Duration;
 
-use kv_client::{ErrorKind, Outcome};
+use kv_client::{Client, ErrorKind, NodeId, Outcome, ShardStatus};
 
-use crate::e2e::support::{address, client, client_of, cluster, keys, until, whole};
+use crate::e2e::support::{address, assert_keys, client, client_of, cluster, keys, put_keys, until, whole};
+
+/// Checks that all these keys have this value.
+async fn assert_values(client: &Client, keys: impl Iterator<Item = String>, value: &str) {
+    for entry in client.get_many(keys).await {
+        assert_eq!(entry.unwrap().unwrap().value, value);
+    }
+}
+
+/// Waits until the leader of each shard reports the node as active, or as silent. The node may also lead the shard.
+async fn until_reported(client: &Client, node: NodeId, is_active: bool) {
+    let is_reported = |shard: &ShardStatus| {
+        let replica = shard.replicas.iter().find(|replica| replica.node == node).unwrap();
+        match &replica.followed {
+            Some(followed) => shard.leader.is_some() && followed.active == is_active,
+            None => shard.leader == Some(node),
+        }
+    };
+    until("all leaders report the node's state", || async {
+        client.status().await.unwrap().shards.iter().all(is_reported).then_some(())
+    })
+    .await;
+}
 
 #[tokio::test]
 async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
@@ -15,17 +37,21 @@ async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
             client.put(&key, format!("before {round}")).await.unwrap();
         }
         cluster.kill(round).unwrap();
-        for entry in client.get_many(keys(20)).await {
-            assert_eq!(entry.unwrap().unwrap().value, format!("before {round}"));
+        assert_values(&client, keys(20), &format!("before {round}")).await;
+        // The majority now includes the node that missed these writes.
+        for earlier in 1..round {
+            assert_values(&client, keys(20).map(|key| format!("{key} without {earlier}")), "missed").await;
         }
+
         for key in keys(20) {
             client.put(&key, format!("without {round}")).await.unwrap();
+            client.put(format!("{key} without {round}"), "missed").await.unwrap();
         }
+        assert_values(&client, keys(20), &format!("without {round}")).await;
+
         cluster.restart(round).unwrap();
         whole(&cluster, &client).await;
-        for entry in client.get_many(keys(20)).await {
-            assert_eq!(entry.unwrap().unwrap().value, format!("without {round}"));
-        }
+        assert_values(&client, keys(20), &format!("without {round}")).await;
     }
 }
 
@@ -33,25 +59,22 @@ async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
 async fn all_nodes_may_be_killed_at_once() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
-    for key in keys(40) {
-        client.put(&key, key.clone()).await.unwrap();
-    }
+    put_keys(&client, 40).await;
     for node in 1..=3 {
         cluster.kill(node).unwrap();
     }
     for node in 1..=3 {
         cluster.restart(node).unwrap();
     }
-    for (key, entry) in keys(40).zip(client.get_many(keys(40)).await) {
-        assert_eq!(entry.unwrap().unwrap().value, key);
-    }
+    assert_keys(&client, 40).await;
+    whole(&cluster, &client).await;
 }
 
 #[tokio::test]
 async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
-    for key in keys(20) {
+    for key in keys(30) {
         client.put(&key, "before").await.unwrap();
     }
 
@@ -60,6 +83,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     for key in keys(20) {
         client.put(&key, "during").await.unwrap();
     }
+    until_reported(&client, NodeId(1), false).await;
 
     let mut alone = crate::e2e::raw::unary(&address(&cluster, 1)).await;
     for key in keys(20) {
@@ -73,11 +97,11 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
 
     cluster.heal();
     whole(&cluster, &client).await;
-    for entry in client.get_many(keys(20)).await {
-        assert_eq!(entry.unwrap().unwrap().value, "during");
-    }
+    assert_values(&client, keys(20), "during").await;
+    assert_values(&client, keys(30).skip(20), "before").await;
 
     // The node that was cut off catches up.
+    until_reported(&client, NodeId(1), true).await;
     until("no replica lags", || async {
         let status = client.status().await.unwrap();
         let lags = |replica: &kv_client::ReplicaStatus| replica.report.as_ref().is_none_or(|report| report.lag > 0);
@@ -110,17 +134,22 @@ async fn without_a_majority_calls_end_by_their_deadline_and_say_whether_they_too
 async fn an_orderly_stop_is_no_failure_for_anybody() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;
-    for key in keys(20) {
+    for key in keys(40) {
         client.put(&key, "before").await.unwrap();
     }
+
     let leaving = cluster.server(2).unwrap();
     leaving.shutdown();
     for key in keys(20) {
-        client.put(&key, "after").await.unwrap();
+        client.put(&key, "during").await.unwrap();
     }
     let ending = tokio::time::timeout(crate::e2e::support::PATIENCE, leaving.ended()).await.unwrap();
     assert_eq!(ending, kv_server::Ending::Shutdown);
-    for entry in client.get_many(keys(20)).await {
-        assert_eq!(entry.unwrap().unwrap().value, "after");
+
+    for key in keys(30).skip(20) {
+        client.put(&key, "after").await.unwrap();
     }
+    assert_values(&client, keys(20), "during").await;
+    assert_values(&client, keys(30).skip(20), "after").await;
+    assert_values(&client, keys(40).skip(30), "before").await;
 }

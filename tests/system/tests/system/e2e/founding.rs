@@ -5,7 +5,7 @@ use kv_server::{Config, Server, testing::TestCluster};
 
 use crate::e2e::{
     raw,
-    support::{PATIENCE, address, client, cluster, keys, until},
+    support::{PATIENCE, address, assert_keys, client, cluster, put_keys, until},
 };
 
 #[tokio::test]
@@ -35,17 +35,15 @@ async fn three_nodes_found_one_cluster_with_a_leader_for_every_shard() {
 async fn one_node_is_a_cluster() {
     let cluster = cluster(1).await;
     let client = client(&cluster).await;
-    client.put("hello", "world").await.unwrap();
-    assert_eq!(client.get("hello").await.unwrap().unwrap().value, "world");
+    put_keys(&client, 5).await;
+    assert_keys(&client, 5).await;
 }
 
 #[tokio::test]
 async fn a_cluster_of_five_spreads_its_leaders() {
     let cluster = TestCluster::start_with(5, None, |config| config.shards = 5).await.unwrap();
     let client = client(&cluster).await;
-    for key in keys(50) {
-        client.put(&key, key.clone()).await.unwrap();
-    }
+    put_keys(&client, 50).await;
     let status = client.status().await.unwrap();
     let mut owners: Vec<_> = status.shards.iter().filter_map(|shard| shard.owner).collect();
     owners.sort();

@@ -7,13 +7,13 @@ use kv_core::types::NodeId;
 use kv_server::{Config, Ending, Server, Trouble, testing::TestCluster};
 use tokio::time::timeout;
 
-use crate::e2e::support::{PATIENCE, client, cluster, keys, whole};
+use crate::e2e::support::{PATIENCE, assert_keys, client, cluster, put_keys, whole};
 
 #[tokio::test]
 async fn a_wiped_directory_is_refused_under_its_old_id() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
-    client.put("hello", "world").await.unwrap();
+    put_keys(&client, 10).await;
     cluster.kill(3).unwrap();
     fs::remove_dir_all(cluster.data(3)).unwrap();
     cluster.restart(3).unwrap();
@@ -21,41 +21,47 @@ async fn a_wiped_directory_is_refused_under_its_old_id() {
     let Ending::Failed(failure) = ending else { panic!("it ended by {ending:?}") };
     assert_eq!(failure.trouble, Trouble::DataDirectory);
     assert!(failure.message.contains("wiped"), "{failure}");
-    assert_eq!(client.get("hello").await.unwrap().unwrap().value, "world");
-    client.put("hello", "again").await.unwrap();
+    assert_keys(&client, 10).await;
+    client.put("the others", "go on").await.unwrap();
 }
 
 #[tokio::test]
-async fn a_key_index_that_is_gone_is_rebuilt() {
+async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
     let often = |config: &mut Config| config.settings.checkpoint_ticks = 4;
     let mut cluster = TestCluster::start_with(3, None, often).await.unwrap();
     let client = client(&cluster).await;
-    for key in keys(60) {
-        client.put(&key, key.clone()).await.unwrap();
-    }
+    put_keys(&client, 60).await;
     crate::e2e::support::until("there is a checkpoint", || async {
         let files = fs::read_dir(cluster.data(2).join("checkpoints")).map_or(0, |entries| entries.count());
         (files > 0).then_some(())
     })
     .await;
-    cluster.kill(2).unwrap();
-    fs::remove_dir_all(cluster.data(2).join("index")).unwrap();
-    cluster.restart(2).unwrap();
-    whole(&cluster, &client).await;
-    // Without another node the damaged replica is needed for everything.
-    cluster.kill(1).unwrap();
-    for (key, entry) in keys(60).zip(client.get_many(keys(60)).await) {
-        assert_eq!(entry.unwrap().unwrap().value, key);
+
+    for node in 1..=3 {
+        cluster.kill(node).unwrap();
     }
+    fs::remove_dir_all(cluster.data(2).join("index")).unwrap();
+    for entry in fs::read_dir(cluster.data(3).join("index")).unwrap() {
+        let database = entry.unwrap().path().join("db");
+        let mut bytes = fs::read(&database).unwrap();
+        bytes.iter_mut().step_by(7).for_each(|byte| *byte ^= 0x55);
+        fs::write(&database, bytes).unwrap();
+    }
+
+    for node in 1..=3 {
+        cluster.restart(node).unwrap();
+    }
+    whole(&cluster, &client).await;
+    // Without the unharmed node, both others are needed for everything.
+    cluster.kill(1).unwrap();
+    assert_keys(&client, 60).await;
 }
 
 #[tokio::test]
 async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
-    for key in keys(60) {
-        client.put(&key, key.clone()).await.unwrap();
-    }
+    put_keys(&client, 60).await;
     cluster.kill(3).unwrap();
 
     let log = cluster.data(3).join("log");
@@ -67,16 +73,22 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
     let whole_log = fs::read(&segment).unwrap();
     // The flip must not be in a sector's stamp: a damaged stamp in an otherwise valid log is no damage.
     let used: Vec<_> = (0..whole_log.len()).filter(|at| whole_log[*at] != 0 && at % 512 >= 64).collect();
-    let mut damaged = whole_log.clone();
-    damaged[used[used.len() / 2]] ^= 0x10;
-    fs::write(&segment, &damaged).unwrap();
 
-    for _ in 0..2 {
-        let failure = cluster.restart(3).unwrap_err();
-        assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::Damaged, 4), "{failure}");
-        assert!(failure.message.contains(log.to_str().unwrap()), "{failure}");
-        assert_eq!(fs::read(&segment).unwrap(), damaged);
+    // One flip is in the first sector, and one amid the entries.
+    for (at, bit) in [(100, 0x01), (used[used.len() / 2], 0x10)] {
+        let mut damaged = whole_log.clone();
+        damaged[at] ^= bit;
+        fs::write(&segment, &damaged).unwrap();
+
+        for _ in 0..2 {
+            let failure = cluster.restart(3).unwrap_err();
+            assert_eq!((failure.trouble, failure.trouble.exit_code()), (Trouble::Damaged, 4), "{failure}");
+            assert!(failure.message.contains(log.to_str().unwrap()), "{failure}");
+            assert!(failure.message.contains("Nothing was changed"), "{failure}");
+            assert_eq!(fs::read(&segment).unwrap(), damaged);
+        }
     }
+    assert_keys(&client, 60).await;
     client.put("the others", "go on").await.unwrap();
 
     let aside = cluster.data(3).join("log-aside");

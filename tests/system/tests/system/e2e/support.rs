@@ -49,3 +49,17 @@ pub(crate) async fn whole(cluster: &TestCluster, client: &Client) {
 pub(crate) fn keys(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("key-{number}"))
 }
+
+/// Puts the first `count` of the [`keys`], each with itself as its value.
+pub(crate) async fn put_keys(client: &Client, count: usize) {
+    for key in keys(count) {
+        client.put(&key, key.clone()).await.unwrap();
+    }
+}
+
+/// Checks that the keys of [`put_keys`] have their values.
+pub(crate) async fn assert_keys(client: &Client, count: usize) {
+    for (key, entry) in keys(count).zip(client.get_many(keys(count)).await) {
+        assert_eq!(entry.unwrap().unwrap().value, key);
+    }
+}
