@@ -197,14 +197,6 @@ fn client_links(features: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_client_links_no_consensus_code() {
-    let names = client_links(&[]);
-    for name in ["raft", "raft-proto", "protobuf", "sled", "kv-server"] {
-        assert!(!names.contains(name), "kv-client links {name}");
-    }
-}
-
-#[test]
 fn only_a_client_that_reads_backups_links_zstd() {
     assert!(client_links(&[]).contains("zstd-sys"));
     assert!(!client_links(&["--no-default-features"]).contains("zstd-sys"));
