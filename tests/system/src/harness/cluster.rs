@@ -1,15 +1,21 @@
-//! A cluster of server processes on loopback, with free ports and new data directories.
+//! A cluster of server processes: where each node listens, its files, its command line and its process.
+//!
+//! [`LocalCluster::start`] founds one on loopback. A caller with a network or disks of its own adds each node to a
+//! [new](LocalCluster::new) cluster, and gives the command that runs the server there.
 
 use std::{
     fs,
+    net::SocketAddr,
+    os::unix::process::ExitStatusExt,
     path::{Path, PathBuf},
-    process::Command,
+    process::{Command, ExitStatus, Stdio},
     time::Duration,
 };
 
-use kv_client::{Client, ClientBuilder, ClusterStatus};
+use kv_client::{Client, ClusterStatus};
+use rustix::process::Signal;
 
-use super::{Process, free_ports, last_lines, until};
+use super::{Process, free_ports, last_lines, process::open_log, until};
 
 /// Time for a new cluster to become whole.
 const WHOLE_WAIT: Duration = Duration::from_secs(60);
@@ -20,111 +26,152 @@ const EXIT_ADDRESS: i32 = 5;
 /// Number of lines of a node's output that are shown if it ended by itself.
 const SHOWN_LINES: usize = 5;
 
-/// Where a node listens, each as `HOST:PORT`.
-#[derive(Clone, Debug)]
+/// Where a node listens.
+#[derive(Clone, Copy, Debug)]
 pub struct Addresses {
     /// For clients.
-    pub client: String,
+    pub client: SocketAddr,
     /// For other nodes.
-    pub peer: String,
+    pub peer: SocketAddr,
     /// For HTTP.
-    pub http: String,
+    pub http: SocketAddr,
 }
 
-/// Nodes with the numbers from 1. Node N has its data in the folder `N` and its output in `N.log`. Dropping the cluster
+impl Addresses {
+    /// Addresses on loopback that are free now.
+    ///
+    /// # Errors
+    /// If too few ports are free.
+    pub fn free() -> Result<Self, String> {
+        let [client, peer, http] = free_ports()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        Ok(Self { client, peer, http })
+    }
+}
+
+/// Nodes with the numbers from 1. Node N has its data in `data/N/kv` and its log in `node-N.log`. Dropping the cluster
 /// kills them.
 #[derive(Debug)]
 pub struct LocalCluster {
     directory: PathBuf,
-    addresses: Vec<Addresses>,
-    processes: Vec<Process>,
+    /// Further flags of `serve`, for all nodes.
+    flags: Vec<String>,
+    nodes: Vec<Node>,
+}
+
+#[derive(Debug)]
+struct Node {
+    addresses: Addresses,
+    /// The flags by which it founds or joins the cluster.
+    entry_flags: Vec<String>,
+    process: Option<Process>,
+    is_stopped: bool,
 }
 
 impl LocalCluster {
-    /// Starts `nodes` nodes in `directory`, each with these further flags of `serve`, and waits until all are ready and
-    /// every shard has a leader.
+    /// A cluster without nodes, with its files in `directory`. Each node will get these further flags of `serve`.
+    #[must_use]
+    pub fn new(directory: &Path, flags: &[&str]) -> Self {
+        Self { directory: directory.to_owned(), flags: owned(flags), nodes: Vec::new() }
+    }
+
+    /// Starts `nodes` founders on loopback, and waits until the cluster is whole.
     ///
     /// # Errors
     /// If a node can't be run or ends, or the cluster does not become whole.
     pub async fn start(server: &Path, directory: &Path, nodes: usize, flags: &[&str]) -> Result<Self, String> {
         for _ in 0..START_ATTEMPTS {
-            let mut cluster = Self::spawn(server, directory, nodes, flags)?;
+            let mut cluster = Self::new(directory, flags);
+            for _ in 0..nodes {
+                cluster.add(Addresses::free()?)?;
+            }
+
+            let peers: Vec<_> = cluster.nodes.iter().map(|node| node.addresses.peer).collect();
+            for node in 1..=nodes {
+                cluster.make_founder(node, &peers, &[]);
+                cluster.spawn_with(node, Command::new(server))?;
+            }
+
             let Err(error) = cluster.wait_whole().await else { return Ok(cluster) };
-            let mut exits = cluster.processes.iter_mut().filter_map(Process::ended);
+            let mut exits = (1..=nodes).filter_map(|node| cluster.has_ended(node));
             if !exits.any(|status| status.code() == Some(EXIT_ADDRESS)) {
                 return Err(error);
             }
+
             // The founders have recorded each other's addresses, so the next attempt needs empty directories.
             drop(cluster);
-            for data in (1..=nodes).map(|node| directory.join(node.to_string())).filter(|data| data.exists()) {
-                fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
-            }
+            let data = directory.join("data");
+            fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
         }
         Err("other processes took the cluster's ports again and again".to_owned())
     }
 
-    fn spawn(server: &Path, directory: &Path, nodes: usize, flags: &[&str]) -> Result<Self, String> {
-        let draw = |_| {
-            let [client, peer, http] = free_ports()?.map(|port| format!("127.0.0.1:{port}"));
-            Ok(Addresses { client, peer, http })
-        };
-        let addresses = (0..nodes).map(draw).collect::<Result<Vec<_>, String>>()?;
-        let members: Vec<_> = (1..).zip(&addresses).map(|(node, own)| format!("{node}={}", own.peer)).collect();
-        let mut cluster = Self { directory: directory.to_owned(), addresses, processes: Vec::new() };
-        for node in 1..=nodes {
-            let Addresses { client, http, .. } = cluster.addresses(node);
-            let mut command = Command::new(server);
-            command
-                .args(["serve", "--node", &node.to_string(), "--cluster", &members.join(",")])
-                .args(["--client", client, "--http", http, "--data"])
-                .arg(directory.join(node.to_string()))
-                .args(flags);
-            let process = Process::spawn_logged(&mut command, &cluster.log_file(node))?;
-            cluster.processes.push(process);
-        }
-        Ok(cluster)
+    /// Adds a node that does not run yet, and returns its number.
+    ///
+    /// # Errors
+    /// If its [volume](Self::volume) can't be made.
+    pub fn add(&mut self, addresses: Addresses) -> Result<usize, String> {
+        let node = self.nodes.len() + 1;
+        let volume = self.volume(node);
+        fs::create_dir_all(&volume).map_err(|error| format!("{}: {error}", volume.display()))?;
+        self.nodes.push(Node { addresses, entry_flags: Vec::new(), process: None, is_stopped: false });
+        Ok(node)
     }
 
-    async fn wait_whole(&mut self) -> Result<(), String> {
+    /// From its next start on the node is a founder, with its number as its id and these further flags. It reaches the
+    /// founders at `peers`, in the order of their numbers.
+    pub fn make_founder(&mut self, node: usize, peers: &[SocketAddr], flags: &[&str]) {
+        let members: Vec<_> = (1..).zip(peers).map(|(id, peer)| format!("{id}={peer}")).collect();
+        let entry = ["--node", &node.to_string(), "--cluster", &members.join(",")];
+        self.nodes[node - 1].entry_flags = owned(&[&entry, flags].concat());
+    }
+
+    /// From its next start on the node joins the cluster through these nodes.
+    pub fn make_joiner(&mut self, node: usize, contacts: &[usize]) {
+        let peer = |node| self.addresses(node).peer.to_string();
+        let contacts: Vec<_> = contacts.iter().copied().map(peer).collect();
+        self.nodes[node - 1].entry_flags = owned(&["--join", &contacts.join(","), "--peer", &peer(node)]);
+    }
+
+    /// Starts a node that does not run, and returns the id of its process. `server` runs the program, and gets the
+    /// arguments of `serve` here.
+    ///
+    /// # Errors
+    /// If the log can't be opened, or the program can't be run.
+    pub fn spawn_with(&mut self, node: usize, mut server: Command) -> Result<u32, String> {
+        let Addresses { client, peer, http } = self.addresses(node);
+        server
+            .arg("serve")
+            .args(&self.nodes[node - 1].entry_flags)
+            .args(["--peer-listen", &peer.to_string(), "--client", &client.to_string(), "--http", &http.to_string()])
+            .arg("--data")
+            .arg(self.data(node))
+            .args(&self.flags)
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(open_log(&self.log_file(node))?);
+
+        let process = Process::spawn(&mut server)?;
+        let node = &mut self.nodes[node - 1];
+        node.is_stopped = false;
+        Ok(node.process.insert(process).id())
+    }
+
+    /// Waits until all nodes that were started are ready, and every shard has a leader.
+    ///
+    /// # Errors
+    /// If a node ends, or the time runs out.
+    pub async fn wait_whole(&mut self) -> Result<(), String> {
+        let running = self.nodes.iter().filter(|node| node.process.is_some()).count();
         let look = async || {
             // It is no use to wait for a node that has ended.
             if let Err(ended) = self.check_running() {
                 return Ok(Err(ended));
             }
-            let client = self.builder().deadline(Duration::from_secs(1)).connect().await;
-            let status = client.map_err(|error| error.to_string())?.status().await;
-            what_is_missing(&status.map_err(|error| error.to_string())?, self.processes.len()).map_or(Ok(Ok(())), Err)
+            let status = self.client(Duration::from_secs(1)).await?.status().await;
+            what_is_missing(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
         };
         let whole = until(WHOLE_WAIT, look).await;
         whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", WHOLE_WAIT.as_secs()))?
-    }
-
-    /// Checks that all nodes still run.
-    ///
-    /// # Errors
-    /// Names a node that has ended, with its last output.
-    pub fn check_running(&mut self) -> Result<(), String> {
-        let ended = (1..).zip(&mut self.processes).find_map(|(node, process)| Some((node, process.ended()?)));
-        let Some((node, status)) = ended else { return Ok(()) };
-        Err(format!("node {node} ended by itself with {status}: {}", last_lines(&self.log_file(node), SHOWN_LINES)))
-    }
-
-    /// Where a node listens.
-    #[must_use]
-    pub fn addresses(&self, node: usize) -> &Addresses {
-        &self.addresses[node - 1]
-    }
-
-    /// The id of a node's process.
-    #[must_use]
-    pub fn process(&self, node: usize) -> u32 {
-        self.processes[node - 1].id()
-    }
-
-    /// Hands over the processes, in the order of the nodes.
-    #[must_use]
-    pub fn into_processes(self) -> Vec<Process> {
-        self.processes
     }
 
     /// A client that knows all nodes, and whose calls have this deadline.
@@ -132,17 +179,114 @@ impl LocalCluster {
     /// # Errors
     /// If no node answers.
     pub async fn client(&self, deadline: Duration) -> Result<Client, String> {
-        let client = self.builder().deadline(deadline).connect().await;
+        let client = Client::builder().endpoints(self.endpoints()).deadline(deadline).connect().await;
         client.map_err(|error| format!("no client could be made: {error}"))
     }
 
-    fn builder(&self) -> ClientBuilder {
-        Client::builder().endpoints(self.addresses.iter().map(|own| own.client.clone()))
+    /// The addresses of all nodes for clients.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.addresses.client.to_string()).collect()
     }
 
-    fn log_file(&self, node: usize) -> PathBuf {
-        self.directory.join(format!("{node}.log"))
+    /// Where a node listens.
+    #[must_use]
+    pub fn addresses(&self, node: usize) -> Addresses {
+        self.nodes[node - 1].addresses
     }
+
+    /// The folder on which a node's own disk may be mounted.
+    #[must_use]
+    pub fn volume(&self, node: usize) -> PathBuf {
+        self.directory.join("data").join(node.to_string())
+    }
+
+    /// A node's data directory. It is below the volume, which may also hold `lost+found`.
+    #[must_use]
+    pub fn data(&self, node: usize) -> PathBuf {
+        self.volume(node).join("kv")
+    }
+
+    /// The file with a node's log.
+    #[must_use]
+    pub fn log_file(&self, node: usize) -> PathBuf {
+        self.directory.join(format!("node-{node}.log"))
+    }
+
+    /// The id of a node's process, from its start until it is killed or known to [have ended](Self::has_ended).
+    #[must_use]
+    pub fn process(&self, node: usize) -> Option<u32> {
+        self.nodes[node - 1].process.as_ref().map(Process::id)
+    }
+
+    /// Hands over the processes, in the order of the nodes.
+    #[must_use]
+    pub fn into_processes(self) -> Vec<Process> {
+        self.nodes.into_iter().filter_map(|node| node.process).collect()
+    }
+
+    /// Whether a node has a process that is not stopped.
+    #[must_use]
+    pub fn runs(&self, node: usize) -> bool {
+        self.process(node).is_some() && !self.nodes[node - 1].is_stopped
+    }
+
+    /// Checks that no node has ended by itself.
+    ///
+    /// # Errors
+    /// Names a node that has ended, with the end of its log.
+    pub fn check_running(&mut self) -> Result<(), String> {
+        let ended = (1..).zip(&mut self.nodes).find_map(|(node, own)| Some((node, own.process.as_mut()?.ended()?)));
+        let Some((node, status)) = ended else { return Ok(()) };
+        Err(format!("node {node} ended by itself with {status}: {}", last_lines(&self.log_file(node), SHOWN_LINES)))
+    }
+
+    /// The status of a node that has ended by itself. The node then has no process, so this reports it once.
+    pub fn has_ended(&mut self, node: usize) -> Option<ExitStatus> {
+        let status = self.nodes[node - 1].process.as_mut()?.ended()?;
+        self.nodes[node - 1].process = None;
+        Some(status)
+    }
+
+    /// Kills nodes with SIGKILL, all of them before it waits for the first. Returns those that had ended by themselves
+    /// before, with their status.
+    pub fn kill(&mut self, nodes: &[usize]) -> Vec<(usize, ExitStatus)> {
+        for node in nodes {
+            self.signal(*node, Signal::KILL);
+        }
+        let ended = nodes.iter().filter_map(|node| {
+            let status = self.nodes[node - 1].process.take()?.wait()?;
+            (status.signal() != Some(Signal::KILL.as_raw())).then_some((*node, status))
+        });
+        ended.collect()
+    }
+
+    /// Tells a node to end, as an operator does (SIGTERM).
+    pub fn tell_to_end(&mut self, node: usize) {
+        self.signal(node, Signal::TERM);
+    }
+
+    /// Stops a node as it is (SIGSTOP), until [`Self::resume`].
+    pub fn stop(&mut self, node: usize) {
+        self.signal(node, Signal::STOP);
+        self.nodes[node - 1].is_stopped = true;
+    }
+
+    /// Resumes a stopped node.
+    pub fn resume(&mut self, node: usize) {
+        self.signal(node, Signal::CONT);
+        self.nodes[node - 1].is_stopped = false;
+    }
+
+    fn signal(&mut self, node: usize, signal: Signal) {
+        if let Some(process) = &mut self.nodes[node - 1].process {
+            process.signal(signal);
+        }
+    }
+}
+
+fn owned(words: &[&str]) -> Vec<String> {
+    words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 /// Says why a cluster with so many running nodes is not whole: a node is not ready, or a shard has no leader.

@@ -14,7 +14,7 @@ mod wait;
 pub use self::{
     cluster::{Addresses, LocalCluster, what_is_missing},
     ports::free_ports,
-    process::{Process, last_lines, open_log},
+    process::{Process, last_lines},
     server::find_server,
     tamper::Tampered,
     wait::until,

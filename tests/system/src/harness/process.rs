@@ -68,10 +68,7 @@ impl Drop for Process {
 }
 
 /// Opens a file to which a process appends its output.
-///
-/// # Errors
-/// If it can't be opened.
-pub fn open_log(log: &Path) -> Result<File, String> {
+pub(super) fn open_log(log: &Path) -> Result<File, String> {
     let file = File::options().create(true).append(true).open(log);
     file.map_err(|error| format!("{} can't be opened: {error}", log.display()))
 }

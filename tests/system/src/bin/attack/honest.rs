@@ -144,7 +144,7 @@ impl Honest {
         let newcomers = Arc::new(Newcomers::default());
         let coming = tokio::spawn({
             let newcomers = Arc::clone(&newcomers);
-            let address = cluster.addresses(attacked).client.clone();
+            let address = cluster.addresses(attacked).client.to_string();
             async move {
                 for number in 0.. {
                     tokio::spawn(Arc::clone(&newcomers).come(address.clone(), number));

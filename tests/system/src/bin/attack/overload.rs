@@ -116,7 +116,7 @@ async fn under(cluster: &LocalCluster, options: &Options, out: u32, length: Dura
 fn resident(cluster: &LocalCluster) -> Result<u64, String> {
     let mut most = 0;
     for node in 1..=NODES {
-        let process = cluster.process(node);
+        let process = cluster.process(node).ok_or("a node does not run")?;
         most = most.max(usage::usage(process)?.resident_bytes);
     }
     Ok(most)

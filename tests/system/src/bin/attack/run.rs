@@ -80,8 +80,8 @@ async fn run_in(options: &Options, kinds: &[Kind], layout: &Layout) -> Result<bo
 }
 
 async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, honest: &Honest) -> Result<Line, String> {
-    let node = cluster.process(ATTACKED);
-    let addresses = cluster.addresses(ATTACKED).clone();
+    let node = cluster.process(ATTACKED).ok_or("the attacked node does not run")?;
+    let addresses = cluster.addresses(ATTACKED);
     let target = match kind.port {
         Port::Client => addresses.client,
         Port::Peer => addresses.peer,
@@ -103,7 +103,7 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
         let (window, newcomers) = honest.window(length).await;
         quiet.add(window, newcomers, usage::usage(node)?.cpu.saturating_sub(cpu));
 
-        let mut attackers = Attackers::start(kind, &target, options)?;
+        let mut attackers = Attackers::start(kind, &target.to_string(), options)?;
         peak.during(node, attackers.begun()).await??;
         peak.during(node, sleep(SETTLE_PAUSE)).await?;
         let cpu = peak.look(node)?.cpu;

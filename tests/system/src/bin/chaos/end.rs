@@ -106,7 +106,7 @@ async fn keep_metrics(world: &World) {
     for node in world.nodes() {
         let (address, directory) = {
             let cluster = world.cluster.borrow();
-            (cluster.http_address(node), cluster.setup().directory.clone())
+            (cluster.addresses(node).http, cluster.setup().directory.clone())
         };
         let asked = async {
             let mut stream = TcpStream::connect(address).await?;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kv_client::{Client, ClientBuilder};
+use kv_client::Client;
 use kv_judge::{
     history::{
         recorder::Recorder,
@@ -156,11 +156,12 @@ async fn run_in(
     for node in cluster.numbers() {
         cluster.spawn(node)?;
     }
+    cluster.wait_whole().await?;
 
-    let endpoints: Vec<_> = cluster.machines().map(|node| cluster.client_address(node).to_string()).collect();
+    let endpoints = cluster.endpoints();
     let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
     let builder = || Client::builder().endpoints(endpoints.clone()).connect_timeout(CONNECT_WAIT).deadline(deadline);
-    let client = connect(&builder, &mut cluster).await?;
+    let client = builder().connect().await.map_err(|error| error.to_string())?;
 
     let path = directory.join("run.jsonl");
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
@@ -241,24 +242,6 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
         None => println!("network     a namespace for each node{}", if setup.proxies { ", with proxies" } else { "" }),
         Some(why) => println!("network     loopback{}: {why}", if setup.proxies { " with proxies" } else { "" }),
     }
-}
-
-/// Connects once the cluster is founded.
-async fn connect(builder: &impl Fn() -> ClientBuilder, cluster: &mut Cluster) -> Result<Client, String> {
-    let mut last = String::new();
-    for _ in 0..START_WAIT.as_secs() {
-        for node in cluster.numbers() {
-            if let Some(status) = cluster.has_ended(node) {
-                return Err(format!("node {node} did not start: {status}: {}", cluster.last_words(node)));
-            }
-        }
-        match builder().connect().await {
-            Ok(client) => return Ok(client),
-            Err(error) => last = error.to_string(),
-        }
-        sleep(Duration::from_secs(1)).await;
-    }
-    Err(format!("no client could connect: {last}"))
 }
 
 /// Runs the nemeses for the time of the run.

@@ -13,7 +13,7 @@ use kv_client::{
     load::Kv,
 };
 use kv_proto::v1::kv_client::KvClient;
-use kv_tests::harness::{LocalCluster, Process, free_ports, until};
+use kv_tests::harness::{Addresses, LocalCluster, until};
 use tonic::transport::Endpoint;
 
 use super::{Kind, NODES, System, UNARY_CONNECTIONS, version};
@@ -34,10 +34,11 @@ pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
     Ok(server.to_string_lossy().into_owned())
 }
 
-/// Starts so many nodes with these further settings.
+/// Founds a cluster with these further settings, and then starts the nodes that join it. Only founders get calls.
 pub(super) async fn start(
     kind: Kind,
-    nodes: usize,
+    founders: usize,
+    joiners: usize,
     server: Option<PathBuf>,
     settings: &[&str],
     place: &Path,
@@ -48,8 +49,14 @@ pub(super) async fn start(
         Kind::KvLease => &["--read-lease"],
         _ => &[],
     };
-    let cluster = LocalCluster::start(Path::new(&server), place, nodes, &[settings, of_kind].concat()).await?;
-    let addresses = (1..=nodes).map(|node| cluster.addresses(node).client.clone()).collect();
+
+    let mut cluster = LocalCluster::start(Path::new(&server), place, founders, &[settings, of_kind].concat()).await?;
+    let addresses = cluster.endpoints();
+    for _ in 0..joiners {
+        let node = cluster.add(Addresses::free()?)?;
+        cluster.make_joiner(node, &[1]);
+        cluster.spawn_with(node, Command::new(&server))?;
+    }
     Ok(System { kind, version, addresses, processes: cluster.into_processes() })
 }
 
@@ -62,22 +69,10 @@ pub(super) async fn start_shaped(
 ) -> Result<(System, Layout), String> {
     let members = shape.members.to_string();
     let settings = [settings, &["--members", &members]].concat();
-    let mut system = start(Kind::Kv, shape.founders, server.clone(), &settings, place).await?;
+    let system = start(Kind::Kv, shape.founders, shape.joiners, server, &settings, place).await?;
     let client =
         Client::builder().endpoints(system.addresses.clone()).connect().await.map_err(|error| error.to_string())?;
     let layout = async || client.admin().layout().await.map_err(|error| error.to_string());
-
-    let contact = layout().await?.nodes[0].peer_address.clone();
-    for joiner in 0..shape.joiners {
-        let [peer, client] = free_ports()?.map(|port| format!("127.0.0.1:{port}"));
-        let mut command = Command::new(program(server.clone())?);
-        let data = place.join(format!("joiner-{joiner}"));
-        command
-            .args(["serve", "--join", &contact, "--peer", &peer, "--client", &client, "--data"])
-            .arg(&data)
-            .args(&settings);
-        system.processes.push(Process::spawn_logged(&mut command, &data.with_extension("log"))?);
-    }
 
     let members = system.processes.len() * shape.members;
     let has_its_members = async || {

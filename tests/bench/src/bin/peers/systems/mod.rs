@@ -55,7 +55,7 @@ impl System {
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
             Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
-                kv::start(kind, NODES, server, settings, &place).await?
+                kv::start(kind, NODES, 0, server, settings, &place).await?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
             Kind::Echo => echo::start(kind, &place)?,

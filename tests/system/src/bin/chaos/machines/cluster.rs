@@ -1,17 +1,16 @@
-//! The nodes of a run: where each listens, which server it runs, and its process.
+//! The harness' cluster on the machines of a run: their networks, disks and clocks, and which server each runs.
 //!
 //! A node that ends by itself is a violation, unless a fault was made that has to end it.
 
 use std::{
     fs,
     net::SocketAddr,
-    os::unix::process::ExitStatusExt,
+    ops::{Deref, DerefMut},
     path::{Path, PathBuf},
-    process::{Command, ExitStatus, Stdio},
+    process::Command,
 };
 
-use kv_tests::harness::{Process, Tampered, free_ports, last_lines, open_log};
-use rustix::process::Signal;
+use kv_tests::harness::{Addresses, LocalCluster, Tampered, last_lines};
 
 use super::{
     disks::Disk,
@@ -56,9 +55,11 @@ pub(crate) struct Setup {
     pub(crate) flags: Vec<String>,
 }
 
-/// All nodes. Dropping it kills them, unmounts their disks and removes their network.
+/// All nodes, with the methods of [`LocalCluster`] for their processes and files. Dropping it kills them, unmounts
+/// their disks and removes their network.
 pub(crate) struct Cluster {
     setup: Setup,
+    local: LocalCluster,
     nodes: Vec<Node>,
     disks: Vec<Disk>,
     /// Dropped after the processes in the namespaces have ended.
@@ -66,22 +67,13 @@ pub(crate) struct Cluster {
 }
 
 struct Node {
-    process: Option<Process>,
     lies: Option<Tampered>,
-    stopped: bool,
     /// It runs the older server.
     is_older: bool,
     /// Its id in the cluster; 0 while it joins. A founder's is its number here.
     id: u64,
-    /// It joined the cluster.
-    has_joined: bool,
     /// The machine has no node now.
     is_spare: bool,
-    client: SocketAddr,
-    http: SocketAddr,
-    peer: SocketAddr,
-    /// The value of its flag `--cluster`.
-    members: String,
 }
 
 impl Cluster {
@@ -89,86 +81,74 @@ impl Cluster {
     pub(crate) fn prepare(setup: Setup) -> Result<(Self, Links), String> {
         let machines = setup.nodes + setup.spares;
         let namespaces = setup.namespaces.then(|| Namespaces::new(machines)).transpose()?;
-        let mut cluster = Self { nodes: Vec::new(), disks: Vec::new(), namespaces, setup };
+        let mut flags = vec!["--insecure"];
+        flags.extend(setup.flags.iter().map(String::as_str));
+        let local = LocalCluster::new(&setup.directory, &flags);
+
+        let mut cluster = Self { setup, local, nodes: Vec::new(), disks: Vec::new(), namespaces };
         for node in 1..=machines {
-            let directory = cluster.setup.directory.join("data").join(node.to_string());
-            if cluster.setup.disks {
-                let image = cluster.setup.directory.join(format!("disk-{node}.img"));
-                cluster.disks.push(Disk::new(image, directory)?);
-            } else {
-                fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
-            }
-            if cluster.setup.clocks {
-                cluster.set_clock(node, 0)?;
-            }
-            let made = cluster.place(node)?;
-            cluster.nodes.push(made);
+            cluster.add_machine(node)?;
         }
         let links = cluster.link()?;
         Ok((cluster, links))
     }
 
-    fn place(&self, node: usize) -> Result<Node, String> {
-        let (client, peer, http) = match &self.namespaces {
-            Some(namespaces) => {
-                let address = |port: u16| {
-                    let text = format!("{}:{port}", namespaces.network().address(node));
-                    text.parse::<SocketAddr>().map_err(|error| format!("{text}: {error}"))
-                };
-                (address(CLIENT_PORT)?, address(PEER_PORT)?, address(HTTP_PORT)?)
-            }
-            None => free_ports::<3>()?.map(|port| SocketAddr::from(([127, 0, 0, 1], port))).into(),
-        };
-        Ok(Node {
-            process: None,
-            lies: None,
-            stopped: false,
-            is_older: self.setup.older.is_some(),
-            id: node as u64,
-            has_joined: false,
-            is_spare: node > self.setup.nodes,
-            client,
-            http,
-            peer,
-            members: String::new(),
-        })
+    fn add_machine(&mut self, node: usize) -> Result<(), String> {
+        self.local.add(self.place(node)?)?;
+        let is_older = self.setup.older.is_some();
+        self.nodes.push(Node { lies: None, is_older, id: node as u64, is_spare: node > self.setup.nodes });
+
+        if self.setup.disks {
+            let image = self.setup.directory.join(format!("disk-{node}.img"));
+            self.disks.push(Disk::new(image, self.local.volume(node))?);
+        }
+        if self.setup.clocks {
+            self.set_clock(node, 0)?;
+        }
+        Ok(())
     }
 
-    /// Gives every node the addresses of the others, with proxies in between if they are asked for.
+    fn place(&self, node: usize) -> Result<Addresses, String> {
+        let Some(namespaces) = &self.namespaces else { return Addresses::free() };
+        let address = |port: u16| {
+            let text = format!("{}:{port}", namespaces.network().address(node));
+            text.parse().map_err(|error| format!("{text}: {error}"))
+        };
+        Ok(Addresses { client: address(CLIENT_PORT)?, peer: address(PEER_PORT)?, http: address(HTTP_PORT)? })
+    }
+
+    /// Gives every founder the addresses of the others, with proxies in between if they are asked for.
     fn link(&mut self) -> Result<Links, String> {
         let mut links = Links::default();
         for from in self.numbers() {
-            let mut members = Vec::new();
+            let mut peers = Vec::new();
             for to in self.numbers() {
-                members.push(format!("{to}={}", self.link_from(from, to, &mut links)?));
+                peers.push(self.link_from(from, to, &mut links)?);
             }
-            self.nodes[from - 1].members = members.join(",");
+            self.local.make_founder(from, &peers, &["--shards", &self.setup.shards.to_string()]);
         }
         Ok(links)
     }
 
     /// The address at which a node reaches another.
-    fn link_from(&self, from: usize, to: usize, links: &mut Links) -> Result<String, String> {
-        let target = self.nodes[to - 1].peer;
+    fn link_from(&self, from: usize, to: usize, links: &mut Links) -> Result<SocketAddr, String> {
+        let target = self.local.addresses(to).peer;
         let port = u16::try_from(to).map_err(|error| error.to_string())? + PROXY_PORT;
+        let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
         match &self.namespaces {
-            _ if !self.setup.proxies => Ok(target.to_string()),
+            _ if !self.setup.proxies => Ok(target),
             Some(namespaces) => {
                 // The address is the same on all nodes, since a node also tells the others the address that it has for
                 // itself.
-                let listen = SocketAddr::from(([127, 0, 0, 1], port));
                 if from != to {
-                    links.add((from, to), listen, target, Some(namespaces.network().file(from)))?;
+                    links.add((from, to), loopback(port), target, Some(namespaces.network().file(from)))?;
                 }
-                Ok(listen.to_string())
+                Ok(loopback(port))
             }
-            None if from != to => {
-                let listen = SocketAddr::from(([127, 0, 0, 1], 0));
-                links.add((from, to), listen, target, None).map(|address| address.to_string())
-            }
+            None if from != to => links.add((from, to), loopback(0), target, None),
             // A node announces this address of itself to the others. Nothing listens there, so that no connection
             // bypasses a proxy.
-            None => Ok("127.0.0.1:1".to_owned()),
+            None => Ok(loopback(1)),
         }
     }
 
@@ -205,26 +185,6 @@ impl Cluster {
     /// A node's disk, if nodes have disks of their own.
     pub(crate) fn disk(&self, node: usize) -> Option<Disk> {
         self.disks.get(node - 1).cloned()
-    }
-
-    /// A node's address for clients.
-    pub(crate) fn client_address(&self, node: usize) -> SocketAddr {
-        self.nodes[node - 1].client
-    }
-
-    /// A node's address for HTTP.
-    pub(crate) fn http_address(&self, node: usize) -> SocketAddr {
-        self.nodes[node - 1].http
-    }
-
-    /// A node's data directory. It is below the mount point, which also holds `lost+found`.
-    pub(crate) fn data(&self, node: usize) -> PathBuf {
-        self.setup.directory.join("data").join(node.to_string()).join("kv")
-    }
-
-    /// The file with a node's output.
-    pub(crate) fn log_file(&self, node: usize) -> PathBuf {
-        self.setup.directory.join(format!("node-{node}.log"))
     }
 
     /// The file in which strace records a node's system calls.
@@ -267,28 +227,6 @@ impl Cluster {
             command.arg(&server);
         }
 
-        let place = &self.nodes[node - 1];
-        command.args(["serve", "--insecure"]);
-        if place.has_joined {
-            let others = self.nodes.iter().map(|other| other.peer).filter(|other| *other != place.peer);
-            let others: Vec<_> = others.map(|other| other.to_string()).collect();
-            command.args(["--join", &others.join(","), "--peer", &place.peer.to_string()]);
-        } else {
-            command
-                .args(["--node", &node.to_string(), "--cluster", &place.members])
-                .args(["--shards", &self.setup.shards.to_string()]);
-        }
-        command
-            .args(["--peer-listen", &place.peer.to_string()])
-            .args(["--client", &place.client.to_string()])
-            .args(["--http", &place.http.to_string()])
-            .arg("--data")
-            .arg(self.data(node))
-            .args(&self.setup.flags)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(open_log(&self.log_file(node))?);
-
         if let Some(library) = Tool::Libfaketime.path().filter(|_| self.setup.clocks) {
             command
                 .env("LD_PRELOAD", library)
@@ -297,36 +235,11 @@ impl Cluster {
                 .env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
         }
 
-        let process = Process::spawn(&mut command)?;
-        let lies = self
-            .setup
-            .lies
-            .then(|| Tampered::new(process.id(), "fdatasync", "retval=0", self.trace_file(node)))
-            .transpose();
-        // The node keeps its process even if strace could not attach, so that error is returned last.
-        let place = &mut self.nodes[node - 1];
-        place.process = Some(process);
-        place.stopped = false;
-        place.lies = lies?;
-        Ok(())
-    }
-
-    /// The process of a node that runs.
-    pub(crate) fn process(&self, node: usize) -> Option<u32> {
-        self.nodes[node - 1].process.as_ref().map(Process::id)
-    }
-
-    /// Kills nodes with SIGKILL, all of them before it waits for the first. Returns those that had ended by themselves
-    /// before, with their status.
-    pub(crate) fn kill(&mut self, nodes: &[usize]) -> Vec<(usize, ExitStatus)> {
-        for node in nodes {
-            self.signal(*node, Signal::KILL);
+        let process = self.local.spawn_with(node, command)?;
+        if self.setup.lies {
+            self.nodes[node - 1].lies = Some(Tampered::new(process, "fdatasync", "retval=0", self.trace_file(node))?);
         }
-        let ended = nodes.iter().filter_map(|node| {
-            let status = self.nodes[node - 1].process.take()?.wait()?;
-            (status.signal() != Some(Signal::KILL.as_raw())).then_some((*node, status))
-        });
-        ended.collect()
+        Ok(())
     }
 
     /// The id of a node in the cluster; 0 while it joins.
@@ -341,9 +254,11 @@ impl Cluster {
 
     /// From its next start on the node is a new one, which joins the cluster.
     pub(crate) fn renew(&mut self, node: usize) {
+        let others: Vec<_> = self.machines().filter(|other| *other != node).collect();
+        self.local.make_joiner(node, &others);
+
         let place = &mut self.nodes[node - 1];
         place.id = 0;
-        place.has_joined = true;
         place.is_older = false;
         place.is_spare = false;
     }
@@ -363,44 +278,23 @@ impl Cluster {
         self.nodes[node - 1].is_older = is_older;
     }
 
-    /// Tells a node to end, as an operator does (SIGTERM).
-    pub(crate) fn tell_to_end(&mut self, node: usize) {
-        self.signal(node, Signal::TERM);
-    }
-
-    /// Stops a node as it is (SIGSTOP), until [`Cluster::resume`].
-    pub(crate) fn stop(&mut self, node: usize) {
-        self.signal(node, Signal::STOP);
-        self.nodes[node - 1].stopped = true;
-    }
-
-    /// Resumes a stopped node.
-    pub(crate) fn resume(&mut self, node: usize) {
-        self.signal(node, Signal::CONT);
-        self.nodes[node - 1].stopped = false;
-    }
-
-    fn signal(&mut self, node: usize, signal: Signal) {
-        if let Some(process) = &mut self.nodes[node - 1].process {
-            process.signal(signal);
-        }
-    }
-
-    /// The status of a node that was started and has ended by itself.
-    pub(crate) fn has_ended(&mut self, node: usize) -> Option<ExitStatus> {
-        let status = self.nodes[node - 1].process.as_mut()?.ended()?;
-        self.nodes[node - 1].process = None;
-        Some(status)
-    }
-
-    /// Whether a node was started and not stopped.
-    pub(crate) fn runs(&self, node: usize) -> bool {
-        self.nodes[node - 1].process.is_some() && !self.nodes[node - 1].stopped
-    }
-
     /// The last lines of a node's output.
     pub(crate) fn last_words(&self, node: usize) -> String {
         last_lines(&self.log_file(node), SHOWN_LINES)
+    }
+}
+
+impl Deref for Cluster {
+    type Target = LocalCluster;
+
+    fn deref(&self) -> &LocalCluster {
+        &self.local
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut LocalCluster {
+        &mut self.local
     }
 }
 

@@ -212,7 +212,7 @@ impl<'a> Victim<'a> {
         }
 
         let keys = self.keys().await;
-        let address = world.cluster.borrow().client_address(node).to_string();
+        let address = world.cluster.borrow().addresses(node).client.to_string();
         let unanswered = own_reads::read_at(&address, &world.recorder, world.caller().number(), &keys).await;
         let unanswered =
             unanswered.map(|keys| keys.first().map(|(key, why)| format!("{} keys, first {key}: {why}", keys.len())));

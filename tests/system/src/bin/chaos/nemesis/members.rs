@@ -186,7 +186,7 @@ fn start_anew(world: &World, node: usize) -> Result<(), String> {
 
 /// Waits until the map has a member at the node's address that it had not `before`, and notes its id.
 async fn until_member(world: &World, change: &mut Change<'_>, node: usize, before: &Layout) -> Result<NodeId, String> {
-    let address = world.cluster.borrow().client_address(node).to_string();
+    let address = world.cluster.borrow().addresses(node).client.to_string();
     loop {
         let layout = change.look(&format!("the new node at {address} is a member")).await?;
         let new = layout.nodes.iter().find(|new| new.client_address == address && before.node(new.node).is_none());

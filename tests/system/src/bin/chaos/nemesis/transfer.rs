@@ -30,7 +30,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
         let to = others[random.usize(0..others.len())];
 
         let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
-        let address = world.cluster.borrow().client_address(node);
+        let address = world.cluster.borrow().addresses(node).client;
         let request = TransferLeaderRequest { shard: shard.shard.0, to: to.0 };
         asked += 1;
         // The node rightly refuses if the leader has changed or the other replica lags.

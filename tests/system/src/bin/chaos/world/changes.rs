@@ -146,7 +146,7 @@ impl<'a> Change<'a> {
     pub(crate) async fn request(&mut self, node: NodeId, standing: v1::Standing) -> bool {
         let nodes = self.world.nodes();
         self.operations += 1;
-        let address = self.world.cluster.borrow().client_address(nodes[self.operations % nodes.len()]);
+        let address = self.world.cluster.borrow().addresses(nodes[self.operations % nodes.len()]).client;
         let request = ChangeNodeRequest { node: node.0, standing: standing.into(), forwarded: false };
         let asked = async {
             let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
