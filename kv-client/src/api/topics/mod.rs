@@ -41,6 +41,7 @@ mod publish;
 mod purge;
 mod refusals;
 mod subscriber;
+mod transactions;
 mod turns;
 mod worker;
 
@@ -68,10 +69,11 @@ pub use self::{
     message::Message,
     options::{TopicOptions, WhenFull},
     position::{Position, Start},
-    publish::{Publish, Published},
+    publish::Publish,
     subscriber::{Received, Subscribe, Subscriber},
     worker::{CONCURRENCY_MAX, Job, JobError, Trouble, Work, Worked},
 };
+pub use super::operations::transaction::topic_step::Published;
 use super::{client::Client, operations::transaction::Transaction};
 use crate::model::{
     error::{Error, ErrorKind, Outcome, Result},

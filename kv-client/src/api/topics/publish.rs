@@ -14,7 +14,7 @@ use kv_core::{
 use kv_proto::{convert::message_to_value, v1::TopicMessage};
 use tokio::time::{Instant, timeout_at};
 
-use super::{BATCH_MAX, Topic, invalid, lifecycle::Layout, time_of, unexpected_result};
+use super::{BATCH_MAX, Published, Topic, invalid, lifecycle::Layout, time_of, unexpected_result};
 use crate::{
     api::operations::{Call, transaction::Transaction},
     model::{
@@ -32,20 +32,6 @@ pub struct Publish {
     delay: Option<Duration>,
     id: Option<Bytes>,
     deadline: Option<Duration>,
-}
-
-/// The place of a published message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Published {
-    /// Its partition.
-    pub partition: u32,
-    /// Its offset. The further messages of a batch follow it.
-    pub offset: u64,
-    /// Whether it waits for its delay. It will get this offset or a higher one.
-    pub is_delayed: bool,
-    /// Whether an earlier publish had the same id. This is the place of that one, and nothing new is stored.
-    pub is_duplicate: bool,
 }
 
 impl Topic {

@@ -1,42 +1,12 @@
 //! The errors for the refusals of a partition.
 
-use kv_core::{
-    counter::NotCounted,
-    error::Error as CoreError,
-    refusal::Refusal,
-    topic::{GROUPS_MAX, TopicCommand},
-};
+use kv_core::{refusal::Refusal, topic::TopicCommand};
 
 use super::Topic;
 use crate::model::{
     error::{Error, ErrorKind},
     poison::lock,
 };
-
-impl Error {
-    /// The error for a refused transaction, which may have had a command on this topic.
-    pub(crate) fn of_refusal(refusal: Refusal, topic: &str) -> Self {
-        let (kind, message) = match refusal {
-            Refusal::NoNumber => return CoreError::from(NotCounted::NoNumber).into(),
-            Refusal::Overflow => return CoreError::from(NotCounted::Overflow).into(),
-            Refusal::NoTopic => (ErrorKind::NotFound, "was deleted; a new topic of that name has none of its messages".to_owned()),
-            Refusal::Damaged => (
-                ErrorKind::Invalid,
-                format!("is damaged: somebody has written other data below topics/{topic}/; delete the topic, or restore it"),
-            ),
-            Refusal::Full => (ErrorKind::Full, "is full; wait for its consumers, or raise its limits".to_owned()),
-            Refusal::NeverFits => (ErrorKind::Invalid, "has lower limits than this publish alone needs; send less, or raise them".to_owned()),
-            Refusal::Again => (ErrorKind::Timeout, "was still deleting old messages at the deadline; try again".to_owned()),
-            Refusal::Late => (
-                ErrorKind::Conflict,
-                "has settled this delivery already, or has taken it back after its visibility time; extend that time for long work".to_owned(),
-            ),
-            Refusal::TooManyGroups => (ErrorKind::Invalid, format!("has {GROUPS_MAX} groups already; remove one first")),
-            Refusal::NoGroup => (ErrorKind::NotFound, "has no such group".to_owned()),
-        };
-        Self::not_applied(kind, format!("the topic {topic} {message}"))
-    }
-}
 
 impl Topic {
     /// The error for a refusal. After a deletion the next call looks for a new topic of this name.

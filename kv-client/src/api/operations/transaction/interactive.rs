@@ -32,7 +32,6 @@ use crate::{
             lock::guard::LockGuard,
             rounds::{Rounds, pause},
         },
-        topics::{Delivery, Topic},
     },
     model::{
         error::{Error, ErrorKind, Outcome},
@@ -230,23 +229,6 @@ impl Txn {
         });
     }
 
-    /// Publishes a message with the commit: see [`Transaction::publish`].
-    pub fn publish(&self, topic: &Topic, value: impl IntoValue) {
-        self.publish_with_key(topic, "", value);
-    }
-
-    /// The same with the key that chooses the partition.
-    pub fn publish_with_key(&self, topic: &Topic, key: impl AsRef<[u8]>, value: impl IntoValue) {
-        let key = key.as_ref();
-        let value = value.into();
-        self.change(|commit| commit.publish_with_key(topic, key, value));
-    }
-
-    /// Acknowledges a delivery with the commit: see [`Transaction::ack`].
-    pub fn ack(&self, delivery: &Delivery) {
-        self.change(|commit| commit.ack(delivery));
-    }
-
     /// Commits only if this guard still holds its lock: see [`Transaction::fence`].
     pub fn fence(&self, guard: &LockGuard) {
         self.change(|commit| commit.fence(guard));
@@ -262,7 +244,7 @@ impl Txn {
         });
     }
 
-    fn change(&self, change: impl FnOnce(Transaction) -> Transaction) {
+    pub(crate) fn change(&self, change: impl FnOnce(Transaction) -> Transaction) {
         let commit = &mut lock(&self.notes).commit;
         *commit = change(std::mem::take(commit));
     }

@@ -5,23 +5,22 @@
 //! [`interactive`] builds such requests from what a closure reads and writes.
 
 pub(crate) mod interactive;
+pub(crate) mod topic_step;
 
 use std::{future::IntoFuture, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
     command::{self, Lifetime, Mutation, Transacted},
-    topic::{Publication, TopicCommand, TopicResult},
+    topic::TopicResult,
     types::{Key, Value},
 };
 use tokio::time::Instant;
 
+use self::topic_step::{Published, published};
 use super::{Call, lock::guard::LockGuard, rounds::Rounds};
 use crate::{
-    api::{
-        backend::Backend,
-        topics::{Delivery, Published, Topic, TopicPart},
-    },
+    api::{backend::Backend, topics::TopicPart},
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         operation::{Answer, Operation, key_of, ttl_of, unexpected_answer},
@@ -112,22 +111,6 @@ impl Transaction {
     /// The first counter takes no lock unless the transaction uses a topic, so any number of transactions can add to it at once.
     pub fn increment(self, key: impl AsRef<[u8]>, by: i64) -> Self {
         self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
-    }
-
-    /// Publishes a message if the transaction commits. A transaction publishes to one partition, and then acknowledges nothing.
-    pub fn publish(self, topic: &Topic, value: impl IntoValue) -> Self {
-        self.publish_with_key(topic, "", value)
-    }
-
-    /// The same with the [key](crate::topics::Publish::key) that chooses the partition.
-    pub fn publish_with_key(self, topic: &Topic, key: impl AsRef<[u8]>, value: impl IntoValue) -> Self {
-        self.on_topic(Ok(TopicPart::Publish(topic.publish(value).key(key))))
-    }
-
-    /// Acknowledges a delivery. If that has gone to another consumer, the transaction fails with `Conflict`. So its writes
-    /// happen once for each message. All deliveries of a transaction are of one group and one partition.
-    pub fn ack(self, delivery: &Delivery) -> Self {
-        self.on_topic(delivery.ack_part())
     }
 
     pub(crate) fn on_topic(mut self, part: Result<TopicPart>) -> Self {
@@ -269,15 +252,6 @@ pub struct Committed {
     /// The place of the first message that it has published.
     pub published: Option<Published>,
     pub(crate) topic: Option<TopicResult>,
-}
-
-fn published(command: &TopicCommand, result: &TopicResult) -> Option<Published> {
-    let Publication { offset, is_delayed, is_duplicate } = match *result {
-        TopicResult::Appended(offset) => Publication { offset, is_delayed: false, is_duplicate: false },
-        TopicResult::Published(publication) => publication,
-        _ => return None,
-    };
-    Some(Published { partition: command.partition.name().1, offset, is_delayed, is_duplicate })
 }
 
 /// The run of a [`Transaction`]; made by [`Client::transact`](crate::Client::transact).

@@ -1,0 +1,58 @@
+//! The step of a transaction that is on a topic: its result, and the errors for its refusals.
+
+use kv_core::{
+    counter::NotCounted,
+    error::Error as CoreError,
+    refusal::Refusal,
+    topic::{GROUPS_MAX, Publication, TopicCommand, TopicResult},
+};
+
+use crate::model::error::{Error, ErrorKind};
+
+/// The place of a published message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Published {
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset. The further messages of a batch follow it.
+    pub offset: u64,
+    /// Whether it waits for its delay. It will get this offset or a higher one.
+    pub is_delayed: bool,
+    /// Whether an earlier publish had the same id. This is the place of that one, and nothing new is stored.
+    pub is_duplicate: bool,
+}
+
+pub(super) fn published(command: &TopicCommand, result: &TopicResult) -> Option<Published> {
+    let Publication { offset, is_delayed, is_duplicate } = match *result {
+        TopicResult::Appended(offset) => Publication { offset, is_delayed: false, is_duplicate: false },
+        TopicResult::Published(publication) => publication,
+        _ => return None,
+    };
+    Some(Published { partition: command.partition.name().1, offset, is_delayed, is_duplicate })
+}
+
+impl Error {
+    /// The error for a refused transaction, which may have had a command on this topic.
+    pub(crate) fn of_refusal(refusal: Refusal, topic: &str) -> Self {
+        let (kind, message) = match refusal {
+            Refusal::NoNumber => return CoreError::from(NotCounted::NoNumber).into(),
+            Refusal::Overflow => return CoreError::from(NotCounted::Overflow).into(),
+            Refusal::NoTopic => (ErrorKind::NotFound, "was deleted; a new topic of that name has none of its messages".to_owned()),
+            Refusal::Damaged => (
+                ErrorKind::Invalid,
+                format!("is damaged: somebody has written other data below topics/{topic}/; delete the topic, or restore it"),
+            ),
+            Refusal::Full => (ErrorKind::Full, "is full; wait for its consumers, or raise its limits".to_owned()),
+            Refusal::NeverFits => (ErrorKind::Invalid, "has lower limits than this publish alone needs; send less, or raise them".to_owned()),
+            Refusal::Again => (ErrorKind::Timeout, "was still deleting old messages at the deadline; try again".to_owned()),
+            Refusal::Late => (
+                ErrorKind::Conflict,
+                "has settled this delivery already, or has taken it back after its visibility time; extend that time for long work".to_owned(),
+            ),
+            Refusal::TooManyGroups => (ErrorKind::Invalid, format!("has {GROUPS_MAX} groups already; remove one first")),
+            Refusal::NoGroup => (ErrorKind::NotFound, "has no such group".to_owned()),
+        };
+        Self::not_applied(kind, format!("the topic {topic} {message}"))
+    }
+}
