@@ -174,7 +174,7 @@ impl Delivery {
         self.group.end_together(&[self.id], &ending).await
     }
 
-    pub(crate) fn ack_part(&self) -> Result<TopicPart> {
+    pub(super) fn ack_part(&self) -> Result<TopicPart> {
         self.lease.has_verdict.store(true, Ordering::Relaxed);
         self.group.command(&[self.id], &Ending::of(Verdict::Done)?)
     }

@@ -57,8 +57,6 @@ use kv_core::{
     types::{self, Key, Value},
 };
 
-use self::lifecycle::Layout;
-pub(crate) use self::publish::TopicPart;
 pub use self::{
     claims::Claims,
     consumer::{Consume, Consumer, VISIBILITY_DEFAULT},
@@ -73,6 +71,7 @@ pub use self::{
     subscriber::{Received, Subscribe, Subscriber},
     worker::{CONCURRENCY_MAX, Job, JobError, Trouble, Work, Worked},
 };
+use self::{lifecycle::Layout, publish::TopicPart};
 pub use super::operations::transaction::topic_step::Published;
 use super::{client::Client, operations::transaction::Transaction};
 use crate::model::{

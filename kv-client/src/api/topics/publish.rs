@@ -1,11 +1,13 @@
 //! Publishing, and the part of a transaction that is on a topic. A plain publish is a transaction with only that part.
 
 use std::{
-    sync::atomic::Ordering,
+    any::Any,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, UNIX_EPOCH},
 };
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kv_core::{
     refusal::Refusal,
     ring,
@@ -16,7 +18,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{BATCH_MAX, Published, Topic, invalid, lifecycle::Layout, time_of, unexpected_result};
 use crate::{
-    api::operations::{Call, transaction::Transaction},
+    api::operations::{
+        Call,
+        transaction::{Transaction, topic_step::TopicStep},
+    },
     model::{
         error::{Error, Result},
         value::IntoValue,
@@ -148,16 +153,18 @@ impl IntoFuture for Publish {
 
 /// The part of a transaction that is on a topic.
 #[derive(Clone, Debug)]
-pub(crate) enum TopicPart {
+pub(super) enum TopicPart {
     /// Its partition is chosen when the transaction runs.
     Publish(Publish),
     Command(Topic, TopicCommand),
 }
 
-impl TopicPart {
-    /// Both parts as one command.
-    pub(crate) fn and(mut self, other: Self) -> Result<Self> {
-        match (&mut self, other) {
+impl TopicStep for TopicPart {
+    fn after(self, earlier: Arc<dyn TopicStep>) -> Result<Self> {
+        let earlier: Arc<dyn Any + Send + Sync> = earlier;
+        let mut both = Arc::unwrap_or_clone(earlier.downcast::<Self>().map_err(|_| one_partition())?);
+
+        match (&mut both, self) {
             (Self::Publish(all), Self::Publish(more)) if all.topic.name() == more.topic.name() => {
                 all.messages.extend(more.messages);
                 all.messages.truncate(BATCH_MAX + 1);
@@ -170,50 +177,51 @@ impl TopicPart {
             }
             _ => return Err(one_partition()),
         }
-        Ok(self)
+        Ok(both)
     }
 
-    /// Its command. These partitions have refused it as full.
-    pub(crate) async fn command(&self, full: &[Partition], deadline: Instant) -> Result<TopicCommand> {
+    fn command<'a>(&'a self, full: &'a [Partition], deadline: Instant) -> BoxFuture<'a, Result<TopicCommand>> {
         match self {
-            Self::Publish(publish) => publish.command(full, deadline.saturating_duration_since(Instant::now())).await,
-            Self::Command(_, command) => Ok(command.clone()),
+            Self::Publish(publish) => {
+                Box::pin(publish.command(full, deadline.saturating_duration_since(Instant::now())))
+            }
+            Self::Command(_, command) => Box::pin(async { Ok(command.clone()) }),
         }
     }
 
-    /// Whether this error is the refusal of its command.
-    pub(crate) fn has_caused(&self, error: &Error) -> bool {
+    fn has_caused(&self, error: &Error) -> bool {
         matches!(self, Self::Command(_, command) if error.key() == Some(command.partition.head().as_bytes()))
     }
 
-    /// Takes the refusal of its command. `Ok` if the transaction is to be sent again.
-    pub(crate) async fn refused(
-        &self,
-        command: &TopicCommand,
+    fn refused<'a>(
+        &'a self,
+        command: &'a TopicCommand,
         refusal: Refusal,
-        full: &mut Vec<Partition>,
+        full: &'a mut Vec<Partition>,
         deadline: Instant,
-    ) -> Result<()> {
-        let (Self::Publish(Publish { topic, .. }) | Self::Command(topic, _)) = self;
-        let error = topic.refused(refusal);
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let (Self::Publish(Publish { topic, .. }) | Self::Command(topic, _)) = self;
+            let error = topic.refused(refusal);
 
-        match refusal {
-            Refusal::Again if Instant::now() < deadline => Ok(()),
-            // A publisher goes on with a topic that was created anew.
-            Refusal::NoTopic if self.command(full, deadline).await?.topic_id != command.topic_id => Ok(()),
-            Refusal::NoTopic if matches!(command.action, TopicAction::Ack(..) | TopicAction::Fail(..)) => {
-                Err(topic.foreign_delivery())
-            }
-            Refusal::Full => {
-                full.push(command.partition.clone());
-                if !full.contains(&self.command(full, deadline).await?.partition) {
-                    return Ok(());
+            match refusal {
+                Refusal::Again if Instant::now() < deadline => Ok(()),
+                // A publisher goes on with a topic that was created anew.
+                Refusal::NoTopic if self.command(full, deadline).await?.topic_id != command.topic_id => Ok(()),
+                Refusal::NoTopic if matches!(command.action, TopicAction::Ack(..) | TopicAction::Fail(..)) => {
+                    Err(topic.foreign_delivery())
                 }
-                Err(timeout_at(deadline, topic.why_full(command)).await.ok().flatten().unwrap_or(error))
+                Refusal::Full => {
+                    full.push(command.partition.clone());
+                    if !full.contains(&self.command(full, deadline).await?.partition) {
+                        return Ok(());
+                    }
+                    Err(timeout_at(deadline, topic.why_full(command)).await.ok().flatten().unwrap_or(error))
+                }
+                Refusal::Late => Err(error.with_key(command.partition.head().as_bytes())),
+                _ => Err(error),
             }
-            Refusal::Late => Err(error.with_key(command.partition.head().as_bytes())),
-            _ => Err(error),
-        }
+        })
     }
 }
 

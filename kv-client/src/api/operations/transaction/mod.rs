@@ -17,10 +17,10 @@ use kv_core::{
 };
 use tokio::time::Instant;
 
-use self::topic_step::{Published, published};
+use self::topic_step::{Published, TopicStep, published};
 use super::{Call, lock::guard::LockGuard, rounds::Rounds};
 use crate::{
-    api::{backend::Backend, topics::TopicPart},
+    api::backend::Backend,
     model::{
         error::{Error, ErrorKind, Outcome, Result, shown},
         operation::{Answer, Operation, key_of, ttl_of, unexpected_answer},
@@ -49,7 +49,7 @@ pub struct Transaction {
     /// The positions of the requirements that stand for locks.
     fences: Vec<usize>,
     claims: Vec<Arc<Claim>>,
-    topic: Option<Box<TopicPart>>,
+    topic: Option<Arc<dyn TopicStep>>,
     /// The first argument that was out of bounds.
     invalid: Option<Error>,
 }
@@ -113,9 +113,13 @@ impl Transaction {
         self.with(key_of(key.as_ref()), |steps, key| steps.increments.push((key, by)))
     }
 
-    pub(crate) fn on_topic(mut self, part: Result<TopicPart>) -> Self {
-        match part.and_then(|part| if let Some(earlier) = self.topic.take() { earlier.and(part) } else { Ok(part) }) {
-            Ok(part) => self.topic = Some(Box::new(part)),
+    pub(crate) fn on_topic(mut self, step: Result<impl TopicStep>) -> Self {
+        let step = step.and_then(|step| match self.topic.take() {
+            Some(earlier) => step.after(earlier),
+            None => Ok(step),
+        });
+        match step {
+            Ok(step) => self.topic = Some(Arc::new(step)),
             Err(error) => self.invalid = self.invalid.or(Some(error)),
         }
         self
@@ -214,7 +218,7 @@ impl Transaction {
                 }
                 Answer::Transacted(Transacted::Refused(refusal)) => {
                     let (part, command) = on_topic.ok_or_else(|| Error::of_refusal(refusal, ""))?;
-                    Box::pin(part.refused(&command, refusal, &mut full, deadline)).await?;
+                    part.refused(&command, refusal, &mut full, deadline).await?;
                     continue;
                 }
                 Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),

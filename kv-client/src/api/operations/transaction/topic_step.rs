@@ -1,13 +1,42 @@
-//! The step of a transaction that is on a topic: its result, and the errors for its refusals.
+//! The step of a transaction that is on a topic, its result, and the errors for its refusals.
+//!
+//! Topics are built on transactions, so a transaction knows this step only as a [`TopicStep`].
 
+use std::{any::Any, fmt::Debug, sync::Arc};
+
+use futures_util::future::BoxFuture;
 use kv_core::{
     counter::NotCounted,
     error::Error as CoreError,
     refusal::Refusal,
-    topic::{GROUPS_MAX, Publication, TopicCommand, TopicResult},
+    topic::{GROUPS_MAX, Partition, Publication, TopicCommand, TopicResult},
 };
+use tokio::time::Instant;
 
-use crate::model::error::{Error, ErrorKind};
+use crate::model::error::{Error, ErrorKind, Result};
+
+/// What a transaction does on a topic. Its command is made for each try, because a publish may change its partition.
+pub(crate) trait TopicStep: Any + Debug + Send + Sync {
+    /// The transaction's earlier step and this one, as one step.
+    fn after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
+    where
+        Self: Sized;
+
+    /// Its command. These partitions have refused it as full.
+    fn command<'a>(&'a self, full: &'a [Partition], deadline: Instant) -> BoxFuture<'a, Result<TopicCommand>>;
+
+    /// Takes the refusal of its command. `Ok` if the transaction is to be sent again.
+    fn refused<'a>(
+        &'a self,
+        command: &'a TopicCommand,
+        refusal: Refusal,
+        full: &'a mut Vec<Partition>,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<()>>;
+
+    /// Whether this error is the refusal of its command.
+    fn has_caused(&self, error: &Error) -> bool;
+}
 
 /// The place of a published message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
