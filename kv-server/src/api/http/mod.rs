@@ -9,7 +9,7 @@
 //! * [`json`] and [`problem`] write its answer.
 //!
 //! Invariant: only a connection with a slot stays open after a response. Every other one serves one request, and is
-//! closed when its time is up (see `connections/port.rs`), so that nobody can hold it.
+//! closed when its time is up (see `net/port.rs`), so that nobody can hold it.
 
 mod browsers;
 mod call;

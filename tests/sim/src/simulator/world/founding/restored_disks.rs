@@ -11,8 +11,8 @@
 //! refused, and only in passing.
 //!
 //! *Never produced here*: two processes at once; copies that no node, or not every node, can distinguish from the
-//! directory that went on. These are a known limit, which `faults/rot.rs` explains: a copy that was made after the last
-//! count of the node's starts, or whose later starts were met only by nodes that are down.
+//! directory that went on. These are a known limit, which `faults/disks/rot.rs` explains: a copy that was made after
+//! the last count of the node's starts, or whose later starts were met only by nodes that are down.
 
 use kv_core::{
     disk::DiskErrorKind,
