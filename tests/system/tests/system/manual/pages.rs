@@ -135,7 +135,10 @@ fn every_command_is_one_that_exists() {
                 let has = binaries(after("-p").unwrap());
                 assert!(after("--bin").is_none_or(|name| has.iter().any(|binary| binary == name)), "{line}");
             }
-            [program, ..] if program.starts_with("target/release/") => {
+            ["cargo", "install", ..] => {
+                assert!(root().join(after("--path").unwrap()).join("Cargo.toml").is_file(), "{line}");
+            }
+            [program, ..] if ["kv", "kv-server"].contains(&program.trim_start_matches("target/release/")) => {
                 let name = program.trim_start_matches("target/release/");
                 let package = if name == "kv" { "kv-client" } else { name };
                 assert!(binaries(package).iter().any(|binary| binary == name), "{line}");
