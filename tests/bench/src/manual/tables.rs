@@ -123,6 +123,8 @@ fn peers(results: &Results) -> [String; 2] {
 }
 
 /// The figures of the README, each with the range of its runs.
+///
+/// The load on etcd is not batched, so each load has a second row in which kv is called as etcd is.
 fn headline(results: &Results) -> Result<String, String> {
     let [etcd, redis] = peers(results);
     let mut text = head(&["", "kv", &etcd, &redis]);
@@ -132,13 +134,20 @@ fn headline(results: &Results) -> Result<String, String> {
         ("one put at a time, p50 ms", "put-1", Kind::RedisWait, P50),
         ("gets per second, 256 outstanding (Valkey's are not linearizable)", "get-256", Kind::Redis, PER_SECOND),
     ] {
-        let [kv, etcd, redis] = [Kind::Kv, Kind::Etcd, redis].map(|kind| ranged(results, workload, kind, figure));
-        text += &line(&[label, &kv?, &etcd?, &redis?]);
+        for (label, kv) in [(label, Kind::Kv), ("the same, kv by single calls", Kind::KvUnary)] {
+            let [kv, etcd, redis] = [kv, Kind::Etcd, redis].map(|kind| ranged(results, workload, kind, figure));
+            text += &line(&[label, &kv?, &etcd?, &redis?]);
+        }
     }
 
-    let kill = Fault::Kill.figure(Kind::Kv, LONGEST);
-    let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| ranged(results, Series::OPERATIONS, kind, &kill));
-    text += &line(&["longest put when a leader is killed, ms", &kv?, &etcd?, ""]);
+    for (label, fault) in [
+        ("longest put when a leader is killed, ms", Fault::Kill),
+        ("longest put when a leader's node freezes, ms", Fault::Freeze),
+    ] {
+        let figure = fault.figure(Kind::Kv, LONGEST);
+        let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| ranged(results, Series::OPERATIONS, kind, &figure));
+        text += &line(&[label, &kv?, &etcd?, "not measured"]);
+    }
     Ok(text)
 }
 
