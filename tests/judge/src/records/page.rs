@@ -78,14 +78,21 @@ fn real_total(sum: &chaos::Sum) -> String {
     )
 }
 
+/// The failovers of the version that was measured last. Versions elect differently, so a mix would describe none of them.
 fn failover(runs: &[chaos::Line]) -> String {
-    let mut all: Vec<u64> = runs.iter().flat_map(|run| run.failover_ms.iter().copied()).collect();
+    let Some(last) = runs.iter().rfind(|run| !run.failover_ms.is_empty()) else {
+        return "- **Failover** was not measured.\n".to_owned();
+    };
+
+    let of_version = runs.iter().filter(|run| run.version == last.version);
+    let mut all: Vec<u64> = of_version.flat_map(|run| run.failover_ms.iter().copied()).collect();
     all.sort_unstable();
     let quantile =
         |of_100: usize| all.get((all.len() * of_100 / 100).min(all.len().saturating_sub(1))).copied().unwrap_or(0);
     format!(
-        "- **Failover** in these runs, under load and other faults: {} shards lost their leader to a kill, and took \
+        "- **Failover** in the runs of version {}, under load: {} shards lost their leader to a kill, and took \
          writes again after {} ms (p50), {} ms (p99) and {} ms (worst).\n",
+        last.version,
         number(all.len() as u64),
         number(quantile(50)),
         number(quantile(99)),
@@ -148,6 +155,17 @@ mod tests {
         ] {
             assert!(totals.contains(expected), "{totals}");
         }
+    }
+
+    #[test]
+    fn failover_counts_only_the_version_that_was_measured_last() {
+        let chaos = r#"{"version":"0.1.0","failover_ms":[700,800,900]}
+                       {"version":"0.1.3","failover_ms":[60]}
+                       {"version":"0.1.3","failover_ms":[80]}
+                       {"version":"0.1.4"}"#;
+        let totals = filled(TOTALS, &Records { chaos, ..RECORDS }).unwrap();
+        assert!(totals.contains("version 0.1.3, under load: 2 shards"), "{totals}");
+        assert!(totals.contains("80 ms (worst)"), "{totals}");
     }
 
     #[test]
