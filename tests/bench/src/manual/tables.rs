@@ -66,11 +66,9 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "puts in brief" => brief(results, "put"),
         "gets in brief" => brief(results, "get"),
         "placements" => placements(results),
-        "puts" => workloads(results, &["put-1", "put-64", "put-256"]),
-        "long values" => workloads(results, &["put-64-1k", "put-16-64k"]),
+        "puts" => workloads(results, &["put-1", "put-64", "put-256", "put-4096", "put-64-1k", "put-16-64k"]),
         "async puts" => workloads(results, &["async-put-64"]),
-        "gets" => workloads(results, &["get-1", "get-64", "get-256"]),
-        "saturation" => workloads(results, &["put-4096", "get-4096"]),
+        "gets" => workloads(results, &["get-1", "get-64", "get-256", "get-4096"]),
 
         "scans" => {
             let unpaged = cell(results, Series::OPERATIONS, Kind::Etcd, UNPAGED.1)?;
@@ -203,8 +201,7 @@ fn workloads(results: &Results, names: &[&str]) -> Result<String, String> {
 /// The number of outstanding operations, and the size of their values if it is not the usual one.
 fn load(workload: &Workload) -> String {
     match workload.value_bytes / 1_024 {
-        0 if workload.out > 1_000 => format!("{} {}s", number(f64::from(workload.out), 0), workload.operation()),
-        0 => workload.out.to_string(),
+        0 => number(f64::from(workload.out), 0),
         kib => format!("{} × {kib} KiB", workload.out),
     }
 }
