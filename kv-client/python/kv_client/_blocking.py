@@ -87,7 +87,7 @@ def chunks_of(source: Source) -> Iterator[Data]:
 @atexit.register
 def _release_all() -> None:
     error = getattr(sys, "last_value", None)
-    call = _native.release_all(isinstance(error, Exception))
+    call = _native.release_all(has_failed=isinstance(error, Exception))
     if call is None:
         return
 

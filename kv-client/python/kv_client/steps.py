@@ -20,7 +20,7 @@ class Writes(ABC):
 
     def put(self, key: Data, value: Data, *, ttl: Time | None = None, keep_ttl: bool = False) -> Self:
         """Writes a key. Without `ttl` or `keep_ttl` it becomes permanent."""
-        return self._add(Step.put(key, value, ttl, keep_ttl))
+        return self._add(Step.put(key, value, ttl=ttl, keep_ttl=keep_ttl))
 
     def delete(self, key: Data) -> Self:
         """Deletes a key."""

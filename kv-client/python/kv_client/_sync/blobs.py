@@ -102,11 +102,11 @@ class Bucket:
 
     def upload(self, name: str, *, if_absent: bool = False, if_revision: int | None = None) -> Upload:
         """Begins a blob whose bytes the caller writes bit by bit."""
-        return Upload(_native.Upload(self._client, self._bucket, name, if_absent, if_revision))
+        return Upload(_native.Upload(self._client, self._bucket, name, if_absent=if_absent, if_revision=if_revision))
 
     def get(self, name: str, *, start: int = 0, end: int | None = None) -> Download | None:
         """Opens a blob, or its bytes from `start` to before `end`. Returns `None` if it is absent."""
-        found = run(_native.get_blob(self._client, self._bucket, name, start, end))
+        found = run(_native.get_blob(self._client, self._bucket, name, start=start, end=end))
         return None if found is None else Download(found[1], blob_of(found[0]))
 
     def head(self, name: str) -> Blob | None:
@@ -124,7 +124,7 @@ class Bucket:
 
     def collect_garbage(self, *, deep: bool = False) -> Collected:
         """Deletes the pieces whose grace time is over. `deep` also finds those that an interrupted restore has left."""
-        return Collected(*run(_native.collect_garbage(self._client, self._bucket, deep)))
+        return Collected(*run(_native.collect_garbage(self._client, self._bucket, deep=deep)))
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name!r}>"

@@ -62,7 +62,15 @@ class Client:
 
         caches: list[tuple[Data, int]] = list(dict(near_cache or {}).items())
         files = None if tls is None else tls._files()
-        self._native = _native.Client(url, token, files, timeout, consistency, durability, caches)
+        self._native = _native.Client(
+            url,
+            token=token,
+            tls=files,
+            timeout=timeout,
+            consistency=consistency,
+            durability=durability,
+            near_caches=caches,
+        )
         self._addresses = url.partition("?")[0].rpartition("@")[2].removeprefix("kv://")
 
     @classmethod
@@ -85,7 +93,7 @@ class Client:
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        closing = self._native.close(isinstance(error, Exception))
+        closing = self._native.close(has_failed=isinstance(error, Exception))
         if closing is not None:
             run(closing)
 
@@ -135,7 +143,16 @@ class Client:
         With `ttl` the key expires, never early and up to 2 s late. Without it or `keep_ttl`, it becomes permanent.
         """
         call = _native.put(
-            self._native, key, value, ttl, keep_ttl, if_absent, if_revision, return_previous, durability, timeout
+            self._native,
+            key,
+            value,
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            if_absent=if_absent,
+            if_revision=if_revision,
+            return_previous=return_previous,
+            durability=durability,
+            timeout=timeout,
         )
         return Receipt(*run(call))
 
@@ -149,7 +166,15 @@ class Client:
         timeout: Time | None = None,
     ) -> Receipt:
         """Deletes a key. For an absent key the receipt has revision 0."""
-        return Receipt(*run(_native.delete(self._native, key, if_revision, return_previous, durability, timeout)))
+        call = _native.delete(
+            self._native,
+            key,
+            if_revision=if_revision,
+            return_previous=return_previous,
+            durability=durability,
+            timeout=timeout,
+        )
+        return Receipt(*run(call))
 
     def put_many(
         self,
@@ -161,7 +186,7 @@ class Client:
     ) -> None:
         """Writes many keys, up to 1,024 at once. It is not atomic: after `OutcomeUnknown`, a part may be written."""
         pairs = [(key, value) for key, value in listed(items.items() if isinstance(items, Mapping) else items)]
-        run(_native.put_many(self._native, pairs, ttl, durability, timeout))
+        run(_native.put_many(self._native, pairs, ttl=ttl, durability=durability, timeout=timeout))
 
     def delete_many(self, keys: Iterable[Data], *, timeout: Time | None = None) -> int:
         """Deletes many keys, and returns the number of those that have existed. It is not atomic, and always sync."""
@@ -183,15 +208,15 @@ class Client:
         """Gives a key a new time to live. Its value and revision stay. Raises `Conflict` if it is absent."""
         if ttl is None:
             raise TypeError("renew takes a time; remove_ttl makes a key permanent")
-        return Receipt(*run(_native.renew(self._native, key, ttl, if_revision, timeout)))
+        return Receipt(*run(_native.renew(self._native, key, ttl=ttl, if_revision=if_revision, timeout=timeout)))
 
     def remove_ttl(self, key: Data, *, if_revision: int | None = None, timeout: Time | None = None) -> Receipt:
         """Makes a key permanent. Raises `Conflict` if it is absent."""
-        return Receipt(*run(_native.renew(self._native, key, None, if_revision, timeout)))
+        return Receipt(*run(_native.renew(self._native, key, ttl=None, if_revision=if_revision, timeout=timeout)))
 
     def increment(self, key: Data, by: int = 1, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
         """Adds to a counter of 64 bits, and returns the sum. An absent key counts as 0, and only then gets `ttl`."""
-        return run(_native.increment(self._native, key, by, ttl, timeout))
+        return run(_native.increment(self._native, key, by, ttl=ttl, timeout=timeout))
 
     # Ranges of keys
 
@@ -214,7 +239,16 @@ class Client:
         hash tag asks one shard, and any other asks all. `timeout` is that of each page.
         """
         bounds = (prefix, start, end)
-        entries = _native.scan(self._native, bounds, after, reverse, limit, keys_only, consistency, timeout)
+        entries = _native.scan(
+            self._native,
+            bounds,
+            after=after,
+            reverse=reverse,
+            limit=limit,
+            keys_only=keys_only,
+            consistency=consistency,
+            timeout=timeout,
+        )
         return Stream(entries, lambda found: KeyEntry(*found))
 
     def count(
@@ -231,7 +265,7 @@ class Client:
 
     def delete_prefix(self, prefix: Data, *, allow_all_keys: bool = False) -> int:
         """Deletes the keys with a prefix one by one, and returns their number. After an error, call it again."""
-        return run(_native.delete_prefix(self._native, prefix, allow_all_keys))
+        return run(_native.delete_prefix(self._native, prefix, allow_all_keys=allow_all_keys))
 
     def watch(
         self,
@@ -246,7 +280,10 @@ class Client:
 
         With `initial` the watch begins with what exists. With `after` it goes on behind the `token` of an earlier one.
         """
-        return Watch(run(_native.watch(self._native, key, False, initial, after, keys_only, timeout)), event_of)
+        call = _native.watch(
+            self._native, key, is_prefix=False, initial=initial, after=after, keys_only=keys_only, timeout=timeout
+        )
+        return Watch(run(call), event_of)
 
     def watch_prefix(
         self,
@@ -258,7 +295,10 @@ class Client:
         timeout: Time | None = None,
     ) -> Watch:
         """The same as `watch` for all keys with a prefix. Changes in different shards have no order."""
-        return Watch(run(_native.watch(self._native, prefix, True, initial, after, keys_only, timeout)), event_of)
+        call = _native.watch(
+            self._native, prefix, is_prefix=True, initial=initial, after=after, keys_only=keys_only, timeout=timeout
+        )
+        return Watch(run(call), event_of)
 
     def watched_map(self, prefix: Data, *, max_bytes: int | None = None) -> WatchedMap:
         """Keeps a local copy of the keys with a prefix, of at most `max_bytes`, which is 256 MiB by default."""

@@ -198,19 +198,19 @@ class Group:
 
     def retry_dead(self) -> int:
         """Gives its dead messages new attempts, and returns their number."""
-        return run(_native.tend_dead(self._client, self._names, True, None))
+        return run(_native.tend_dead(self._client, self._names, retries=True, only=None))
 
     def discard_dead(self) -> int:
         """Settles its dead messages, and returns their number."""
-        return run(_native.tend_dead(self._client, self._names, False, None))
+        return run(_native.tend_dead(self._client, self._names, retries=False, only=None))
 
     def retry_message(self, partition: int, offset: int) -> bool:
         """Gives one dead message new attempts. Returns false if it is not dead, or if 1,024 others are pending."""
-        return run(_native.tend_dead(self._client, self._names, True, (partition, offset))) > 0
+        return run(_native.tend_dead(self._client, self._names, retries=True, only=(partition, offset))) > 0
 
     def discard_message(self, partition: int, offset: int) -> bool:
         """Settles one dead message. Returns false if it is not dead."""
-        return run(_native.tend_dead(self._client, self._names, False, (partition, offset))) > 0
+        return run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
 def _ids_of(deliveries: Iterable[Delivery | str]) -> list[str]:

@@ -67,13 +67,17 @@ class Lock:
         self, client: _native.Client, name: Data, ttl: Time | None, wait: Time | None, value: Data | None
     ) -> None:
         self._client = client
-        self._arguments = (name, ttl, wait, value)
+        self._name = name
+        self._ttl = ttl
+        self._wait = wait
+        self._value = value
         # Several callers may share this object, and one may enter before another has noticed its loss.
         self._guards: dict[object, Guard] = {}
 
     def acquire(self) -> Guard:
         """Takes the lock. Raises `Conflict` if another still holds it at the end of the wait. Keep the guard."""
-        return Guard(run(_native.lock(self._client, *self._arguments)))
+        call = _native.lock(self._client, self._name, ttl=self._ttl, wait=self._wait, value=self._value)
+        return Guard(run(call))
 
     def __enter__(self) -> Guard:
         guard = self.acquire()

@@ -24,11 +24,11 @@ class Topic:
 
     def create(self, **options: Unpack[TopicOptions]) -> None:
         """Creates the topic, with the keywords of `TopicOptions`. Raises `Conflict` if it exists."""
-        run(_native.create_topic(self._client, self.name, options, False))
+        run(_native.create_topic(self._client, self.name, options, if_absent=False))
 
     def create_if_absent(self, **options: Unpack[TopicOptions]) -> bool:
         """Creates the topic unless it exists, and says whether it did. One that exists keeps its options."""
-        return run(_native.create_topic(self._client, self.name, options, True))
+        return run(_native.create_topic(self._client, self.name, options, if_absent=True))
 
     def describe(self) -> TopicStatus:
         """Reads its options, its depth, and the progress of its groups."""
@@ -63,7 +63,8 @@ class Topic:
         Messages with one `key` go to one partition. Nobody gets a message before its `delay` has passed. A further
         publish with the same `id` and key stores nothing, within the topic's `dedup_window`.
         """
-        return Published(*run(_native.publish(self._client, self.name, [value], key, delay, id, timeout)))
+        call = _native.publish(self._client, self.name, [value], key=key, delay=delay, id=id, timeout=timeout)
+        return Published(*run(call))
 
     def publish_batch(
         self,
@@ -75,7 +76,7 @@ class Topic:
         timeout: Time | None = None,
     ) -> Published:
         """Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none."""
-        call = _native.publish(self._client, self.name, listed(values), key, delay, id, timeout)
+        call = _native.publish(self._client, self.name, listed(values), key=key, delay=delay, id=id, timeout=timeout)
         return Published(*run(call))
 
     def subscribe(self, start: Start = "now") -> Subscriber:
@@ -96,8 +97,10 @@ class Topic:
         If this process dies, its messages go to other consumers after `visibility`. While it lives, it keeps each for
         up to `hold`. One claim takes up to `batch` messages and `max_bytes`, which is 16 MiB by default.
         """
-        native = run(_native.consume(self._client, (self.name, group), visibility, hold, batch, max_bytes))
-        return Consumer(native, self.group(group), batch)
+        call = _native.consume(
+            self._client, (self.name, group), visibility=visibility, hold=hold, batch=batch, max_bytes=max_bytes
+        )
+        return Consumer(run(call), self.group(group), batch)
 
     def group(self, name: str) -> Group:
         """The group with this name. Its first consumer creates it."""

@@ -41,7 +41,7 @@ class Txn(Writes):
 def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeout: Time | None) -> T:
     """Runs the function as often as the Rust client asks for it."""
     runs = _native.Interactive(client, timeout)
-    run(runs.next_run(False))
+    run(runs.next_run(has_succeeded=False))
 
     while True:
         txn = Txn(client, runs)
@@ -49,10 +49,10 @@ def run_transaction(client: _native.Client, function: Callable[[Txn], T], timeou
             result = _call(function, txn)
         except Exception:
             # The error may stem from keys of different moments. Then the function runs again.
-            if not run(runs.next_run(False)):
+            if not run(runs.next_run(has_succeeded=False)):
                 raise
         else:
-            if not run(runs.next_run(True)):
+            if not run(runs.next_run(has_succeeded=True)):
                 return result
 
 

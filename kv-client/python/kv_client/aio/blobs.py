@@ -101,11 +101,11 @@ class Bucket:
 
     def upload(self, name: str, *, if_absent: bool = False, if_revision: int | None = None) -> Upload:
         """Begins a blob whose bytes the caller writes bit by bit."""
-        return Upload(_native.Upload(self._client, self._bucket, name, if_absent, if_revision))
+        return Upload(_native.Upload(self._client, self._bucket, name, if_absent=if_absent, if_revision=if_revision))
 
     async def get(self, name: str, *, start: int = 0, end: int | None = None) -> Download | None:
         """Opens a blob, or its bytes from `start` to before `end`. Returns `None` if it is absent."""
-        found = await run(_native.get_blob(self._client, self._bucket, name, start, end))
+        found = await run(_native.get_blob(self._client, self._bucket, name, start=start, end=end))
         return None if found is None else Download(found[1], blob_of(found[0]))
 
     async def head(self, name: str) -> Blob | None:
@@ -123,7 +123,7 @@ class Bucket:
 
     async def collect_garbage(self, *, deep: bool = False) -> Collected:
         """Deletes the pieces whose grace time is over. `deep` also finds those that an interrupted restore has left."""
-        return Collected(*await run(_native.collect_garbage(self._client, self._bucket, deep)))
+        return Collected(*await run(_native.collect_garbage(self._client, self._bucket, deep=deep)))
 
     def __repr__(self) -> str:
         return f"<Bucket {self.name!r}>"

@@ -197,19 +197,19 @@ class Group:
 
     async def retry_dead(self) -> int:
         """Gives its dead messages new attempts, and returns their number."""
-        return await run(_native.tend_dead(self._client, self._names, True, None))
+        return await run(_native.tend_dead(self._client, self._names, retries=True, only=None))
 
     async def discard_dead(self) -> int:
         """Settles its dead messages, and returns their number."""
-        return await run(_native.tend_dead(self._client, self._names, False, None))
+        return await run(_native.tend_dead(self._client, self._names, retries=False, only=None))
 
     async def retry_message(self, partition: int, offset: int) -> bool:
         """Gives one dead message new attempts. Returns false if it is not dead, or if 1,024 others are pending."""
-        return await run(_native.tend_dead(self._client, self._names, True, (partition, offset))) > 0
+        return await run(_native.tend_dead(self._client, self._names, retries=True, only=(partition, offset))) > 0
 
     async def discard_message(self, partition: int, offset: int) -> bool:
         """Settles one dead message. Returns false if it is not dead."""
-        return await run(_native.tend_dead(self._client, self._names, False, (partition, offset))) > 0
+        return await run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
 def _ids_of(deliveries: Iterable[Delivery | str]) -> list[str]:

@@ -40,7 +40,7 @@ class Txn(Writes):
 async def run_transaction(client: _native.Client, function: Callable[[Txn], Awaitable[T]], timeout: Time | None) -> T:
     """Runs the function as often as the Rust client asks for it."""
     runs = _native.Interactive(client, timeout)
-    await run(runs.next_run(False))
+    await run(runs.next_run(has_succeeded=False))
 
     while True:
         txn = Txn(client, runs)
@@ -48,10 +48,10 @@ async def run_transaction(client: _native.Client, function: Callable[[Txn], Awai
             result = await _call(function, txn)
         except Exception:
             # The error may stem from keys of different moments. Then the function runs again.
-            if not await run(runs.next_run(False)):
+            if not await run(runs.next_run(has_succeeded=False)):
                 raise
         else:
-            if not await run(runs.next_run(True)):
+            if not await run(runs.next_run(has_succeeded=True)):
                 return result
 
 

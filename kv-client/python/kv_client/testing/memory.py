@@ -44,7 +44,14 @@ class MemoryKv:
         """
         if not (isinstance(error, type) and issubclass(error, KvError)):
             raise TypeError("fail takes a class of kv_client.errors, such as Unavailable")
-        self._native.fail(error.kind, issubclass(error, OutcomeUnknown), after_the_fact, only, key, times)
+        self._native.fail(
+            error.kind,
+            is_unknown=issubclass(error, OutcomeUnknown),
+            happens=after_the_fact,
+            only=only,
+            key=key,
+            times=times,
+        )
 
     def heal(self) -> None:
         """Removes all failures that have not occurred yet."""
