@@ -86,7 +86,7 @@ real-data *args:
 pictures *args:
     .ci/python
     cargo build --release -p kv-server -p kv-client
-    KV_PROGRAMS=target/release target/python/bin/python -B tests/observe/pictures.py "$@"
+    KV_PROGRAMS=target/release PYTHONPATH=tests/bench/scripts target/python/bin/python -B tests/observe/pictures.py "$@"
 
 # The CPU of the Python package beside redis-py and grpcio, and of Celery and limits beside Valkey. Needs valkey-server.
 python:

@@ -7,7 +7,7 @@ from argparse import ArgumentParser
 from pathlib import Path
 
 from browser import SCREENS, tab, visit
-from cluster import ROOT, Cluster
+from launcher import ROOT, Cluster
 from playwright.sync_api import Page, expect
 
 
@@ -25,8 +25,7 @@ def cost(cluster: Cluster) -> None:
     """The CPU of the idle nodes 1 and 2, in turn without and with a reader of node 1's overview."""
 
     def used() -> list[float]:
-        # The id that clock_getcpuclockid gives on Linux.
-        return [time.clock_gettime(~cluster.nodes[node].pid << 3 | 2) for node in (1, 2)]
+        return [cluster.node(number).cpu_secs() for number in (1, 2)]
 
     for is_open in (False, True) * 2:
         with urllib.request.urlopen(cluster.url(1) + ("/ui/events" if is_open else "/health")) as stream:
@@ -39,6 +38,28 @@ def cost(cluster: Cluster) -> None:
                 (now - then) / (time.monotonic() - began) * 100 for then, now in zip(before, used(), strict=True)
             ]
         print(f"{'open' if is_open else 'closed':6} node 1: {percent[0]:.2f} % of a core, node 2: {percent[1]:.2f} %")
+
+
+def take_pictures(page: Page, cluster: Cluster, directory: Path | None) -> None:
+    """Puts all screens into the directory. Without one, it takes the manual's picture."""
+    cluster.kv("put", "config/theme", '{"color": "blue"}', "--ttl", "3h")
+    for rate, prefix in ((2400, "orders/"), (600, "session:")):
+        cluster.keep_busy(max(1, rate // len(cluster.nodes) ** 2), prefix)
+    page.goto(cluster.url(1))
+    time.sleep(10)
+
+    if directory:
+        all_screens(page, directory / "healthy")
+        cluster.kill(2, 3)
+        expect(page.locator("h1")).to_contain_text("not served")
+        time.sleep(8)
+        all_screens(page, directory / "broken")
+    else:
+        cluster.kv("backup", str(cluster.directory / "backups"))
+        time.sleep(30)
+        cluster.kill(2)
+        time.sleep(9)
+        page.screenshot(path=ROOT / "docs/observing/overview.png", full_page=True)
 
 
 def main() -> None:
@@ -55,24 +76,8 @@ def main() -> None:
             cost(cluster)
             if not options.all:
                 return
-        page = cluster.enter_context(tab())
-        cluster.kv("put", "config/theme", '{"color": "blue"}', "--ttl", "3h")
-        for rate, prefix in ((2400, "orders/"), (600, "session:")):
-            cluster.load(max(1, rate // options.nodes**2), prefix)
-        page.goto(cluster.url(1))
-        time.sleep(10)
-        if options.all:
-            all_screens(page, options.all / "healthy")
-            cluster.kill(2, 3)
-            expect(page.locator("h1")).to_contain_text("not served")
-            time.sleep(8)
-            all_screens(page, options.all / "broken")
-        else:
-            cluster.kv("backup", "backups")
-            time.sleep(30)
-            cluster.kill(2)
-            time.sleep(9)
-            page.screenshot(path=ROOT / "docs/observing/overview.png", full_page=True)
+        with tab() as page:
+            take_pictures(page, cluster, options.all)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from urllib.parse import urlencode
 from urllib.request import urlopen
 
 import pytest
-from cluster import ROOT, Cluster, free_addresses, until
+from launcher import ROOT, Cluster, Failure, free_address
 
 
 @pytest.mark.parametrize("members", [1, 2])
@@ -27,17 +27,20 @@ def test_each_query_has_data_and_the_first_row_follows_an_outage(members: int) -
         return [values(panel[0]["expr"], []) for panel in list(targets.values())[:4]]
 
     with Cluster("abc", "--shards-per-node 0", members=members) as cluster:
-        [address] = free_addresses(1)
-        job = {"job_name": "kv", "scrape_interval": "1s", "static_configs": [{"targets": list(cluster.http.values())}]}
-        (cluster.directory / "p.yml").write_text(json.dumps({"scrape_configs": [job]}))
-        cluster.spawn(
-            "prometheus", "--config.file=p.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={address}"
-        )
-        cluster.load(100, "load/")
-        until(lambda: "ready to receive web requests" in (cluster.directory / "log").read_text())
-        until(lambda: first_row() == [[0], [0], [1], [0]])
+        nodes = [node.http for node in cluster.nodes]
+        job = {"job_name": "kv", "scrape_interval": "1s", "static_configs": [{"targets": nodes}]}
+        configuration = cluster.directory / "prometheus.yml"
+        configuration.write_text(json.dumps({"scrape_configs": [job]}))
+
+        address = free_address()
+        paths = [f"--config.file={configuration}", f"--storage.tsdb.path={cluster.directory}/prometheus"]
+        prometheus = cluster.spawn("prometheus", ["prometheus", *paths, f"--web.listen-address={address}"])
+        cluster.keep_busy(100, "load/")
+        cluster.until(lambda: any("ready to receive web requests" in line for line in prometheus.log()))
+
+        cluster.until(lambda: first_row() == [[0], [0], [1], [0]])
         cluster.kv("put", "taken", "")
-        with pytest.raises(AssertionError):
+        with pytest.raises(Failure):
             cluster.kv("put", "taken", "", "--if-absent")
         time.sleep(3)
         for target in (target for panel in targets.values() for target in panel):
@@ -48,4 +51,4 @@ def test_each_query_has_data_and_the_first_row_follows_an_outage(members: int) -
             assert len(values(query, [label])) == 3 * members
         cluster.kill(2, 3)
         # Without any leader the last node is not ready either.
-        until(lambda: first_row() == [[3], [13], [0], [13]])
+        cluster.until(lambda: first_row() == [[3], [13], [0], [13]])

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 from browser import SCREENS, tab, visit
-from cluster import Cluster, until
+from launcher import Cluster, Failure
 from playwright.sync_api import Page, expect
 
 MARKUP = "<script>alert(1)</script>\"'><img src=x>"
@@ -28,7 +28,7 @@ def test_each_screen_shows_markup_as_text_fits_a_phone_and_logs_nothing(page: Pa
         cluster.kv("put", MARKUP, MARKUP)
         cluster.kv("topic", "create", "jobs", "--group", "workers")
         texts = {"nodes": MARKUP, "keys": MARKUP, "topics": "workers", "hot": "<u><img src=x>/"}
-        cluster.load(50, "<u><img src=x>/")
+        cluster.keep_busy(50, "<u><img src=x>/")
         page.goto(cluster.url(1))
         for screen in SCREENS:
             visit(page, screen)
@@ -50,16 +50,16 @@ def test_it_follows_lost_nodes_with_the_findings_of_the_doctor(page: Page) -> No
         expect(page.locator("#findings")).to_contain_text("No answer from node 2", timeout=2000)
         expect(page.locator("path.n1, path.n3")).to_have_count(12)
         expect(link).to_be_focused()
-        cluster.nodes[3].send_signal(signal.SIGSTOP)
+        cluster.node(3).process.send_signal(signal.SIGSTOP)
         expect(page.locator("h1")).to_have_text("12 of 12 shards not served")
         ids = [finding["id"] for finding in cluster.kv("doctor")["findings"]]
         expect(page.locator("#findings small")).to_have_text(ids)
 
-        cluster.nodes[1].send_signal(signal.SIGSTOP)
+        cluster.node(1).process.send_signal(signal.SIGSTOP)
         expect(page.get_by_role("alert")).to_contain_text("out of date")
         cluster.kill(1, 3)
         for node in cluster.nodes:
-            cluster.start(node)
+            node.start()
         expect(page.locator("h1")).to_have_text("Healthy")
         expect(page.get_by_role("alert")).to_be_hidden()
 
@@ -96,7 +96,7 @@ def test_an_edit_keeps_the_deadline_and_overwrites_no_other_write(page: Page) ->
         expect(page.locator("#entries")).to_contain_text("theirs")
         page.get_by_text(key).click()
         save("mine\nü")
-        until(lambda: cluster.kv("get", key)["value"] == "mine\nü")
+        cluster.until(lambda: cluster.kv("get", key)["value"] == "mine\nü")
 
         page.get_by_text("base64:/w==").click()
         expect(page.get_by_text("Save")).to_be_disabled()
@@ -115,8 +115,9 @@ def test_it_asks_for_a_token_and_shows_only_what_its_user_may_see(page: Page) ->
         page.keyboard.press("Enter")
 
     with Cluster("abc", "--ui --http-data", secure=True) as cluster:
+        cluster.kv("auth", "enable")
         # A user can have markup only in its prefixes.
-        with pytest.raises(AssertionError, match="name"):
+        with pytest.raises(Failure, match="name"):
             cluster.kv("user", "add", MARKUP, "--monitor")
         cluster.kv("put", MARKUP, "own")
         cluster.kv("put", "other", "secret")

@@ -7,7 +7,7 @@ from urllib.request import Request, urlopen
 
 import grpc
 import pytest
-from cluster import Cluster, free_addresses
+from launcher import Cluster, free_address
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
@@ -44,9 +44,9 @@ def put(cluster: Cluster, node: int, traceparent: str) -> None:
 
 
 def stop(cluster: Cluster) -> None:
-    for node in cluster.nodes.values():
-        node.terminate()
-    assert all(node.wait(30) == 0 for node in cluster.nodes.values())
+    for node in cluster.nodes:
+        node.process.terminate()
+    assert all(node.process.wait(30) == 0 for node in cluster.nodes)
 
 
 def chain(spans: list[Span], trace: int) -> list[tuple[str, int]]:
@@ -66,7 +66,7 @@ def test_a_trace_goes_on_through_another_node_to_the_commit(collector: Collector
         other = leader % 3 + 1
         for node, traceparent in ((leader, parent(1)), (other, parent(2)), (other, parent(9, "00")), (other, "00-?")):
             put(cluster, node, traceparent)
-        with grpc.insecure_channel(cluster.clients[other]) as channel:
+        with grpc.insecure_channel(cluster.node(other).client) as channel:
             get: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/kv.v1.Kv/Get")
             assert b"secret" in get(b"\x0a\x06secret", metadata=(("traceparent", parent(3)),))
         stop(cluster)
@@ -88,6 +88,6 @@ def test_calls_beyond_the_limit_are_served_without_a_trace(collector: Collector)
 
 
 def test_a_node_serves_and_stops_without_its_collector() -> None:
-    with Cluster("a", f"--http-data --traces http://{free_addresses(1)[0]}") as cluster:
+    with Cluster("a", f"--http-data --traces http://{free_address()}") as cluster:
         put(cluster, 1, parent(1))
         stop(cluster)

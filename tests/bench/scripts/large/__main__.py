@@ -16,14 +16,18 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+# The launcher is in the directory above.
+sys.path.append(str(Path(__file__).resolve().parents[1]))
+
 import backups
 import changes
 import pages
 import results
 import storage
+from data_set import DataSet
 from etcd import Etcd
-from host import MIB, Failure, machine, output
-from nodes import Cluster
+from host import machine
+from launcher import MIB, Failure, output
 
 Part = Callable[[Any], results.Figures]
 ONE_NODE: list[Part] = [storage.fill, storage.overwrite, storage.start, storage.gets, storage.cold_puts, changes.member]
@@ -43,7 +47,7 @@ PAGE_SETS: dict[str, list[Part]] = {"like-etcd": SETS["like-etcd"], "unsplit": [
 PAGE_DEFAULTS = {"size": "large", "etcd_mib": 2048, "split_mib": 512, "budget_mib": 256}
 
 
-def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
+def system(name: str, size: str, options: Namespace) -> DataSet | Etcd:
     scale = options.scale / (10 if size == "small" else 1)
     if name == "etcd":
         return Etcd(options, round(1024 * scale * (options.mib if size == "small" else options.etcd_mib)))
@@ -66,7 +70,7 @@ def system(name: str, size: str, options: Namespace) -> Cluster | Etcd:
         "like-etcd": (1, alone, options.etcd_mib * 1024, 1024),
         "in-memory": (3, "", 100_000, 128),
     }[name]
-    return Cluster(options, name, founders, flags, max(1, round(keys * scale)), value_bytes)
+    return DataSet(options, name, founders, f"{flags} {options.flags}", max(1, round(keys * scale)), value_bytes)
 
 
 def named(part: Part) -> str:
@@ -137,7 +141,7 @@ def out_of_time(*_: object) -> None:
     raise Failure("not done within the time limit")
 
 
-def measure(part: Part, subject: Cluster | Etcd, options: Namespace) -> dict[str, Any]:
+def measure(part: Part, subject: DataSet | Etcd, options: Namespace) -> dict[str, Any]:
     """Runs a part within its time limit. If it fails, the figures until then are kept."""
     figures: dict[str, float | str | None] = {}
 
@@ -184,9 +188,6 @@ def main() -> None:
         pages.render()
         return
 
-    # Settings in the environment would change what is measured, or whom `kv` asks.
-    for variable in [variable for variable in os.environ if variable.startswith(("KV_", "ETCD_"))]:
-        del os.environ[variable]
     signal.signal(signal.SIGALRM, out_of_time)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 

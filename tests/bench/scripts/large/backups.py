@@ -10,13 +10,14 @@ from collections.abc import Generator
 from pathlib import Path
 
 from changes import at_half_load
+from data_set import DataSet
 from etcd import Etcd
-from host import MIB, Failure, evict
-from nodes import KEY_BYTES, Cluster
+from host import evict
+from launcher import ENVIRONMENT, KEY_BYTES, MIB, Failure
 from results import Figures
 
 
-def backup(subject: Cluster | Etcd) -> Figures:
+def backup(subject: DataSet | Etcd) -> Figures:
     with tempfile.TemporaryDirectory(dir=subject.options.data) as store:
         os.sync()
         subject.evict()
@@ -25,7 +26,7 @@ def backup(subject: Cluster | Etcd) -> Figures:
 
 def run(name: str, command: list[str]) -> Generator[tuple[str, float], None, bytes]:
     """Yields the peak memory of a command, and returns its output."""
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, env=ENVIRONMENT) as process:
         try:
             printed = process.stdout.read() if process.stdout else b""
             _, status, usage = os.wait4(process.pid, 0)
@@ -37,12 +38,12 @@ def run(name: str, command: list[str]) -> Generator[tuple[str, float], None, byt
     return printed
 
 
-def rate(name: str, subject: Cluster | Etcd, began: float) -> tuple[str, float]:
+def rate(name: str, subject: DataSet | Etcd, began: float) -> tuple[str, float]:
     mib = subject.keys * (KEY_BYTES + subject.value_bytes) / MIB
     return f"{name}, MiB of data per second", mib / (time.monotonic() - began)
 
 
-def of_kv(cluster: Cluster, store: Path) -> Figures:
+def of_kv(cluster: DataSet, store: Path) -> Figures:
     unlimited, began = f"backup {store} --bytes-per-second 0", time.monotonic()
     first = json.loads((yield from run("backup", cluster.command(unlimited))))
     yield rate("backup", cluster, began)

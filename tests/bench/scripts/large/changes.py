@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from host import MIB, Failure, every
-from nodes import KEY_BYTES, Cluster
+from data_set import DataSet
+from host import every
+from launcher import KEY_BYTES, MIB, Failure, ms
 from results import Figures
-from storage import ms
 
 JOIN_SHARDS = 8
 
@@ -31,12 +31,12 @@ def member_figures(data_bytes: float, secs: float, used: Mapping[str, float]) ->
     yield "peak memory of the receiver, MiB", used["VmHWM"]
 
 
-def member(cluster: Cluster) -> Figures:
+def member(cluster: DataSet) -> Figures:
     with cluster.undone():
         cluster.evict()
         node = cluster.join()
         moved = cluster.until_joined()
-        node.until_proven()
+        node.until(node.is_proven)
         yield from member_figures(moved, node.age(), node.usage())
 
 
@@ -51,7 +51,7 @@ def repeated_bases(lines: list[tuple[int, str]]) -> Iterator[str]:
         senders[event["shard"], event["to"]] = node
 
 
-def join(cluster: Cluster) -> Figures:
+def join(cluster: DataSet) -> Figures:
     rate = JOIN_SHARDS * cluster.options.move_mib * MIB / 4 / (KEY_BYTES + cluster.value_bytes)
     received: set[tuple[Path, str, int]] = set()
     failures: list[Failure] = []
@@ -82,7 +82,7 @@ def join(cluster: Cluster) -> Figures:
         raise failures[0]
 
 
-def at_half_load(cluster: Cluster, change: Figures) -> Figures:
+def at_half_load(cluster: DataSet, change: Figures) -> Figures:
     """Clients' latency before a change and during it. The change happens when its figures are taken."""
     secs = cluster.options.secs
     cluster.cache()
@@ -106,7 +106,7 @@ def at_half_load(cluster: Cluster, change: Figures) -> Figures:
         raise failures[0]
 
 
-def move(cluster: Cluster) -> Figures:
+def move(cluster: DataSet) -> Figures:
     def change() -> Figures:
         node = cluster.join()
         yield "MiB of data moved", cluster.until_joined() / MIB
@@ -116,7 +116,7 @@ def move(cluster: Cluster) -> Figures:
         yield from at_half_load(cluster, change())
 
 
-def split_shard(cluster: Cluster) -> Figures:
+def split_shard(cluster: DataSet) -> Figures:
     whole = [max(node.bases().items(), key=lambda base: base[1].st_size)[0] for node in cluster.nodes]
 
     def both_serve() -> bool:
@@ -135,7 +135,7 @@ def split_shard(cluster: Cluster) -> Figures:
     yield "until the old half has left all disks, s", time.monotonic() - began
 
 
-def split(cluster: Cluster) -> Figures:
+def split(cluster: DataSet) -> Figures:
     with cluster.undone():
         cluster.cache()
         before = cluster.counts()
@@ -145,6 +145,6 @@ def split(cluster: Cluster) -> Figures:
         yield "CPU of a node, s", used["cpu"] / len(cluster.nodes)
 
 
-def busy_split(cluster: Cluster) -> Figures:
+def busy_split(cluster: DataSet) -> Figures:
     with cluster.undone():
         yield from at_half_load(cluster, split_shard(cluster))

@@ -9,14 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from changes import member_figures
-from host import MIB, Server, every, evict, fetch, free_address, output
-from nodes import KEY_BYTES, Counts, checked
+from host import every, evict, page_out
+from launcher import KEY_BYTES, MIB, Counts, Server, checked, fetch, free_address, output
 from results import Figures
 from storage import EVICT_SECS, get_figures, start_figures
 
 
 class Etcd:
-    """To the runner it looks like a `Cluster`, but its data serve only one run."""
+    """To the runner it looks like a `DataSet`, but its data serve only one run."""
 
     server = "etcd"
     value_bytes = 1024
@@ -37,7 +37,7 @@ class Etcd:
             --listen-peer-urls {peer} --initial-advertise-peer-urls {peer}
             --listen-client-urls {client} --advertise-client-urls {client} --data-dir"""
         directory = self.directory / str(number)
-        self.nodes.append(Server(directory, [*words.split(), str(directory)], {}))
+        self.nodes.append(Server(directory, [*words.split(), str(directory)]))
         return self.nodes[-1]
 
     def close(self) -> None:
@@ -73,7 +73,7 @@ class Etcd:
         yield from start_figures(node.age(), node.usage())
 
     def evict(self) -> None:
-        self.nodes[0].page_out(self.directory / "0/member/snap/db")
+        page_out(self.nodes[0], self.directory / "0/member/snap/db")
         evict(self.directory / "0/member/snap")
 
     def gets(self) -> Figures:

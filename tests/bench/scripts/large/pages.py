@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import results
+from launcher import ROOT
 from results import cell, median
 
-BENCHMARKS = results.ROOT / "docs/benchmarks.md"
-GUIDE = results.ROOT / "tests/bench/README.md"
+BENCHMARKS = ROOT / "docs/benchmarks.md"
+GUIDE = ROOT / "tests/bench/README.md"
 
 # The rows of docs/benchmarks.md: a label, the part that measures it, and a text with names of figures in braces.
 LARGE_ROWS = [

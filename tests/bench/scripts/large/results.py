@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-ROOT = Path(__file__).resolve().parents[4]
+from launcher import ROOT
+
 # The results that docs/benchmarks.md shows. `just benchmarks` writes the first file.
 PEERS = ROOT / "docs/benchmarks/results.jsonl"
 LARGE = ROOT / "docs/benchmarks/large.jsonl"

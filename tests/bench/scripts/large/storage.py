@@ -8,8 +8,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from host import MIB, Failure, cache, disk_bytes, every, evict, output
-from nodes import KEY_BYTES, WRITTEN, Cluster, Counts
+from data_set import DataSet
+from host import cache, disk_bytes, every, evict
+from launcher import KEY_BYTES, MIB, WRITTEN, Counts, Failure, fetch, ms, output
 from results import Figures
 
 # Gets find in the page cache what was read within this time.
@@ -18,11 +19,7 @@ EVICT_SECS = 0.05
 EVICT_BESIDE_WRITES_SECS = 1
 
 
-def ms(report: Any, operation: str, quantile: str) -> float:
-    return float(report[operation]["latency_micros"][quantile] / 1000)
-
-
-def put_figures(report: Any, used: Mapping[str, float], cluster: Cluster) -> Figures:
+def put_figures(report: Any, used: Mapping[str, float], cluster: DataSet) -> Figures:
     put_bytes = report["operations"] * (KEY_BYTES + cluster.value_bytes)
     yield "puts per second", report["operations_per_second"]
     yield "p99, ms", ms(report, "put", "p99")
@@ -30,12 +27,12 @@ def put_figures(report: Any, used: Mapping[str, float], cluster: Cluster) -> Fig
     yield "bytes to checkpoint files per byte put", used[WRITTEN] / put_bytes
 
 
-def fill(cluster: Cluster) -> Figures:
+def fill(cluster: DataSet) -> Figures:
     report = cluster.fill()
     yield from put_figures(report, cluster.counts(), cluster)
 
 
-def overwrite(cluster: Cluster) -> Figures:
+def overwrite(cluster: DataSet) -> Figures:
     node, options = cluster.nodes[0], cluster.options
     sizes: list[float] = []
     bases = set(node.bases())
@@ -61,7 +58,7 @@ def overwrite(cluster: Cluster) -> Figures:
     yield "the same afterwards", sizes[-1]
 
 
-def cold_puts(cluster: Cluster) -> Figures:
+def cold_puts(cluster: DataSet) -> Figures:
     before = cluster.counts()
     with every(EVICT_BESIDE_WRITES_SECS, cluster.evict):
         began = cluster.nodes[0].age()
@@ -76,9 +73,8 @@ def cold_puts(cluster: Cluster) -> Figures:
     yield "KB from the device per put", used["read_bytes"] / 1000 / puts
 
 
-def trickle(cluster: Cluster) -> Figures:
-    cluster.close()
-    cluster.start("--checkpoint-ticks 2")
+def trickle(cluster: DataSet) -> Figures:
+    cluster.restart("--checkpoint-ticks 2")
     node = cluster.nodes[0]
 
     def checkpoint(puts: int) -> None:
@@ -95,7 +91,7 @@ def trickle(cluster: Cluster) -> Figures:
     yield "MiB to checkpoint files", used[WRITTEN] / MIB
 
 
-def start(cluster: Cluster) -> Figures:
+def start(cluster: DataSet) -> Figures:
     node = cluster.nodes[0]
 
     def restart(*cached: Path) -> dict[str, float]:
@@ -105,7 +101,7 @@ def start(cluster: Cluster) -> Figures:
         for directory in cached:
             cache(directory)
         node.start()
-        node.until_ready()
+        node.until(lambda: fetch(node.http, "/ready"), 0.02)
         return node.usage()
 
     beside_log = restart(node.directory / "log")["read_bytes"]
@@ -113,7 +109,7 @@ def start(cluster: Cluster) -> Figures:
     ready = node.age()
     yield from start_figures(ready, used)
     yield "read beside the log, % of the data", 100 * beside_log / cluster.data_bytes
-    node.until_proven()
+    node.until(node.is_proven)
     if "kv_replicas_unproven" in node.counts():
         yield "proof afterwards, s", node.age() - ready
         yield "CPU of the proof, s", node.usage()["cpu"] - used["cpu"]
@@ -125,7 +121,7 @@ def start_figures(secs: float, used: Mapping[str, float]) -> Figures:
     yield "MiB from the device", used["read_bytes"] / MIB
 
 
-def cold_gets(cluster: Cluster, out: int, secs: float) -> tuple[Any, Counts]:
+def cold_gets(cluster: DataSet, out: int, secs: float) -> tuple[Any, Counts]:
     before = cluster.counts()
     with every(EVICT_SECS, cluster.evict):
         # A stream takes 1,024 operations.
@@ -141,7 +137,7 @@ def get_figures(report: Any, count: float, used: Mapping[str, float]) -> Figures
     yield "KB from the device per get", used["read_bytes"] / 1000 / count
 
 
-def gets(cluster: Cluster) -> Figures:
+def gets(cluster: DataSet) -> Figures:
     cluster.settle()
     report, used = cold_gets(cluster, 256, cluster.options.secs / 2)
     count = used.served("get")
@@ -151,7 +147,7 @@ def gets(cluster: Cluster) -> Figures:
     yield from slow_gets(cluster, 1, 256, cluster.options.secs / 2)
 
 
-def slow_gets(cluster: Cluster, delay_ms: int, out: int, secs: float) -> Figures:
+def slow_gets(cluster: DataSet, delay_ms: int, out: int, secs: float) -> Figures:
     shared, name = cluster.slow_reads, f"reads of {delay_ms} ms"
     shared[0], shared[1], shared[2] = delay_ms * 1000, 0, 0
     try:
@@ -164,7 +160,7 @@ def slow_gets(cluster: Cluster, delay_ms: int, out: int, secs: float) -> Figures
     yield f"{name}: of these on the event loop", 100 * shared[1] / count
 
 
-def elections(cluster: Cluster) -> Figures:
+def elections(cluster: DataSet) -> Figures:
     def terms() -> int:
         return sum(shard["term"] for shard in cluster.kv("status --wait 1h")["shards"])
 
@@ -176,13 +172,12 @@ def elections(cluster: Cluster) -> Figures:
         yield f"reads of {delay_ms} ms: elections", elected
         if elected:
             # Leaderships would return to their preferred nodes in the next measurement, up to a minute later.
-            cluster.close()
-            cluster.start()
+            cluster.restart()
 
 
-def in_turn(cluster: Cluster) -> Figures:
+def in_turn(cluster: DataSet) -> Figures:
     options = cluster.options
-    with closing(Cluster(options, "baseline", 3, cluster.flags, cluster.keys, cluster.value_bytes)) as baseline:
+    with closing(DataSet(options, "baseline", 3, cluster.flags, cluster.keys, cluster.value_bytes)) as baseline:
         baseline.server, baseline.reports = options.baseline, cluster.reports
         version = re.search(r"\d\S+", output(baseline.server, "--version"))
         if not version:

@@ -19,11 +19,12 @@ from pathlib import Path
 
 import pages
 import results
-from host import Failure, machine, output
+from host import machine
+from launcher import Failure, output
 
 from . import cpu, data, deletes, large_nodes, shards, sizes
-from .clusters import can_compress
 from .tables import Table
+from .variants import can_compress
 
 Part = Callable[[Namespace], Table]
 PARTS: dict[str, Part] = {
@@ -160,10 +161,6 @@ def run(name: str, options: Namespace) -> bool:
 
 def main() -> None:
     options = parse()
-
-    # Settings in the environment would change what is measured, or whom `kv` asks.
-    for variable in [variable for variable in os.environ if variable.startswith("KV_")]:
-        del os.environ[variable]
     signal.signal(signal.SIGALRM, out_of_time)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 

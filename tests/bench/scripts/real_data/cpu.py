@@ -8,22 +8,21 @@ from collections.abc import Iterable
 from contextlib import AbstractContextManager, ExitStack
 from pathlib import Path
 
-from host import MIB, Failure
-from nodes import WRITTEN
+from launcher import MIB, WRITTEN, Cluster, Failure
 from results import Figures
 
 from . import data
-from .clusters import (
-    RealCluster,
+from .tables import Table
+from .variants import (
     Variant,
     builds_and_uncompressed,
     early_checkpoints,
     ended_children_cpu_secs,
     founded,
+    get_uniformly,
     in_turn,
     scaled,
 )
-from .tables import Table
 
 # A turn of gets lasts about half a second. Only many short turns show a difference of a few percent.
 GETS_A_TURN = 50_000
@@ -36,7 +35,7 @@ def new_table(options: Namespace) -> Table:
     return Table(f"The data are {keys} in {options.cpu_shards} shards. For writes, a node has {budget}.")
 
 
-def new_cluster(options: Namespace, variant: Variant) -> AbstractContextManager[RealCluster]:
+def new_cluster(options: Namespace, variant: Variant) -> AbstractContextManager[Cluster]:
     # Few shards and small memtables give little data the merges of much data. In particular, no base merge is due for
     # less than 4 MiB of overwritten records in a shard.
     flags = f"--memory-bytes {options.cpu_memory_mib << 20} {early_checkpoints(options)}"
@@ -70,12 +69,14 @@ def put_table(options: Namespace, values: data.Values) -> Table:
     return table
 
 
-def put_figures(cluster: RealCluster, lines: Iterable[bytes]) -> Figures:
+def put_figures(cluster: Cluster, lines: Iterable[bytes]) -> Figures:
     """Imports as many lines as the cluster has keys."""
     before = cluster.fresh_counts()
+    client_before = ended_children_cpu_secs()
     began = time.monotonic()
-    client_secs = cluster.put(lines)
+    cluster.import_lines(lines)
     secs = time.monotonic() - began
+    client_secs = ended_children_cpu_secs() - client_before
 
     cluster.rest()
     used = cluster.counts() - before
@@ -102,26 +103,26 @@ def gets(options: Namespace) -> Table:
         with ExitStack() as running:
             clusters = {variant: running.enter_context(new_cluster(options, variant)) for variant in variants}
             for cluster in clusters.values():
-                cluster.put(data.lines(range(cluster.keys), values))
+                cluster.import_lines(data.lines(range(cluster.keys), values))
 
             for cluster in clusters.values():
                 cluster.rest()
                 cluster.restart()
-                cluster.get(cluster.keys)
+                get_uniformly(cluster, cluster.keys)
 
             for variant in in_turn(variants, GET_TURNS_A_ROUND * options.rounds):
                 table.add(variant.name, get_figures(clusters[variant], scaled(options, GETS_A_TURN)), kind)
     return table
 
 
-def get_figures(cluster: RealCluster, count: int) -> Figures:
+def get_figures(cluster: Cluster, count: int) -> Figures:
     before = cluster.fresh_counts()
 
     # The meta shard has noted the nodes' new addresses since the restart.
     if before["kv_shard_table_bytes"] != before['kv_shard_table_bytes{shard="0"}']:
         raise Failure("the memtables are not empty, so gets may not reach the files")
 
-    report = cluster.get(count)
+    report = get_uniformly(cluster, count)
     used = cluster.fresh_counts() - before
 
     yield "servers' CPU per get, µs", report["servers"]["cpu_micros_per_operation"]
@@ -149,15 +150,15 @@ def restore(options: Namespace) -> Table:
     return table
 
 
-def back_up(cluster: RealCluster, values: data.Values, store: Path) -> Figures:
-    cluster.put(data.lines(range(cluster.keys), values))
+def back_up(cluster: Cluster, values: data.Values, store: Path) -> Figures:
+    cluster.import_lines(data.lines(range(cluster.keys), values))
     cluster.rest()
 
     backup = cluster.kv(f"backup {store} --bytes-per-second 0")
     yield "size of the backup, MiB", backup["stored_bytes"] / MIB
 
 
-def restore_figures(cluster: RealCluster, store: Path) -> Figures:
+def restore_figures(cluster: Cluster, store: Path) -> Figures:
     servers_before = cluster.cpu_secs()
     client_before = ended_children_cpu_secs()
     began = time.monotonic()

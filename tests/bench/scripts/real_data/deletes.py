@@ -8,12 +8,12 @@ from argparse import Namespace
 from collections.abc import Callable, Iterator
 from contextlib import closing
 
-from host import Failure, fetch
+from launcher import Cluster, Failure, fetch
 from results import Figures
 
 from . import rocks
-from .clusters import RealCluster, builds, early_checkpoints, founded, in_turn, scaled
 from .tables import Table
+from .variants import builds, early_checkpoints, founded, in_turn, scaled
 
 # It sorts behind all jobs, which are numbered.
 WAITING_JOB = "jobs/waiting"
@@ -53,7 +53,7 @@ def tombstones(options: Namespace) -> Table:
     return table
 
 
-def add_ballast(cluster: RealCluster, jobs: int) -> None:
+def add_ballast(cluster: Cluster, jobs: int) -> None:
     """Gives the shard a large base and no deltas. Otherwise the jobs could cause a base merge, and vanish in it."""
     keys = max(jobs * BALLAST_BYTES_A_JOB // BALLAST_VALUE_BYTES, BALLAST_KEYS_MIN)
     for prefix, count in (("kept/", keys), ("surplus/", keys // 2)):
@@ -67,13 +67,13 @@ def add_ballast(cluster: RealCluster, jobs: int) -> None:
     cluster.rest()
 
 
-def queue_of_kv(cluster: RealCluster, jobs: int) -> Figures:
+def queue_of_kv(cluster: Cluster, jobs: int) -> Figures:
     node = cluster.nodes[0]
     add_ballast(cluster, jobs)
     bases = set(node.bases())
 
     cluster.kv(f"put {WAITING_JOB} 1")
-    cluster.put(b'{"key":"%s","value":"12345678"}\n' % job(number).encode() for number in range(jobs))
+    cluster.import_lines(b'{"key":"%s","value":"12345678"}\n' % job(number).encode() for number in range(jobs))
     cluster.rest()
     deleted = cluster.kv("del --prefix jobs/0 --yes")["deleted"]
     cluster.rest()
@@ -161,10 +161,10 @@ def expiring_lines(keys: int, deadline: float) -> Iterator[bytes]:
         yield b'{"key":"offers/%09d","ttl_ms":%d,"value":"1"}\n' % (number, ms_until(deadline))
 
 
-def expiry_figures(cluster: RealCluster, checkpoint_secs: float) -> Figures:
+def expiry_figures(cluster: Cluster, checkpoint_secs: float) -> Figures:
     node = cluster.nodes[0]
     deadline = time.monotonic() + cluster.keys / IMPORT_KEYS_A_SECOND_MIN + checkpoint_secs + IMPORT_MARGIN_SECS
-    cluster.put(expiring_lines(cluster.keys, deadline))
+    cluster.import_lines(expiring_lines(cluster.keys, deadline))
 
     # Keys expire in the order of their deadlines, so this one should go last. A get of it costs less than a count.
     cluster.kv(f"put last 1 --ttl {ms_until(deadline + DEADLINE_SKEW_SECS)}ms")

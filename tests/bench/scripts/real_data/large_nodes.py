@@ -4,12 +4,12 @@ import shutil
 from argparse import Namespace
 from contextlib import ExitStack
 
-from host import MIB, Failure, files
+from launcher import MIB, Cluster, Failure, files
 from results import Figures
 
 from . import data
-from .clusters import RealCluster, builds, builds_and_uncompressed, early_checkpoints, founded, in_turn, scaled
 from .tables import Table
+from .variants import builds, builds_and_uncompressed, early_checkpoints, founded, get_uniformly, in_turn, scaled
 
 # Long values fill three nodes within seconds.
 REPAIR_VALUE_BYTES = 8192
@@ -36,7 +36,7 @@ def repair(options: Namespace) -> Table:
             new = founded(options, variant, nodes=3, shards=shards, keys=keys, flags=early_checkpoints(options))
             cluster = running.enter_context(new)
             cluster.value_bytes = REPAIR_VALUE_BYTES
-            cluster.put(data.lines(range(keys), values))
+            cluster.import_lines(data.lines(range(keys), values))
             cluster.rest()
             cluster.restart()
             clusters[variant] = cluster
@@ -46,7 +46,7 @@ def repair(options: Namespace) -> Table:
     return table
 
 
-def replace_last_node(cluster: RealCluster) -> Figures:
+def replace_last_node(cluster: Cluster) -> Figures:
     cluster.until_placed()
     old_ids = {node["node"] for node in cluster.kv("node list")["nodes"]}
     replicas = len(cluster.kv("shard list")["shards"])
@@ -94,17 +94,17 @@ def memory(options: Namespace) -> Table:
     return table
 
 
-def memory_figures(cluster: RealCluster, values: data.Values) -> Figures:
+def memory_figures(cluster: Cluster, values: data.Values) -> Figures:
     node = cluster.nodes[0]
 
-    cluster.put(data.lines(range(cluster.keys), values))
+    cluster.import_lines(data.lines(range(cluster.keys), values))
     cluster.rest()
     yield "puts: memory, MiB", node.usage()["VmHWM"]
     yield "puts: CPU per put, µs", cluster.cpu_secs() * 1e6 / cluster.keys
     yield "size of the files per byte of data", sum(cluster.file_sizes()) / cluster.data_bytes
 
     node.reset_peak()
-    report = cluster.get(min(cluster.keys, MEMORY_GETS_MAX))
+    report = get_uniformly(cluster, min(cluster.keys, MEMORY_GETS_MAX))
     yield "gets: memory, MiB", node.usage()["VmHWM"]
     yield "gets: CPU per get, µs", report["servers"]["cpu_micros_per_operation"]
 

@@ -3,12 +3,12 @@
 import time
 from argparse import Namespace
 
-from host import Failure, output
+from launcher import Cluster, Failure, output
 from results import Figures
 
 from . import data
-from .clusters import RealCluster, builds, early_checkpoints, founded, in_turn, scaled
 from .tables import Table
+from .variants import builds, early_checkpoints, founded, in_turn, scaled
 
 SCAN_SHARDS = 100
 SCAN_ENTRIES = 50
@@ -36,10 +36,10 @@ def puts(options: Namespace) -> Table:
     return table
 
 
-def put_figures(cluster: RealCluster, values: data.Values) -> Figures:
+def put_figures(cluster: Cluster, values: data.Values) -> Figures:
     before = cluster.cpu_secs()
     began = time.monotonic()
-    cluster.put(data.lines(range(cluster.keys), values))
+    cluster.import_lines(data.lines(range(cluster.keys), values))
     secs = time.monotonic() - began
     cluster.settle()
 
@@ -59,7 +59,7 @@ def scans(options: Namespace) -> Table:
     for variant in builds(options):
         with founded(options, variant, nodes=1, shards=SCAN_SHARDS, keys=keys) as cluster:
             # As in `sizes`, each shard gets one file. Otherwise the speed of the import would decide their number.
-            cluster.put(data.lines(range(keys), values))
+            cluster.import_lines(data.lines(range(keys), values))
             cluster.restart(early_checkpoints(options))
             cluster.rest()
 
@@ -69,7 +69,7 @@ def scans(options: Namespace) -> Table:
     return table
 
 
-def scan_figures(cluster: RealCluster, first: int) -> Figures:
+def scan_figures(cluster: Cluster, first: int) -> Figures:
     before = cluster.fresh_counts()
     entries = output(*cluster.command(f"scan --from {data.key(first)} --limit {SCAN_ENTRIES}")).splitlines()
     used = cluster.fresh_counts() - before

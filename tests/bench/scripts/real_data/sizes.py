@@ -3,12 +3,12 @@
 from argparse import Namespace
 from collections.abc import Callable
 
-from host import MIB, Failure
+from launcher import MIB, Failure
 from results import Figures
 
 from . import data, rocks
-from .clusters import Variant, builds, early_checkpoints, founded
 from .tables import Table
+from .variants import Variant, builds, early_checkpoints, founded
 
 SETS: dict[str, Callable[[float], data.Entries]] = {
     "cities": data.cities,
@@ -41,7 +41,7 @@ def of_kv(options: Namespace, variant: Variant, entries: data.Entries) -> Figure
     with founded(options, variant, nodes=1, shards=12) as cluster:
         # At default settings a data set fits into the memtables, and becomes one base in each shard a minute later.
         # The restart only shortens that wait. Early checkpoints during the import would leave deltas.
-        cluster.put(data.entry_lines(entries))
+        cluster.import_lines(data.entry_lines(entries))
         cluster.restart(early_checkpoints(options))
         cluster.rest()
 
