@@ -61,12 +61,12 @@ instructions *args:
 # What three nodes cost while nobody asks, with so many shards each: `just idle 30 12 100 1000` measures 30 s of each.
 idle secs *shards:
     cargo build --profile dist -p kv-server -p kv-client
-    tests/bench/scripts/idle {{secs}} {{shards}}
+    python3 -B tests/bench/scripts/idle.py {{secs}} {{shards}}
 
 # The time that the replacement of a dead node takes with 1 GiB, and its cost to clients: `just members`, or `MIB=64 just members repair`.
 members *parts:
     cargo build --profile dist -p kv-server -p kv-client
-    tests/bench/scripts/members {{parts}}
+    python3 -B tests/bench/scripts/members.py {{parts}}
 
 # Data far larger than memory. `just large --page` rewrites its table in docs/benchmarks.md; tests/bench/README.md has the other parts.
 [positional-arguments]
@@ -94,16 +94,16 @@ python:
     cargo build --profile dist -p kv-server -p kv-client
     cargo build --profile dist -p kv-python
     target/python/bin/python kv-client/python/develop.py target/dist/libkv_python.so
-    tests/bench/scripts/python
+    target/python/bin/python -B tests/bench/scripts/python_cost.py
 
 # The cost of TLS and users, and the latency beside a burst of handshakes or another user's flood.
 security:
     cargo build --profile dist -p kv-server -p kv-client
-    tests/bench/scripts/security
+    python3 -B tests/bench/scripts/security_cost.py
 
 # Where the CPU of three nodes goes under a load, by stage and as a flame graph: `just flame put 64`, `just flame async 64`, `just flame get 256 gets.svg`.
 flame mix out *svg:
-    tests/bench/scripts/flame {{mix}} {{out}} {{svg}}
+    python3 -B tests/bench/scripts/flame.py {{mix}} {{out}} {{svg}}
 
 # Time of what each operation passes (codec, log, apply, ring) and of the checker, beside the last run's: `just micro apply` for one group.
 micro *args:
