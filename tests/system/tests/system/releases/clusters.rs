@@ -178,14 +178,7 @@ async fn a_cluster_of_0_1_2_opens_whole() {
     opens_whole("0.1.2", "files", "files").await;
 }
 
-/// This archive is from before the release. Its second transaction committed before the kill, which `opens_whole` refuses.
 #[tokio::test]
-async fn a_cluster_of_0_1_3_opens_with_its_compressed_files() {
-    let folder = unpack("0.1.3/files-cluster");
-    let cluster = start(folder.path(), "files").await;
-    let client = builder(&cluster, "").connect().await.unwrap();
-
-    check(&client, "the cluster with compressed files").await;
-    check_members(&client, folder.path()).await;
-    check_users(&cluster, &client, folder.path()).await;
+async fn a_cluster_of_0_1_3_opens_whole() {
+    opens_whole("0.1.3", "files", "files").await;
 }
