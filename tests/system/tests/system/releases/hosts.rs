@@ -1,21 +1,23 @@
 //! Clusters with a host that releases from 0.1.2 on wrote (`tests/system/releases/make-hosts`).
 
+use std::{fs, path::Path};
+
 use kv_client::{Client, NodeId};
 use kv_server::{Config, Host, testing::TestCluster};
 use kv_tests::harness::until;
 
 use super::{
     data::{WAIT, check, unpack, until_newest_level},
+    timers::{Origin, check_stored_keys, check_timers},
     topics_and_blobs::{check_blob, check_queue},
 };
 
 const HOST: u64 = 3;
 
-#[tokio::test]
-async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_setting() {
-    let folder = unpack("0.1.2/hosts");
+/// Checks what all releases have written, and returns the cluster for further checks.
+async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
     let mut config_of_host = None;
-    let start = TestCluster::start_with(3, Some(folder.path().to_owned()), |config| {
+    let start = TestCluster::start_with(3, Some(folder.to_owned()), |config| {
         config.shards = 4;
         config.settings.shards_per_node = 0;
         config_of_host = Some(config.clone());
@@ -31,7 +33,7 @@ async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_sett
         memory_bytes: None,
         ..config_of_host.unwrap()
     };
-    let _host = Host::start(config, 2).unwrap();
+    let host = Host::start(config, 2).unwrap();
 
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(WAIT).connect().await.unwrap();
     let all_answer = async || {
@@ -55,4 +57,21 @@ async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_sett
     check(&client, "the cluster with a host").await;
     check_blob(&client).await;
     check_queue(&client, &["waiting-1", "waiting-2"]).await;
+    (cluster, host, client)
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_setting() {
+    let folder = unpack("0.1.2/hosts");
+    let (_cluster, _host, _client) = open_whole(folder.path()).await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_ids() {
+    let folder = unpack("0.1.3/hosts");
+    let listed = fs::read_to_string(folder.path().join("topic-keys.txt")).unwrap();
+    check_stored_keys(&Vec::from_iter(listed.lines().map(str::to_owned)));
+
+    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    check_timers(&client, Origin::Directories).await;
 }

@@ -8,6 +8,8 @@ mod client_data;
 mod client_messaging;
 mod client_operations;
 mod clusters;
+mod compression;
 mod data;
 mod hosts;
+mod timers;
 mod topics_and_blobs;

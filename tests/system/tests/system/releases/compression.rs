@@ -1,0 +1,32 @@
+//! Shows that the archives of releases from 0.1.3 on have compressed checkpoint files. The other tests open them.
+
+use std::{fs, path::Path};
+
+use super::data::unpack;
+
+/// The beginning of a checkpoint file of format 2.
+const HEAD: &[u8] = b"kvckpt\x02";
+/// The bytes behind a file's footer.
+const TAIL_BYTES: usize = 32;
+
+/// The footer ends with a varint of the bytes that compression has saved. Its last byte is 0 only if that number is.
+fn is_compressed(file: &[u8]) -> bool {
+    file.starts_with(HEAD) && file[file.len() - TAIL_BYTES - 1] != 0
+}
+
+fn has_compressed_file(path: &Path) -> bool {
+    if path.is_dir() {
+        fs::read_dir(path).unwrap().any(|entry| has_compressed_file(&entry.unwrap().path()))
+    } else {
+        is_compressed(&fs::read(path).unwrap())
+    }
+}
+
+#[test]
+fn each_archive_of_0_1_3_has_compressed_files() {
+    for (archive, files) in [("files-cluster", "1/checkpoints"), ("hosts", "3/checkpoints"), ("backups", "store/files")]
+    {
+        let folder = unpack(&format!("0.1.3/{archive}"));
+        assert!(has_compressed_file(&folder.path().join(files)), "{archive}");
+    }
+}
