@@ -5,6 +5,7 @@ mod backups;
 mod client_admin;
 mod client_api;
 mod client_data;
+mod client_jobs;
 mod client_messaging;
 mod client_operations;
 mod clusters;
