@@ -62,7 +62,10 @@ pub use self::{
 /// Backups and restores: their requests, the cut, and the reader of their files.
 pub mod backup {
     #[cfg(feature = "files")]
-    pub use crate::checkpoint::{FileSource, backup_reader::*, transfer::offers::CHUNK_BYTES_MAX};
+    pub use crate::{
+        checkpoint::{backup_reader::*, transfer::offers::CHUNK_BYTES_MAX},
+        storage::disk::FileSource,
+    };
     pub use crate::{model::backup::*, routing::backup_cut::*};
 }
 

@@ -41,7 +41,7 @@ pub type Inboxes = BTreeMap<NodeId, Vec<Input>>;
 /// What a test adds to a [`LockStep`] cluster.
 pub trait Hooks {
     /// The key index of each node.
-    type Store: StateStore + Clone + Default;
+    type Store: StateStore + Clone + Default + 'static;
 
     /// Puts a message into its receiver's inbox, keeps it for later, or drops it.
     fn send(&mut self, now: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes);
@@ -69,7 +69,7 @@ pub trait Hooks {
     }
 
     /// Runs a node's turn. Inputs that it leaves in the list wait for the next one.
-    fn turn(&mut self, node: &mut Node<Self::Store>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+    fn turn(&mut self, node: &mut Node, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         node.turn(now, inputs, outputs);
     }
 }
@@ -77,7 +77,7 @@ pub trait Hooks {
 /// A cluster in lock step. A test may also call a node's turn itself, and pass the outputs to [`LockStep::perform`].
 pub struct LockStep<H: Hooks> {
     /// The nodes.
-    pub nodes: BTreeMap<NodeId, Node<H::Store>>,
+    pub nodes: BTreeMap<NodeId, Node>,
     /// Their key indexes.
     pub stores: BTreeMap<NodeId, H::Store>,
     /// The inputs of their next turns.
@@ -96,7 +96,7 @@ impl<H: Hooks> LockStep<H> {
         for id in record.members.iter().map(|member| member.node) {
             let store = H::Store::default();
             let opening = Opening::first(id, record.clone(), settings.clone(), cluster.now);
-            let (node, describe, outputs) = open_node(opening, store.clone());
+            let (node, describe, outputs) = open_node(opening, Box::new(store.clone()));
             cluster.inputs.insert(id, vec![describe]);
             cluster.nodes.insert(id, node);
             cluster.stores.insert(id, store);
@@ -208,7 +208,7 @@ pub fn founding_record(nodes: u64, shards: u32, replication: u32) -> FoundingRec
 }
 
 /// Opens a new node. Returns it with the input that announces its address for clients, and with its first outputs.
-pub fn open_node<S: StateStore>(opening: Opening, store: S) -> (Node<S>, Input, Vec<Output>) {
+pub fn open_node(opening: Opening, store: Box<dyn StateStore>) -> (Node, Input, Vec<Output>) {
     let mut outputs = Vec::new();
     let node = Node::open(opening, store, &mut outputs).expect("a new node opens");
     let mut own = node.map().nodes.iter().find(|known| known.node == node.id()).expect("it is on its map").clone();

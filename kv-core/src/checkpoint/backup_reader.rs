@@ -10,7 +10,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
-    format::{HASH_BYTES, file_reader::FileSource, merged_reader::MergedReader},
+    format::{HASH_BYTES, merged_reader::MergedReader},
     step::{Damaged, Slice},
 };
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
         },
         transactions::locks::{Intent, KeyLock},
     },
+    storage::disk::FileSource,
 };
 
 /// The directory in which the reader looks for files.
@@ -76,7 +77,7 @@ impl BackupReader {
     ///
     /// # Errors
     /// The place of the damage, for people.
-    pub fn verify_shard(&mut self, files: &mut impl FileSource, shard: &BackupShard) -> Result<(), String> {
+    pub fn verify_shard(&mut self, files: &mut dyn FileSource, shard: &BackupShard) -> Result<(), String> {
         shard.read(files, |key, record| {
             if shard.own_key(SPACE_ENTRIES, &key).is_some() {
                 self.keys += decode_record(record).map(|_| 1)?;
@@ -117,7 +118,7 @@ impl BackupReader {
     /// The place of the damage, for people.
     pub fn entries(
         &self,
-        files: &mut impl FileSource,
+        files: &mut dyn FileSource,
         shard: &BackupShard,
         mut give: impl FnMut(BackupEntry),
     ) -> Result<(), String> {
@@ -166,7 +167,7 @@ impl BackupShard {
 
     fn read(
         &self,
-        files: &mut impl FileSource,
+        files: &mut dyn FileSource,
         mut take: impl FnMut(Bytes, Bytes) -> Result<(), CodecError>,
     ) -> Result<(), String> {
         let mut read = || {

@@ -46,7 +46,7 @@ mod worker;
 
 pub use self::{
     chain::newest_footers,
-    format::{compression::COMPRESSED_BLOCK_BYTES, file_reader::FileSource},
+    format::compression::COMPRESSED_BLOCK_BYTES,
     offline::{Verified, begin_anew, remove_damaged, verify_checkpoints},
     worker::Worker,
 };

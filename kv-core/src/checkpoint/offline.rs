@@ -34,8 +34,8 @@ pub struct Verified {
 ///
 /// # Errors
 /// If directories can't be read. A file whose end can't be read is ignored, with those that build on it.
-pub fn verify_checkpoints<F: FileDisk>(
-    files: &mut F,
+pub fn verify_checkpoints(
+    files: &mut dyn FileDisk,
     recovered: &RecoveredShard,
     read: &mut impl FnMut(usize),
 ) -> Result<Verified, DiskError> {
@@ -78,7 +78,7 @@ pub fn verify_checkpoints<F: FileDisk>(
 ///
 /// # Errors
 /// If the disk fails.
-pub fn remove_damaged<F: FileDisk>(files: &mut F, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
+pub fn remove_damaged(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
     paths.iter().try_for_each(|path| files.remove(path))?;
     // Also without paths: a recovery that was killed may have removed files and not synced that.
     match sets(&files.list(&directory(replica))?).last() {
@@ -88,8 +88,8 @@ pub fn remove_damaged<F: FileDisk>(files: &mut F, replica: ReplicaId, paths: &[S
 }
 
 /// Whether all files can be read and add up to the digest.
-fn is_whole<F: FileDisk>(
-    files: &mut F,
+fn is_whole(
+    files: &mut dyn FileDisk,
     place: &str,
     names: &[String],
     footer: &Footer,
@@ -113,7 +113,7 @@ fn is_whole<F: FileDisk>(
 ///
 /// # Errors
 /// If the disk fails or is full.
-pub fn begin_anew<F: FileDisk>(files: &mut F, replica: ReplicaId, header: StateHeader) -> Result<(), DiskError> {
+pub fn begin_anew(files: &mut dyn FileDisk, replica: ReplicaId, header: StateHeader) -> Result<(), DiskError> {
     let place = set_directory(replica, 1);
     files.remove(&directory(replica))?;
     files.create_directory(&place)?;

@@ -28,7 +28,6 @@ use crate::{
         types::{NodeId, ShardId},
     },
     replica::Replica,
-    storage::disk::StateStore,
     turn::{
         io::{Fetch, Input, LogReport, MessageRefusal, Operation, Output, Request},
         message::{PeerMessage, RaftMessageKind},
@@ -38,7 +37,7 @@ use crate::{
 /// Ticks between two checks of levels, of sessions, and of what the meta shard must hear.
 const MEMBERS_TICKS: u64 = 10;
 
-impl<S: StateStore> Node<S> {
+impl Node {
     pub(super) fn take(&mut self, input: Input, outputs: &mut Vec<Output>) {
         let Surroundings { pressure, settings, .. } = &mut self.surroundings;
         match input {

@@ -11,7 +11,6 @@ use crate::{
         level::Level,
         types::{Epoch, ShardId},
     },
-    storage::disk::StateStore,
     turn::{Context, io::Request},
 };
 
@@ -26,7 +25,7 @@ pub(super) struct LocalShards<'a> {
 impl LocalShards<'_> {
     /// Gives a request to its replica, or says where the shard is. It is answered now, or later, exactly once.
     #[inline]
-    pub(super) fn submit<S: StateStore>(&mut self, request: Request, cx: &mut Context<'_, S>) {
+    pub(super) fn submit(&mut self, request: Request, cx: &mut Context<'_>) {
         if self.replicas.get(request.shard).is_some() {
             self.replicas.request(request, cx);
         } else {

@@ -65,7 +65,7 @@ pub use self::{
 };
 use crate::{
     model::types::Time,
-    storage::{disk::StateStore, log::record::LogBatch},
+    storage::log::record::LogBatch,
     turn::{
         Context,
         io::{Input, Output},
@@ -79,9 +79,9 @@ pub use crate::{
 /// A turn goes on so many times with the replies that it has made itself. The next turn takes the rest.
 const REPLY_ROUNDS_MAX: usize = 4;
 
-/// A node of a cluster. `S` is its key index.
-pub struct Node<S> {
-    surroundings: Surroundings<S>,
+/// A node of a cluster.
+pub struct Node {
+    surroundings: Surroundings,
     replicas: Replicas,
     upkeep: Upkeep,
     snapshot_sender: SnapshotSender,
@@ -100,7 +100,7 @@ pub struct Node<S> {
     coordinator: Coordinator,
 }
 
-impl<S: StateStore> Node<S> {
+impl Node {
     /// Takes the inputs (they are empty afterwards) and appends outputs.
     ///
     /// `now` should never go back.
@@ -225,7 +225,7 @@ impl<S: StateStore> Node<S> {
     fn lend_to_coordinator<'a>(
         &'a mut self,
         outputs: &'a mut Vec<Output>,
-    ) -> (&'a mut Coordinator, LocalShards<'a>, Context<'a, S>) {
+    ) -> (&'a mut Coordinator, LocalShards<'a>, Context<'a>) {
         let shards = LocalShards { replicas: &mut self.replicas, peers: &self.peers, map_sync: &mut self.map_sync };
         (&mut self.coordinator, shards, self.surroundings.lend(outputs))
     }

@@ -93,12 +93,12 @@ pub enum OpenError {
     NotMember,
 }
 
-impl<S: StateStore> Node<S> {
+impl Node {
     /// A node ready for its first turn, and the first outputs of that turn.
     ///
     /// # Errors
     /// If the node must not take part: see [`OpenError`].
-    pub fn open(opening: Opening, store: S, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
+    pub fn open(opening: Opening, store: Box<dyn StateStore>, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
         let Opening { node, record, map: stored, users, mut recovered, footers, settings, seed, run, now } = opening;
 
         // A node that joined later is only on the stored map.
@@ -210,7 +210,7 @@ fn open_replicas(
 
 /// Has all states loaded, first that of the meta shard and of shards whose preferred leader this node is. The replicas
 /// of the new shards in `campaigning` campaign at once.
-fn start_replicas<S: StateStore>(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+fn start_replicas(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Context<'_>) {
     let is_preferred = |shard: ShardId| cx.map.row(shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
     let mut order = replicas.shards().to_vec();
 

@@ -3,14 +3,13 @@
 use super::Node;
 use crate::{
     model::{level::Level, types::NodeId},
-    storage::disk::StateStore,
     turn::{
         LossCause,
         io::{Notice, Output},
     },
 };
 
-impl<S: StateStore> Node<S> {
+impl Node {
     /// The connection to a peer whose build has this level was made, or is gone.
     pub(super) fn contact(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
         self.peers.contact(peer, level, self.surroundings.settings.level);

@@ -14,10 +14,7 @@ use crate::{
     },
     replica::{Replica, ShardStatus},
     state::{ShardState, Tree},
-    storage::{
-        disk::{StateStore, StoreError},
-        log::record::LogEntry,
-    },
+    storage::{disk::StoreError, log::record::LogEntry},
     turn::{AppliedEntry, message::SlowReason},
 };
 
@@ -48,7 +45,7 @@ pub struct NodeStatus {
     pub leased_reads: u64,
 }
 
-impl<S: StateStore> Node<S> {
+impl Node {
     /// The node's number.
     #[must_use]
     pub fn id(&self) -> NodeId {
@@ -207,7 +204,7 @@ impl<S: StateStore> Node<S> {
     /// If the key index fails.
     pub fn state_digest(&self, shard: ShardId) -> Result<Option<Digest>, StoreError> {
         let Some(replica) = self.replicas.get(shard) else { return Ok(None) };
-        let tree = Tree::new(&self.surroundings.store, replica.id());
+        let tree = Tree::new(self.surroundings.store.as_ref(), replica.id());
         replica.state().map(|state| state.digest_of_all(&tree)).transpose()
     }
 

@@ -15,7 +15,6 @@ use crate::{
         error::{Error, ErrorKind, RETRY_SOON_MS},
         types::{Durability, LogIndex, RequestId, Term, Time},
     },
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Answer, Operation, Request},
@@ -78,7 +77,7 @@ impl LeaderCut {
 
     /// Keeps such a request until then.
     #[cold]
-    pub(super) fn hold<S: StateStore>(&mut self, request: Request, cx: &mut Context<'_, S>) {
+    pub(super) fn hold(&mut self, request: Request, cx: &mut Context<'_>) {
         match &request.operation {
             Operation::Step(step) if self.held_bytes < HELD_BYTES_MAX => {
                 self.held_bytes += step.bytes_about();
@@ -88,7 +87,7 @@ impl LeaderCut {
         }
     }
 
-    fn answer<S: StateStore>(&mut self, answer: BackupAnswer, cx: &mut Context<'_, S>) {
+    fn answer(&mut self, answer: BackupAnswer, cx: &mut Context<'_>) {
         if let Some((request, _)) = self.waiting.take() {
             cx.reply(request, Ok(Answer::Backup(Box::new(answer))));
         }
@@ -97,13 +96,7 @@ impl LeaderCut {
 
 impl Replica {
     /// Takes one of the four steps that a leader does.
-    pub(crate) fn cut_step<S: StateStore>(
-        &mut self,
-        request: RequestId,
-        id: CutId,
-        step: BackupStep,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn cut_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
         // The cut may have run out of time or lost its leader since the last turn, and must take no further step then.
         self.advance_cut(cx);
         match self.begin_stage(id, step, cx) {
@@ -112,12 +105,7 @@ impl Replica {
         }
     }
 
-    fn begin_stage<S: StateStore>(
-        &mut self,
-        id: CutId,
-        step: BackupStep,
-        cx: &mut Context<'_, S>,
-    ) -> Result<&mut LeaderCut, Error> {
+    fn begin_stage(&mut self, id: CutId, step: BackupStep, cx: &mut Context<'_>) -> Result<&mut LeaderCut, Error> {
         self.requests.check_backup(&self.consensus, &self.machine, cx)?;
         // A leader takes part in one cut at a time, and the newest wins. Its own marks pause, so that no replica is
         // still busy with a checkpoint when the cut's mark comes.
@@ -159,7 +147,7 @@ impl Replica {
 
     /// Answers the step whose wait is over, and ends a cut that can't go on.
     #[cold]
-    pub(super) fn advance_cut<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(super) fn advance_cut(&mut self, cx: &mut Context<'_>) {
         let state = self.applied_state(cx);
         let Self { consensus, machine, requests, cut: Some(cut), .. } = self else { return };
         let Some(state) = state.filter(|_| consensus.leads() && consensus.term() == cut.term) else {
@@ -200,7 +188,7 @@ impl Replica {
     }
 
     /// A mark was just applied. During the hold only the cut proposes one.
-    pub(super) fn cut_marked<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(super) fn cut_marked(&mut self, cx: &mut Context<'_>) {
         if let (Some(state), Some(cut)) = (self.applied_state(cx), &mut self.cut)
             && (cut.stage, cut.term) == (Stage::Mark(None), state.term)
         {
@@ -224,20 +212,20 @@ impl Replica {
     }
 
     /// Ends this cut, if the replica still takes part in it.
-    pub(crate) fn release_cut<S: StateStore>(&mut self, id: CutId, cx: &mut Context<'_, S>) {
+    pub(crate) fn release_cut(&mut self, id: CutId, cx: &mut Context<'_>) {
         if self.cut.as_ref().is_some_and(|cut| cut.id == id) {
             self.end_cut("the backup was given up", cx);
         }
     }
 
-    pub(super) fn end_cut<S: StateStore>(&mut self, reason: &'static str, cx: &mut Context<'_, S>) {
+    pub(super) fn end_cut(&mut self, reason: &'static str, cx: &mut Context<'_>) {
         let Some(cut) = self.cut.take() else { return };
         self.machine.marks.is_paused = false;
         cut.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
         self.admit_held(cut.held, cx);
     }
 
-    fn admit_held<S: StateStore>(&mut self, held: Vec<Request>, cx: &mut Context<'_, S>) {
+    fn admit_held(&mut self, held: Vec<Request>, cx: &mut Context<'_>) {
         held.into_iter().for_each(|request| self.request(request, Durability::Sync, cx));
     }
 
@@ -251,7 +239,7 @@ impl Replica {
                 .is_some_and(|applied| may_write(applied) || self.machine.checkpoint_index() >= Some(mark))
     }
 
-    fn applied_state<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<AppliedState> {
+    fn applied_state(&self, cx: &Context<'_>) -> Option<AppliedState> {
         let state = self.state()?;
         let (index, term) = state.applied();
         let time = self.machine.time(cx);

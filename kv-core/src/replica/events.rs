@@ -16,7 +16,6 @@ use crate::{
         types::{LogIndex, NodeId, ReplicaId, Time},
     },
     state::record::Footer,
-    storage::disk::StateStore,
     turn::{
         Context,
         io::MessageRefusal,
@@ -27,7 +26,7 @@ use crate::{
 impl Replica {
     /// Takes a message about the shard from a node that holds it. The node takes those about rounds and outgoing
     /// streams itself.
-    pub(crate) fn peer_message<S: StateStore>(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_, S>) {
+    pub(crate) fn peer_message(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_>) {
         let Self { consensus, machine, requests, .. } = self;
         let taken = match message {
             PeerMessage::Marks { report, .. } => machine.reported(from, report, consensus, cx),
@@ -58,7 +57,7 @@ impl Replica {
 
     /// Takes a report of the checkpoint thread on a job for this replica. The node takes those about outgoing streams
     /// itself.
-    pub(crate) fn checkpoint_event<S: StateStore>(&mut self, event: CheckpointEvent, cx: &mut Context<'_, S>) {
+    pub(crate) fn checkpoint_event(&mut self, event: CheckpointEvent, cx: &mut Context<'_>) {
         if let CheckpointEvent::Loaded { footer, data_bytes, .. }
         | CheckpointEvent::Durable { footer, data_bytes, .. } = &event
         {
@@ -86,7 +85,7 @@ impl Replica {
     }
 
     /// Takes a report that finds no fault.
-    fn job_done<S: StateStore>(&mut self, event: CheckpointEvent, cx: &mut Context<'_, S>) {
+    fn job_done(&mut self, event: CheckpointEvent, cx: &mut Context<'_>) {
         let Self { consensus, machine, .. } = self;
         match event {
             CheckpointEvent::LoadPutOff { .. } => machine.load_put_off(),
@@ -106,7 +105,7 @@ impl Replica {
 
     /// The state is loaded and proven. Requests whose entry it holds already are answered first; then its checkpoints
     /// are compared with those of other replicas.
-    fn loaded<S: StateStore>(&mut self, loaded: LoadedState, cx: &mut Context<'_, S>) -> Result<(), Fault> {
+    fn loaded(&mut self, loaded: LoadedState, cx: &mut Context<'_>) -> Result<(), Fault> {
         let Some(loaded) = self.machine.loaded(loaded, &self.consensus, cx)? else { return Ok(()) };
         self.requests.state_loaded(loaded.index(), cx);
         self.machine.hold_loaded(&loaded, &mut self.consensus, cx)?;
@@ -116,7 +115,7 @@ impl Replica {
 
     /// A checkpoint is synced and was read back. It is reported in any case: a replica whose state was outvoted reports
     /// that it holds none.
-    fn checkpoint_durable<S: StateStore>(&mut self, footer: &Footer, cx: &mut Context<'_, S>) {
+    fn checkpoint_durable(&mut self, footer: &Footer, cx: &mut Context<'_>) {
         if self.machine.checkpoint_durable(footer, &self.consensus) {
             let compared = self.machine.compare(&self.consensus, cx);
             self.check(compared, cx);
@@ -163,7 +162,7 @@ impl Replica {
     }
 
     /// The node of this replica's leader is lost.
-    pub(crate) fn lose_leader<S: StateStore>(&mut self, cx: &Context<'_, S>) {
+    pub(crate) fn lose_leader(&mut self, cx: &Context<'_>) {
         if !self.machine.is_quarantined() {
             self.consensus.lose_leader(self.machine.state().is_some(), cx);
         }
@@ -202,7 +201,7 @@ impl Replica {
     }
 
     /// Has the state loaded and proven.
-    pub(crate) fn load<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn load(&mut self, cx: &mut Context<'_>) {
         self.machine.load(&self.consensus, cx);
     }
 
@@ -212,12 +211,12 @@ impl Replica {
     }
 
     /// Gives up all log behind the checkpoint that no receiver of a snapshot needs.
-    pub(crate) fn unpin_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn unpin_log(&mut self, cx: &mut Context<'_>) {
         self.machine.unpin_log(&mut self.consensus, cx);
     }
 
     /// The node holds too much log: this replica gives up all that it can spare.
-    pub(crate) fn relieve_log<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn relieve_log(&mut self, cx: &mut Context<'_>) {
         self.machine.relieve_log(&mut self.consensus, cx);
     }
 }
@@ -230,7 +229,7 @@ impl Replica {
     }
 
     /// Keeps the files up to a checkpoint as they are, since a replica was sent them.
-    pub(crate) fn retain_files_for<S: StateStore>(&mut self, to: ReplicaId, index: LogIndex, cx: &mut Context<'_, S>) {
+    pub(crate) fn retain_files_for(&mut self, to: ReplicaId, index: LogIndex, cx: &mut Context<'_>) {
         self.machine.retained.keep_files_for(to, index, cx.settings.stream_ticks_max);
         self.machine.retained.pin(&self.consensus, cx);
     }

@@ -11,7 +11,7 @@ use crate::{
         types::{Key, LogTime},
     },
     state::{EXPIRY_KEYS_MAX, ShardState, Tree},
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
     turn::{
         Context,
         fetch::{Purpose, SPAN_MISSES_MAX},
@@ -39,12 +39,12 @@ pub(super) struct Search {
 ///
 /// # Errors
 /// If the key index fails.
-pub(super) fn queue_due<S: StateStore>(
+pub(super) fn queue_due(
     search: &mut Search,
     requests: &mut Requests,
     consensus: &Consensus,
     machine: &mut Machine,
-    cx: &mut Context<'_, S>,
+    cx: &mut Context<'_>,
 ) -> Result<(), StoreError> {
     // One expiry at a time: until it is applied, a search would find the same keys again.
     if search.is_fetching || requests.is_expiring() {

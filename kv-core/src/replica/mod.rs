@@ -44,7 +44,7 @@ use crate::{
     },
     state::record::StateHeader,
     storage::{
-        disk::{Lookup, StateStore},
+        disk::Lookup,
         log::record::{Boundary, RecoveredShard},
     },
     turn::{
@@ -103,7 +103,7 @@ impl Replica {
 /// A turn.
 impl Replica {
     /// Takes a request; it is answered now, or later, exactly once.
-    pub(crate) fn request<S: StateStore>(&mut self, request: Request, default: Durability, cx: &mut Context<'_, S>) {
+    pub(crate) fn request(&mut self, request: Request, default: Durability, cx: &mut Context<'_>) {
         // Between the marks of a backup no transaction may commit, and no lock may leave its list. Otherwise the backup
         // could hold a transaction's writes in one shard and lack them in another.
         if let Some(cut) = self.cut.as_mut().filter(|cut| cut.holds_back(&request.operation)) {
@@ -114,11 +114,7 @@ impl Replica {
     }
 
     /// Checks that this replica would take a transaction as its primary shard.
-    pub(crate) fn check_transaction<S: StateStore>(
-        &self,
-        transaction: &Transaction,
-        cx: &Context<'_, S>,
-    ) -> Result<(), Error> {
+    pub(crate) fn check_transaction(&self, transaction: &Transaction, cx: &Context<'_>) -> Result<(), Error> {
         requests::backups::check_open(&self.machine)?;
         self.requests.check_transaction(transaction, None, &self.consensus, &self.machine, cx)
     }
@@ -129,7 +125,7 @@ impl Replica {
     }
 
     /// Takes a message of the group from another node.
-    pub(crate) fn step<S: StateStore>(&mut self, from: NodeId, message: &RaftMessage, cx: &mut Context<'_, S>) {
+    pub(crate) fn step(&mut self, from: NodeId, message: &RaftMessage, cx: &mut Context<'_>) {
         if self.machine.is_quarantined() {
             return;
         }
@@ -139,7 +135,7 @@ impl Replica {
     }
 
     /// One tick of the logical clock.
-    pub(crate) fn tick<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) {
         if self.machine.is_quarantined() {
             return;
         }
@@ -158,20 +154,20 @@ impl Replica {
         self.machine.tick_transfer(&self.consensus, cx);
     }
 
-    fn expire_keys<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn expire_keys(&mut self, cx: &mut Context<'_>) {
         self.machine.tick_clock(&self.consensus, cx);
         self.queue_due(cx);
         let time = expiry::keeps_time(&self.consensus, &self.machine).then(|| self.machine.time(cx));
         self.consensus.note_before_hand_over(time);
     }
 
-    fn queue_due<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn queue_due(&mut self, cx: &mut Context<'_>) {
         let queued = expiry::queue_due(&mut self.search, &mut self.requests, &self.consensus, &mut self.machine, cx);
         self.check(queued, cx);
     }
 
     /// A fetch has ended: the work that waited for it goes on.
-    pub(crate) fn fetched<S: StateStore>(&mut self, fetch: &Fetch, cx: &mut Context<'_, S>) {
+    pub(crate) fn fetched(&mut self, fetch: &Fetch, cx: &mut Context<'_>) {
         match (fetch.purpose, &fetch.lookup) {
             (Purpose::Read(number), _) => self.requests.fetched(number),
             (Purpose::Apply, Lookup::Key(key)) => self.machine.fetched(key),
@@ -185,7 +181,7 @@ impl Replica {
 
     /// Proposes, syncs, applies and answers until nothing is left, or the turn may do no more. Gives raft's messages
     /// with snapshots that other replicas need.
-    pub(crate) fn advance<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> Vec<RaftMessage> {
+    pub(crate) fn advance(&mut self, cx: &mut Context<'_>) -> Vec<RaftMessage> {
         let mut unsent = Vec::new();
         // An entry that is applied may free a round or end a hand-over, so that a second pass finds more to do.
         for _ in 0..PASSES_MAX {
@@ -227,7 +223,7 @@ impl Replica {
 
     /// Lets the requests go on whose locks are gone.
     #[inline]
-    fn unblock<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn unblock(&mut self, cx: &mut Context<'_>) {
         if self.requests.can_unblock(&self.machine) {
             let answered = self.requests.unblock(&self.consensus, &self.machine, cx);
             self.check(answered, cx);
@@ -235,7 +231,7 @@ impl Replica {
     }
 
     /// Proposes all commands that were queued, and seeks a proof for all reads that wait.
-    fn propose<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
             self.requests.propose(&mut self.consensus, &self.machine, cx);
         }
@@ -243,7 +239,7 @@ impl Replica {
 
     /// Takes Readies until there is none. Messages with snapshots are added to `unsent`: the node sends the files
     /// first.
-    fn take_readies<S: StateStore>(&mut self, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_, S>) {
+    fn take_readies(&mut self, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_>) {
         while self.consensus.has_ready() {
             if let Some(install) = self.consensus.take_ready(cx, unsent) {
                 // The snapshot has replaced the log, so the old state can't go on, and the proofs of its age are void.
@@ -260,19 +256,14 @@ impl Replica {
     }
 
     /// The log has synced all blocks up to this one. Gives raft's messages with snapshots that other replicas need.
-    pub(crate) fn synced<S: StateStore>(&mut self, batch: BatchNumber, cx: &mut Context<'_, S>) -> Vec<RaftMessage> {
+    pub(crate) fn synced(&mut self, batch: BatchNumber, cx: &mut Context<'_>) -> Vec<RaftMessage> {
         let mut unsent = Vec::new();
         self.release(Some(batch), &mut unsent, cx);
         unsent
     }
 
     /// Lets go of the Readies whose blocks are synced.
-    fn release<S: StateStore>(
-        &mut self,
-        synced: Option<BatchNumber>,
-        unsent: &mut Vec<RaftMessage>,
-        cx: &mut Context<'_, S>,
-    ) {
+    fn release(&mut self, synced: Option<BatchNumber>, unsent: &mut Vec<RaftMessage>, cx: &mut Context<'_>) {
         while let Some(released) = self.consensus.release(synced, cx, unsent) {
             if released.is_install {
                 self.machine.install_synced(&self.consensus, cx);
@@ -281,7 +272,7 @@ impl Replica {
     }
 
     /// Tells requests and the node if role, term or leader have changed.
-    fn observe_role<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn observe_role(&mut self, cx: &mut Context<'_>) {
         let Some(change) = self.consensus.observe() else { return };
         point!(LeaderUnproven if change.leads && self.state().is_none());
         self.requests.role_changed(change, &self.consensus, cx);
@@ -292,7 +283,7 @@ impl Replica {
     }
 
     /// Applies committed entries and answers the requests that waited for them.
-    fn apply_and_answer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn apply_and_answer(&mut self, cx: &mut Context<'_>) {
         // A state in dispute may be wrong, so the waiting requests are refused before it gives them any outcome.
         // Entries are applied all the same, since a later mark may end the dispute.
         if self.machine.is_disputed() {
@@ -315,7 +306,7 @@ impl Replica {
         }
     }
 
-    fn apply<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> Result<(), Fault> {
+    fn apply(&mut self, cx: &mut Context<'_>) -> Result<(), Fault> {
         let mut is_first = true;
         let awaited = self.requests.first_awaited();
         while let Some(applied) = self.machine.apply_next(is_first, awaited, &self.consensus, cx)? {
@@ -339,19 +330,19 @@ impl Replica {
     }
 
     /// Whether only the bounds of this turn have kept entries from being applied, or scans from being answered.
-    pub(crate) fn has_more_work<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
+    pub(crate) fn has_more_work(&self, cx: &Context<'_>) -> bool {
         self.machine.has_more_to_apply(&self.consensus, cx) || self.requests.has_ranges_to_read(&self.machine)
     }
 
     /// At the end of a turn that has touched the replica: begins a checkpoint if one is due, or has a mark proposed.
-    pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn checkpoint_if_due(&mut self, cx: &mut Context<'_>) {
         if self.machine.checkpoint_if_due(&self.consensus, cx) {
             self.requests.queue_own(Command::Mark);
         }
     }
 
     /// The same at the end of a turn with a tick, which also counts for the timers of checkpoints and marks.
-    pub(crate) fn tick_checkpoints<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick_checkpoints(&mut self, cx: &mut Context<'_>) {
         self.machine.tick_checkpoints(&self.consensus, cx);
         self.checkpoint_if_due(cx);
         self.machine.retained.release_caught_up(self.machine.applied(), &self.consensus, cx);
@@ -360,14 +351,14 @@ impl Replica {
 
 /// Faults.
 impl Replica {
-    fn check<S: StateStore, E: Into<Fault>>(&mut self, result: Result<(), E>, cx: &mut Context<'_, S>) {
+    fn check<E: Into<Fault>>(&mut self, result: Result<(), E>, cx: &mut Context<'_>) {
         if let Err(fault) = result {
             self.handle(fault.into(), cx);
         }
     }
 
     /// The replica can't go on with its state, or with its log.
-    fn handle<S: StateStore>(&mut self, fault: Fault, cx: &mut Context<'_, S>) {
+    fn handle(&mut self, fault: Fault, cx: &mut Context<'_>) {
         match fault {
             // The state comes back from this node's own files, so requests may go on waiting for it.
             Fault::Distrusted(reason) => self.reload(reason, cx),
@@ -388,7 +379,7 @@ impl Replica {
     }
 
     /// The state can't be trusted any more: it is loaded again, and the log applied to it.
-    pub(crate) fn reload<S: StateStore>(&mut self, reason: String, cx: &mut Context<'_, S>) {
+    pub(crate) fn reload(&mut self, reason: String, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
             self.machine.reload(reason, &mut self.consensus, cx);
             self.requests.state_lost();
@@ -396,7 +387,7 @@ impl Replica {
     }
 
     /// The replica was removed from its group: it answers all that waits, and takes part in nothing any more.
-    pub(crate) fn retire<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn retire(&mut self, cx: &mut Context<'_>) {
         self.machine.retire();
         self.end_cut("the replica has moved", cx);
         self.consensus.take_out_of_service();
@@ -406,7 +397,7 @@ impl Replica {
 
     /// Takes the replica out of service: it answers no request and acknowledges no entry until the node is started
     /// again.
-    pub(crate) fn quarantine<S: StateStore>(&mut self, reason: &str, cx: &mut Context<'_, S>) {
+    pub(crate) fn quarantine(&mut self, reason: &str, cx: &mut Context<'_>) {
         if self.machine.is_quarantined() {
             return;
         }

@@ -10,7 +10,7 @@
 //! and compares every turn.
 
 use super::{Replica, consensus::heartbeats::Heartbeats};
-use crate::{state::ShardState, storage::disk::StateStore, turn::Context};
+use crate::{state::ShardState, turn::Context};
 
 /// Stands in for a quiescent replica: the little that a node needs of it.
 #[derive(Clone, Debug)]
@@ -37,18 +37,18 @@ impl Quiescence {
 
 impl Replica {
     /// Whether a pass over the replica in this turn could do anything.
-    pub(crate) fn needs_pass<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
+    pub(crate) fn needs_pass(&self, cx: &Context<'_>) -> bool {
         !(self.has_no_work(cx) && self.consensus.is_idle())
     }
 
     /// Sends raft's messages if that is all there is to do, and they are heartbeats or answers to them. False if a pass
     /// is needed.
-    pub(crate) fn pass_heartbeats<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> bool {
+    pub(crate) fn pass_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
         self.has_no_work(cx) && self.consensus.send_heartbeats(cx)
     }
 
     /// Whether only raft may have something to do.
-    fn has_no_work<S: StateStore>(&self, cx: &Context<'_, S>) -> bool {
+    fn has_no_work(&self, cx: &Context<'_>) -> bool {
         self.cut.is_none()
             && !self.consensus.has_successor()
             && self.requests.is_idle()
@@ -57,7 +57,7 @@ impl Replica {
 
     /// Leaves a quiescence in place of the replica, if it has nothing to do but to count ticks. Called after
     /// [`Self::tick_checkpoints`], which may give it work.
-    pub(crate) fn quiesce<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<Quiescence> {
+    pub(crate) fn quiesce(&self, cx: &Context<'_>) -> Option<Quiescence> {
         // A leader that is unfit hands over in its ticks, which the stand-in can't do.
         let must_stay_awake = cx.pressure.is_troubled() || (cx.pressure.is_slow() && self.leads());
         if must_stay_awake || !self.has_no_work(cx) {

@@ -23,7 +23,7 @@ use crate::{
         topic::{Expired, Partition},
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
 };
 
 impl ShardState {
@@ -36,9 +36,9 @@ impl ShardState {
     ///
     /// # Panics
     /// If the entry is not the next one, or its term is lower than the last.
-    pub fn apply<S: StateStore>(
+    pub fn apply(
         &mut self,
-        tree: &Tree<'_, S>,
+        tree: &Tree<'_>,
         index: LogIndex,
         term: Term,
         commands: &[Command],
@@ -56,9 +56,9 @@ impl ShardState {
     /// # Panics
     /// As [`ShardState::apply`].
     #[inline]
-    pub fn apply_keeping<S: StateStore>(
+    pub fn apply_keeping(
         &mut self,
-        tree: &Tree<'_, S>,
+        tree: &Tree<'_>,
         (index, term): (LogIndex, Term),
         commands: &[Command],
         kept_bytes_max: usize,
@@ -164,21 +164,16 @@ impl ShardState {
         std::mem::take(&mut self.computed)
     }
 
-    fn write<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        at: LastApplied,
-        write: &Write,
-    ) -> Result<CommandOutcome, StoreError> {
+    fn write(&mut self, tree: &Tree<'_>, at: LastApplied, write: &Write) -> Result<CommandOutcome, StoreError> {
         let is_own = self.header.owns(&write.key);
         let is_locked = self.locks.of(&write.key).is_some();
         let is_closed = self.header.is_closed();
         self.once(at, write.session, Access { is_own, is_closed, is_locked }, |state| state.writer(tree).run(write))
     }
 
-    fn transact<S: StateStore>(
+    fn transact(
         &mut self,
-        tree: &Tree<'_, S>,
+        tree: &Tree<'_>,
         at: LastApplied,
         transaction: &Transaction,
         is_closed: bool,
@@ -237,11 +232,7 @@ impl ShardState {
         CommandOutcome::Timed
     }
 
-    fn expire<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        due: &[(LogTime, Key)],
-    ) -> Result<CommandOutcome, StoreError> {
+    fn expire(&mut self, tree: &Tree<'_>, due: &[(LogTime, Key)]) -> Result<CommandOutcome, StoreError> {
         let mut revisions = Vec::with_capacity(due.len());
         let mut of_topics = BTreeMap::<_, Vec<_>>::new();
         for (deadline, key) in due {
@@ -377,13 +368,13 @@ impl ShardState {
     }
 
     #[inline]
-    fn participant<'a, S>(&'a mut self, tree: &'a Tree<'a, S>) -> Participant<'a, S> {
+    fn participant<'a>(&'a mut self, tree: &'a Tree<'a>) -> Participant<'a> {
         let Self { header, memtables, deadlines, read_bytes, computed, sessions, locks, .. } = self;
         Participant { writer: Writer { header, memtables, tree, deadlines, read_bytes, computed }, sessions, locks }
     }
 
     #[inline]
-    fn writer<'a, S>(&'a mut self, tree: &'a Tree<'a, S>) -> Writer<'a, S> {
+    fn writer<'a>(&'a mut self, tree: &'a Tree<'a>) -> Writer<'a> {
         self.participant(tree).writer
     }
 

@@ -8,10 +8,7 @@ use super::{
     ShardState, Tree,
     record::{RecordKey, digest::RecordSum},
 };
-use crate::{
-    model::types::Digest,
-    storage::disk::{StateStore, StoreError},
-};
+use crate::{model::types::Digest, storage::disk::StoreError};
 
 /// Number of records that are read from the tree in one call.
 const RANGE_RECORDS: usize = 256;
@@ -22,7 +19,7 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails.
-    pub fn digest_of_all<S: StateStore>(&self, tree: &Tree<'_, S>) -> Result<Digest, StoreError> {
+    pub fn digest_of_all(&self, tree: &Tree<'_>) -> Result<Digest, StoreError> {
         // Newer changes overwrite older ones. Sessions reach the memtable only at a freeze, so their changes come from
         // a clone.
         let mut changed: BTreeMap<RecordKey, Option<Bytes>> = BTreeMap::new();

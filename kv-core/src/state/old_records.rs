@@ -22,7 +22,7 @@ use crate::{
         topic::{Expired, Partition, prefetch_keys},
         types::Key,
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
 };
 
 impl ShardState {
@@ -87,12 +87,7 @@ impl ShardState {
 
     /// Reads a record for the next entry, and keeps it unless the kept ones would exceed `bytes_max`. Returns
     /// the bytes that it has read and not kept.
-    pub(crate) fn gather<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        key: &RecordKey,
-        bytes_max: usize,
-    ) -> Result<usize, StoreError> {
+    pub(crate) fn gather(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
         self.memtables.gather(tree, key, bytes_max)
     }
 

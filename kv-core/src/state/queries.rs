@@ -28,7 +28,7 @@ use crate::{
         users::UserStore,
     },
     routing::scan::{Page, PageRequest},
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
 };
 
 impl ShardState {
@@ -78,7 +78,7 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails. Its content can't be trusted any more, so the state has to be loaded again.
-    pub fn get<S: StateStore>(&self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Entry>, StoreError> {
+    pub fn get(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Entry>, StoreError> {
         Ok(self.stored(tree, key)?.map(|stored| stored.entry))
     }
 
@@ -87,16 +87,12 @@ impl ShardState {
     /// # Errors
     /// As [`Self::get`].
     #[inline]
-    pub fn stored<S: StateStore>(&self, tree: &Tree<'_, S>, key: &Key) -> Result<Option<Stored>, StoreError> {
+    pub fn stored(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Stored>, StoreError> {
         writer::stored(&self.memtables, tree, key)
     }
 
     /// Runs a rule of topics on the entries.
-    pub(crate) fn look<S: StateStore, T>(
-        &self,
-        tree: &Tree<'_, S>,
-        rule: impl FnOnce(Lookup<'_>) -> T,
-    ) -> Result<T, StoreError> {
+    pub(crate) fn look<T>(&self, tree: &Tree<'_>, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
         writer::look(&self.memtables, tree, rule)
     }
 
@@ -190,7 +186,7 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails.
-    pub fn due<S: StateStore>(&mut self, tree: &Tree<'_, S>, now: LogTime) -> Result<Vec<(LogTime, Key)>, StoreError> {
+    pub fn due(&mut self, tree: &Tree<'_>, now: LogTime) -> Result<Vec<(LogTime, Key)>, StoreError> {
         self.deadlines.due(&self.header, &mut self.memtables, tree, now)
     }
 
@@ -205,9 +201,9 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails.
-    pub fn page<S: StateStore>(
+    pub fn page(
         &self,
-        tree: &Tree<'_, S>,
+        tree: &Tree<'_>,
         request: &PageRequest,
         arc: Arc,
         now: LogTime,

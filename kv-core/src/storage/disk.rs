@@ -117,7 +117,7 @@ pub trait LogDisk {
 
 /// A directory tree of few files. Paths are relative, with `/` between names. All files are written once and never
 /// changed, except for the one with the starts of the directory ([`crate::membership::identity::STARTS_PATH`]).
-pub trait FileDisk {
+pub trait FileDisk: FileSource {
     /// Names of the files and directories in a directory, sorted; empty if it does not exist.
     ///
     /// # Errors
@@ -205,6 +205,31 @@ pub trait FileDisk {
     /// # Errors
     /// If it can't.
     fn remove(&mut self, path: &str) -> Result<(), DiskError>;
+}
+
+/// Files that can be read: those of a disk, or those of a backup.
+pub trait FileSource {
+    /// As [`FileDisk::size`].
+    ///
+    /// # Errors
+    /// If it can't be determined.
+    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
+
+    /// As [`FileDisk::read`].
+    ///
+    /// # Errors
+    /// If it can't be read.
+    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError>;
+}
+
+impl<F: FileDisk> FileSource for F {
+    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
+        self.size(path)
+    }
+
+    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
+        self.read(path, offset, bytes_max)
+    }
 }
 
 /// Replaces a small file at the top of a directory. After a crash it is either complete or that of before.

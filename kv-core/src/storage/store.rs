@@ -17,10 +17,13 @@ const LOOKUP_RECORDS_MAX: usize = 16;
 /// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
 /// durable depends on it.
 ///
-/// Handles are shared: a clone sees the same trees. Writes are not atomic, and need no sync. A tree exists only after
+/// A node and its checkpoint thread each have a handle of the same trees. Writes are not atomic, and need no sync. A tree exists only after
 /// [`StateStore::reset`]. If a tree was lost, for example because a fresh directory replaced a damaged one, calls on it
 /// return an error, never an empty result.
-pub trait StateStore: Clone {
+///
+/// The core calls it as a trait object. A generic node would be compiled again for each store, in each crate that opens
+/// one.
+pub trait StateStore {
     /// Checks that there is an index, and tries to open one if not. That may be impossible for a while, if the disk is
     /// full or the process has too many open files; callers that need a tree try again later. Only for the checkpoint
     /// thread.

@@ -70,14 +70,14 @@ impl Unique {
 }
 
 /// What a node lends to a replica for one piece of work.
-pub(crate) struct Context<'a, S> {
+pub(crate) struct Context<'a> {
     pub(crate) now: Time,
     /// The node's steady clock. It follows `now`, but never goes back, and never moves by more than a second at once.
     pub(crate) steady: Time,
     pub(crate) node: NodeId,
     pub(crate) cluster: &'a ClusterId,
     pub(crate) settings: &'a Settings,
-    pub(crate) store: &'a S,
+    pub(crate) store: &'a dyn StateStore,
     pub(crate) map: &'a CheckedMap,
     pub(crate) unique: &'a mut Unique,
     pub(crate) pressure: &'a WritePressure,
@@ -89,7 +89,7 @@ pub(crate) struct Context<'a, S> {
     pub(crate) outputs: &'a mut Vec<Output>,
 }
 
-impl<S: StateStore> Context<'_, S> {
+impl Context<'_> {
     pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
         self.outputs.push(Output::Send { to, message });
     }

@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use kv_client::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
+use prometheus::IntCounter;
 
 use super::{disk_error, open, read_directory, sync_directory};
 
@@ -30,7 +31,7 @@ pub struct RealFiles {
     unsynced: BTreeMap<PathBuf, File>,
     /// Directories whose entries are synced.
     durable: BTreeSet<PathBuf>,
-    written_bytes: u64,
+    written_bytes: Option<IntCounter>,
 }
 
 impl RealFiles {
@@ -49,12 +50,12 @@ impl RealFiles {
 
     /// Uses a root directory that exists.
     pub(crate) fn at(root: impl Into<PathBuf>) -> Self {
-        Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new(), written_bytes: 0 }
+        Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new(), written_bytes: None }
     }
 
-    /// The bytes written since the last call.
-    pub(crate) fn take_written_bytes(&mut self) -> u64 {
-        std::mem::take(&mut self.written_bytes)
+    /// Adds the bytes of all further writes to a counter.
+    pub(crate) fn counting_writes(self, written_bytes: IntCounter) -> Self {
+        Self { written_bytes: Some(written_bytes), ..self }
     }
 
     fn path(&self, relative: &str) -> Result<PathBuf, DiskError> {
@@ -145,7 +146,9 @@ impl FileDisk for RealFiles {
                 .map_err(|error| disk_error("open", &path, &error))?;
             self.unsynced.insert(path.clone(), file);
         }
-        self.written_bytes += bytes.len() as u64;
+        if let Some(written_bytes) = &self.written_bytes {
+            written_bytes.inc_by(bytes.len() as u64);
+        }
         self.unsynced[&path].write_all_at(bytes, offset).map_err(|error| disk_error("write", &path, &error))
     }
 

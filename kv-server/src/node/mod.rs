@@ -36,6 +36,7 @@
 pub(crate) mod entry;
 pub(crate) mod event_loop;
 pub(crate) mod host;
+mod loop_thread;
 pub(crate) mod running;
 pub(crate) mod server;
 pub(crate) mod tasks;

@@ -16,7 +16,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    event_loop::{EventLoop, EventLoopParts},
+    event_loop::{EventLoop, EventLoopParts, OpenedNode},
     tasks::{contact_list, disk_space, vitals},
 };
 use crate::{
@@ -45,7 +45,7 @@ pub(super) struct Surroundings {
 }
 
 /// Runs the event loop until the node ends.
-pub(super) fn run_loop(parts: EventLoopParts, around: Surroundings) -> io::Result<()> {
+pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: Surroundings) -> io::Result<()> {
     let shared = Arc::clone(&parts.shared);
     let Surroundings { config, listeners, data } = around;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
@@ -56,7 +56,7 @@ pub(super) fn run_loop(parts: EventLoopParts, around: Surroundings) -> io::Resul
         }
         let closed = serve_ports(listeners, &config, &shared)?;
         spawn_tasks(&config, data, parts.description.join_request(), &shared);
-        let node = EventLoop::new(parts);
+        let node = EventLoop::new(parts, node);
         tokio::select! {
             () = node.run() => {}
             () = shut_down(&shared, &closed) => {}

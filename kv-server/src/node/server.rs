@@ -1,6 +1,6 @@
 //! A server: one node with its threads and ports, from start to end.
 //!
-//! Errors of the configuration and the data directory are found before any thread starts. A running node ends in one of
+//! Errors of the configuration and the data directory are found before the node writes or serves. A running node ends in one of
 //! three ways. A shutdown transfers its leaderships and completes accepted requests. A kill ends its threads where they
 //! are, without a flush. A failure does the same and states the reason.
 
@@ -8,9 +8,8 @@ use std::{
     collections::BTreeMap,
     fmt, io,
     net::SocketAddr,
-    panic::{AssertUnwindSafe, catch_unwind},
     sync::{Arc, Mutex, atomic::AtomicU64, mpsc},
-    thread::{self, JoinHandle},
+    thread::JoinHandle,
     time::Duration,
 };
 
@@ -41,7 +40,7 @@ use crate::{
     node::{
         entry::{Entry, known_cluster::Membership},
         event_loop::{EventLoopParts, OpenNode, OpenedNode},
-        running::run_loop,
+        loop_thread::{LoopThread, OpenAtStart, no_thread},
         threads::{checkpoint_jobs, checkpoint_thread, log_thread},
     },
     shared::{Shared, host::HostPlace, security::Security},
@@ -140,18 +139,18 @@ impl Server {
         let (jobs, jobs_in) = checkpoint_jobs::channel();
         let open = opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
         // Errors in the data of a node that has begun before are found here, before anything runs.
-        let (node, open) = match entry.membership()? {
+        let (open_now, open): (OpenAtStart, _) = match entry.membership()? {
             Some(membership) => {
                 membership.check_host(&shared, &data)?;
-                (Some(open(membership)?), None)
+                (Box::new(move || open(membership).map(Some)), None)
             }
-            None => (None, Some(open)),
+            None => (Box::new(|| Ok(None)), Some(open)),
         };
+        let loop_thread = LoopThread::open(format!("loop-{}", shared.identity.node()), open_now)?;
 
         let parts = EventLoopParts {
             shared: Arc::clone(&shared),
             entry,
-            node,
             open,
             batches,
             jobs,
@@ -163,15 +162,15 @@ impl Server {
 
         let inbox = Arc::clone(&shared.inbox);
         let stop = Arc::clone(&shared.stop);
-        let worker = checkpoint_thread::worker(files, store.clone(), config.compression);
+        let disks = checkpoint_thread::Disks { files, index: store.clone(), compresses: config.compression };
         let workers = [
             log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
-            checkpoint_thread::start(worker, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
+            checkpoint_thread::start(disks, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
                 .map_err(no_thread)?,
         ];
 
         let (ended, has_ended) = watch::channel(false);
-        let thread = start_loop_thread(parts, Surroundings { config, listeners, data }, move || {
+        let thread = loop_thread.run(parts, Surroundings { config, listeners, data }, move || {
             // The event loop has dropped its senders, which ends the other threads.
             for worker in workers {
                 // Panics of these threads were caught and reported.
@@ -182,7 +181,7 @@ impl Server {
             // From here on nobody writes to the directory.
             drop(directory_lock);
             ended.send_replace(true);
-        })?;
+        });
         shared.host.take(&shared);
         Ok(Self { shared, addresses, ended: has_ended, thread: Mutex::new(Some(thread)) })
     }
@@ -297,25 +296,6 @@ impl Drop for Server {
     }
 }
 
-/// Starts the thread of the event loop. It calls `after` when the loop has ended, for whatever reason.
-fn start_loop_thread(
-    parts: EventLoopParts,
-    around: Surroundings,
-    after: impl FnOnce() + Send + 'static,
-) -> Result<JoinHandle<()>, Failure> {
-    let shared = Arc::clone(&parts.shared);
-    let started = thread::Builder::new().name(format!("loop-{}", shared.identity.node())).spawn(move || {
-        let _span = shared.identity.span().entered();
-        match catch_unwind(AssertUnwindSafe(|| run_loop(parts, around))) {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
-            Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
-        }
-        after();
-    });
-    started.map_err(no_thread)
-}
-
 /// Enforces the stored users and opens the audit log, before any port serves.
 fn protect(config: &Config, directory: &DataDirectory, security: &Security) -> Result<Option<Writer>, Failure> {
     if let Some(users) = load_users(&mut RealFiles::at(directory.path()))?.map(Arc::new) {
@@ -348,7 +328,7 @@ fn opener(
         let users = tables.borrow().clone();
         let opening = Opening { node: id, record, map, users, recovered, footers, settings, seed, run, now };
         let mut outputs = Vec::new();
-        let node = Node::open(opening, store, &mut outputs).map_err(open_failure)?;
+        let node = Node::open(opening, Box::new(store), &mut outputs).map_err(open_failure)?;
         Ok(OpenedNode { node, outputs, id, cluster })
     }))
 }
@@ -411,10 +391,6 @@ fn open_failure(error: OpenError) -> Failure {
         OpenError::Damaged { .. } => Failure::damaged(format!("{error}. Nothing was changed")),
         OpenError::NotMember => Failure::new(Trouble::DataDirectory, error.to_string()),
     }
-}
-
-fn no_thread(error: io::Error) -> Failure {
-    Failure::new(Trouble::Internal, format!("a thread can't be started: {error}"))
 }
 
 fn random<const N: usize>() -> Result<[u8; N], Failure> {

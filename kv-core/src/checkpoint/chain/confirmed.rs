@@ -30,16 +30,13 @@ fn parse(name: &str) -> Option<(LogIndex, Digest)> {
 }
 
 /// The checkpoints that a directory's notes confirm.
-pub(crate) fn read_confirmed<F: FileDisk>(
-    files: &mut F,
-    directory: &str,
-) -> Result<Vec<(LogIndex, Digest)>, DiskError> {
+pub(crate) fn read_confirmed(files: &mut dyn FileDisk, directory: &str) -> Result<Vec<(LogIndex, Digest)>, DiskError> {
     Ok(files.list(directory)?.iter().filter_map(|name| parse(name)).collect())
 }
 
 /// Writes a durable note that a checkpoint is confirmed. Removes earlier notes whose checkpoints are gone.
-pub(crate) fn note_confirmed<F: FileDisk>(
-    files: &mut F,
+pub(crate) fn note_confirmed(
+    files: &mut dyn FileDisk,
     directory: &str,
     (index, digest): (LogIndex, Digest),
     is_here: impl Fn((LogIndex, Digest)) -> bool,

@@ -83,7 +83,7 @@ pub(crate) fn names(files: &[ChainFile]) -> Vec<String> {
 ///
 /// # Errors
 /// If directories can't be read. A file that can't be read, or whose end is damaged, is ignored.
-pub fn newest_footers<F: FileDisk>(files: &mut F) -> Result<BTreeMap<ReplicaId, Footer>, DiskError> {
+pub fn newest_footers(files: &mut dyn FileDisk) -> Result<BTreeMap<ReplicaId, Footer>, DiskError> {
     let mut footers = BTreeMap::new();
     for name in files.list("")? {
         let number = name.strip_prefix('r').and_then(|number| number.parse().ok());
@@ -100,7 +100,7 @@ pub fn newest_footers<F: FileDisk>(files: &mut F) -> Result<BTreeMap<ReplicaId, 
 
 /// Makes the names of a set and of its files durable. After a kill, the system may show names that are not on the disk
 /// yet.
-pub(crate) fn sync_names<F: FileDisk>(files: &mut F, replica: ReplicaId, set: u64) -> Result<(), DiskError> {
+pub(crate) fn sync_names(files: &mut dyn FileDisk, replica: ReplicaId, set: u64) -> Result<(), DiskError> {
     files.sync_directory(&set_directory(replica, set))?;
     files.sync_directory(&directory(replica))?;
     files.sync_directory("")
@@ -119,7 +119,7 @@ pub(crate) struct SetContent {
 }
 
 /// Lists the content of a set. Reads only the ends of its files.
-pub(crate) fn chains<F: FileDisk>(files: &mut F, directory: &str) -> Result<SetContent, DiskError> {
+pub(crate) fn chains(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
     let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), damaged: Vec::new() };
     let mut ends = Vec::new();
     for name in files.list(directory)? {

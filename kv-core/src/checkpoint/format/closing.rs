@@ -49,7 +49,7 @@ impl ClosingFile {
     }
 
     /// The same for a file that a tree will read.
-    pub(crate) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &impl FileTrees) -> Self {
+    pub(crate) fn for_tree(writer: Box<FileWriter>, description: FileDescription, store: &dyn FileTrees) -> Self {
         Self { plan: Some(store.plan(description.bytes)), ..Self::new(writer, description) }
     }
 
@@ -60,7 +60,7 @@ impl ClosingFile {
 
     /// Stores the index if the file has just been read back, so that a start finds one for each file with a final name.
     /// To be called before each step.
-    pub(crate) fn store_index(&mut self, store: &impl FileTrees, tree: ReplicaId, size: Option<StateSize>) {
+    pub(crate) fn store_index(&mut self, store: &dyn FileTrees, tree: ReplicaId, size: Option<StateSize>) {
         if let Some(index) = self.reader.as_mut().and_then(|reader| reader.take_index(size)) {
             index.store(store, tree);
             self.index = Some(Box::new(index));
@@ -68,15 +68,15 @@ impl ClosingFile {
     }
 
     /// Gives the durable file to its tree.
-    pub(crate) fn attach(&mut self, store: &impl FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
+    pub(crate) fn attach(&mut self, store: &dyn FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
         debug_assert!(self.steps.is_empty(), "a tree reads only durable files");
         store.attach(tree, &self.writer.path(), self.index.take().expect("it was stored before the rename").index)
     }
 
     /// Runs one step. Returns the file's description once it is durable under its final name.
-    pub(crate) fn step<F: FileDisk>(
+    pub(crate) fn step(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         step: &mut StepReport,
     ) -> Result<Option<FileDescription>, DiskError> {
         match self.steps.front() {
@@ -98,7 +98,7 @@ impl ClosingFile {
         Ok(self.steps.is_empty().then(|| self.description.clone()))
     }
 
-    fn read_back<F: FileDisk>(&mut self, files: &mut F, step: &mut StepReport) -> Result<bool, Damaged> {
+    fn read_back(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<bool, Damaged> {
         if self.reader.is_none() {
             let path = self.writer.unfinished_path();
             let name = path.rsplit('/').next().unwrap_or_default();

@@ -18,7 +18,7 @@ use crate::{
     },
     model::codec::{CodecError, Reader},
     storage::{
-        disk::{DiskError, FileDisk},
+        disk::{DiskError, FileSource},
         file_tree::{
             IndexBuilder, IndexPlan,
             block::{BLOCK_HEAD_BYTES, BlockHead, checksum},
@@ -31,31 +31,6 @@ const READ_BYTES: usize = 256 * 1024;
 /// Most bytes of a footer: 4,096 terms take up to 80 KiB, and configurations little. A larger one is refused.
 const FOOTER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-/// Files that can be read: those of a disk, or those of a backup.
-pub trait FileSource {
-    /// As [`FileDisk::size`].
-    ///
-    /// # Errors
-    /// If it can't be determined.
-    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
-
-    /// As [`FileDisk::read`].
-    ///
-    /// # Errors
-    /// If it can't be read.
-    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError>;
-}
-
-impl<F: FileDisk> FileSource for F {
-    fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
-        self.size(path)
-    }
-
-    fn read_at(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
-        self.read(path, offset, bytes_max)
-    }
-}
-
 /// The footer of a file. The rest of the file has not been read.
 #[derive(Clone, Debug)]
 pub(crate) struct FileEnd {
@@ -65,7 +40,7 @@ pub(crate) struct FileEnd {
 }
 
 /// Reads the end of a file.
-pub(crate) fn read_end<F: FileSource>(files: &mut F, directory: &str, name: &str) -> Result<FileEnd, Damaged> {
+pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileEnd, Damaged> {
     let path = format!("{directory}/{name}");
     let damaged = |what: CodecError| Damaged(format!("{path}: {what}"));
     let size = files.size_of(&path).map_err(|error| unreadable(&path, &error))?;
@@ -110,8 +85,8 @@ pub(crate) struct FileReader {
 
 impl FileReader {
     /// Reads the end and the first record. With a plan, the reader also makes the file's index.
-    pub(crate) fn open_to_index<F: FileSource>(
-        files: &mut F,
+    pub(crate) fn open_to_index(
+        files: &mut dyn FileSource,
         directory: &str,
         name: &str,
         plan: Option<IndexPlan>,
@@ -153,7 +128,7 @@ impl FileReader {
     }
 
     /// Passes the next records, up to the bound of the slice. Returns `true` at the end, when the file is verified.
-    pub(crate) fn skip<F: FileSource>(&mut self, files: &mut F, slice: &mut Slice) -> Result<bool, Damaged> {
+    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut Slice) -> Result<bool, Damaged> {
         while !slice.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
             slice.count(&key, value.as_deref());
@@ -167,7 +142,7 @@ impl FileReader {
     }
 
     /// Returns the next record, and reads the one after it.
-    pub(crate) fn advance<F: FileSource>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    pub(crate) fn advance(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
         if self.proven {
             return Ok(None);
         }
@@ -196,7 +171,7 @@ impl FileReader {
         Ok(self.head.replace(record))
     }
 
-    fn next_block<F: FileSource>(&mut self, files: &mut F) -> Result<(), Damaged> {
+    fn next_block(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
         let at = self.at();
         if at > self.end.footer_offset {
             return Err(self.damaged(CodecError("blocks that end at the footer")));
@@ -220,7 +195,7 @@ impl FileReader {
     }
 
     /// Reads the rest of the file from the footer on, and checks the hash of the file and the footer's counts.
-    fn prove<F: FileSource>(&mut self, files: &mut F) -> Result<(), Damaged> {
+    fn prove(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
         let rest = usize::try_from(rest).map_err(|_| self.damaged(CodecError("a footer")))?;
         self.take(files, rest)?;
@@ -243,7 +218,7 @@ impl FileReader {
     }
 
     /// Takes the next bytes of the file, and adds them to the hash.
-    fn take<F: FileSource>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
+    fn take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, Damaged> {
         let taken = if self.buffer.len() < count { self.read_on(files, count)? } else { self.buffer.split_to(count) };
         self.hasher.update(&taken);
         Ok(taken)
@@ -252,7 +227,7 @@ impl FileReader {
     /// Takes the rest of the buffer and the first of the bytes behind it, and keeps the others as the new buffer.
     ///
     /// Only this piece is copied. No byte is read twice, since a backup's store would download it again.
-    fn read_on<F: FileSource>(&mut self, files: &mut F, count: usize) -> Result<Bytes, Damaged> {
+    fn read_on(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, Damaged> {
         let missing = count - self.buffer.len();
         let left = usize::try_from(self.end.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         if left < missing {
@@ -273,7 +248,7 @@ impl FileReader {
     }
 }
 
-fn read_exactly<F: FileSource>(files: &mut F, path: &str, offset: u64, count: usize) -> Result<Bytes, Damaged> {
+fn read_exactly(files: &mut dyn FileSource, path: &str, offset: u64, count: usize) -> Result<Bytes, Damaged> {
     let bytes = files.read_at(path, offset, count).map_err(|error| unreadable(path, &error))?;
     if bytes.len() == count { Ok(bytes) } else { Err(Damaged(format!("{path} is shorter than it was"))) }
 }

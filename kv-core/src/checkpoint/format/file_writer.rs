@@ -160,7 +160,7 @@ impl FileWriter {
     }
 
     /// Writes the blocks that are full.
-    pub(crate) fn flush<F: FileDisk>(&mut self, files: &mut F) -> Result<(), DiskError> {
+    pub(crate) fn flush(&mut self, files: &mut dyn FileDisk) -> Result<(), DiskError> {
         if self.sealed == 0 {
             return Ok(());
         }
@@ -184,7 +184,7 @@ impl FileWriter {
     }
 
     /// Writes the remaining blocks, the footer and the tail. The caller syncs them.
-    pub(crate) fn finish<F: FileDisk>(&mut self, files: &mut F, footer: Footer) -> Result<FileDescription, DiskError> {
+    pub(crate) fn finish(&mut self, files: &mut dyn FileDisk, footer: Footer) -> Result<FileDescription, DiskError> {
         self.decide();
         self.close_raw_block();
 

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use crate::{
     checkpoint::{
         format::{
-            file_reader::{FileReader, FileSource},
+            file_reader::FileReader,
             stored_index::{StateSize, StoredIndex},
         },
         step::{Damaged, Slice},
     },
     model::types::Digest,
     state::record::{Footer, StateHeader, digest::RecordSum},
-    storage::file_tree::IndexPlan,
+    storage::{disk::FileSource, file_tree::IndexPlan},
 };
 
 /// Several files that are read side by side, the oldest first.
@@ -30,13 +30,13 @@ pub(crate) struct MergedReader {
 
 impl MergedReader {
     /// Opens all files.
-    pub(crate) fn open<F: FileSource>(files: &mut F, directory: &str, names: &[String]) -> Result<Self, Damaged> {
+    pub(crate) fn open(files: &mut dyn FileSource, directory: &str, names: &[String]) -> Result<Self, Damaged> {
         Self::open_to_index(files, directory, names, None)
     }
 
     /// The same. With a plan, the reader also makes the files' indexes.
-    pub(crate) fn open_to_index<F: FileSource>(
-        files: &mut F,
+    pub(crate) fn open_to_index(
+        files: &mut dyn FileSource,
         directory: &str,
         names: &[String],
         plan: Option<IndexPlan>,
@@ -83,9 +83,9 @@ impl MergedReader {
 
     /// Appends the next live records, up to the bound of the slice. Returns `true` at the end, when all files are
     /// verified.
-    pub(crate) fn slice<F: FileSource>(
+    pub(crate) fn slice(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileSource,
         slice: &mut Slice,
         live: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, Damaged> {
@@ -96,9 +96,9 @@ impl MergedReader {
     }
 
     /// The same, including tombstones: keys that the newest file with the key has deleted.
-    pub(crate) fn slice_with_tombstones<F: FileSource>(
+    pub(crate) fn slice_with_tombstones(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileSource,
         slice: &mut Slice,
         records: &mut Vec<(Bytes, Option<Bytes>)>,
     ) -> Result<bool, Damaged> {
@@ -126,7 +126,7 @@ impl MergedReader {
     }
 
     /// The next key with its newest record, which may be a tombstone.
-    fn next<F: FileSource>(&mut self, files: &mut F) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
         let Some(newest) = self.order.pop() else { return Ok(None) };
 
         // The newest record hides those of the same key in older files, so their readers pass it too.

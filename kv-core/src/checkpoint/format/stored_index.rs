@@ -75,12 +75,12 @@ pub(crate) struct StoredIndex {
 }
 
 impl StoredIndex {
-    pub(crate) fn store(&self, store: &impl FileTrees, tree: ReplicaId) {
+    pub(crate) fn store(&self, store: &dyn FileTrees, tree: ReplicaId) {
         store.store_index(tree, self.file_hash, &self.encode());
     }
 
     /// The stored index of a file, if it is there and intact.
-    pub(crate) fn load(store: &impl FileTrees, tree: ReplicaId, file_hash: u128) -> Option<Self> {
+    pub(crate) fn load(store: &dyn FileTrees, tree: ReplicaId, file_hash: u128) -> Option<Self> {
         let decoded = Self::decode(store.stored_index(tree, file_hash)?, file_hash);
         point!(StoredIndexWrong if decoded.is_err());
         decoded.ok()

@@ -15,7 +15,6 @@ use crate::{
         types::{LogIndex, ReplicaId, ShardId},
     },
     state::record::{data_bytes, digest::RecordSum, dropped::is_of_any},
-    storage::disk::FileDisk,
 };
 
 pub(crate) struct ChildSumTask {
@@ -43,7 +42,7 @@ impl ChildSumTask {
         self.reading.as_ref()?.reader.pin()
     }
 
-    pub(crate) fn step<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Progress {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Progress {
         let shard = self.shard;
         let replica = self.replica;
         match self.read(cx, step) {
@@ -58,11 +57,7 @@ impl ChildSumTask {
         Progress::Done
     }
 
-    fn read<F: FileDisk, S>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Damaged> {
+    fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Damaged> {
         // The first step opens the checkpoint. The sum starts over if a load or a merge has replaced its files since.
         let Some(Reading { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx)) else {
             let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };

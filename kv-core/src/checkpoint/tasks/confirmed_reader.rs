@@ -11,7 +11,6 @@ use crate::{
     },
     model::types::{LogIndex, ReplicaId},
     state::record::StateHeader,
-    storage::disk::FileDisk,
 };
 
 pub(crate) struct ConfirmedReader {
@@ -23,13 +22,10 @@ pub(crate) struct ConfirmedReader {
 
 impl ConfirmedReader {
     /// Opens the checkpoint, and returns its header too. `None` if the replica has none.
-    pub(crate) fn open<F: FileDisk, S>(
-        replica: ReplicaId,
-        cx: &mut WorkerContext<F, S>,
-    ) -> Result<Option<(Self, StateHeader)>, Damaged> {
+    pub(crate) fn open(replica: ReplicaId, cx: &mut WorkerContext) -> Result<Option<(Self, StateHeader)>, Damaged> {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Ok(None) };
         let files = known.confirmed_files().to_vec();
-        let reader = MergedReader::open(&mut cx.files, &known.directory(replica), &names(&files))?;
+        let reader = MergedReader::open(cx.files.as_mut(), &known.directory(replica), &names(&files))?;
 
         let Some(footer) = reader.footer() else { return Ok(None) };
         if files.last().is_some_and(|newest| newest.digest != footer.digest) {
@@ -45,20 +41,20 @@ impl ConfirmedReader {
     }
 
     /// Whether the files are still there. A load, or a merge that could not wait, may have replaced them.
-    pub(crate) fn is_current<F, S>(&self, cx: &WorkerContext<F, S>) -> bool {
+    pub(crate) fn is_current(&self, cx: &WorkerContext) -> bool {
         let known = cx.replicas.get(&self.replica).filter(|known| known.is_loaded);
         known.is_some_and(|known| known.set == self.set && known.files.starts_with(&self.files))
     }
 
     /// Appends the next records. Returns whether they were the last, and all together have given the digest.
-    pub(crate) fn read<F: FileDisk, S>(
+    pub(crate) fn read(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         step: &mut StepReport,
         records: &mut Vec<(Bytes, Bytes)>,
     ) -> Result<bool, Damaged> {
         let mut slice = cx.slice();
-        let is_end = self.reader.slice(&mut cx.files, &mut slice, records)?;
+        let is_end = self.reader.slice(cx.files.as_mut(), &mut slice, records)?;
         slice.report(step);
 
         if is_end {

@@ -36,7 +36,7 @@ pub(crate) struct CopiedState {
 }
 
 /// The disks, and the known state of their content.
-pub(crate) struct WorkerContext<F, S> {
+pub(crate) struct WorkerContext {
     /// Most records that one step handles: [`SLICE_RECORDS_MAX`], or fewer in simulations.
     pub(crate) slice_records_max: usize,
     /// Most bytes of records in a compressed block of new files; 0 for no compression.
@@ -44,8 +44,8 @@ pub(crate) struct WorkerContext<F, S> {
     /// The scrub slices that are left until the node is at rest.
     scrubs_before_rest: u32,
 
-    pub(crate) files: F,
-    pub(crate) store: S,
+    pub(crate) files: Box<dyn FileDisk>,
+    pub(crate) store: Box<dyn FileTrees>,
     pub(crate) replicas: BTreeMap<ReplicaId, ReplicaFiles>,
     pub(crate) offers: Offers,
     pub(crate) stagings: Stagings,
@@ -56,7 +56,7 @@ pub(crate) struct WorkerContext<F, S> {
     pub(crate) copied: BTreeMap<ReplicaId, CopiedState>,
 }
 
-impl<F, S> WorkerContext<F, S> {
+impl WorkerContext {
     /// The newest checkpoint of a replica on which a receiver or a split child builds.
     pub(crate) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
         let copied = self.prepared.values().filter(|base| base.from == replica).map(|base| base.source.0);
@@ -92,9 +92,9 @@ impl<F, S> WorkerContext<F, S> {
     }
 }
 
-impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
+impl WorkerContext {
     /// A context that knows no replica yet.
-    pub(crate) fn new(files: F, store: S) -> Self {
+    pub(crate) fn new(files: Box<dyn FileDisk>, store: Box<dyn FileTrees>) -> Self {
         Self {
             slice_records_max: SLICE_RECORDS_MAX,
             compressed_block_bytes: COMPRESSED_BLOCK_BYTES,
@@ -121,7 +121,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
         };
 
         let pass = self.scrubs.entry(replica).or_insert_with(|| Scrub::new(known));
-        let end = pass.step((&mut self.files, &self.store), replica, known, step);
+        let end = pass.step((self.files.as_mut(), self.store.as_ref()), replica, known, step);
 
         // A pass ends with its last slice or its first error. The next pass lists the files anew.
         if !matches!(end, Ok(false)) {
@@ -175,7 +175,7 @@ impl<F: FileDisk, S: FileTrees> WorkerContext<F, S> {
     /// Removes a tree, which keeps files open, and its stored indexes. After a failure the next start tries again.
     pub(crate) fn remove_tree(&self, replica: ReplicaId) {
         let _left = self.store.remove(replica);
-        self.store.retain_indexes(replica, |_| false);
+        self.store.retain_indexes(replica, &|_| false);
     }
 
     /// Removes the directory of a replica for good, if it has one.

@@ -10,7 +10,7 @@ use crate::{
     },
     model::types::{ReplicaId, ShardId},
     state::record::StateHeader,
-    storage::disk::{Span, StateStore, StoreError},
+    storage::disk::{Span, StoreError},
 };
 
 /// Leftover records in one report: one entry discards them.
@@ -45,11 +45,7 @@ impl LeftoverTask {
         CheckpointEvent::Leftovers { shard: self.shard, replica: self.replica, keys: self.keys.clone(), next }
     }
 
-    pub(crate) fn step<F, S: StateStore>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, StoreError> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, StoreError> {
         let mut slice = cx.slice();
         // A tree that is being made anew lacks records.
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {

@@ -35,7 +35,7 @@ use crate::{
         Footer, SPACE_HANDED, SPACE_LOCKS, StateHeader, codec::session_of_key, digest::RecordSum, is_resident,
     },
     storage::{
-        disk::{DiskError, FileDisk, Span},
+        disk::{DiskError, Span},
         file_tree::FileTrees,
         log::record::Install,
     },
@@ -119,11 +119,7 @@ impl LoadTask {
         }
     }
 
-    pub(crate) fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         match self.work(cx, step) {
             // An older checkpoint may be intact. `Next` itself fails only when no candidate is left, which ends the
             // load.
@@ -147,7 +143,7 @@ impl LoadTask {
     }
 
     /// No checkpoint can be used. All files stay; an install may replace them.
-    pub(crate) fn failed<F, S>(&self, cx: &mut WorkerContext<F, S>, reason: &str) -> CheckpointEvent {
+    pub(crate) fn failed(&self, cx: &mut WorkerContext, reason: &str) -> CheckpointEvent {
         let Wanted { shard, replica, .. } = self.wanted;
         let known = ReplicaFiles { set: self.set, has_failed: true, ..ReplicaFiles::default() };
         cx.replicas.insert(replica, known);
@@ -155,11 +151,7 @@ impl LoadTask {
         CheckpointEvent::LoadFailed { shard, replica, reason: reasons.join("; ") }
     }
 
-    fn work<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    fn work(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
             Phase::Next => self.try_next(cx)?,
@@ -172,7 +164,7 @@ impl LoadTask {
                 // After a kill, the names of the loaded files may not be durable yet. They must be, before the files
                 // that they replace are removed.
                 if !self.chain.files.is_empty() {
-                    sync_names(&mut cx.files, self.wanted.replica, self.set)?;
+                    sync_names(cx.files.as_mut(), self.wanted.replica, self.set)?;
                 }
                 self.clean(cx)?;
                 self.loaded(cx, step);
@@ -183,7 +175,7 @@ impl LoadTask {
     }
 
     /// Switches to the files of an install if that has not been done yet, and lists the checkpoints.
-    fn begin<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+    fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
         let replica = self.wanted.replica;
 
         // Offers and the scrub refer to files that this load may remove.
@@ -197,7 +189,7 @@ impl LoadTask {
 
         let names = cx.files.list(&directory(replica))?;
         self.set = sets(&names).last().copied().unwrap_or(0);
-        let mut content = chains(&mut cx.files, &set_directory(replica, self.set))?;
+        let mut content = chains(cx.files.as_mut(), &set_directory(replica, self.set))?;
 
         if let Some(install) = &self.wanted.install {
             // The log still names an install after it is complete. If the set has reached the install's index, the
@@ -217,18 +209,18 @@ impl LoadTask {
                     self.trust = Trust::Proven;
                 }
                 self.set += 1;
-                content = chains(&mut cx.files, &next)?;
+                content = chains(cx.files.as_mut(), &next)?;
             }
         }
 
         self.reasons.extend(content.damaged.into_iter().map(|Damaged(reason)| reason));
-        self.confirmed = read_confirmed(&mut cx.files, &set_directory(replica, self.set))?;
+        self.confirmed = read_confirmed(cx.files.as_mut(), &set_directory(replica, self.set))?;
         self.candidates = content.chains.into();
         self.phase = Phase::Next;
         Ok(())
     }
 
-    fn try_next<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+    fn try_next(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
         while let Some(mut chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
             // The log no longer has the entries that follow this checkpoint, and the other candidates are older still.
@@ -282,7 +274,7 @@ impl LoadTask {
         set_directory(self.wanted.replica, self.set)
     }
 
-    fn reset<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+    fn reset(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
         // The old tree gives its memory back before the new one is planned.
         cx.store.reset(self.wanted.replica)?;
         self.resident.clear();
@@ -290,10 +282,10 @@ impl LoadTask {
         // Without trust the stored indexes go too, so that no later start serves from files that this load finds
         // damaged.
         self.phase = if self.trust == Trust::None {
-            cx.store.retain_indexes(self.wanted.replica, |_| false);
+            cx.store.retain_indexes(self.wanted.replica, &|_| false);
             let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
             Phase::Prove(MergedReader::open_to_index(
-                &mut cx.files,
+                cx.files.as_mut(),
                 &self.directory(),
                 &self.chain.names(),
                 Some(plan),
@@ -304,35 +296,27 @@ impl LoadTask {
         Ok(())
     }
 
-    fn prove<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
+    fn prove(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let Phase::Prove(merge) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
-        let is_end = merge.slice(&mut cx.files, &mut slice, &mut Vec::new())?;
+        let is_end = merge.slice(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
         slice.report(step);
 
         // The indexes are stored and attached only after the digest has matched, so the tree never reads a wrong state.
         if is_end {
             merge.prove()?;
             for (number, index) in merge.take_indexes().into_iter().enumerate() {
-                index.store(&cx.store, self.wanted.replica);
-                self.attach(&cx.store, number, index)?;
+                index.store(cx.store.as_ref(), self.wanted.replica);
+                self.attach(cx.store.as_ref(), number, index)?;
             }
             self.phase = Phase::Resident;
         }
         Ok(())
     }
 
-    fn attach_stored<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        number: usize,
-    ) -> Result<(), Failure> {
+    fn attach_stored(&mut self, cx: &mut WorkerContext, number: usize) -> Result<(), Failure> {
         let file = &self.chain.files[number].description;
-        let stored = StoredIndex::load(&cx.store, self.wanted.replica, file.hash);
+        let stored = StoredIndex::load(cx.store.as_ref(), self.wanted.replica, file.hash);
         let size = stored.as_ref().and_then(|stored| stored.size);
         let plan = cx.store.plan(file.bytes);
 
@@ -345,33 +329,29 @@ impl LoadTask {
         } else if let Some(stored) =
             stored.filter(|stored| cx.store.stored_indexes_fit() || !stored.index.exceeds(plan))
         {
-            self.attach(&cx.store, number, stored)?;
+            self.attach(cx.store.as_ref(), number, stored)?;
         } else {
             // The index is missing, or was made for a larger memory budget. Its own file is enough to make it again.
             point!(FileReindexed);
-            let reader = FileReader::open_to_index(&mut cx.files, &self.directory(), &file.name, Some(plan))?;
+            let reader = FileReader::open_to_index(cx.files.as_mut(), &self.directory(), &file.name, Some(plan))?;
             self.chain.files[number].size = size;
             self.phase = Phase::Reindex(number, Box::new(reader));
         }
         Ok(())
     }
 
-    fn reindex<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
+    fn reindex(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let &mut Phase::Reindex(number, ref mut reader) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
-        reader.skip(&mut cx.files, &mut slice)?;
+        reader.skip(cx.files.as_mut(), &mut slice)?;
         slice.report(step);
         let Some(index) = reader.take_index(self.chain.files[number].size) else { return Ok(()) };
-        index.store(&cx.store, self.wanted.replica);
-        self.attach(&cx.store, number, index)
+        index.store(cx.store.as_ref(), self.wanted.replica);
+        self.attach(cx.store.as_ref(), number, index)
     }
 
     /// Gives a file to the tree, and goes on with the next.
-    fn attach(&mut self, store: &impl FileTrees, number: usize, stored: StoredIndex) -> Result<(), Failure> {
+    fn attach(&mut self, store: &dyn FileTrees, number: usize, stored: StoredIndex) -> Result<(), Failure> {
         let file = &self.chain.files[number].description;
         let path = format!("{}/{}", self.directory(), file.name);
         if stored.file_hash != file.hash {
@@ -384,11 +364,7 @@ impl LoadTask {
     }
 
     /// Locks and sessions come from the files, since a store of indexes could lose one of them without a sign.
-    fn read_resident<F, S: FileTrees>(
-        &mut self,
-        cx: &WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
+    fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let mut slice = cx.slice();
 
         // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one span covers
@@ -417,7 +393,7 @@ impl LoadTask {
 
     /// Removes all files of the replica except those of the loaded checkpoint, and staging directories that are not in
     /// use.
-    fn clean<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+    fn clean(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
         let replica = self.wanted.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);
@@ -431,7 +407,7 @@ impl LoadTask {
 
         // Any other file in the set is unfinished, was merged, or belongs to a checkpoint that could not be used. Notes
         // of confirmation stay as long as their checkpoints do.
-        cx.store.retain_indexes(replica, |hash| self.chain.files.iter().any(|file| file.description.hash == hash));
+        cx.store.retain_indexes(replica, &|hash| self.chain.files.iter().any(|file| file.description.hash == hash));
         let mut keep = self.chain.names();
         keep.extend(self.confirmed().map(|(index, digest)| confirmed_name(*index, *digest)));
         for name in cx.files.list(&set_directory(replica, self.set))? {
@@ -455,7 +431,7 @@ impl LoadTask {
         self.confirmed.iter().filter(is_here)
     }
 
-    fn loaded<F, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) {
+    fn loaded(&mut self, cx: &mut WorkerContext, step: &mut StepReport) {
         let confirmed = self.confirmed().map(|(index, _)| *index).max();
         point!(LoadedFromIndexes if self.trust == Trust::Stored);
         let Wanted { shard, replica, .. } = self.wanted;
@@ -497,8 +473,8 @@ impl LoadTask {
 
 /// Whether the files of an install are in staging, synced and verified. The existence of the directory does not prove
 /// that: its name is the hash of a list, and the same files may have been fetched again under it.
-fn is_proven<F: FileDisk, S>(
-    cx: &mut WorkerContext<F, S>,
+fn is_proven(
+    cx: &mut WorkerContext,
     replica: ReplicaId,
     install: &Install,
     names: &[String],
@@ -510,7 +486,7 @@ fn is_proven<F: FileDisk, S>(
         return Ok(is_verified);
     }
     // For a staging directory of an earlier run, the note is the proof, because verification writes it last.
-    let notes = read_confirmed(&mut cx.files, &staging_directory(replica, install.staging))?;
+    let notes = read_confirmed(cx.files.as_mut(), &staging_directory(replica, install.staging))?;
     let is_noted = notes.contains(&(install.index, install.digest));
     point!(StagingUnproven if !is_noted);
     Ok(is_noted)

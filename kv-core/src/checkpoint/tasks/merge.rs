@@ -26,10 +26,7 @@ use crate::{
     },
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
-    storage::{
-        disk::{DiskError, DiskErrorKind, FileDisk},
-        file_tree::FileTrees,
-    },
+    storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
 pub(crate) struct MergeTask {
@@ -92,14 +89,10 @@ impl MergeTask {
         (oldest..newest).contains(&checkpoint)
     }
 
-    pub(crate) fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Open => {
-                let merge = MergedReader::open(&mut cx.files, &self.directory, &names(&self.merged))?;
+                let merge = MergedReader::open(cx.files.as_mut(), &self.directory, &names(&self.merged))?;
 
                 // A source that was exchanged for another intact file would pass its own hash, and deltas alone have no
                 // digest that would show it. So the files must be the ones that the worker knows.
@@ -121,18 +114,14 @@ impl MergeTask {
             Phase::Records(..) => self.records(cx, step)?,
             // The last two steps of closing run together in `switch`, so that no other task sees the renamed file
             // before the chain has it.
-            Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(&mut cx.files, step)?),
+            Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(cx.files.as_mut(), step)?),
             Phase::Close(_) => return self.switch(cx, step).map(|()| Progress::Done),
         }
         Ok(Progress::More)
     }
 
     /// Puts the new file in the place of its sources.
-    fn switch<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
+    fn switch(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
 
         // Other threads read the sources until the tree has the new file, and the rename may take the name of the
@@ -140,13 +129,13 @@ impl MergeTask {
         let mut old: Vec<_> = names(&self.merged).iter().map(|name| format!("{}/{name}", self.directory)).collect();
         old.iter().for_each(|path| cx.store.keep_open(self.replica, path));
 
-        closing.store_index(&cx.store, self.replica, self.size);
-        closing.step(&mut cx.files, step)?;
+        closing.store_index(cx.store.as_ref(), self.replica, self.size);
+        closing.step(cx.files.as_mut(), step)?;
 
         // The rename may have replaced a source, so the merge can't be abandoned any more. From here on even a full
         // disk stops the process.
         let synced =
-            closing.step(&mut cx.files, step).map_err(|error| DiskError::new(DiskErrorKind::Io, error.message));
+            closing.step(cx.files.as_mut(), step).map_err(|error| DiskError::new(DiskErrorKind::Io, error.message));
         let description = synced?.expect("the sync of the name is the last step");
 
         let kind = if self.based_on.is_some() { Kind::Delta } else { Kind::Base };
@@ -171,24 +160,20 @@ impl MergeTask {
         debug_assert!(known.files[first..].starts_with(&self.merged), "the sources of a merge stay as they are");
         known.files.splice(first..first + self.merged.len(), [file]);
         known.assert_chain();
-        closing.attach(&cx.store, self.replica)?;
+        closing.attach(cx.store.as_ref(), self.replica)?;
 
         // The sources go last, when the new file is durable and the tree reads it. A merged delta has the path of its
         // newest source, so that path stays.
-        cx.store.retain_indexes(self.replica, |hash| self.merged.iter().all(|file| file.description.hash != hash));
+        cx.store.retain_indexes(self.replica, &|hash| self.merged.iter().all(|file| file.description.hash != hash));
         old.retain(|path| *path != closing.writer.path());
-        Ok(cx.offers.remove_unless_offered(&mut cx.files, old)?)
+        Ok(cx.offers.remove_unless_offered(cx.files.as_mut(), old)?)
     }
 
-    fn records<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
+    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let Phase::Records(merge, writer) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = merge.slice_with_tombstones(&mut cx.files, &mut slice, &mut records)?;
+        let is_end = merge.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
 
         for (key, value) in &records {
             // A base needs no tombstones, since there are no older records for them to hide.
@@ -196,7 +181,7 @@ impl MergeTask {
                 writer.push(key, value.as_deref());
             }
         }
-        writer.flush(&mut cx.files)?;
+        writer.flush(cx.files.as_mut())?;
         slice.report(step);
         if !is_end {
             return Ok(());
@@ -209,15 +194,15 @@ impl MergeTask {
             self.size = Some(merge.size());
         }
 
-        let description = writer.finish(&mut cx.files, self.footer.clone())?;
+        let description = writer.finish(cx.files.as_mut(), self.footer.clone())?;
         if let Phase::Records(_, writer) = std::mem::replace(&mut self.phase, Phase::Open) {
-            self.phase = Phase::Close(ClosingFile::for_tree(writer, description, &cx.store));
+            self.phase = Phase::Close(ClosingFile::for_tree(writer, description, cx.store.as_ref()));
         }
         Ok(())
     }
 
     /// Removes the unfinished file. A file that is complete already stays.
-    pub(crate) fn abandon<F: FileDisk>(&self, files: &mut F) -> Result<(), DiskError> {
+    pub(crate) fn abandon(&self, files: &mut dyn FileDisk) -> Result<(), DiskError> {
         match &self.phase {
             Phase::Records(_, writer) => files.remove(&writer.unfinished_path()),
             Phase::Close(closing) => files.remove(&closing.writer.unfinished_path()),

@@ -11,7 +11,6 @@ use crate::{
         step::{Failure, Progress, StepReport},
     },
     model::types::{LogIndex, ReplicaId},
-    storage::disk::FileDisk,
 };
 
 pub(crate) struct ProofTask {
@@ -31,18 +30,14 @@ impl ProofTask {
         Self { replica, directory, names: names(&known.files), index, reader: None }
     }
 
-    pub(crate) fn step<F: FileDisk, S>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         let reader = match &mut self.reader {
             Some(reader) => reader,
-            None => self.reader.insert(MergedReader::open(&mut cx.files, &self.directory, &self.names)?),
+            None => self.reader.insert(MergedReader::open(cx.files.as_mut(), &self.directory, &self.names)?),
         };
 
         let mut slice = cx.slice();
-        let is_end = reader.slice_with_tombstones(&mut cx.files, &mut slice, &mut Vec::new())?;
+        let is_end = reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
         slice.report(step);
         if !is_end {
             return Ok(Progress::More);

@@ -62,9 +62,9 @@ impl Scrub {
     }
 
     /// Reads the next slice. Returns `true` at the end of the pass.
-    pub(crate) fn step<F: FileDisk, S: FileTrees>(
+    pub(crate) fn step(
         &mut self,
-        (files, store): (&mut F, &S),
+        (files, store): (&mut dyn FileDisk, &dyn FileTrees),
         replica: ReplicaId,
         known: &ReplicaFiles,
         step: &mut StepReport,
@@ -77,9 +77,9 @@ impl Scrub {
         Ok(true)
     }
 
-    fn read_files<F: FileDisk>(
+    fn read_files(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         replica: ReplicaId,
         known: &ReplicaFiles,
         step: &mut StepReport,
@@ -109,9 +109,9 @@ impl Scrub {
 
 impl Part {
     /// Reads the next piece of a file, and checks the hash at its end. Returns the number of bytes read.
-    fn read<F: FileDisk>(
+    fn read(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         path: &str,
         file: &FileDescription,
         bytes_max: usize,

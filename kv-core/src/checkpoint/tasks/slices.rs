@@ -8,7 +8,6 @@ use crate::{
     },
     model::types::{LogIndex, ReplicaId, ShardId},
     state::record::{data_bytes, position_of},
-    storage::disk::FileDisk,
 };
 
 pub(crate) struct SlicesTask {
@@ -30,7 +29,7 @@ impl SlicesTask {
         self.reading.as_ref()?.0.pin()
     }
 
-    pub(crate) fn step<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> Progress {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Progress {
         let Self { shard, replica, .. } = *self;
         let slices = match self.read(cx, step) {
             Ok(Progress::More) => return Progress::More,
@@ -45,11 +44,7 @@ impl SlicesTask {
         Progress::Done
     }
 
-    fn read<F: FileDisk, S>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Damaged> {
+    fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Damaged> {
         // The first step opens the checkpoint. The sums start over if a load or a merge has replaced its files since.
         let Some((reader, slices)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
             let opened = ConfirmedReader::open(self.replica, cx)?;

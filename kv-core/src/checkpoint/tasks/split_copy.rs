@@ -35,10 +35,7 @@ use crate::{
         types::{LogIndex, ReplicaId, ShardId},
     },
     state::record::{Footer, RecordKey, SplitChild, digest::RecordSum},
-    storage::{
-        disk::{DiskError, FileDisk},
-        file_tree::FileTrees,
-    },
+    storage::disk::DiskError,
 };
 
 /// How often a base is brought up to a newer checkpoint before the split. Each time adds a file.
@@ -118,11 +115,7 @@ impl SplitCopyTask {
         }
     }
 
-    pub(crate) fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Begin => return self.begin(cx, step),
             Phase::Copy(copy) => {
@@ -131,9 +124,9 @@ impl SplitCopyTask {
                 }
             }
             Phase::Close { closing, made } => {
-                closing.store_index(&cx.store, self.to, Some(made.size));
-                if closing.step(&mut cx.files, step)?.is_some() {
-                    closing.attach(&cx.store, self.to)?;
+                closing.store_index(cx.store.as_ref(), self.to, Some(made.size));
+                if closing.step(cx.files.as_mut(), step)?.is_some() {
+                    closing.attach(cx.store.as_ref(), self.to)?;
                     let made = std::mem::take(&mut **made);
                     return self.complete(made, cx, step);
                 }
@@ -143,18 +136,14 @@ impl SplitCopyTask {
     }
 
     /// Removes what was made.
-    pub(crate) fn abandon<F: FileDisk, S: FileTrees>(&self, cx: &mut WorkerContext<F, S>) -> Result<(), DiskError> {
+    pub(crate) fn abandon(&self, cx: &mut WorkerContext) -> Result<(), DiskError> {
         cx.prepared.remove(&self.to);
         cx.copied.remove(&self.to);
         cx.remove_tree(self.to);
         cx.remove_directory(self.to)
     }
 
-    fn begin<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    fn begin(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         let shard = self.shard();
         let replica = self.to;
         let known = cx.replicas.get(&self.from).filter(|known| known.is_loaded);
@@ -213,11 +202,11 @@ impl SplitCopyTask {
         if base.is_none() {
             self.abandon(cx)?;
             cx.files.create_directory(&target)?;
-            sync_names(&mut cx.files, self.to, 1)?;
+            sync_names(cx.files.as_mut(), self.to, 1)?;
             cx.store.reset(self.to)?;
         }
 
-        let merge = MergedReader::open(&mut cx.files, &source, &names)?;
+        let merge = MergedReader::open(cx.files.as_mut(), &source, &names)?;
         let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
             Goal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
@@ -249,10 +238,10 @@ impl SplitCopyTask {
         Ok(Progress::More)
     }
 
-    fn complete<F: FileDisk, S: FileTrees>(
+    fn complete(
         &mut self,
         made: CopiedState,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         step: &mut StepReport,
     ) -> Result<Progress, Failure> {
         let shard = self.shard();
@@ -267,7 +256,7 @@ impl SplitCopyTask {
             Goal::First(_) => {
                 // The state follows from a confirmed one, so it may be given to peers at once.
                 let confirmed = (footer.header.index, footer.digest);
-                note_confirmed(&mut cx.files, &set_directory(replica, 1), confirmed, |_| false)?;
+                note_confirmed(cx.files.as_mut(), &set_directory(replica, 1), confirmed, |_| false)?;
 
                 // The child's first load finds the state in `copied`, and so does not verify the files again.
                 cx.prepared.remove(&replica);
@@ -281,15 +270,10 @@ impl SplitCopyTask {
 
 impl Copy {
     /// Copies the next records. Returns the next phase after the last one.
-    fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        to: ReplicaId,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Option<Phase>, Failure> {
+    fn step(&mut self, to: ReplicaId, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Option<Phase>, Failure> {
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = self.merge.slice_with_tombstones(&mut cx.files, &mut slice, &mut records)?;
+        let is_end = self.merge.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
         slice.report(step);
 
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
@@ -316,7 +300,7 @@ impl Copy {
             }
         }
 
-        self.writer.flush(&mut cx.files)?;
+        self.writer.flush(cx.files.as_mut())?;
         if !is_end {
             return Ok(None);
         }
@@ -328,11 +312,11 @@ impl Copy {
 
         let header = self.split_child.header();
         let footer = Footer { digest: self.sum.digest(&header), header };
-        let description = self.writer.finish(&mut cx.files, footer.clone())?;
+        let description = self.writer.finish(cx.files.as_mut(), footer.clone())?;
 
         // Closing needs the writer by value. The one left in its place is never used, since this phase ends here.
         let writer = std::mem::replace(&mut self.writer, FileWriter::new(String::new(), &footer.header, None, 0));
-        let closing = ClosingFile::for_tree(Box::new(writer), description, &cx.store);
+        let closing = ClosingFile::for_tree(Box::new(writer), description, cx.store.as_ref());
         let made = CopiedState { footer, ..std::mem::take(&mut self.made) };
         Ok(Some(Phase::Close { closing, made: Box::new(made) }))
     }

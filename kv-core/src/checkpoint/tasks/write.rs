@@ -21,10 +21,7 @@ use crate::{
         memtable::{FrozenMemtable, Place},
         record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any},
     },
-    storage::{
-        disk::{DiskError, FileDisk},
-        file_tree::FileTrees,
-    },
+    storage::disk::{DiskError, FileDisk},
 };
 
 /// Number of old records that are read at once. Values may have 1 MiB each, and are all returned at once.
@@ -72,21 +69,17 @@ impl WriteTask {
         self.replica
     }
 
-    pub(crate) fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
             Phase::Records { .. } => self.records(cx, step)?,
             Phase::Close(closing, footer) => {
-                closing.store_index(&cx.store, self.replica, Some(self.size));
-                if let Some(description) = closing.step(&mut cx.files, step)? {
+                closing.store_index(cx.store.as_ref(), self.replica, Some(self.size));
+                if let Some(description) = closing.step(cx.files.as_mut(), step)? {
                     // The file is durable even if the tree can't take it. So the checkpoint is recorded and reported
                     // first, and only then a failure of the tree.
                     let footer = std::mem::take(footer);
-                    let attached = closing.attach(&cx.store, self.replica);
+                    let attached = closing.attach(cx.store.as_ref(), self.replica);
                     let saved_bytes = closing.writer.saved_bytes();
                     self.durable(cx, step, description, saved_bytes, *footer);
                     attached?;
@@ -101,7 +94,7 @@ impl WriteTask {
     }
 
     /// Removes the unfinished file.
-    pub(crate) fn abandon<F: FileDisk>(&mut self, files: &mut F) -> Result<(), DiskError> {
+    pub(crate) fn abandon(&mut self, files: &mut dyn FileDisk) -> Result<(), DiskError> {
         match &self.phase {
             Phase::Records { writer, .. } => files.remove(&writer.unfinished_path()),
             Phase::Close(closing, _) => files.remove(&closing.writer.unfinished_path()),
@@ -120,7 +113,7 @@ impl WriteTask {
         CheckpointEvent::TreeFailed { shard: self.shard, replica: self.replica, reason }
     }
 
-    fn begin<F: FileDisk, S: FileTrees>(&mut self, cx: &mut WorkerContext<F, S>) -> Result<(), Failure> {
+    fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
             return Err(Damaged("the state was not loaded".to_owned()).into());
         };
@@ -136,7 +129,7 @@ impl WriteTask {
         let directory = set_directory(self.replica, known.set);
         cx.files.create_directory(&directory)?;
         if known.files.is_empty() {
-            sync_names(&mut cx.files, self.replica, known.set)?;
+            sync_names(cx.files.as_mut(), self.replica, known.set)?;
         }
 
         self.order = self.table.order();
@@ -167,11 +160,7 @@ impl WriteTask {
         })
     }
 
-    fn records<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<(), Failure> {
+    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
 
@@ -210,7 +199,7 @@ impl WriteTask {
             }
         }
 
-        writer.flush(&mut cx.files)?;
+        writer.flush(cx.files.as_mut())?;
         slice.report(step);
 
         if *done == self.order.len() {
@@ -220,17 +209,18 @@ impl WriteTask {
             self.size.subtract_dropped(dropped);
 
             let footer = Footer { digest: sum.digest(&self.header), header: self.header.clone() };
-            let description = writer.finish(&mut cx.files, footer.clone())?;
+            let description = writer.finish(cx.files.as_mut(), footer.clone())?;
             if let Phase::Records { writer, .. } = std::mem::replace(&mut self.phase, Phase::Begin) {
-                self.phase = Phase::Close(ClosingFile::for_tree(writer, description, &cx.store), Box::new(footer));
+                self.phase =
+                    Phase::Close(ClosingFile::for_tree(writer, description, cx.store.as_ref()), Box::new(footer));
             }
         }
         Ok(())
     }
 
-    fn durable<F, S>(
+    fn durable(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         step: &mut StepReport,
         description: FileDescription,
         saved_bytes: u64,

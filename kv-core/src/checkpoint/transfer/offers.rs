@@ -82,9 +82,9 @@ impl Default for Offers {
 impl Offers {
     /// Offers a replica's newest confirmed checkpoint. An unconfirmed one never leaves the node, because a wrong state
     /// that spreads could outvote the right one.
-    pub(crate) fn offer<F: FileDisk>(
+    pub(crate) fn offer(
         &mut self,
-        disk: &mut F,
+        disk: &mut dyn FileDisk,
         stream: u64,
         (shard, replica): (ShardId, ReplicaId),
         known: Option<&ReplicaFiles>,
@@ -118,9 +118,9 @@ impl Offers {
 
     /// Reads a piece of an offered file. If it can't be read, the piece is empty, and the stream ends. Also returns the
     /// damage of the file, if this piece shows it.
-    pub(crate) fn read<F: FileDisk>(
+    pub(crate) fn read(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         stream: u64,
         file: u32,
         offset: u64,
@@ -141,7 +141,7 @@ impl Offers {
     }
 
     /// Ends an offer, and removes the files that only this offer still needed.
-    pub(crate) fn release<F: FileDisk>(&mut self, files: &mut F, stream: u64) -> Result<(), DiskError> {
+    pub(crate) fn release(&mut self, files: &mut dyn FileDisk, stream: u64) -> Result<(), DiskError> {
         self.offers.remove(&stream);
 
         // Other offers may share these files. Those that are still offered go back into the set.
@@ -168,9 +168,9 @@ impl Offers {
     }
 
     /// Removes files. Those that are part of an offer are removed when the offer ends.
-    pub(crate) fn remove_unless_offered<F: FileDisk>(
+    pub(crate) fn remove_unless_offered(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         paths: impl IntoIterator<Item = String>,
     ) -> Result<(), DiskError> {
         for path in paths {
@@ -187,9 +187,9 @@ impl Offers {
 
 impl Offer {
     /// A piece of a file, and the damage of the file, if this piece shows it; `None` if there is no such file.
-    fn read<F: FileDisk>(
+    fn read(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         (file, offset): (u32, u64),
         bytes_max: usize,
     ) -> Option<(Bytes, Option<DamagedFile>)> {

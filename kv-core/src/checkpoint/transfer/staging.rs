@@ -106,9 +106,9 @@ impl Stagings {
     }
 
     /// Removes a staging directory.
-    pub(crate) fn discard<F: FileDisk>(
+    pub(crate) fn discard(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         replica: ReplicaId,
         staging: StagingId,
     ) -> Result<(), DiskError> {
@@ -117,9 +117,9 @@ impl Stagings {
     }
 
     /// Writes a piece if it continues its file. In any case the event has the offset of the next piece.
-    pub(crate) fn write_piece<F: FileDisk>(
+    pub(crate) fn write_piece(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         (replica, id): (ReplicaId, StagingId),
         (file, offset): (u32, u64),
         bytes: &Bytes,
@@ -188,9 +188,9 @@ impl StageTask {
         (self.replica, self.staging)
     }
 
-    pub(crate) fn step<F: FileDisk>(
+    pub(crate) fn step(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         stagings: &mut Stagings,
         known: Option<&ReplicaFiles>,
         step: &mut StepReport,
@@ -244,7 +244,7 @@ impl StageTask {
 
     /// Makes the directory, with the files that an earlier stream of the same checkpoint has left. It is registered at
     /// once, so that a load, which removes unused directories, leaves it alone.
-    fn begin<F: FileDisk>(&mut self, files: &mut F, stagings: &mut Stagings) -> Result<(), Failure> {
+    fn begin(&mut self, files: &mut dyn FileDisk, stagings: &mut Stagings) -> Result<(), Failure> {
         let directory = staging_directory(self.replica, self.staging);
 
         // Only this process knows how much of each file has arrived. Without that record the directory's content is
@@ -282,9 +282,9 @@ impl StageTask {
     }
 
     /// Takes over the shared files of another checkpoint that was being collected, and removes its directory.
-    fn take_over<F: FileDisk>(
+    fn take_over(
         &mut self,
-        files: &mut F,
+        files: &mut dyn FileDisk,
         stagings: &mut Stagings,
         other: (ReplicaId, StagingId),
     ) -> Result<(), Failure> {
@@ -316,7 +316,7 @@ impl StageTask {
         Ok(stagings.discard(files, other.0, other.1)?)
     }
 
-    fn continue_copy<F: FileDisk>(&mut self, files: &mut F, step: &mut StepReport) -> Result<(), Failure> {
+    fn continue_copy(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<(), Failure> {
         let (Some(copy), Some(file)) = (&mut self.copy, self.manifest.files.get(self.next)) else { return Ok(()) };
 
         // A read error counts as the end of the file. The check below then fails, and the file is fetched from the

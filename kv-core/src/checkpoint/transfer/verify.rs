@@ -54,7 +54,7 @@ impl VerifyTask {
 
     pub(crate) fn step(
         &mut self,
-        (files, store): (&mut impl FileDisk, &impl FileTrees),
+        (files, store): (&mut dyn FileDisk, &dyn FileTrees),
         stagings: &mut Stagings,
         known: Option<&ReplicaFiles>,
         mut slice: Slice,
@@ -114,8 +114,8 @@ impl VerifyTask {
     /// Syncs the next file. After the last, opens those that have to be read.
     fn prepare(
         &mut self,
-        files: &mut impl FileDisk,
-        store: &impl FileTrees,
+        files: &mut dyn FileDisk,
+        store: &dyn FileTrees,
         staging: &Staging,
         known: Option<&ReplicaFiles>,
     ) -> Result<(), Failure> {
@@ -159,7 +159,7 @@ impl Increment {
     fn add(
         &mut self,
         records: &[(Bytes, Option<Bytes>)],
-        store: &impl FileTrees,
+        store: &dyn FileTrees,
         tree: ReplicaId,
     ) -> Result<(), StoreError> {
         for records in records.chunks(REPLACED_RECORDS_MAX) {
@@ -180,7 +180,7 @@ impl Increment {
 }
 
 /// Checks that the files are exactly those of the manifest, each based on the one before.
-fn check_as_offered(files: &mut impl FileDisk, staging: &str, manifest: &Manifest) -> Result<(), Failure> {
+fn check_as_offered(files: &mut dyn FileDisk, staging: &str, manifest: &Manifest) -> Result<(), Failure> {
     let chain = chains(files, staging)?.chains.into_iter().next();
     let chain = chain.ok_or_else(|| Damaged("the files do not stand on each other".to_owned()))?;
     let header = &chain.footer.header;

@@ -19,10 +19,7 @@ use crate::{
         tasks::{context::WorkerContext, merge::MergeTask, proof::ProofTask},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
-    storage::{
-        disk::{DiskError, DiskErrorKind, FileDisk},
-        file_tree::FileTrees,
-    },
+    storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
 /// Number of scrub slices after which a merge without room is tried again. A replica has a slice each second, or, with
@@ -77,7 +74,7 @@ impl Slot {
         self.running_for(replica).is_some() || self.queued.iter().any(|(_, queued)| *queued == replica)
     }
 
-    fn abandon(&mut self, files: &mut impl FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
+    fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         match self.running.take_if(|running| running.replica == replica) {
             Some(Running { task: Task::Merge(task), .. }) => task.abandon(files),
             _ => Ok(()),
@@ -190,7 +187,7 @@ impl MergeLane {
 
     /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
     /// that the running one has written are part of that room.
-    pub(super) fn room_bytes<F, S>(&self, cx: &WorkerContext<F, S>) -> u64 {
+    pub(super) fn room_bytes(&self, cx: &WorkerContext) -> u64 {
         // The new base is at most about as large as its sources. With compression turned off, compressed sources grow
         // back to their logical size.
         let merged_bytes =
@@ -215,16 +212,16 @@ impl MergeLane {
     }
 
     /// Runs a step of a task, or begins the next one. Returns whether there was work.
-    pub(super) fn step<F: FileDisk, S: FileTrees>(
+    pub(super) fn step(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         splits: &SplitLane,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
         // A small merge of the same replica chose its sources before the long task pinned them, so it has to give way.
         if self.long.running.is_none() && self.begin_long(cx, splits) {
             if let Some(long) = &self.long.running {
-                self.small.abandon(&mut cx.files, long.replica)?;
+                self.small.abandon(cx.files.as_mut(), long.replica)?;
             }
             return Ok(true);
         }
@@ -254,7 +251,7 @@ impl MergeLane {
         let is_in_the_way = running.is_in_the_way(cx, splits);
         point!(MergeGaveWay if is_in_the_way);
         let result = match &mut running.task {
-            Task::Merge(task) if is_in_the_way => task.abandon(&mut cx.files).map(|()| Ok(Progress::Done))?,
+            Task::Merge(task) if is_in_the_way => task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?,
             Task::Merge(task) => task.step(cx, step),
             Task::Proof(task) => task.step(cx, step),
         };
@@ -275,7 +272,7 @@ impl MergeLane {
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(MergeHadNoRoom);
                 let no_room = NoRoom::of(running);
-                slot.abandon(&mut cx.files, replica)?;
+                slot.abandon(cx.files.as_mut(), replica)?;
                 self.without_room.insert(replica, no_room);
             }
             Err(failure) => {
@@ -284,8 +281,8 @@ impl MergeLane {
                 let reason = failure.reason()?;
                 point!(MergeFoundDamage if matches!(running.task, Task::Merge(_)));
                 point!(ProofFoundDamage if matches!(running.task, Task::Proof(_)));
-                slot.abandon(&mut cx.files, replica)?;
-                self.abandon(&mut cx.files, replica)?;
+                slot.abandon(cx.files.as_mut(), replica)?;
+                self.abandon(cx.files.as_mut(), replica)?;
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
             }
@@ -293,7 +290,7 @@ impl MergeLane {
         Ok(true)
     }
 
-    fn sizes<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId) -> Sizes {
+    fn sizes(&self, cx: &WorkerContext, replica: ReplicaId) -> Sizes {
         let live_bytes = cx.replicas.get(&replica).map_or(0, |known| known.confirmed_size().live_bytes);
         Sizes { live_bytes, free_bytes: self.free_bytes }
     }
@@ -303,7 +300,7 @@ impl MergeLane {
     }
 
     /// Takes the next replica that waits for a long task, and begins that if it is still due. False if none waits.
-    fn begin_long<F, S>(&mut self, cx: &WorkerContext<F, S>, splits: &SplitLane) -> bool {
+    fn begin_long(&mut self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         // The copy of a split waits for the proof of its parent, so that proof goes first. Other proofs alternate with
         // long merges, so that neither kind starves.
         let awaited = splits.parents().find(|parent| self.unproven.contains_key(parent));
@@ -330,7 +327,7 @@ impl MergeLane {
     }
 
     /// The newest checkpoint of a replica whose files a receiver, a split or the long task needs.
-    fn pin<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
+    fn pin(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
         let long = self.long.running_for(replica).map(|long| match &long.task {
             Task::Merge(task) => task.sources().1,
             Task::Proof(task) => task.index,
@@ -338,7 +335,7 @@ impl MergeLane {
         long.max(cx.pin(replica)).max(splits.pin(replica))
     }
 
-    fn due<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane, replica: ReplicaId) -> Due {
+    fn due(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Due {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Due::default() };
         let disk = match self.without_room.get(&replica) {
             Some(no_room) if !no_room.may_fit(known, self.free_bytes) => DiskState::NoRoomForMerge,
@@ -355,13 +352,7 @@ impl MergeLane {
     }
 
     /// Queues the merges of a replica's files that are due.
-    pub(super) fn queue_if_due<F, S>(
-        &mut self,
-        cx: &WorkerContext<F, S>,
-        splits: &SplitLane,
-        shard: ShardId,
-        replica: ReplicaId,
-    ) {
+    pub(super) fn queue_if_due(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         let due = self.due(cx, splits, replica);
         for (slot, places) in [(&mut self.long, due.long), (&mut self.small, due.small)] {
             if places.is_some() && !slot.has(replica) {
@@ -378,13 +369,7 @@ impl MergeLane {
 
     /// Called whenever the scrub comes to a replica, as a measure of time. Queues the merges that no checkpoint will
     /// trigger: those that a pin, a restart, a full disk or sustained writes have held up.
-    pub(super) fn count_scrub<F, S>(
-        &mut self,
-        cx: &WorkerContext<F, S>,
-        splits: &SplitLane,
-        shard: ShardId,
-        replica: ReplicaId,
-    ) {
+    pub(super) fn count_scrub(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         self.scrubs_before_proofs = self.scrubs_before_proofs.saturating_sub(1);
 
         // When the wait is over, the merge is tried again even without any sign of more room.
@@ -407,7 +392,7 @@ impl MergeLane {
     }
 
     /// Abandons all work on a replica's files, whether it is running or queued.
-    pub(super) fn abandon(&mut self, files: &mut impl FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
+    pub(super) fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         self.unproven.remove(&replica);
         self.without_room.remove(&replica);
         for slot in [&mut self.small, &mut self.long] {
@@ -421,7 +406,7 @@ impl MergeLane {
 
 impl Running {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
-    fn is_in_the_way<F, S>(&self, cx: &WorkerContext<F, S>, splits: &SplitLane) -> bool {
+    fn is_in_the_way(&self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         let Task::Merge(task) = &self.task else { return false };
 
         // A split's pin does not protect deltas that the child has copied already.

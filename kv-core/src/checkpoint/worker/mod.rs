@@ -40,8 +40,8 @@ use crate::{
 };
 
 /// Runs the jobs of a node's replicas on its disks.
-pub struct Worker<F, S> {
-    cx: WorkerContext<F, S>,
+pub struct Worker {
+    cx: WorkerContext,
     offer_jobs: VecDeque<CheckpointJob>,
     stagings: StagingLane,
     states: StateLane,
@@ -65,9 +65,9 @@ const LANES: usize = 5;
 /// Number of steps of other work after which a slice of the scrub runs.
 const SCRUB_WAITS_STEPS_MAX: u32 = 64;
 
-impl<F: FileDisk, S: FileTrees> Worker<F, S> {
+impl Worker {
     /// A worker that knows no replica yet. Each must be loaded before any other job.
-    pub fn new(files: F, store: S) -> Self {
+    pub fn new(files: Box<dyn FileDisk>, store: Box<dyn FileTrees>) -> Self {
         Self {
             cx: WorkerContext::new(files, store),
             offer_jobs: VecDeque::new(),
@@ -246,11 +246,6 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
         self.cx.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_none())
     }
 
-    /// The disk with the checkpoint files.
-    pub fn files(&mut self) -> &mut F {
-        &mut self.cx.files
-    }
-
     /// Runs a step of a lane. Returns whether it had work.
     fn lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
         let Self { cx, stagings, states, merges, splits, .. } = self;
@@ -291,10 +286,10 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
             CheckpointJob::Offer { shard, replica, stream } | CheckpointJob::Keep { shard, replica, stream } => {
                 let is_for_peer = matches!(job, CheckpointJob::Offer { .. });
                 let known = cx.replicas.get(&replica);
-                step.events.push(cx.offers.offer(&mut cx.files, stream, (shard, replica), known, is_for_peer));
+                step.events.push(cx.offers.offer(cx.files.as_mut(), stream, (shard, replica), known, is_for_peer));
             }
             CheckpointJob::ReadPiece { stream, file, offset } => {
-                let (event, damage) = cx.offers.read(&mut cx.files, stream, file, offset);
+                let (event, damage) = cx.offers.read(cx.files.as_mut(), stream, file, offset);
                 if let CheckpointEvent::PieceRead { bytes, .. } = &event {
                     step.bytes += bytes.len();
                 }
@@ -313,7 +308,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
             CheckpointJob::Confirmed { shard, replica, index, digest } => {
                 self.note_confirmed(shard, replica, (index, digest), step)?;
             }
-            CheckpointJob::Release { stream } => cx.offers.release(&mut cx.files, stream)?,
+            CheckpointJob::Release { stream } => cx.offers.release(cx.files.as_mut(), stream)?,
             _ => unreachable!("submit puts only these here"),
         }
         Ok(true)
@@ -351,7 +346,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
         }
 
         let directory = set_directory(replica, known.set);
-        match note_confirmed(&mut self.cx.files, &directory, (index, digest), is_here) {
+        match note_confirmed(self.cx.files.as_mut(), &directory, (index, digest), is_here) {
             // Without room there is no note. The replica will report it again.
             Err(error) if error.kind == DiskErrorKind::Full => return Ok(()),
             other => other?,
@@ -368,7 +363,7 @@ impl<F: FileDisk, S: FileTrees> Worker<F, S> {
     }
 }
 
-impl<F, S> fmt::Debug for Worker<F, S> {
+impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Worker").field("state_jobs", &self.states.jobs.len()).finish_non_exhaustive()
     }

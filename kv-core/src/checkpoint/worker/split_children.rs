@@ -15,10 +15,7 @@ use crate::{
         },
     },
     model::types::{LogIndex, ReplicaId, ShardId},
-    storage::{
-        disk::{DiskError, FileDisk},
-        file_tree::FileTrees,
-    },
+    storage::disk::DiskError,
 };
 
 enum Task {
@@ -58,11 +55,7 @@ pub(super) struct SplitLane {
 
 impl SplitLane {
     /// Runs a step of the current task, or begins the next one. Returns whether there was work.
-    pub(super) fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<bool, DiskError> {
+    pub(super) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<bool, DiskError> {
         let Some(task) = &mut self.task else {
             // The child's first load trusts the copy and has no proof of its own, so the copy waits for the proof of
             // the parent.
@@ -122,7 +115,7 @@ impl SplitLane {
         self.sums.push_back(Sum::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
     }
 
-    fn step_sum<F: FileDisk, S>(&mut self, cx: &mut WorkerContext<F, S>, step: &mut StepReport) -> bool {
+    fn step_sum(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> bool {
         let progress = match self.sums.front_mut() {
             Some(Sum::Child(task)) => task.step(cx, step),
             Some(Sum::Slices(task)) => task.step(cx, step),
@@ -152,7 +145,7 @@ impl SplitLane {
     }
 
     /// The checkpoint up to which a child has copied a replica's files, if no task here and no receiver reads those.
-    pub(super) fn passed<F, S>(&self, cx: &WorkerContext<F, S>, replica: ReplicaId) -> Option<LogIndex> {
+    pub(super) fn passed(&self, cx: &WorkerContext, replica: ReplicaId) -> Option<LogIndex> {
         // A child's first copy reads all files of the parent. Later copies read only the deltas behind its last source.
         let copies_all = |task: &SplitCopyTask| task.from() == replica && !cx.prepared.contains_key(&task.to());
         let are_read = matches!(&self.task, Some(Task::SplitCopy(task)) if copies_all(task))
@@ -169,9 +162,9 @@ impl SplitLane {
     }
 
     /// Drops all work for a replica that is gone, or on its files.
-    pub(super) fn drop_replica<F: FileDisk, S: FileTrees>(
+    pub(super) fn drop_replica(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         replica: ReplicaId,
         step: &mut StepReport,
     ) -> Result<(), DiskError> {

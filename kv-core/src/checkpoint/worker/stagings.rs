@@ -11,11 +11,7 @@ use crate::{
         transfer::{staging::StageTask, verify::VerifyTask},
     },
     model::types::ReplicaId,
-    storage::{
-        disk::{DiskError, FileDisk},
-        file_tree::FileTrees,
-        log::record::StagingId,
-    },
+    storage::{disk::DiskError, log::record::StagingId},
 };
 
 #[derive(Default)]
@@ -46,20 +42,16 @@ impl StagingLane {
     }
 
     /// Runs a step of the current task, or the next job. Returns whether there was work.
-    pub(super) fn step<F: FileDisk, S: FileTrees>(
-        &mut self,
-        cx: &mut WorkerContext<F, S>,
-        step: &mut StepReport,
-    ) -> Result<bool, DiskError> {
+    pub(super) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<bool, DiskError> {
         let ((replica, staging), result) = match &mut self.task {
             Some(StagingTask::Stage(task)) => {
                 let known = cx.replicas.get(&task.id().0);
-                (task.id(), task.step(&mut cx.files, &mut cx.stagings, known, step))
+                (task.id(), task.step(cx.files.as_mut(), &mut cx.stagings, known, step))
             }
             Some(StagingTask::Verify { task, bytes, .. }) => {
                 let known = cx.replicas.get(&task.id().0);
                 let slice = cx.slice();
-                let result = task.step((&mut cx.files, &cx.store), &mut cx.stagings, known, slice, step);
+                let result = task.step((cx.files.as_mut(), cx.store.as_ref()), &mut cx.stagings, known, slice, step);
                 *bytes += step.bytes as u64;
                 (task.id(), result)
             }
@@ -86,15 +78,15 @@ impl StagingLane {
             // The damage may be in a file that was linked without being read, so the next stream must check all files
             // that it keeps.
             cx.stagings.end_rounds(replica);
-            cx.stagings.discard(&mut cx.files, replica, staging)?;
+            cx.stagings.discard(cx.files.as_mut(), replica, staging)?;
             step.events.push(CheckpointEvent::StageFailed { replica, staging, reason });
         }
         Ok(true)
     }
 
-    fn begin<F: FileDisk, S>(
+    fn begin(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         job: CheckpointJob,
         step: &mut StepReport,
     ) -> ((ReplicaId, StagingId), Result<(), Failure>) {
@@ -115,13 +107,13 @@ impl StagingLane {
             }
             CheckpointJob::WritePiece { replica, staging, file, offset, bytes } => {
                 let id = (replica, staging);
-                let written = cx.stagings.write_piece(&mut cx.files, id, (file, offset), &bytes);
+                let written = cx.stagings.write_piece(cx.files.as_mut(), id, (file, offset), &bytes);
                 step.bytes += bytes.len();
                 (id, written.map(|event| step.events.push(event)))
             }
             CheckpointJob::Discard { replica, staging } => {
                 self.paused.remove(&replica);
-                ((replica, staging), cx.stagings.discard(&mut cx.files, replica, staging).map_err(Failure::from))
+                ((replica, staging), cx.stagings.discard(cx.files.as_mut(), replica, staging).map_err(Failure::from))
             }
             _ => unreachable!("submit puts only these here"),
         }

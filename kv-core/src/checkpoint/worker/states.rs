@@ -19,10 +19,7 @@ use crate::{
         },
     },
     model::types::{ReplicaId, ShardId},
-    storage::{
-        disk::{DiskError, DiskErrorKind, FileDisk},
-        file_tree::FileTrees,
-    },
+    storage::disk::{DiskError, DiskErrorKind},
 };
 
 /// The replica whose state is being loaded.
@@ -60,9 +57,9 @@ impl StateLane {
     }
 
     /// Runs a step of the current load or checkpoint, or begins the next one. Returns whether there was work.
-    pub(super) fn step<F: FileDisk, S: FileTrees>(
+    pub(super) fn step(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         others: OtherLanes<'_>,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
@@ -82,9 +79,9 @@ impl StateLane {
         }
     }
 
-    fn step_load<F: FileDisk, S: FileTrees>(
+    fn step_load(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         others: OtherLanes<'_>,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
@@ -108,9 +105,9 @@ impl StateLane {
         Ok(true)
     }
 
-    fn step_write<F: FileDisk, S: FileTrees>(
+    fn step_write(
         &mut self,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         others: OtherLanes<'_>,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
@@ -120,12 +117,12 @@ impl StateLane {
             Ok(Progress::Done) => others.merges.queue_if_due(cx, others.splits, task.shard(), task.replica()),
             // No acknowledgement depends on an unfinished checkpoint.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
-                task.abandon(&mut cx.files)?;
+                task.abandon(cx.files.as_mut())?;
                 step.events.push(task.no_room());
             }
             Err(failure) => {
                 let reason = failure.reason()?;
-                task.abandon(&mut cx.files)?;
+                task.abandon(cx.files.as_mut())?;
                 cx.replicas.entry(task.replica()).and_modify(|known| known.is_loaded = false);
                 point!(CheckpointFailed);
                 step.events.push(task.failed(reason));
@@ -135,21 +132,21 @@ impl StateLane {
         Ok(true)
     }
 
-    fn begin<F: FileDisk, S: FileTrees>(
+    fn begin(
         &mut self,
         job: CheckpointJob,
-        cx: &mut WorkerContext<F, S>,
+        cx: &mut WorkerContext,
         others: OtherLanes<'_>,
         step: &mut StepReport,
     ) -> Result<(), DiskError> {
         match job {
             CheckpointJob::Forget { replica } => {
                 // A merge ends first, or it would go on with files that are gone.
-                others.merges.abandon(&mut cx.files, replica)?;
+                others.merges.abandon(cx.files.as_mut(), replica)?;
                 cx.forget(replica)?;
             }
             CheckpointJob::Destroy { replica } => {
-                others.merges.abandon(&mut cx.files, replica)?;
+                others.merges.abandon(cx.files.as_mut(), replica)?;
                 others.splits.drop_replica(cx, replica, step)?;
                 others.stagings.drop_replica(replica);
                 cx.destroy(replica)?;
@@ -157,7 +154,7 @@ impl StateLane {
             }
 
             CheckpointJob::Load { shard, replica, at_least, install, initial } => {
-                others.merges.abandon(&mut cx.files, replica)?;
+                others.merges.abandon(cx.files.as_mut(), replica)?;
                 // No merge may begin before the load's first step either.
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 let had_failed = cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
@@ -176,7 +173,7 @@ impl StateLane {
     }
 
     /// The position of the first job that can begin. A checkpoint that waits for a merge holds up no other replica.
-    fn next_job<F, S>(&self, cx: &WorkerContext<F, S>, merges: &MergeLane) -> Option<usize> {
+    fn next_job(&self, cx: &WorkerContext, merges: &MergeLane) -> Option<usize> {
         let replica = |job: &CheckpointJob| match job {
             CheckpointJob::Load { replica, .. }
             | CheckpointJob::Write { replica, .. }
@@ -208,7 +205,7 @@ impl StateLane {
 }
 
 /// Puts off a load. Only `has_failed` is kept, because the next load needs it.
-fn put_off<F, S>(cx: &mut WorkerContext<F, S>, loading: Loading, reason: String) -> CheckpointEvent {
+fn put_off(cx: &mut WorkerContext, loading: Loading, reason: String) -> CheckpointEvent {
     let Loading { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);
     cx.scrubs.remove(&replica);

@@ -16,7 +16,6 @@ use crate::{
     },
     node::{members::peers::Peers, replicas::Replicas, surroundings::view::NodeView},
     replica::Replica,
-    storage::disk::StateStore,
     turn::{Context, io::Output, message::PeerMessage},
 };
 
@@ -50,14 +49,14 @@ impl Detours {
     }
 
     /// Passes a marked step on to another leader. Gives back a step that is for the replica here.
-    pub(super) fn pass_on<S: StateStore>(
+    pub(super) fn pass_on(
         &mut self,
         sender: NodeId,
         number: u64,
         marked: ShardId,
         step: Box<Step>,
         replicas: &Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<(ShardId, Box<Step>)> {
         let shard = ShardId(marked.0 & !PASS_ON);
         let leader = replicas.get(shard).filter(|_| shard != marked).and_then(Replica::leader);

@@ -21,7 +21,6 @@ use crate::{
     },
     node::{local_shards::LocalShards, replicas::Replicas},
     replica::Replica,
-    storage::disk::StateStore,
     turn::Context,
 };
 
@@ -58,12 +57,7 @@ impl LockRecovery {
         self.finished.extend(locks.map(|lock| (primary, lock)));
     }
 
-    pub(super) fn tick<S: StateStore>(
-        &mut self,
-        sender: &mut StepSender,
-        shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(super) fn tick(&mut self, sender: &mut StepSender, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         // A list keeps a committed lock until its write is done. These are done, and leave their lists in one step.
         for locks in std::mem::take(&mut self.finished).chunks(TRANSACTION_KEYS_MAX) {
             sender.send(Step::Forget(locks.to_vec()), Purpose::Forget, shards, cx);

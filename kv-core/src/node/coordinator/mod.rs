@@ -86,7 +86,6 @@ use crate::{
         types::{NodeId, ShardId},
     },
     node::local_shards::LocalShards,
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Answer, Operation, Output, Request},
@@ -104,12 +103,12 @@ pub(super) struct Coordinator {
 
 impl Coordinator {
     /// Takes a transaction whose keys have several hash tags. It is answered now, or later, exactly once.
-    pub(super) fn coordinate<S: StateStore>(
+    pub(super) fn coordinate(
         &mut self,
         request: &Request,
         transaction: Transaction,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         debug_assert!(transaction.is_spread(), "a transaction with one hash tag is a single command");
         debug_assert!(shards.replicas.get(request.shard).is_some(), "the coordinator holds the primary shard");
@@ -120,14 +119,14 @@ impl Coordinator {
     }
 
     /// A peer sends a step, under a number of its own. The peer need not hold the shard.
-    pub(super) fn step_asked<S: StateStore>(
+    pub(super) fn step_asked(
         &mut self,
         from: NodeId,
         number: u64,
         shard: ShardId,
         step: Box<Step>,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         // A step that comes on a detour is passed on to the leader. Any other goes to the replica here like a client's
         // request, and its reply goes back to the peer.
@@ -138,13 +137,13 @@ impl Coordinator {
     }
 
     /// The result of a step comes, from a peer or from a replica here.
-    pub(super) fn step_answered<S: StateStore>(
+    pub(super) fn step_answered(
         &mut self,
         from: NodeId,
         number: u64,
         result: Result<StepAnswer, StepFailure>,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if let Some(ended) = self.sender.answered(from, number, result, shards, cx) {
             self.step_ended(ended, shards, cx);
@@ -152,7 +151,7 @@ impl Coordinator {
     }
 
     /// Goes on from a step that has its answer, or was given up: each arm is an arrow of the protocol.
-    fn step_ended<S: StateStore>(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
+    fn step_ended(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
             (Purpose::Transaction(number), Step::Prepare(prepare), result) => {
@@ -190,11 +189,7 @@ impl Coordinator {
     }
 
     /// Goes on with the replies that were taken. Returns whether that has given replicas here new requests.
-    pub(super) fn handle_replies<S: StateStore>(
-        &mut self,
-        shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
+    pub(super) fn handle_replies(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) -> bool {
         let submitted = self.sender.own_requests.submitted();
         for (asker, result) in self.sender.own_requests.drain_replies() {
             match asker {
@@ -209,7 +204,7 @@ impl Coordinator {
     }
 
     /// Retries steps, answers callers whose deadline has passed, and looks for locks that were left behind.
-    pub(super) fn tick<S: StateStore>(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
+    pub(super) fn tick(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         self.sender.detours.tick(cx.steady);
         self.retry_due_steps(shards, cx);
         self.transactions.tick(&mut self.sender, shards, cx);
@@ -217,7 +212,7 @@ impl Coordinator {
     }
 
     /// Goes on with the steps that have waited long enough, or whose receiver is lost.
-    pub(super) fn retry_due_steps<S: StateStore>(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_, S>) {
+    pub(super) fn retry_due_steps(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         for number in self.sender.due(cx.steady, cx.health) {
             if let Some(ended) = self.sender.time_out(number, shards, cx) {
                 self.step_ended(ended, shards, cx);

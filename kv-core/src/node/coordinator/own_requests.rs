@@ -11,7 +11,6 @@ use crate::{
         types::{NodeId, RequestId, ShardId},
     },
     node::local_shards::LocalShards,
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Answer, Operation, Output, Request},
@@ -42,14 +41,14 @@ pub(super) struct OwnRequests {
 
 impl OwnRequests {
     /// Gives a replica here a request, which it must answer within so many microseconds.
-    pub(super) fn submit<S: StateStore>(
+    pub(super) fn submit(
         &mut self,
         asker: Asker,
         shard: ShardId,
         operation: Operation,
         micros: u64,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         self.submitted += 1;
         let id = RequestId::of_node(self.submitted);

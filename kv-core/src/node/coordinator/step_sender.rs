@@ -19,7 +19,6 @@ use crate::{
     },
     node::{local_shards::LocalShards, replicas::Replicas, surroundings::view::NodeView},
     routing::router::{OperationKind, Relay, Retry},
-    storage::disk::StateStore,
     turn::{Context, PeerHealth, io::Operation, message::PeerMessage},
 };
 
@@ -94,13 +93,7 @@ impl PendingStep {
 
 impl StepSender {
     /// Sends a step, in as many parts as it has shards. Each part ends by itself.
-    pub(super) fn send<S: StateStore>(
-        &mut self,
-        step: Step,
-        purpose: Purpose,
-        shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(super) fn send(&mut self, step: Step, purpose: Purpose, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         debug_assert!(purpose.fits(&step), "a step is sent only for a purpose that can go on from its answer");
         let micros = if matches!(step, Step::Prepare(_)) { PREPARE_MICROS } else { STEP_MICROS };
         let deadline = cx.steady.plus_micros(micros);
@@ -112,25 +105,25 @@ impl StepSender {
     /// Only the list commits a lock, whatever the decision says. A committed transaction may have a lock that is not
     /// listed: a late `Prepare` has locked the key again after the `Finish`. And a forgotten one may have a lock that
     /// is.
-    pub(super) fn finish<S: StateStore>(
+    pub(super) fn finish(
         &mut self,
         primary: Position,
         locks: Vec<LockId>,
         listed: &[LockId],
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let locks = locks.into_iter().map(|lock| (lock, Resolution::of(listed.contains(&lock)))).collect();
         self.send(Step::Finish(locks), Purpose::Unlock(primary), shards, cx);
     }
 
     /// A step that stays whole keeps its number, so that a late answer to an earlier sending counts.
-    fn send_parts<S: StateStore>(
+    fn send_parts(
         &mut self,
         number: Option<u64>,
         whole: PendingStep,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let PendingStep { step, purpose, deadline, relay, .. } = whole;
         // The map may have changed since the last sending. If a split has divided the step, each part gets a number and
@@ -160,12 +153,12 @@ impl StepSender {
     }
 
     /// Chooses the node that a step goes to, and how long to wait for it.
-    fn choose_receiver<S>(
+    fn choose_receiver(
         &self,
         pending: &mut PendingStep,
         shard: ShardId,
         replicas: &Replicas,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Option<(NodeId, ShardId)> {
         let row = cx.map.row(shard)?;
         let relay = pending.relay.get_or_insert_with(|| {
@@ -183,13 +176,13 @@ impl StepSender {
     }
 
     /// Takes the result of a step. Returns the step if it has ended, and `None` if it goes on.
-    pub(super) fn answered<S: StateStore>(
+    pub(super) fn answered(
         &mut self,
         from: NodeId,
         number: u64,
         result: Result<StepAnswer, StepFailure>,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<EndedStep> {
         // An unknown number belongs to a step that this node has passed on for a peer, or to one that has ended.
         let Some(mut pending) = self.pending.remove(&number) else {
@@ -225,13 +218,13 @@ impl StepSender {
     }
 
     /// Learns what a failure says about the shard's leader and the map, and whether to send the step again.
-    fn judge_failure<S>(
+    fn judge_failure(
         &mut self,
         pending: &mut PendingStep,
         (from, shard): (NodeId, ShardId),
         failure: StepFailure,
         shards: &mut LocalShards<'_>,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Retry {
         // A replica here knows its shard's leader. For other shards the sender keeps a guess, and this failure ends it.
         // Behind a silent node the next one in the row becomes the guess.
@@ -261,14 +254,14 @@ impl StepSender {
         retry
     }
 
-    fn retry<S: StateStore>(
+    fn retry(
         &mut self,
         number: u64,
         mut pending: PendingStep,
         retry: Retry,
         failure: ErrorKind,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<EndedStep> {
         match retry {
             Retry::AtOnce => self.send_parts(Some(number), pending, shards, cx),
@@ -291,11 +284,11 @@ impl StepSender {
     }
 
     /// Ends the wait or pause of a step that is [due](Self::due). Returns the step if it is given up.
-    pub(super) fn time_out<S: StateStore>(
+    pub(super) fn time_out(
         &mut self,
         number: u64,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<EndedStep> {
         if let Some((node, _)) = self.pending.get(&number)?.sent_to {
             debug_assert_ne!(node, cx.node, "a step for a replica here waits for its reply, however long");

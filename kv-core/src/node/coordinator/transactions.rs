@@ -29,7 +29,6 @@ use crate::{
         types::{RequestId, ShardId, Time, UserId},
     },
     node::local_shards::LocalShards,
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Answer, Operation, Output, Request},
@@ -94,11 +93,11 @@ impl OpenTransaction {
 
 impl Transactions {
     /// Takes a client's transaction if there is room, and returns its number.
-    pub(super) fn admit<S>(
+    pub(super) fn admit(
         &mut self,
         request: &Request,
         transaction: Transaction,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<u64, Error> {
         let bytes = charge_of(&transaction);
         if self.open.len() >= TRANSACTIONS_MAX || bytes > self.room_bytes(cx.settings) {
@@ -122,12 +121,12 @@ impl Transactions {
     }
 
     /// Sends the first step of a new attempt, unless the transaction has to end or to wait.
-    pub(super) fn begin_attempt<S: StateStore>(
+    pub(super) fn begin_attempt(
         &mut self,
         number: u64,
         sender: &mut StepSender,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let Some(open) = self.open.get(&number) else { return };
         debug_assert!(!matches!(open.phase, Phase::Attempting(_)), "a transaction has one attempt at a time");
@@ -170,11 +169,11 @@ impl Transactions {
     }
 
     /// Begins the read-only transactions whose turn has come. Their `Prepare`s follow the `Finish` of the one before.
-    pub(super) fn begin_readers<S: StateStore>(
+    pub(super) fn begin_readers(
         &mut self,
         sender: &mut StepSender,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         while let Some(number) = self.readers.next() {
             self.begin_attempt(number, sender, shards, cx);
@@ -182,13 +181,13 @@ impl Transactions {
     }
 
     /// Goes on with the transactions that have waited for the node's session in a shard.
-    pub(super) fn session_opened<S: StateStore>(
+    pub(super) fn session_opened(
         &mut self,
         shard: ShardId,
         result: &Result<Answer, Error>,
         sender: &mut StepSender,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         self.sessions.opened(shard, result, cx.settings);
         let waiting = self.open.iter().filter(|(_, open)| open.shard == shard && matches!(open.phase, Phase::Opening));
@@ -201,12 +200,12 @@ impl Transactions {
     }
 
     /// The first phase: one of a transaction's `Prepare`s has ended. After the last one, returns the step to send.
-    pub(super) fn prepared<S>(
+    pub(super) fn prepared(
         &mut self,
         number: u64,
         prepare: &Prepare,
         result: Result<StepAnswer, ErrorKind>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<Step> {
         let room_bytes = self.room_bytes(cx.settings);
         let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
@@ -221,14 +220,14 @@ impl Transactions {
     }
 
     /// The second phase: a transaction's `Decide` or `Resolve` has ended.
-    pub(super) fn decided<S: StateStore>(
+    pub(super) fn decided(
         &mut self,
         number: u64,
         step: &Step,
         result: Result<StepAnswer, ErrorKind>,
         sender: &mut StepSender,
         shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let Some(OpenTransaction { transaction, phase, .. }) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(attempt) = phase else { return };
@@ -285,7 +284,7 @@ impl Transactions {
 
     /// Lets an aborted transaction begin again later. Transactions that have met each other wait for different times,
     /// or they would meet again for ever.
-    fn pause<S>(&mut self, number: u64, cx: &mut Context<'_, S>) {
+    fn pause(&mut self, number: u64, cx: &mut Context<'_>) {
         let random = random(cx);
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {
             return self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
@@ -304,7 +303,7 @@ impl Transactions {
     /// Of retries with one primary shard, the first gets its locks. Those with different ones can all abort, and a pause
     /// has only a few lengths: with many callers, each tick would have both kinds. So they back off by shard, which
     /// needs no agreement between coordinators. A shard whose retries get through keeps going.
-    fn backing_off<S>(&mut self, cx: &mut Context<'_, S>) -> BTreeSet<ShardId> {
+    fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
         let progressing = std::mem::take(&mut self.progressing);
         let mut pausing = BTreeMap::new();
         for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::Pausing(_))) {
@@ -336,12 +335,7 @@ impl Transactions {
     }
 
     /// Answers callers whose deadline has passed, and ends pauses.
-    pub(super) fn tick<S: StateStore>(
-        &mut self,
-        sender: &mut StepSender,
-        shards: &mut LocalShards<'_>,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(super) fn tick(&mut self, sender: &mut StepSender, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         debug_assert_eq!(self.open.values().map(OpenTransaction::bytes).sum::<usize>(), self.bytes, "bytes add up");
 
         let mut beginning = Vec::new();
@@ -393,6 +387,6 @@ fn timed_out(outcome: Outcome) -> Error {
     Error::unknown(ErrorKind::Timeout, message).with_outcome(outcome)
 }
 
-fn random<S>(cx: &mut Context<'_, S>) -> u64 {
+fn random(cx: &mut Context<'_>) -> u64 {
     xxh3_64(&cx.unique.next_number().to_le_bytes())
 }

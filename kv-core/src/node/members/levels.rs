@@ -67,7 +67,7 @@ impl Levels {
     }
 
     /// The leader of the meta shard raises the cluster's level, once all members run a build of a higher one.
-    pub(crate) fn raise_cluster<S>(&mut self, peers: &Peers, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    pub(crate) fn raise_cluster(&mut self, peers: &Peers, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let view = NodeView::of(cx);
         let present = view.level();
         let is_due = !self.is_held(replicas) && meta::is_led_here(replicas) && present < view.settings.level;

@@ -28,10 +28,7 @@ use crate::{
         replicas::Replicas,
         surroundings::{refusal::refuse, view::NodeView},
     },
-    storage::{
-        disk::StateStore,
-        log::record::{Boundary, Record, Recovered, RecoveredShard},
-    },
+    storage::log::record::{Boundary, Record, Recovered, RecoveredShard},
     turn::{
         Context,
         io::{MessageRefusal, Notice, Output},
@@ -92,14 +89,14 @@ impl Lifecycle {
 
     /// The leader of a group requests a replica. Returns false if the map here does not have the plan: it may be older
     /// than that of the leader.
-    pub(crate) fn creation_requested<S>(
+    pub(crate) fn creation_requested(
         &mut self,
         from: NodeId,
         shard: ShardId,
         replica: ReplicaId,
         configuration: Configuration,
         replicas: &Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> bool {
         // Only the map can justify a replica, so that no single peer can have this node create one. It must name the
         // replica for this node, and the sender as a node of the same shard.
@@ -145,12 +142,7 @@ impl Lifecycle {
     }
 
     /// The checkpoint thread has deleted the files of a replica. If one is to come under that id, it is created now.
-    pub(crate) fn files_deleted<S: StateStore>(
-        &mut self,
-        replica: ReplicaId,
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn files_deleted(&mut self, replica: ReplicaId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         if let Some(left) = self.clearing.get_mut(&replica) {
             debug_assert!(*left > 0, "a replica counts as being cleared only while a job for that is under way");
             *left -= 1;
@@ -173,7 +165,7 @@ impl Lifecycle {
     }
 
     /// Removes the replicas that the map lists as removed, and logs their tombstones.
-    pub(crate) fn remove_replicas<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    pub(crate) fn remove_replicas(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let removed = replicas.iter().filter(|replica| replica.is_removed(cx.map));
         for (shard, replica) in removed.map(|replica| (replica.shard(), replica.id())).collect::<Vec<_>>() {
             point!(ReplicaRemoved);

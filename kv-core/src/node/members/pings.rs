@@ -21,7 +21,6 @@ use crate::{
         types::{MapVersion, NodeId, Time},
     },
     node::surroundings::view::NodeView,
-    storage::disk::StateStore,
     turn::{
         Context,
         message::{PeerMessage, Ping, Pong, SlowReason},
@@ -117,7 +116,7 @@ impl Pings {
     }
 
     /// Takes a partner's verdict, and answers it.
-    pub(crate) fn pinged<S: StateStore>(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_, S>) {
+    pub(crate) fn pinged(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_>) {
         if let Some(partner) = self.partners.get_mut(&from) {
             partner.told = Some((ping, self.ticks));
         }
@@ -142,12 +141,7 @@ impl Pings {
     }
 
     /// Every few ticks: decides whether this node is slow, and pings its partners. Returns whether it did.
-    pub(crate) fn tick<S: StateStore>(
-        &mut self,
-        peers: &Peers,
-        settings: &SettingSync,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
+    pub(crate) fn tick(&mut self, peers: &Peers, settings: &SettingSync, cx: &mut Context<'_>) -> bool {
         let view = NodeView::of(cx);
         self.ticks += 1;
         if !self.ticks.is_multiple_of(PING_TICKS) || view.level() < Level::SLOW_NODES {
@@ -205,7 +199,7 @@ impl Pings {
         }
     }
 
-    fn send_pings<S: StateStore>(&mut self, margin_micros: u64, peers: &Peers, cx: &mut Context<'_, S>) {
+    fn send_pings(&mut self, margin_micros: u64, peers: &Peers, cx: &mut Context<'_>) {
         let syncs = self.medians(Partner::sync_micros);
         let round_trips = self.medians(Partner::round_trip_micros);
         let is_unfit = cx.pressure.is_troubled() || self.slowness.reason().is_some();

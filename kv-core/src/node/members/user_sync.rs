@@ -95,12 +95,12 @@ impl UserSync {
     }
 
     /// Takes that table. The leader of the meta shard tells all peers of it.
-    pub(crate) fn take_from_meta<S>(
+    pub(crate) fn take_from_meta(
         &mut self,
         users: &Arc<Users>,
         replicas: &Replicas,
         levels: &mut Levels,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         self.take(Arc::clone(users), is_meta_current(replicas), levels, cx);
         if meta::is_led_here(replicas) && self.version() == users.version() {
@@ -123,13 +123,7 @@ impl UserSync {
 
     /// Takes a table if it is newer. A node whose file was damaged does not know which version it has confirmed, so it
     /// takes only a current one.
-    pub(crate) fn take<S>(
-        &mut self,
-        users: Arc<Users>,
-        is_current: bool,
-        levels: &mut Levels,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn take(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
         if self.is_news(&users) && (is_current || !is_locked) {
             // The empty block raises the log's level, and the table is stored only after its sync. So a build that

@@ -13,7 +13,6 @@ use crate::{
         error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         types::{LogIndex, RequestId, ShardId, Time},
     },
-    storage::disk::StateStore,
     turn::{Context, io::Answer},
 };
 
@@ -54,13 +53,13 @@ struct Kept {
 impl BackupFiles {
     /// Takes a step for a replica that is here.
     #[cold]
-    pub(crate) fn step<S: StateStore>(
+    pub(crate) fn step(
         &mut self,
         request: RequestId,
         (shard, id): Name,
         step: BackupStep,
         replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let taken = match step {
             BackupStep::Prepare | BackupStep::Hold { .. } | BackupStep::Mark | BackupStep::Prove => {
@@ -81,13 +80,13 @@ impl BackupFiles {
     }
 
     /// Begins to wait for the checkpoint of a mark, or goes on with that.
-    fn offer<S: StateStore>(
+    fn offer(
         &mut self,
         request: RequestId,
         name: Name,
         index: LogIndex,
         replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Error> {
         if self.of_shard(name.0).filter(|other| *other != name).count() >= BACKUPS_MAX {
             let what = "four other backups run, or have ended within a minute";
@@ -109,13 +108,13 @@ impl BackupFiles {
         Ok(())
     }
 
-    fn read<S: StateStore>(
+    fn read(
         &mut self,
         request: RequestId,
         name: Name,
         file: u32,
         offset: u64,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Error> {
         if self.reads >= READS_MAX {
             return Err(Error::overloaded("too many reads of backups wait for the disk", RETRY_SOON_MS));
@@ -135,12 +134,7 @@ impl BackupFiles {
     }
 
     /// Renews the files, and the pause in the leader's marks. Fails if the replica has neither.
-    fn renew<S: StateStore>(
-        &mut self,
-        (shard, id): Name,
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) -> Result<(), Error> {
+    fn renew(&mut self, (shard, id): Name, replicas: &mut Replicas, cx: &mut Context<'_>) -> Result<(), Error> {
         // Work on a replica wakes it, and renewals go on for as long as files are copied.
         let is_paused = replicas.get(shard).is_some_and(|replica| replica.pauses_for(id));
         if is_paused {
@@ -155,25 +149,20 @@ impl BackupFiles {
     }
 
     /// After a tick: answers the requests that have waited long, and lets the checkpoints go whose time is over.
-    pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         for name in self.kept.keys().copied().collect::<Vec<_>>() {
             self.advance_one(name, replicas, cx);
         }
     }
 
     /// Pins a checkpoint of this shard that was just confirmed, if a backup waits for it.
-    pub(crate) fn confirmed<S: StateStore>(
-        &mut self,
-        shard: ShardId,
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn confirmed(&mut self, shard: ShardId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         for name in self.of_shard(shard).collect::<Vec<_>>() {
             self.advance_one(name, replicas, cx);
         }
     }
 
-    fn advance_one<S: StateStore>(&mut self, name: Name, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    fn advance_one(&mut self, name: Name, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let (shard, id) = name;
         let Some(kept) = self.kept.get_mut(&name) else { return };
 
@@ -200,12 +189,12 @@ impl BackupFiles {
     }
 
     /// Takes an event about a stream, or gives it back if that is of no backup.
-    pub(crate) fn checkpoint_event<S: StateStore>(
+    pub(crate) fn checkpoint_event(
         &mut self,
         stream: u64,
         event: CheckpointEvent,
         replicas: &Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<CheckpointEvent> {
         let Some(&name) = self.streams.get(&stream) else { return Some(event) };
         let kept = self.kept.get_mut(&name).expect("a stream goes with its checkpoint");
@@ -226,7 +215,7 @@ impl BackupFiles {
         None
     }
 
-    fn release<S: StateStore>(&mut self, name: Name, cx: &mut Context<'_, S>) {
+    fn release(&mut self, name: Name, cx: &mut Context<'_>) {
         let Some(kept) = self.kept.remove(&name) else { return };
         if let Some(stream) = kept.stream {
             self.streams.remove(&stream);
@@ -250,14 +239,14 @@ impl Kept {
     }
 
     /// Answers the request for the offer, if one waits.
-    fn answer<S: StateStore>(&mut self, with: BackupAnswer, cx: &mut Context<'_, S>) {
+    fn answer(&mut self, with: BackupAnswer, cx: &mut Context<'_>) {
         if let Some((request, _)) = self.asked.take() {
             answer(request, with, cx);
         }
     }
 }
 
-fn answer<S: StateStore>(request: RequestId, answer: BackupAnswer, cx: &mut Context<'_, S>) {
+fn answer(request: RequestId, answer: BackupAnswer, cx: &mut Context<'_>) {
     cx.reply(request, Ok(Answer::Backup(Box::new(answer))));
 }
 

@@ -28,10 +28,7 @@ use crate::{
     },
     replica::{Replica, ReplicaOpening},
     state::ShardState,
-    storage::{
-        disk::StateStore,
-        log::record::{Boundary, Record, RecoveredShard},
-    },
+    storage::log::record::{Boundary, Record, RecoveredShard},
     turn::{
         Context,
         io::{Notice, Request},
@@ -119,11 +116,11 @@ impl Replicas {
 
     /// Runs `work` on a replica and touches it. `None` if the replica is not here, or has panicked.
     #[inline]
-    pub(super) fn work_on<S: StateStore, R>(
+    pub(super) fn work_on<R>(
         &mut self,
         shard: ShardId,
-        cx: &mut Context<'_, S>,
-        work: impl FnOnce(&mut Replica, &mut Context<'_, S>) -> R,
+        cx: &mut Context<'_>,
+        work: impl FnOnce(&mut Replica, &mut Context<'_>) -> R,
     ) -> Option<R> {
         self.touch(shard);
         self.run(shard, cx, work)
@@ -131,18 +128,18 @@ impl Replicas {
 
     /// The same without touching it.
     #[inline]
-    fn run<S: StateStore, R>(
+    fn run<R>(
         &mut self,
         shard: ShardId,
-        cx: &mut Context<'_, S>,
-        work: impl FnOnce(&mut Replica, &mut Context<'_, S>) -> R,
+        cx: &mut Context<'_>,
+        work: impl FnOnce(&mut Replica, &mut Context<'_>) -> R,
     ) -> Option<R> {
         self.slots.slot(shard)?.guarded(&mut self.tables_bytes, cx, work)
     }
 
     /// Gives a request to a replica that is here.
     #[inline]
-    pub(super) fn request<S: StateStore>(&mut self, request: Request, cx: &mut Context<'_, S>) {
+    pub(super) fn request(&mut self, request: Request, cx: &mut Context<'_>) {
         let id = request.id;
         let durability = self.durability;
         if self.work_on(request.shard, cx, |replica, cx| replica.request(request, durability, cx)).is_none() {
@@ -160,13 +157,13 @@ impl Replicas {
     }
 
     /// Logs the creation of a replica whose log begins as `log` says, opens it, and runs `start` on it.
-    pub(super) fn create<S: StateStore>(
+    pub(super) fn create(
         &mut self,
         shard: ShardId,
         log: RecoveredShard,
         checkpoint: Option<Boundary>,
-        cx: &mut Context<'_, S>,
-        start: impl FnOnce(&mut Replica, &mut Context<'_, S>),
+        cx: &mut Context<'_>,
+        start: impl FnOnce(&mut Replica, &mut Context<'_>),
     ) {
         debug_assert!(log.entries.is_empty(), "the record of a creation holds no entries");
         let replica = log.replica;
@@ -186,7 +183,7 @@ impl Replicas {
     }
 
     /// Has a replica answer all that waits for it, and drops it.
-    pub(super) fn remove<S: StateStore>(&mut self, shard: ShardId, cx: &mut Context<'_, S>) {
+    pub(super) fn remove(&mut self, shard: ShardId, cx: &mut Context<'_>) {
         self.run(shard, cx, |replica, cx| replica.retire(cx));
         self.tables_bytes -= self.slots.remove(shard).map_or(0, |replica| replica.table_bytes());
         self.touched.retain(|touched| *touched != shard);

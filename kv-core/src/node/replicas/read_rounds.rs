@@ -9,7 +9,6 @@ use crate::{
         types::{NodeId, ShardId},
     },
     node::surroundings::{refusal::refuse, view::NodeView},
-    storage::disk::StateStore,
     turn::{
         Context,
         io::MessageRefusal,
@@ -18,12 +17,12 @@ use crate::{
 };
 
 /// A peer asks for which of these shards it is still known here as the leader.
-pub(crate) fn asked<S: StateStore>(
+pub(crate) fn asked(
     from: NodeId,
     round: LeadershipRound,
     leaderships: &[ClaimedLeadership],
     replicas: &mut Replicas,
-    cx: &mut Context<'_, S>,
+    cx: &mut Context<'_>,
 ) {
     if leaderships.is_empty() || leaderships.len() > LEADERSHIPS_MAX {
         return refuse(from, None, MessageRefusal::LeadershipCheckSize, cx.outputs);
@@ -55,7 +54,7 @@ pub(crate) fn asked<S: StateStore>(
 
 /// Binds the replicas of these shards to their leaders, and returns for how long. Nothing is promised while the node
 /// could go back to release 0.1.0, which would vote at once after its start.
-fn promise<S>(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_, S>) -> u64 {
+fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64 {
     let micros = cx.settings.promise_micros();
     if micros == 0 || NodeView::of(cx).level() < Level::MEMBERS {
         return 0;
@@ -70,13 +69,13 @@ fn promise<S>(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_, S>) 
 }
 
 /// A peer still knows this node as the leader of these shards.
-pub(crate) fn answered<S: StateStore>(
+pub(crate) fn answered(
     from: NodeId,
     round: LeadershipRound,
     shards: &[ShardId],
     promise_micros: u64,
     replicas: &mut Replicas,
-    cx: &mut Context<'_, S>,
+    cx: &mut Context<'_>,
 ) {
     if shards.is_empty() || shards.len() > LEADERSHIPS_MAX {
         return refuse(from, None, MessageRefusal::LeadershipAnswerSize, cx.outputs);

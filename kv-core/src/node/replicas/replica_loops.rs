@@ -9,7 +9,6 @@ use crate::{
     model::types::{BatchNumber, NodeId, ShardId},
     replica::{Replica, consensus::heartbeats::TickWork},
     state::ShardState,
-    storage::disk::StateStore,
     turn::{
         Context,
         message::{Heartbeat, RaftMessage},
@@ -18,7 +17,7 @@ use crate::{
 
 impl Replicas {
     /// A tick for every replica; returns the bytes of all sessions.
-    pub(crate) fn tick<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> usize {
+    pub(crate) fn tick(&mut self, cx: &mut Context<'_>) -> usize {
         let may_rest = cx.pressure.lets_replicas_rest();
         let mut sessions_bytes = 0;
         for slot in self.slots.all() {
@@ -64,13 +63,7 @@ impl Replicas {
 
     /// Gives a replica a message of raft's.
     #[inline]
-    pub(crate) fn step<S: StateStore>(
-        &mut self,
-        from: NodeId,
-        shard: ShardId,
-        message: &RaftMessage,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn step(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage, cx: &mut Context<'_>) {
         let needs_pass = self.run(shard, cx, |replica, cx| {
             replica.step(from, message, cx);
             // The answer to a heartbeat mostly leaves nothing to do, so heartbeats and their answers get a pass only if
@@ -83,7 +76,7 @@ impl Replicas {
     }
 
     /// A message to a node did not arrive: one of this shard, or any.
-    pub(crate) fn undelivered<S: StateStore>(&mut self, to: NodeId, shard: Option<ShardId>, cx: &mut Context<'_, S>) {
+    pub(crate) fn undelivered(&mut self, to: NodeId, shard: Option<ShardId>, cx: &mut Context<'_>) {
         for shard in shard.map_or_else(|| self.shards().to_vec(), |shard| vec![shard]) {
             self.work_on(shard, cx, |replica, _| {
                 if let Some(peer) = replica.replica_on(to) {
@@ -94,7 +87,7 @@ impl Replicas {
     }
 
     /// A peer is lost: the replicas that follow it elect another leader at once.
-    pub(crate) fn lose_leader<S: StateStore>(&mut self, peer: NodeId, cx: &mut Context<'_, S>) {
+    pub(crate) fn lose_leader(&mut self, peer: NodeId, cx: &mut Context<'_>) {
         let followers = self.iter().filter(|replica| replica.leader() == Some(peer));
         for shard in followers.map(Replica::shard).collect::<Vec<_>>() {
             self.work_on(shard, cx, |replica, cx| replica.lose_leader(cx));
@@ -103,11 +96,11 @@ impl Replicas {
 
     /// The log has synced a block: the replicas that have waited for it go on. `send_snapshot` gets raft's messages
     /// with snapshots.
-    pub(crate) fn synced<S: StateStore>(
+    pub(crate) fn synced(
         &mut self,
         block: BatchNumber,
-        cx: &mut Context<'_, S>,
-        mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_, S>),
+        cx: &mut Context<'_>,
+        mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_>),
     ) {
         let waiting: Vec<ShardId> = self.iter().filter(|replica| replica.waits_for_log()).map(Replica::shard).collect();
         for shard in waiting {
@@ -119,10 +112,10 @@ impl Replicas {
 
     /// The pass over all replicas that were touched: each proposes, syncs, applies and answers. `send_snapshot` gets
     /// raft's messages with snapshots.
-    pub(crate) fn advance<S: StateStore>(
+    pub(crate) fn advance(
         &mut self,
-        cx: &mut Context<'_, S>,
-        mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_, S>),
+        cx: &mut Context<'_>,
+        mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_>),
     ) {
         let mut touched = std::mem::take(&mut self.touched);
         in_order(&mut touched);
@@ -162,7 +155,7 @@ impl Replicas {
     }
 
     /// In a turn without a tick: has the replicas that were touched begin the checkpoints that are due.
-    pub(crate) fn checkpoint_touched<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn checkpoint_touched(&mut self, cx: &mut Context<'_>) {
         in_order(&mut self.touched);
         for shard in &self.touched {
             if let Some(slot) = self.slots.slot(*shard) {
@@ -173,7 +166,7 @@ impl Replicas {
 
     /// In a turn with a tick: has all replicas begin the checkpoints that are due, and lets those without work become
     /// quiescent. Returns the bytes of the entries that all keep.
-    pub(crate) fn checkpoint_all<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> usize {
+    pub(crate) fn checkpoint_all(&mut self, cx: &mut Context<'_>) -> usize {
         let may_rest = cx.pressure.lets_replicas_rest();
         let mut log_bytes = 0;
         for Slot { shard, quiescence, replica } in self.slots.all() {

@@ -11,7 +11,6 @@ use std::{
 use crate::{
     model::types::ShardId,
     replica::{Replica, quiescence::Quiescence},
-    storage::disk::StateStore,
     turn::Context,
 };
 
@@ -116,11 +115,11 @@ impl<'a> Slot<'a> {
     /// Invariant: a panic in it takes the replica out of service, never the node. raft panics on a state that it holds
     /// to be impossible, and one group must not take the others down.
     #[inline]
-    pub(super) fn guarded<S: StateStore, R>(
+    pub(super) fn guarded<R>(
         self,
         tables_bytes: &mut usize,
-        cx: &mut Context<'_, S>,
-        work: impl FnOnce(&mut Replica, &mut Context<'_, S>) -> R,
+        cx: &mut Context<'_>,
+        work: impl FnOnce(&mut Replica, &mut Context<'_>) -> R,
     ) -> Option<R> {
         let Slot { quiescence, replica, .. } = self;
         let tables_bytes_before = replica.table_bytes();

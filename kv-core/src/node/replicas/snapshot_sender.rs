@@ -22,7 +22,6 @@ use crate::{
     model::types::{LogIndex, NodeId, ReplicaId, ShardId},
     replica::{Replica, ShardStatus},
     state::record::StateHeader,
-    storage::disk::StateStore,
     turn::{
         Context,
         io::Output,
@@ -83,12 +82,12 @@ enum Ending {
 
 impl SnapshotSender {
     /// Raft wants a snapshot sent.
-    pub(crate) fn send_snapshot<S: StateStore>(
+    pub(crate) fn send_snapshot(
         &mut self,
         shard: ShardId,
         message: RaftMessage,
         replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         debug_assert_eq!(message.kind, RaftMessageKind::Snapshot, "all other messages of raft leave at once");
         let replica = message.to;
@@ -112,13 +111,13 @@ impl SnapshotSender {
     }
 
     /// A peer without a readable checkpoint asks for one at these indexes.
-    pub(crate) fn state_asked<S: StateStore>(
+    pub(crate) fn state_asked(
         &mut self,
         from: NodeId,
         shard: ShardId,
         useful: RangeInclusive<LogIndex>,
         replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         // The checkpoint may be begun in this turn, whether the replica was quiescent or not.
         replicas.touch(shard);
@@ -145,14 +144,7 @@ impl SnapshotSender {
     }
 
     /// Has the checkpoint thread choose a checkpoint for a new stream; false if there is no room for one.
-    fn open<S>(
-        &mut self,
-        shard: ShardId,
-        to: NodeId,
-        demand: Demand,
-        replicas: &Replicas,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
+    fn open(&mut self, shard: ShardId, to: NodeId, demand: Demand, replicas: &Replicas, cx: &mut Context<'_>) -> bool {
         debug_assert!(self.streams.len() <= 2 * STREAMS_MAX, "the streams stay within their bound");
 
         // New replicas and voters have separate places, so that moves never keep a voter waiting that a majority may
@@ -189,12 +181,7 @@ impl SnapshotSender {
     }
 
     /// Takes the checkpoint thread's report on a checkpoint that is being sent.
-    pub(crate) fn checkpoint_event<S: StateStore>(
-        &mut self,
-        event: CheckpointEvent,
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn checkpoint_event(&mut self, event: CheckpointEvent, replicas: &mut Replicas, cx: &mut Context<'_>) {
         match event {
             CheckpointEvent::Offered { stream, manifest, header } => {
                 self.offer(stream, manifest, &header, replicas, cx)
@@ -209,13 +196,13 @@ impl SnapshotSender {
     }
 
     /// The checkpoint to send is known: the receiver is offered it, if it is of use.
-    fn offer<S: StateStore>(
+    fn offer(
         &mut self,
         number: u64,
         manifest: Manifest,
         header: &StateHeader,
         replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let Some(stream) = self.streams.get_mut(&number) else {
             // The stream has ended while the checkpoint thread was choosing. Nobody else would release the files.
@@ -286,14 +273,7 @@ impl SnapshotSender {
         }
     }
 
-    fn piece_read<S: StateStore>(
-        &mut self,
-        number: u64,
-        file: u32,
-        offset: u64,
-        bytes: Bytes,
-        cx: &mut Context<'_, S>,
-    ) {
+    fn piece_read(&mut self, number: u64, file: u32, offset: u64, bytes: Bytes, cx: &mut Context<'_>) {
         let Some(stream) = self.streams.get_mut(&number) else { return };
         debug_assert!(stream.is_reading, "one piece of a stream is read at a time");
         stream.is_reading = false;
@@ -313,13 +293,13 @@ impl SnapshotSender {
     }
 
     /// The receiver is done.
-    pub(crate) fn receiver_ended<S: StateStore>(
+    pub(crate) fn receiver_ended(
         &mut self,
         from: NodeId,
         number: u64,
         is_complete: bool,
         replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if self.streams.get(&number).is_some_and(|stream| stream.to == from) {
             self.end(number, if is_complete { Ending::Complete } else { Ending::GivenUp }, replicas, cx);
@@ -327,7 +307,7 @@ impl SnapshotSender {
     }
 
     /// Ends a stream, and tells raft.
-    fn end<S: StateStore>(&mut self, number: u64, ending: Ending, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    fn end(&mut self, number: u64, ending: Ending, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let Some(stream) = self.close(number, replicas, cx) else { return };
         if let Demand::Snapshot { replica, .. } = stream.demand {
             replicas.work_on(stream.shard, cx, |own, _| own.snapshot_sent(replica, ending == Ending::Complete));
@@ -336,13 +316,7 @@ impl SnapshotSender {
 
     /// Forgets streams to a replica without telling raft: they are for an earlier snapshot that raft wanted sent, and
     /// their end must not be taken for that of the new one.
-    fn forget_streams<S: StateStore>(
-        &mut self,
-        shard: ShardId,
-        to: NodeId,
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) {
+    fn forget_streams(&mut self, shard: ShardId, to: NodeId, replicas: &mut Replicas, cx: &mut Context<'_>) {
         while let Some((&number, _)) = self.streams.iter().find(|(_, stream)| (stream.shard, stream.to) == (shard, to))
         {
             point!(StreamForgotten);
@@ -351,12 +325,7 @@ impl SnapshotSender {
     }
 
     /// Removes a stream. The files that it has sent are pinned before its offer lets go of them.
-    fn close<S: StateStore>(
-        &mut self,
-        number: u64,
-        replicas: &mut Replicas,
-        cx: &mut Context<'_, S>,
-    ) -> Option<Stream> {
+    fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
         if let (Demand::Snapshot { replica, .. }, Some(index)) = (&stream.demand, stream.sent_index) {
             replicas.work_on(stream.shard, cx, |own, cx| own.retain_files_for(*replica, index, cx));
@@ -367,7 +336,7 @@ impl SnapshotSender {
 
     /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take
     /// too long, or whose replica no longer leads.
-    pub(crate) fn tick<S: StateStore>(&mut self, replicas: &mut Replicas, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         self.pace(cx.settings, cx.outputs);
         // A move is done when the map names the receiver as a replica of the shard.
         self.long_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));

@@ -12,7 +12,6 @@ use crate::{
     node::surroundings::view::NodeView,
     replica::Replica,
     state::ShardState,
-    storage::disk::StateStore,
     turn::{Context, disk_room::DiskRoom, io::Output, settings::Settings},
 };
 
@@ -81,7 +80,7 @@ impl Upkeep {
 /// is behind their checkpoints. Returns the bytes that are left. Any above the bound wait for marks to be confirmed.
 ///
 /// Entries that receivers of snapshots need go last.
-pub(crate) fn trim_logs<S: StateStore>(mut total: usize, replicas: &mut Replicas, cx: &mut Context<'_, S>) -> usize {
+pub(crate) fn trim_logs(mut total: usize, replicas: &mut Replicas, cx: &mut Context<'_>) -> usize {
     let bound = cx.settings.kept_node_bytes_max;
     if total <= bound {
         return total;

@@ -22,10 +22,7 @@ use crate::{
         ShardState,
         record::{Footer, SplitChild, StateHeader},
     },
-    storage::{
-        disk::StateStore,
-        log::record::{Boundary, HardState, RecoveredShard},
-    },
+    storage::log::record::{Boundary, HardState, RecoveredShard},
     turn::{Context, io::Output},
 };
 
@@ -141,12 +138,12 @@ impl SplitCopies {
     }
 
     /// Creates the replica of a child whose first checkpoint is durable.
-    pub(super) fn create_child<S: StateStore>(
+    pub(super) fn create_child(
         child: ShardId,
         footer: Footer,
         replicas: &mut Replicas,
         lifecycle: &mut Lifecycle,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let StateHeader { index, term, configurations, .. } = footer.header;
         let configuration =

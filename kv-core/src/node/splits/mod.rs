@@ -78,7 +78,6 @@ use crate::{
     },
     replica::Replica,
     state::{ShardState, record::StateHeader},
-    storage::disk::StateStore,
     turn::Context,
 };
 
@@ -185,12 +184,12 @@ impl Splits {
     }
 
     /// Takes the checkpoint thread's report on a copy, a sum or leftover records.
-    pub(super) fn checkpoint_event<S: StateStore>(
+    pub(super) fn checkpoint_event(
         &mut self,
         event: CheckpointEvent,
         replicas: &mut Replicas,
         lifecycle: &mut Lifecycle,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         match event {
             CheckpointEvent::Prepared { shard, replica } => {

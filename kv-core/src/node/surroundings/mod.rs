@@ -17,6 +17,7 @@ use crate::{
         shard_map::CheckedMap,
         types::{ClusterId, NodeId, Time},
     },
+    storage::disk::StateStore,
     turn::{Context, Outbox, PeerHealth, TurnBudget, Unique, WritePressure, io::Output, settings::Settings},
 };
 
@@ -24,13 +25,13 @@ use crate::{
 const DISK_BYTES_PER_BYTE: u64 = 2;
 
 /// The owner of all that a [`Context`] refers to.
-pub(super) struct Surroundings<S> {
+pub(super) struct Surroundings {
     pub(super) node: NodeId,
     pub(super) cluster: ClusterId,
     pub(super) settings: Settings,
     pub(super) clock: Clock,
     pub(super) map: CheckedMap,
-    pub(super) store: S,
+    pub(super) store: Box<dyn StateStore>,
     pub(super) unique: Unique,
     pub(super) pressure: WritePressure,
     pub(super) health: PeerHealth,
@@ -38,16 +39,16 @@ pub(super) struct Surroundings<S> {
     pub(super) outbox: Outbox,
 }
 
-impl<S> Surroundings<S> {
+impl Surroundings {
     #[inline]
-    pub(super) fn lend<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> Context<'a, S> {
+    pub(super) fn lend<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> Context<'a> {
         Context {
             now: self.clock.now(),
             steady: self.clock.steady(),
             node: self.node,
             cluster: &self.cluster,
             settings: &self.settings,
-            store: &self.store,
+            store: self.store.as_ref(),
             map: &self.map,
             unique: &mut self.unique,
             pressure: &self.pressure,

@@ -18,7 +18,7 @@ pub(crate) struct NodeView<'a> {
 }
 
 impl<'a> NodeView<'a> {
-    pub(crate) fn of<S>(cx: &Context<'a, S>) -> Self {
+    pub(crate) fn of(cx: &Context<'a>) -> Self {
         Self { node: cx.node, settings: cx.settings, map: cx.map }
     }
 

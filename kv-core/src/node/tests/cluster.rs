@@ -10,7 +10,7 @@ use std::{
 use super::*;
 use crate::{
     model::level::Level,
-    storage::disk::NotRead,
+    storage::disk::{NotRead, StateStore},
     testing::{Hooks, Inboxes, LockStep, MemoryTrees},
     turn::io::Fetch,
 };
@@ -134,7 +134,7 @@ impl Hooks for Probe {
         !self.waits_for_inputs
     }
 
-    fn turn(&mut self, node: &mut Node<Memory>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+    fn turn(&mut self, node: &mut Node, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         if let Some(unwritten) = &mut self.unwritten {
             for input in std::mem::take(inputs) {
                 let event = if let Input::Checkpoint(event) = &input { Some(&**event) } else { None };
@@ -238,7 +238,7 @@ impl Cluster {
     }
 
     pub(super) fn leader(&self, shard: ShardId) -> NodeId {
-        let leads = |node: &&Node<Memory>| node.shard_status(shard).is_some_and(|status| status.role == Role::Leader);
+        let leads = |node: &&Node| node.shard_status(shard).is_some_and(|status| status.role == Role::Leader);
         let leaders: Vec<_> = self.nodes.values().filter(leads).map(Node::id).collect();
         assert_eq!(leaders.len(), 1, "one leader");
         leaders[0]

@@ -32,7 +32,6 @@ use crate::{
         shard_map::ShardRow,
         types::{LogIndex, ReplicaId, Term, Time},
     },
-    storage::disk::StateStore,
     turn::{Context, message::RaftMessage},
 };
 
@@ -84,7 +83,7 @@ impl Consensus {
     /// The preferred leader of a shard campaigns likewise when its state is proven, if it knows of no leader: after a
     /// start of all nodes the shard need not wait for an election timeout. Where a majority hears a leader, the
     /// pre-votes change nothing.
-    pub(crate) fn campaign_when_proven<S: StateStore>(&mut self, cx: &Context<'_, S>) {
+    pub(crate) fn campaign_when_proven(&mut self, cx: &Context<'_>) {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
         if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead() {
             point!(PreferredLeaderCampaigned);
@@ -92,7 +91,7 @@ impl Consensus {
         }
     }
 
-    pub(super) fn campaign_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
+    pub(super) fn campaign_again(&mut self, cx: &Context<'_>) {
         // A replica starts bound by a promise, which may outlast all eager ticks. So they count only once the promise
         // has ended.
         if self.campaigns.eager_ticks == 0 || (self.promise.binds(cx.steady) && self.raft.raft.leader_id == 0) {
@@ -132,7 +131,7 @@ impl Consensus {
 /// The election after the loss of the leader.
 impl Consensus {
     /// Forgets the leader, and hurries if this replica can lead.
-    pub(crate) fn lose_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+    pub(crate) fn lose_leader(&mut self, has_state: bool, cx: &Context<'_>) {
         // A leader names its own node, which counts as lost if a faulty peer has once sent a message under its name.
         if self.role() != StateRole::Follower {
             return;
@@ -158,7 +157,7 @@ impl Consensus {
     }
 
     /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
-    pub(super) fn hurry_again<S: StateStore>(&mut self, cx: &Context<'_, S>) {
+    pub(super) fn hurry_again(&mut self, cx: &Context<'_>) {
         let hurry = self.hurry().filter(|hurry| hurry.ticks_left > 0);
         self.campaigns.hurry = hurry.map(|hurry| Hurry { ticks_left: hurry.ticks_left - 1, ..hurry });
         self.campaign_unasked(cx.steady);
@@ -177,7 +176,7 @@ impl Consensus {
     }
 
     /// Whether raft may see a request for a pre-vote. A replica that hurries keeps those of lower ranks from it.
-    pub(super) fn gives_way_to<S: StateStore>(&mut self, request: &RaftMessage, cx: &Context<'_, S>) -> bool {
+    pub(super) fn gives_way_to(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
         // raft refuses a request for an old term, and tells its sender the present one.
         if request.term <= self.term() {
             return true;

@@ -16,7 +16,6 @@ use crate::{
         shard_map::ShardRow,
         types::{LogIndex, LogTime, NodeId, ReplicaId, Term},
     },
-    storage::disk::StateStore,
     turn::Context,
 };
 
@@ -143,12 +142,12 @@ impl Consensus {
     }
 
     /// The preferred leader's replica, if it has one.
-    pub(super) fn preferred_leader<S: StateStore>(&self, cx: &Context<'_, S>) -> Option<ReplicaId> {
+    pub(super) fn preferred_leader(&self, cx: &Context<'_>) -> Option<ReplicaId> {
         cx.map.row(self.shard).and_then(ShardRow::preferred_leader).and_then(|node| self.replica_on(node))
     }
 
     /// Each tick at the leader: gives the leadership away if it must, or to the preferred leader if it may.
-    pub(super) fn seek_fit_leader<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+    pub(super) fn seek_fit_leader(&mut self, has_state: bool, cx: &Context<'_>) {
         self.tick_successor(cx.settings.election_ticks);
 
         // Under steady writes the slower follower is always a few entries behind, and fit all the same.
@@ -220,7 +219,7 @@ impl Consensus {
     /// A leader that is not fit gives the leadership away. It does not know whether another replica is any fitter. So
     /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
     /// another replica in each term: the leadership comes to rest at one that is fit.
-    fn hand_to_any<S: StateStore>(&mut self, has_state: bool, cx: &Context<'_, S>) {
+    fn hand_to_any(&mut self, has_state: bool, cx: &Context<'_>) {
         let steps_aside = cx.pressure.stands_aside() || cx.pressure.is_slow();
         // A node that is leaving has no time to wait. One that is slow or stands aside pauses only after all voters
         // have had an offer. Any other leads for a while first, since its successor may be no fitter.
@@ -328,7 +327,7 @@ impl Consensus {
         self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(index)
     }
 
-    pub(super) fn is_on_unfit_node<S>(&self, replica: ReplicaId, cx: &Context<'_, S>) -> bool {
+    pub(super) fn is_on_unfit_node(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {
         self.node_of(replica).is_some_and(|node| cx.health.is_unfit(node))
     }
 
@@ -341,7 +340,7 @@ impl Consensus {
 
     /// Another voter that has all that is committed, a different one each term and after each offer that came to
     /// nothing. With `takes_unfit` it may be on a node that is unfit to lead, if there is no better one.
-    fn other_in_turn<S>(&self, takes_unfit: bool, cx: &Context<'_, S>) -> Option<ReplicaId> {
+    fn other_in_turn(&self, takes_unfit: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
         let (unfit, fit): (Vec<_>, Vec<_>) = caught_up.partition(|replica| self.is_on_unfit_node(*replica, cx));

@@ -19,7 +19,6 @@ use raft::{ProgressState, StateRole};
 use super::{Consensus, convert::message_to_raft};
 use crate::{
     model::types::{LogIndex, NodeId, ReplicaId, ShardId, Term},
-    storage::disk::StateStore,
     turn::{
         Context,
         io::Output,
@@ -146,7 +145,7 @@ impl Heartbeats {
     }
 
     /// Stands in for a replica that has nothing to handle but ticks and heartbeats; `None` for any other.
-    pub(crate) fn stand_in<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> Option<Self> {
+    pub(crate) fn stand_in(consensus: &Consensus, cx: &Context<'_>) -> Option<Self> {
         let raft = &consensus.raft.raft;
         // The stand-in can only count and repeat heartbeats. So nothing may be left to sync or to commit, and no
         // campaign or hand-over may be under way.
@@ -236,7 +235,7 @@ impl Heartbeats {
 
 /// Whether a leader has nothing to send but heartbeats, and need not hand over to the preferred leader, which does
 /// not change.
-fn leads_quiescent_followers<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> bool {
+fn leads_quiescent_followers(consensus: &Consensus, cx: &Context<'_>) -> bool {
     let raft = &consensus.raft.raft;
     // raft sends an append when a follower that lags answers a heartbeat, and the stand-in can't do that. So every
     // follower must have the whole log.

@@ -11,7 +11,6 @@ use super::{
 };
 use crate::{
     model::types::{LogIndex, NodeId, ReplicaId, Term, Time},
-    storage::disk::StateStore,
     turn::{
         Context,
         message::{RaftMessage, RaftMessageKind},
@@ -66,7 +65,7 @@ impl Consensus {
 
     /// One tick of the logical clock. `applied` is the last index applied, if the replica has a proven state;
     /// `is_current` says that the state was once proven to be current.
-    pub(crate) fn tick<S: StateStore>(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick(&mut self, applied: Option<LogIndex>, is_current: bool, cx: &mut Context<'_>) {
         let role = self.raft.raft.state;
         let term = self.raft.raft.term;
 
@@ -120,12 +119,12 @@ impl Consensus {
     ///
     /// # Errors
     /// If the message proves that this replica's log is not the group's.
-    pub(crate) fn step<S: StateStore>(
+    pub(crate) fn step(
         &mut self,
         from: NodeId,
         message: &RaftMessage,
         is_log_full: bool,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), &'static str> {
         // raft panics on some messages that no honest peer sends, so each is judged before raft sees it.
         match validate::judge(self, from, message, cx.map) {

@@ -32,10 +32,7 @@ use crate::{
         shard_map::{CheckedMap, Plan, ReplicaPlace},
         types::{LogIndex, NodeId, ReplicaId},
     },
-    storage::{
-        disk::StateStore,
-        log::record::{EntryKind, LogEntry},
-    },
+    storage::log::record::{EntryKind, LogEntry},
     turn::{Context, message::PeerMessage},
 };
 
@@ -190,11 +187,11 @@ impl Consensus {
 
     /// Each tick at the leader: the next step towards the plan, and requests to nodes that are to have a replica.
     /// `doubts` says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
-    pub(crate) fn carry_out_plan<S: StateStore>(
+    pub(crate) fn carry_out_plan(
         &mut self,
         has_state: bool,
         doubts: impl Fn(ReplicaId) -> bool,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> bool {
         self.plan_progress.ticks += 1;
         if !self.configuration.is_joint() {
@@ -304,7 +301,7 @@ impl Consensus {
 
     /// Tells nodes to create replicas that do not answer yet. One that has answered may be gone again: its node may
     /// have stopped before it had synced that there is such a replica.
-    fn request_replicas<S: StateStore>(&self, cx: &mut Context<'_, S>) {
+    fn request_replicas(&self, cx: &mut Context<'_>) {
         let election_ticks = self.raft.raft.election_timeout() as u64;
         let is_new = |place: &ReplicaPlace| {
             place.replica != self.id

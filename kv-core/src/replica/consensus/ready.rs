@@ -77,10 +77,7 @@ use crate::{
         level::Level,
         types::{BatchNumber, Digest, LogIndex, Term},
     },
-    storage::{
-        disk::StateStore,
-        log::record::{Boundary, Install, Record, StagingId},
-    },
+    storage::log::record::{Boundary, Install, Record, StagingId},
     turn::{
         Context,
         message::{PeerMessage, RaftMessage, RaftMessageKind},
@@ -177,11 +174,7 @@ impl Consensus {
     /// that took the place of the log, if it brought one.
     ///
     /// Messages with snapshots for other replicas are added to `snapshots` instead of being sent: their files go first.
-    pub(crate) fn take_ready<S: StateStore>(
-        &mut self,
-        cx: &mut Context<'_, S>,
-        snapshots: &mut Vec<RaftMessage>,
-    ) -> Option<Install> {
+    pub(crate) fn take_ready(&mut self, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) -> Option<Install> {
         let mut ready = self.raft.ready();
         let mut held = Vec::new();
 
@@ -309,10 +302,10 @@ impl Consensus {
     /// persisted. `None` if it has to wait, or there is none.
     ///
     /// `synced` is the block that the log has just reported. With `None` only Readies without a block are released.
-    pub(crate) fn release<S: StateStore>(
+    pub(crate) fn release(
         &mut self,
         synced: Option<BatchNumber>,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
         snapshots: &mut Vec<RaftMessage>,
     ) -> Option<Released> {
         let flight = self.flights.land(synced)?;
@@ -335,7 +328,7 @@ impl Consensus {
     ///
     /// This saves the cost of a Ready for the most frequent messages. Neither kind brings a record, and both may leave
     /// before a sync.
-    pub(crate) fn send_heartbeats<S: StateStore>(&mut self, cx: &mut Context<'_, S>) -> bool {
+    pub(crate) fn send_heartbeats(&mut self, cx: &mut Context<'_>) -> bool {
         let kind = match self.raft.raft.state {
             StateRole::Leader => MessageType::MsgHeartbeat,
             _ => MessageType::MsgHeartbeatResponse,
@@ -369,7 +362,7 @@ impl Consensus {
         true
     }
 
-    fn send<S: StateStore>(&self, message: RaftMessage, cx: &mut Context<'_, S>, snapshots: &mut Vec<RaftMessage>) {
+    fn send(&self, message: RaftMessage, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) {
         debug_assert!(!self.is_out_of_service, "a replica that is out of service sends nothing");
         debug_assert!(
             message.term <= self.flights.synced_term

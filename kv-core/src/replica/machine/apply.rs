@@ -11,7 +11,7 @@ use crate::{
     },
     replica::consensus::{Consensus, change_of},
     state::Tree,
-    storage::{disk::StateStore, log::record::EntryKind},
+    storage::log::record::EntryKind,
     turn::{AppliedEntry, Context},
 };
 
@@ -33,12 +33,12 @@ impl Machine {
     ///
     /// # Errors
     /// If the key index fails, or the entry can't be applied.
-    pub(crate) fn apply_next<S: StateStore>(
+    pub(crate) fn apply_next(
         &mut self,
         is_first: bool,
         awaited: Option<LogIndex>,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<Option<Applied>, Fault> {
         let Phase::Live(state) = &mut self.phase else { return Ok(None) };
         let index = state.applied().0.next();
@@ -153,13 +153,13 @@ impl Machine {
 
     /// Whether the node's memtables have room. If not, the replica applies nothing until a checkpoint has taken a
     /// memtable over; its log goes on.
-    pub(crate) fn may_apply<S: StateStore>(cx: &Context<'_, S>) -> bool {
+    pub(crate) fn may_apply(cx: &Context<'_>) -> bool {
         point!(TablesFull if cx.pressure.are_memtables_full());
         !cx.pressure.are_memtables_full()
     }
 
     /// Whether committed entries are left that only the bound of this turn kept from being applied.
-    pub(crate) fn has_more_to_apply<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
+    pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
         is_behind && !cx.pressure.are_memtables_full() && !self.gathering.waits()
     }

@@ -62,10 +62,7 @@ use crate::{
         memtable::FrozenMemtable,
         record::{Footer, StateHeader},
     },
-    storage::{
-        disk::StateStore,
-        log::record::{Boundary, Record},
-    },
+    storage::log::record::{Boundary, Record},
     turn::{Context, message::MarkReport, settings::Settings},
 };
 
@@ -165,7 +162,7 @@ impl Checkpointing {
 /// The life of a checkpoint, in its order.
 impl Machine {
     /// Each tick, before [`Self::checkpoint_if_due`]: counts it, and retries what was put off.
-    pub(crate) fn tick_checkpoints<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick_checkpoints(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.checkpointing.ticks += 1;
         self.try_again_for_room(cx);
         self.try_to_load_again(consensus, cx);
@@ -181,7 +178,7 @@ impl Machine {
     /// Seeks a mark if a checkpoint is due, and begins one without a mark if the replica is at its bounds and no mark
     /// came. True if this leader must propose a mark.
     #[must_use]
-    pub(crate) fn checkpoint_if_due<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) -> bool {
+    pub(crate) fn checkpoint_if_due(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         // raft may have found no checkpoint that it could send to a follower.
         self.checkpointing.is_wanted |= consensus.log().take_snapshot_wanted();
         let Some(state) = self.phase.state() else { return false };
@@ -222,7 +219,7 @@ impl Machine {
     }
 
     /// A mark was just applied: freezes the state here, unless the last checkpoint is still being written.
-    pub(crate) fn pass_mark<S: StateStore>(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn pass_mark(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         debug_assert_eq!(self.applied(), Some(index), "all replicas freeze their state right behind the mark's entry");
         self.marks.note_applied();
         if self.is_busy() {
@@ -233,7 +230,7 @@ impl Machine {
     }
 
     /// Freezes the state as it is and has it written.
-    fn begin_checkpoint<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn begin_checkpoint(&mut self, cx: &mut Context<'_>) {
         debug_assert!(!self.is_busy(), "a replica writes one checkpoint at a time");
         let Phase::Live(state) = &mut self.phase else { return };
 
@@ -273,7 +270,7 @@ impl Machine {
     }
 
     /// A checkpoint's records are in the key index: its memtable may go.
-    pub(crate) fn checkpoint_inserted<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
+    pub(crate) fn checkpoint_inserted(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         self.checkpointing.is_writing = false;
         if let Phase::Live(state) = &mut self.phase
             && let Some(table) = state.drop_frozen(index)
@@ -292,7 +289,7 @@ impl Machine {
         }
     }
 
-    fn try_again_for_room<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn try_again_for_room(&mut self, cx: &mut Context<'_>) {
         let Some(mut waiting) = self.checkpointing.waiting.take() else { return };
         waiting.ticks_left -= 1;
         if waiting.ticks_left > 0 {
@@ -302,7 +299,7 @@ impl Machine {
         }
     }
 
-    fn write_checkpoint<S: StateStore>(&self, table: FrozenMemtable, header: StateHeader, cx: &mut Context<'_, S>) {
+    fn write_checkpoint(&self, table: FrozenMemtable, header: StateHeader, cx: &mut Context<'_>) {
         debug_assert!(self.checkpointing.is_writing, "a replica knows of the checkpoint that is written for it");
         cx.start_job(CheckpointJob::Write { shard: self.shard, replica: self.replica, table, header });
     }
@@ -311,12 +308,12 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state than this replica.
-    pub(crate) fn reported<S: StateStore>(
+    pub(crate) fn reported(
         &mut self,
         from: NodeId,
         report: MarkReport,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         if self.is_quarantined() {
             return Ok(());
@@ -333,11 +330,11 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state than this replica.
-    pub(crate) fn state_asked<S: StateStore>(
+    pub(crate) fn state_asked(
         &mut self,
         from: NodeId,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let Some(asker) = consensus.replica_on(from) else { return Ok(()) };
         self.marks.note_state_request(asker, cx.steady);
@@ -348,11 +345,7 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state.
-    pub(crate) fn compare<S: StateStore>(
-        &mut self,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) -> Result<(), Fault> {
+    pub(crate) fn compare(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> Result<(), Fault> {
         if self.state().is_none() {
             return Ok(());
         }
@@ -361,12 +354,7 @@ impl Machine {
 
     /// The disk has noted that a majority agrees with a checkpoint. Only now is it confirmed: a replica that forgot the
     /// agreement in a restart would have neither the log nor a snapshot for one that lags.
-    pub(crate) fn confirmation_noted<S: StateStore>(
-        &mut self,
-        index: LogIndex,
-        consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn confirmation_noted(&mut self, index: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(state) = self.phase.state() else { return };
         // The marks keep only the newest few checkpoints. The place of an older one is rebuilt from the log and the
         // state.
@@ -388,7 +376,7 @@ impl Machine {
     }
 
     /// Gives up all log behind the checkpoint that no receiver of a snapshot needs, and has a newer checkpoint made.
-    pub(crate) fn unpin_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn unpin_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         self.checkpointing.is_pinned = true;
         self.checkpointing.is_wanted = true;
         self.give_up_log(consensus, cx);
@@ -396,13 +384,13 @@ impl Machine {
 
     /// The node holds too much log, in memory or on disk. The replica gives up even the log that a replica being sent a
     /// snapshot needs next, which will need a further round.
-    pub(crate) fn relieve_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn relieve_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         self.retained.release_logs_below(consensus.confirmed_checkpoint());
         self.unpin_log(consensus, cx);
     }
 
     /// Gives up entries behind the newest confirmed checkpoint, as far as bounds require it and followers allow it.
-    fn give_up_log<S: StateStore>(&mut self, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
+    fn give_up_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(checkpoint) = consensus.confirmed_checkpoint() else { return };
         let Phase::Live(state) = &mut self.phase else { return };
 
@@ -435,7 +423,7 @@ impl Machine {
     /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only
     /// committed entries count. Uncommitted ones have a bound of their own at the leader, and to refuse them could keep
     /// them uncommitted for ever.
-    pub(crate) fn is_log_full<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
+    pub(crate) fn is_log_full(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let kept = cx.settings.kept_bytes_max;
         match self.state() {
             Some(_) => self.checkpointing.log_bytes >= LOG_FULL_TIMES * kept,

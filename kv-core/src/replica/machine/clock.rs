@@ -23,7 +23,6 @@ use crate::{
     },
     replica::consensus::Consensus,
     state::ShardState,
-    storage::disk::StateStore,
     turn::{
         Context,
         message::{PeerMessage, TimeReport},
@@ -99,7 +98,7 @@ impl ShardClock {
     }
 
     /// Each tick: requests the estimates of the others if it must, and takes their answers.
-    pub(super) fn tick<S: StateStore>(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(super) fn tick(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_>) {
         if shares_time(state) {
             let leads = consensus.leads();
             // The estimate of a new leader may be behind, for example after a restart. So it asks the others once in
@@ -133,13 +132,13 @@ impl ShardClock {
     }
 
     /// Takes the estimate of another replica.
-    pub(super) fn take_report<S: StateStore>(
+    pub(super) fn take_report(
         &mut self,
         from: NodeId,
         report: TimeReport,
         state: &ShardState,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if consensus.replica_on(from).is_none() {
             return;

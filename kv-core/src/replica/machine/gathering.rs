@@ -22,7 +22,7 @@ use crate::{
     replica::consensus::Consensus,
     state::{ShardState, Tree, record::RecordKey},
     storage::{
-        disk::{Lookup, StateStore, StoreError},
+        disk::{Lookup, StoreError},
         log::record::EntryKind,
     },
     turn::{
@@ -65,12 +65,12 @@ impl Gathering {
     /// Gathers the records that the next entry lacks, and returns whether none is left. After a wait there may be more:
     /// a checkpoint may have taken some out of the memtables.
     #[inline]
-    pub(super) fn gather<S: StateStore>(
+    pub(super) fn gather(
         &mut self,
         commands: &[Command],
         state: &mut ShardState,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<bool, StoreError> {
         // One record can name further ones: a topic's head names its groups, these name messages, and the sizes of
         // those decide how many more are dropped. So the search repeats until it finds nothing new.
@@ -94,21 +94,21 @@ impl Gathering {
 
     /// Gathers the listed records, as far as they are in memory. Returns whether none is left.
     #[inline]
-    pub(super) fn advance<S: StateStore>(
+    pub(super) fn advance(
         &mut self,
         state: &mut ShardState,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<bool, StoreError> {
         if self.keys.is_empty() && self.missed.is_empty() { Ok(true) } else { self.look_up(state, consensus, cx) }
     }
 
     #[inline(never)]
-    fn look_up<S: StateStore>(
+    fn look_up(
         &mut self,
         state: &mut ShardState,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<bool, StoreError> {
         // Each replica gets an equal share, so that the gathered records of all shards together stay within the bound.
         let bytes_max = cx.settings.answer_bytes_max / cx.budget.replicas();
@@ -154,7 +154,7 @@ impl Gathering {
         Ok(self.keys.is_empty() && self.missed.is_empty())
     }
 
-    fn fetch_ahead<S: StateStore>(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn fetch_ahead(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_>) {
         let next = state.applied().0.next();
         let last = consensus.handed_out().min(LogIndex(next.0 + ENTRIES_AHEAD_MAX));
         self.fetched_ahead = self.fetched_ahead.max(next);
@@ -171,7 +171,7 @@ impl Gathering {
         }
     }
 
-    fn fetch<S: StateStore>(&mut self, key: RecordKey, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn fetch(&mut self, key: RecordKey, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.fetching.len() < FETCHES_MAX && !self.fetching.contains(&key) {
             cx.fetch(consensus.shard(), consensus.id(), Lookup::Key(Bytes::copy_from_slice(&key)), Purpose::Apply);
             self.fetching.insert(key);

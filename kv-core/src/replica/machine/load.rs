@@ -15,10 +15,7 @@ use crate::{
         ShardState,
         record::{Footer, StateHeader},
     },
-    storage::{
-        disk::StateStore,
-        log::record::{Install, StagingId},
-    },
+    storage::log::record::{Install, StagingId},
     turn::{Context, io::Notice},
 };
 
@@ -105,7 +102,7 @@ impl LoadedCheckpoints {
 
 impl Machine {
     /// Has the state loaded and proven.
-    pub(crate) fn load<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn load(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         debug_assert!(!consensus.awaits_install(), "files are switched only after the log has synced their install");
         let boundary = consensus.log().boundary();
         if boundary.index == LogIndex(0) {
@@ -130,7 +127,7 @@ impl Machine {
     }
 
     /// The state can't be trusted any more: it is loaded again, and the log applied to it.
-    pub(crate) fn reload<S: StateStore>(&mut self, reason: String, consensus: &mut Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn reload(&mut self, reason: String, consensus: &mut Consensus, cx: &mut Context<'_>) {
         point!(StateDistrusted);
         cx.notice(Notice::StateLost { shard: self.shard, reason });
         self.lose_state(consensus);
@@ -160,11 +157,11 @@ impl Machine {
     ///
     /// # Errors
     /// If the state does not fit the log.
-    pub(crate) fn loaded<S: StateStore>(
+    pub(crate) fn loaded(
         &mut self,
         loaded: LoadedState,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<Option<LoadedCheckpoints>, Fault> {
         // A later load, for example that of a snapshot, may switch the files on which this state stands.
         let is_last = self.loads.end();
@@ -203,11 +200,11 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state.
-    pub(crate) fn hold_loaded<S: StateStore>(
+    pub(crate) fn hold_loaded(
         &mut self,
         loaded: &LoadedCheckpoints,
         consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let boundary = consensus.log().boundary().index;
         self.marks.resume_noting(loaded.confirmed);
@@ -238,7 +235,7 @@ impl Machine {
     }
 
     /// The state must come from a peer.
-    pub(crate) fn await_peer_state<S: StateStore>(&mut self, reason: String, cx: &mut Context<'_, S>) {
+    pub(crate) fn await_peer_state(&mut self, reason: String, cx: &mut Context<'_>) {
         point!(StateLost);
         self.phase = Phase::Stateless;
         self.receiver.request_state_at_once();
@@ -253,7 +250,7 @@ impl Machine {
     }
 
     /// Has the replica's checkpoints deleted.
-    pub(crate) fn delete_files<S: StateStore>(&self, cx: &mut Context<'_, S>) {
+    pub(crate) fn delete_files(&self, cx: &mut Context<'_>) {
         cx.start_job(CheckpointJob::Forget { replica: self.replica });
     }
 
@@ -267,7 +264,7 @@ impl Machine {
         }
     }
 
-    pub(super) fn try_to_load_again<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(super) fn try_to_load_again(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let is_time = self.loads.tick();
         // A snapshot may have been taken meanwhile. Its own load begins when its install is synced.
         if is_time && matches!(self.phase, Phase::Loading) && !consensus.awaits_install() {
@@ -282,11 +279,11 @@ impl Machine {
     ///
     /// # Errors
     /// If the offer proves that this replica's log is not the group's.
-    pub(crate) fn offered<S: StateStore>(
+    pub(crate) fn offered(
         &mut self,
         offer: Offer,
         consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         if self.is_quarantined() {
             return Ok(());
@@ -295,7 +292,7 @@ impl Machine {
     }
 
     /// Each tick: requests again what a peer has not sent.
-    pub(crate) fn tick_transfer<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick_transfer(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receiver.tick(&self.phase, consensus, cx);
     }
 
@@ -303,12 +300,12 @@ impl Machine {
     ///
     /// # Errors
     /// If the snapshot proves that this replica's log is not the group's.
-    pub(crate) fn verified<S: StateStore>(
+    pub(crate) fn verified(
         &mut self,
         staging: StagingId,
         header: &StateHeader,
         consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         // Without raft the log stays as it is, so no record has to be synced before the files are switched.
         if let Some(install) = self.receiver.verified(staging, header, &self.phase, consensus, cx)? {
@@ -319,7 +316,7 @@ impl Machine {
     }
 
     /// The block with an install is synced: the files are switched, and loaded.
-    pub(crate) fn install_synced<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn install_synced(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receiver.install_synced(cx);
         self.load(consensus, cx);
     }

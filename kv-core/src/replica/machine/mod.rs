@@ -44,10 +44,7 @@ use super::consensus::Consensus;
 use crate::{
     model::types::{Digest, Key, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
     state::{ShardState, Tree, record::StateHeader},
-    storage::{
-        disk::{StateStore, StoreError},
-        log::record::Install,
-    },
+    storage::{disk::StoreError, log::record::Install},
     turn::{Context, message::TimeReport},
 };
 
@@ -209,7 +206,7 @@ impl Machine {
 
     /// Whether a turn has nothing to do here: all that is committed is applied, nothing is being received, and no
     /// checkpoint is requested.
-    pub(crate) fn is_idle<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> bool {
+    pub(crate) fn is_idle(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let has_applied_all = match &self.phase {
             Phase::Live(state) => state.applied().0 >= consensus.handed_out(),
             Phase::Quarantined(_) | Phase::Removed => false,
@@ -224,7 +221,7 @@ impl Machine {
 
     /// If ticks would only count here: the number of ticks after which a checkpoint may be due. A turn with several
     /// ticks counts as one, here and in [`Self::pass`].
-    pub(crate) fn quiesce<S: StateStore>(&self, consensus: &Consensus, cx: &Context<'_, S>) -> Option<u64> {
+    pub(crate) fn quiesce(&self, consensus: &Consensus, cx: &Context<'_>) -> Option<u64> {
         let state = self.state()?;
         // A leader whose keys have deadlines looks for due ones at every tick.
         let is_quiescent = !(state.has_deadlines() && consensus.leads())
@@ -251,16 +248,12 @@ impl Machine {
 /// The shard's time.
 impl Machine {
     /// The shard's time now, by this replica's estimate.
-    pub(crate) fn time<S: StateStore>(&self, cx: &Context<'_, S>) -> LogTime {
+    pub(crate) fn time(&self, cx: &Context<'_>) -> LogTime {
         self.clock.time(cx.steady)
     }
 
     /// The first keys that are due now.
-    pub(crate) fn due<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        cx: &Context<'_, S>,
-    ) -> Result<Vec<(LogTime, Key)>, StoreError> {
+    pub(crate) fn due(&mut self, tree: &Tree<'_>, cx: &Context<'_>) -> Result<Vec<(LogTime, Key)>, StoreError> {
         let now = self.time(cx);
         let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
         state.due(tree, now)
@@ -272,19 +265,19 @@ impl Machine {
     }
 
     /// Each tick: exchanges estimates with the other replicas.
-    pub(crate) fn tick_clock<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick_clock(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if let Some(state) = self.phase.state() {
             self.clock.tick(state, consensus, cx);
         }
     }
 
     /// Takes the estimate of another replica.
-    pub(crate) fn time_reported<S: StateStore>(
+    pub(crate) fn time_reported(
         &mut self,
         from: NodeId,
         report: TimeReport,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if let Some(state) = self.phase.state() {
             self.clock.take_report(from, report, state, consensus, cx);

@@ -14,7 +14,6 @@ use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{LogIndex, ReplicaId},
     replica::consensus::Consensus,
-    storage::disk::StateStore,
     turn::Context,
 };
 
@@ -79,12 +78,7 @@ impl Retained {
     }
 
     /// Each tick: keeps nothing for replicas that have caught up or are gone, nor at a replica that does not lead.
-    pub(crate) fn release_caught_up<S: StateStore>(
-        &mut self,
-        applied: Option<LogIndex>,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn release_caught_up(&mut self, applied: Option<LogIndex>, consensus: &Consensus, cx: &mut Context<'_>) {
         self.receivers.retain(|replica, needs| {
             let Some(matched) = consensus.matched(*replica).filter(|_| consensus.leads()) else { return false };
             // The receiver needs no entry that it has acknowledged, so the kept log shrinks as it catches up.
@@ -102,7 +96,7 @@ impl Retained {
     }
 
     /// Tells the checkpoint thread which files are needed, if that has changed.
-    pub(crate) fn pin<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn pin(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let index = self.receivers.values().filter_map(|needs| needs.files_up_to).chain(self.installed).max();
         if std::mem::replace(&mut self.pinned, index) != index {
             cx.start_job(CheckpointJob::Pin { replica: consensus.id(), index });

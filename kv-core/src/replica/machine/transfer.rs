@@ -23,10 +23,7 @@ use crate::{
         validate::{self, Verdict},
     },
     state::record::StateHeader,
-    storage::{
-        disk::StateStore,
-        log::record::{Install, StagingId},
-    },
+    storage::log::record::{Install, StagingId},
     turn::{
         Context,
         message::{KEEP_STREAM, PIECES_AHEAD_MAX, PeerMessage, RaftMessage, SnapshotMark},
@@ -121,13 +118,13 @@ impl Receiver {
     ///
     /// # Errors
     /// If the offer proves that this replica's log is not the group's.
-    pub(super) fn offered<S: StateStore>(
+    pub(super) fn offered(
         &mut self,
         offer: Offer,
         phase: &Phase,
         loads: &Loads,
         consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let Offer { from, stream, ref manifest, ref message } = offer;
         match offer.check(phase, consensus, cx.map) {
@@ -160,12 +157,12 @@ impl Receiver {
     }
 
     /// Begins to receive the files of an offer, or goes on with them.
-    fn receive<S: StateStore>(
+    fn receive(
         &mut self,
         Offer { from, stream, manifest, message }: Offer,
         loads: &Loads,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let staging = manifest.staging();
         // A second stream must not touch files that are being installed. And until a load has ended, the replica does
@@ -211,12 +208,7 @@ impl Receiver {
     }
 
     /// Staging is ready: these files are lacking.
-    pub(crate) fn staged<S: StateStore>(
-        &mut self,
-        staging: StagingId,
-        lacking: &[(u32, u64)],
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn staged(&mut self, staging: StagingId, lacking: &[(u32, u64)], cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         if matches!(transfer.stage, Stage::Staging) {
             transfer.quiet_ticks = 0;
@@ -226,13 +218,13 @@ impl Receiver {
     }
 
     /// A piece of a file has come.
-    pub(crate) fn piece_received<S: StateStore>(
+    pub(crate) fn piece_received(
         &mut self,
         (from, stream): (NodeId, u64),
         file: u32,
         offset: u64,
         bytes: bytes::Bytes,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         let Some(transfer) = &mut self.transfer else { return };
         if (transfer.from, transfer.stream) != (from, stream) {
@@ -243,7 +235,7 @@ impl Receiver {
         self.write_next_piece(cx);
     }
 
-    fn write_next_piece<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn write_next_piece(&mut self, cx: &mut Context<'_>) {
         let Some(Transfer { stage: Stage::Fetching(pieces), staging, quiet_ticks, .. }) = &mut self.transfer else {
             return;
         };
@@ -259,13 +251,7 @@ impl Receiver {
     }
 
     /// A piece is in staging.
-    pub(crate) fn piece_written<S: StateStore>(
-        &mut self,
-        staging: StagingId,
-        file: u32,
-        next_offset: u64,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn piece_written(&mut self, staging: StagingId, file: u32, next_offset: u64, cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer_at(staging) else { return };
         let bytes = transfer.manifest.files.get(file as usize).map_or(0, |file| file.bytes);
         let Stage::Fetching(pieces) = &mut transfer.stage else { return };
@@ -277,7 +263,7 @@ impl Receiver {
     }
 
     /// Requests the next piece, or has the files verified if none is lacking.
-    fn request_next_piece<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn request_next_piece(&mut self, cx: &mut Context<'_>) {
         let Some(transfer) = &mut self.transfer else { return };
         let Stage::Fetching(pieces) = &transfer.stage else { return };
         let Some((file, offset)) = pieces.wanted() else {
@@ -291,7 +277,7 @@ impl Receiver {
         }
     }
 
-    fn verify_next_part<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn verify_next_part(&mut self, cx: &mut Context<'_>) {
         if let Some(Transfer { stage: Stage::Verifying(verification), staging, ticks, .. }) = &mut self.transfer
             && let Some(bytes_max) = verification.begin_job(self.shard, *ticks, cx)
         {
@@ -300,7 +286,7 @@ impl Receiver {
     }
 
     /// A job has verified so many bytes, and more are left.
-    pub(crate) fn verified_part<S: StateStore>(&mut self, staging: StagingId, bytes: u64, cx: &mut Context<'_, S>) {
+    pub(crate) fn verified_part(&mut self, staging: StagingId, bytes: u64, cx: &mut Context<'_>) {
         let bytes = cx.paced_bytes(self.shard, bytes);
         if let Some(Transfer { stage: Stage::Verifying(verification), .. }) = self.transfer_at(staging) {
             verification.end_job(bytes);
@@ -313,13 +299,13 @@ impl Receiver {
     ///
     /// # Errors
     /// If the snapshot proves that this replica's log is not the group's.
-    pub(super) fn verified<S: StateStore>(
+    pub(super) fn verified(
         &mut self,
         staging: StagingId,
         header: &StateHeader,
         phase: &Phase,
         consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<Option<Install>, Fault> {
         let Some(transfer) = self.transfer_at(staging) else { return Ok(None) };
         // The verified files must hold the state that the offer has named, and no other snapshot may be on its way into
@@ -358,25 +344,25 @@ impl Receiver {
     }
 
     /// raft had no need of the snapshot: the log went on meanwhile. That is a success for the sender.
-    pub(crate) fn snapshot_refused<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(crate) fn snapshot_refused(&mut self, cx: &mut Context<'_>) {
         point!(SnapshotOvertaken);
         self.drop_transfer(StreamEnd::Complete, cx);
     }
 
     /// The block with the install is synced: the sender has succeeded.
-    pub(super) fn install_synced<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    pub(super) fn install_synced(&mut self, cx: &mut Context<'_>) {
         if let Some(transfer) = self.transfer.take() {
             self.end_stream(transfer.from, transfer.stream, StreamEnd::Complete, cx);
         }
     }
 
     /// A replica without state takes over a checkpoint that its own log goes on from.
-    fn take_state<S: StateStore>(
+    fn take_state(
         &mut self,
         configuration: Configuration,
         phase: &Phase,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Option<Install> {
         let transfer = self.transfer.as_ref()?;
         let (index, term) = (transfer.manifest.index, transfer.manifest.term);
@@ -401,12 +387,7 @@ impl Receiver {
     }
 
     /// Staging can't be made, or its files are not those of the manifest.
-    pub(crate) fn stage_failed<S: StateStore>(
-        &mut self,
-        staging: StagingId,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn stage_failed(&mut self, staging: StagingId, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.transfer_at(staging).is_some() && !consensus.is_installing() {
             point!(StagingFailed);
             self.drop_transfer(StreamEnd::Failed, cx);
@@ -414,7 +395,7 @@ impl Receiver {
     }
 
     /// Each tick: requests again a piece that does not come, and a checkpoint if there is none.
-    pub(super) fn tick<S: StateStore>(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(super) fn tick(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_>) {
         let Some(transfer) = &mut self.transfer else {
             self.tick_partial(cx);
             return self.request_state(phase, consensus, cx);
@@ -467,7 +448,7 @@ impl Receiver {
     }
 
     /// Without a state: requests one from a peer, at once and then now and again.
-    fn request_state<S: StateStore>(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn request_state(&mut self, phase: &Phase, consensus: &Consensus, cx: &mut Context<'_>) {
         if !matches!(phase, Phase::Stateless) {
             return;
         }
@@ -490,7 +471,7 @@ impl Receiver {
     }
 
     /// Ends the stream, and keeps the pieces that have come for the next one.
-    fn suspend_transfer<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn suspend_transfer(&mut self, cx: &mut Context<'_>) {
         let stage = self.transfer.as_ref().map(|transfer| &transfer.stage);
         // Only unfinished files are kept. Files that are being verified may turn out not to match the manifest, and if
         // they do match, no stream is left to install them.
@@ -503,7 +484,7 @@ impl Receiver {
     }
 
     /// Each tick: throws staging away if no stream has gone on with it for too long, or if the disk is full.
-    fn tick_partial<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn tick_partial(&mut self, cx: &mut Context<'_>) {
         let Some(partial) = &mut self.partial else { return };
         partial.ticks += 1;
         if partial.ticks > cx.settings.stream_ticks_max || cx.pressure.is_disk_full() {
@@ -514,14 +495,14 @@ impl Receiver {
         }
     }
 
-    fn drop_transfer<S: StateStore>(&mut self, end: StreamEnd, cx: &mut Context<'_, S>) {
+    fn drop_transfer(&mut self, end: StreamEnd, cx: &mut Context<'_>) {
         let Some(transfer) = self.transfer.take() else { return };
         let job = CheckpointJob::Discard { replica: self.replica, staging: transfer.staging };
         cx.start_job(job);
         self.end_stream(transfer.from, transfer.stream, end, cx);
     }
 
-    fn end_stream<S: StateStore>(&self, to: NodeId, stream: u64, end: StreamEnd, cx: &mut Context<'_, S>) {
+    fn end_stream(&self, to: NodeId, stream: u64, end: StreamEnd, cx: &mut Context<'_>) {
         cx.send(to, PeerMessage::SnapshotEnd { shard: self.shard, stream, complete: end == StreamEnd::Complete });
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct Verification {
 
 impl Verification {
     /// The bytes of the next job, if one may begin now in a stream of so many ticks.
-    pub(super) fn begin_job<S>(&mut self, shard: ShardId, ticks: u64, cx: &Context<'_, S>) -> Option<u64> {
+    pub(super) fn begin_job(&mut self, shard: ShardId, ticks: u64, cx: &Context<'_>) -> Option<u64> {
         let allowed = cx.settings.move_bytes_per_tick().saturating_mul(RATE_FACTOR);
         // Only a replica that a move adds is paced. A voter that needs a snapshot is missing from its group's majority.
         let is_new = cx.map.row(shard).is_some_and(|row| row.replica_on(cx.node).is_none());

@@ -27,7 +27,7 @@ use crate::{
         record::token_state::{flip_tag, tagged_durability},
         transactions::locks::Intent,
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
     turn::{
         Context,
         fetch::KEY_MISSES_MAX,
@@ -41,12 +41,12 @@ impl Requests {
     ///
     /// # Errors
     /// If the key index fails.
-    pub(crate) fn answer_applied<S: StateStore>(
+    pub(crate) fn answer_applied(
         &mut self,
         applied: Applied,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let Applied { index, term, commands, outcomes } = applied;
         if !self.topic_waits.is_idle() {
@@ -116,12 +116,12 @@ impl Requests {
     ///
     /// Invariant: the entry is read when the answer is made. No session remembers it and no digest knows of it, so that
     /// replicas of different builds agree.
-    fn conflicting_entry<S: StateStore>(
+    fn conflicting_entry(
         &self,
         command: &Command,
         current: Revision,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<Option<Entry>, StoreError> {
         let (Command::Write(write), Some(state)) = (command, machine.state()) else { return Ok(None) };
         if !write.return_previous || current == Revision(0) || !cx.budget.may_answer() {
@@ -138,11 +138,11 @@ impl Requests {
     ///
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
-    pub(crate) fn answer_waiting<S: StateStore>(
+    pub(crate) fn answer_waiting(
         &mut self,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         if !self.cold.fetched.is_empty() {
@@ -161,11 +161,11 @@ impl Requests {
     }
 
     #[inline(never)]
-    fn answer_fetched<S: StateStore>(
+    fn answer_fetched(
         &mut self,
         state: &ShardState,
         replica: (&Consensus, &Machine),
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let mut looked_up = Ok(());
         for get in std::mem::take(&mut self.cold.fetched) {
@@ -185,13 +185,7 @@ impl Requests {
 
     /// Lets a get wait for the fetch of its record.
     #[cold]
-    fn put_aside<S: StateStore>(
-        &mut self,
-        mut get: ColdGet,
-        miss: Miss,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    fn put_aside(&mut self, mut get: ColdGet, miss: Miss, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(GetWaitedForAFetch);
         // Otherwise one turn could take on any number of large answers.
         cx.budget.take_answer_bytes(miss.record_bytes);
@@ -200,12 +194,12 @@ impl Requests {
         }
     }
 
-    fn answer_proven<S: StateStore>(
+    fn answer_proven(
         &mut self,
         state: &ShardState,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let applied = state.applied().0;
         let mut failed = Ok(());
@@ -265,7 +259,7 @@ impl Requests {
 
     /// The state's age, if a read of this consistency may be answered from it now. The age itself is `None` if it is
     /// not known.
-    pub(super) fn age_if_fresh<S: StateStore>(&self, wanted: Consistency, cx: &Context<'_, S>) -> Option<Option<u64>> {
+    pub(super) fn age_if_fresh(&self, wanted: Consistency, cx: &Context<'_>) -> Option<Option<u64>> {
         let age = self.reads.follower.fresh_as_of.map(|since| cx.now.micros_since(since));
         match wanted {
             Consistency::Linearizable => None,
@@ -275,13 +269,13 @@ impl Requests {
     }
 
     /// Answers a read from the state as it is, unless it must wait for a lock or a fetch.
-    pub(super) fn answer_read<S: StateStore>(
+    pub(super) fn answer_read(
         &mut self,
         read: &Read,
         age_micros: Option<u64>,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else {
             cx.reply(read.request, Err(not_serving(machine)));
@@ -303,13 +297,13 @@ impl Requests {
     /// Invariant: a turn reads a bounded number of bytes for its answers. Past it reads are refused as overloaded.
     /// Small requests may read large values, and nothing can be counted against a client before its answer is made.
     #[inline]
-    fn answer_from<S: StateStore>(
+    fn answer_from(
         &mut self,
         state: &ShardState,
         read: &Read,
         age_micros: Option<u64>,
         (consensus, machine): (&Consensus, &Machine),
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         debug_assert!(!machine.is_disputed(), "a state in dispute is shown to nobody");
         debug_assert!(
@@ -367,7 +361,7 @@ impl Requests {
     }
 
     /// Answers the waits for durability whose write is committed or lost.
-    pub(super) fn answer_durable_waits<S: StateStore>(&mut self, state: &ShardState, cx: &mut Context<'_, S>) {
+    pub(super) fn answer_durable_waits(&mut self, state: &ShardState, cx: &mut Context<'_>) {
         self.durable_waits.retain(|wait| {
             let result = match tagged_durability(state.header(), *cx.cluster, wait.token) {
                 TokenState::Undecided => return true,
@@ -393,11 +387,11 @@ impl Requests {
     ///
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
-    pub(crate) fn unblock<S: StateStore>(
+    pub(crate) fn unblock(
         &mut self,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         let mut answered = Ok(());
@@ -433,11 +427,11 @@ impl Requests {
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
     #[inline]
-    pub(crate) fn answer_ranges<S: StateStore>(
+    pub(crate) fn answer_ranges(
         &mut self,
         consensus: &Consensus,
         machine: &mut Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         self.ranges.answer(&mut self.reads, consensus, machine, cx)
     }
@@ -453,12 +447,7 @@ pub(super) fn too_many_answers() -> Error {
     Error::overloaded("more was asked for at once than the node may hold; ask again a little later", RETRY_AT_ONCE_MS)
 }
 
-fn answer_of<S: StateStore>(
-    outcome: CommandOutcome,
-    token: Token,
-    consensus: &Consensus,
-    cx: &Context<'_, S>,
-) -> Result<Answer, Error> {
+fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &Context<'_>) -> Result<Answer, Error> {
     match outcome {
         CommandOutcome::Written { revision, previous } => {
             Ok(Answer::Written { revision, previous, token: Some(token) })

@@ -14,7 +14,6 @@ use crate::{
         types::Durability,
     },
     replica::{consensus::Consensus, machine::Machine},
-    storage::disk::StateStore,
     turn::{Context, WriteKind, io::Operation},
 };
 
@@ -54,12 +53,7 @@ pub(super) fn closed() -> Error {
 
 impl Requests {
     /// Checks that this replica may take part in a cut.
-    pub(crate) fn check_backup<S: StateStore>(
-        &self,
-        consensus: &Consensus,
-        machine: &Machine,
-        cx: &Context<'_, S>,
-    ) -> Result<(), Error> {
+    pub(crate) fn check_backup(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         check_open(machine).map_err(|_| Error::invalid(RESTORING))
     }
@@ -76,13 +70,13 @@ impl Requests {
 
     /// Queues a note, or the puts of a restore.
     #[cold]
-    pub(super) fn queue_backup<S: StateStore>(
+    pub(super) fn queue_backup(
         &mut self,
         waiting: Waiting,
         request: BackupRequest,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         let command = match request {
             BackupRequest::Step(..) => unreachable!("the node takes the steps of a backup"),

@@ -12,7 +12,7 @@ use crate::{
         types::{LogIndex, Time},
     },
     replica::consensus::Consensus,
-    storage::disk::{Lookup, StateStore},
+    storage::disk::Lookup,
     turn::{
         Context,
         fetch::{FetchNumber, Purpose},
@@ -56,11 +56,11 @@ impl ColdGets {
 }
 
 /// Begins the fetch for a read that has missed. `None` if too many are under way: the read is refused then.
-pub(super) fn begin_fetch<S: StateStore>(
+pub(super) fn begin_fetch(
     read: &mut Read,
     lookup: Lookup,
     consensus: &Consensus,
-    cx: &mut Context<'_, S>,
+    cx: &mut Context<'_>,
 ) -> Option<FetchNumber> {
     let Some(number) = cx.outbox.fetches.begin() else {
         cx.reply(read.request, Err(Error::overloaded("too many reads wait for the node's disk", RETRY_SOON_MS)));

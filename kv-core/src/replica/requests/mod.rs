@@ -43,7 +43,6 @@ use crate::{
         error::{Error, ErrorKind, Outcome},
         types::{LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time, Token},
     },
-    storage::disk::StateStore,
     turn::{
         Context,
         fetch::FetchNumber,
@@ -117,7 +116,7 @@ impl Requests {
 
     /// One tick of the logical clock: requests whose deadline has passed are answered, and rounds and probes without an
     /// answer are resent.
-    pub(crate) fn tick<S: StateStore>(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_, S>) {
+    pub(crate) fn tick(&mut self, consensus: &Consensus, machine: &Machine, cx: &mut Context<'_>) {
         self.expire(cx);
         if !self.topic_waits.is_idle() {
             self.topic_waits.tick(machine, cx);
@@ -133,12 +132,7 @@ impl Requests {
 
     /// Role, term or leader have changed. Reads need a new proof; writes of a leader that was deposed have an unknown
     /// outcome.
-    pub(crate) fn role_changed<S: StateStore>(
-        &mut self,
-        change: RoleChange,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn role_changed(&mut self, change: RoleChange, consensus: &Consensus, cx: &mut Context<'_>) {
         if change.is_new_role_or_term {
             // A round proves a leadership only in its own term, so the reads in it wait for a new one.
             self.reads.start_again();
@@ -157,7 +151,7 @@ impl Requests {
         }
     }
 
-    fn refuse_what_needs_a_leader<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn refuse_what_needs_a_leader(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         // These commands are in no log, or have met a lock and done nothing. So they can be refused as not applied.
         let queued = self.proposals.take_queued();
         let mut requests: Vec<RequestId> =
@@ -191,7 +185,7 @@ impl Requests {
     /// Invariant: requests are answered at once when the state must come from a peer, or is in dispute. Commands that
     /// were never proposed are answered as not applied, proposed ones as unknown. The totals of proposed commands
     /// stay: they may still be committed, and reads must wait for those that were acknowledged.
-    pub(crate) fn refuse_all<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
+    pub(crate) fn refuse_all(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         // These requests have changed nothing, so they are refused as not applied. The node's own commands stay queued.
         let mut in_vain: Vec<RequestId> = self.topic_waits.take_all().collect();
         self.proposals.retain_queued(|queued| {
@@ -259,7 +253,7 @@ impl Requests {
     }
 
     /// Answers requests whose deadline has passed.
-    fn expire<S: StateStore>(&mut self, cx: &mut Context<'_, S>) {
+    fn expire(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         let mut timed_out: Vec<(RequestId, Outcome)> = Vec::new();
         let mut keep = |deadline: Time, request: RequestId, outcome: Outcome| {
@@ -300,7 +294,7 @@ impl Requests {
 
     /// The state was loaded at an index that this replica has not applied: the outcomes of the commands up to there
     /// will never be known here.
-    pub(crate) fn state_loaded<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
+    pub(crate) fn state_loaded(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         self.proposals.give_up_to(index, cx);
     }
 }
@@ -309,12 +303,7 @@ impl Requests {
 impl Requests {
     /// Proposes the commands that were queued, and seeks a proof for the reads that wait: a round at the leader, a
     /// probe elsewhere.
-    pub(crate) fn propose<S: StateStore>(
-        &mut self,
-        consensus: &mut Consensus,
-        machine: &Machine,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn propose(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) {
         self.proposals.propose(consensus, machine, cx);
         if consensus.leads() {
             self.ranges.watches.tell_commit(consensus);
@@ -331,7 +320,7 @@ impl Requests {
     }
 
     /// Answers the proposed commands as unknown, since this replica leads no more.
-    pub(crate) fn give_up_proposals<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn give_up_proposals(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.proposals.give_up_all(consensus, cx);
     }
 
@@ -360,20 +349,20 @@ impl Requests {
         !follower.waiting.is_empty() || self.ranges.watches.need_a_probe(follower.fresh_as_of, now)
     }
 
-    fn probe<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn probe(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if !consensus.leads() && !self.reads.is_probing() {
             self.reads.follower.send_probe(!self.ranges.watches.is_idle(), consensus, cx);
         }
     }
 
     /// Takes another replica's request for a current index.
-    pub(crate) fn probed<S: StateStore>(
+    pub(crate) fn probed(
         &mut self,
         from: NodeId,
         probe: u64,
         is_watched: bool,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if !self.reads.queue_probe(from, probe, consensus, cx.settings) {
             point!(ProbeRefused);
@@ -384,13 +373,7 @@ impl Requests {
     }
 
     /// Takes the leader's answer to this replica's probe.
-    pub(crate) fn probe_answered<S: StateStore>(
-        &mut self,
-        from: NodeId,
-        number: u64,
-        index: Option<LogIndex>,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(crate) fn probe_answered(&mut self, from: NodeId, number: u64, index: Option<LogIndex>, cx: &mut Context<'_>) {
         self.reads.follower.probe_answered(from, number, index, self.shard, cx);
     }
 

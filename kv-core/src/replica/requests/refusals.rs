@@ -15,7 +15,6 @@ use crate::{
         machine::{Machine, Phase},
     },
     state::ShardState,
-    storage::disk::StateStore,
     turn::Context,
 };
 
@@ -27,12 +26,12 @@ pub(super) const NEXT_COMMIT_RETRY_MS: u64 = 10;
 const LEVEL_RETRY_MS: u64 = 200;
 
 /// The shard's row and leader, which a refusal carries for the client's map.
-pub(super) fn hint<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> (Option<ShardRow>, Option<NodeId>) {
+pub(super) fn hint(consensus: &Consensus, cx: &Context<'_>) -> (Option<ShardRow>, Option<NodeId>) {
     (cx.map.row(consensus.shard()).cloned(), consensus.leader())
 }
 
 /// Another replica leads, or none.
-pub(super) fn not_leading<S: StateStore>(consensus: &Consensus, cx: &Context<'_, S>) -> Error {
+pub(super) fn not_leading(consensus: &Consensus, cx: &Context<'_>) -> Error {
     let (row, leader) = hint(consensus, cx);
     let shard = consensus.shard();
     let error = match leader.filter(|leader| *leader != cx.node) {
@@ -64,11 +63,7 @@ pub(super) fn not_serving(machine: &Machine) -> Error {
 
 /// Checks that the replica leads, with a state that it may show.
 #[inline]
-pub(super) fn check_leading<S: StateStore>(
-    consensus: &Consensus,
-    machine: &Machine,
-    cx: &Context<'_, S>,
-) -> Result<(), Error> {
+pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
     let leads = consensus.leads();
     let has_state = machine.state().is_some();
     let is_disputed = machine.is_disputed();
@@ -106,12 +101,12 @@ pub(super) fn check_extended(
 ///
 /// # Errors
 /// If the client's map is old.
-pub(super) fn check_row<S: StateStore>(
+pub(super) fn check_row(
     state: &ShardState,
     epoch: Option<Epoch>,
     key: &Key,
     consensus: &Consensus,
-    cx: &Context<'_, S>,
+    cx: &Context<'_>,
 ) -> Result<(), Error> {
     let knows_epoch = state.level() < Level::MEMBERS;
     let (kind, why) = if epoch.is_some_and(|epoch| knows_epoch && epoch != state.epoch()) {
@@ -127,12 +122,12 @@ pub(super) fn check_row<S: StateStore>(
 }
 
 /// Adds to a refusal where a position may be found. The map may not name yet the shard that it belongs to.
-pub(super) fn elsewhere<S: StateStore>(
+pub(super) fn elsewhere(
     error: Error,
     state: &ShardState,
     position: Position,
     consensus: &Consensus,
-    cx: &Context<'_, S>,
+    cx: &Context<'_>,
 ) -> Error {
     let (row, leader) = match state.split_child_at(position) {
         Some(split_child) => (Some(split_child.row()), None),

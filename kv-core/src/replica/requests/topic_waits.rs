@@ -16,7 +16,7 @@ use crate::{
     },
     replica::{consensus::Consensus, machine::Machine},
     state::Tree,
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
     turn::{
         Context,
         fetch::{FetchNumber, KEY_MISSES_MAX, Purpose},
@@ -61,12 +61,12 @@ struct Waiter {
 
 impl TopicWaits {
     /// Checks that this replica takes a wait. Waits have a bound of their own, so that they keep no write out.
-    pub(super) fn check<S: StateStore>(
+    pub(super) fn check(
         &self,
         wait: &Wait,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         if self.count >= cx.settings.waiting_requests_max {
@@ -82,7 +82,7 @@ impl TopicWaits {
         self.lines.is_empty()
     }
 
-    pub(super) fn queue<S>(&mut self, request: RequestId, deadline: Time, wait: Wait, cx: &Context<'_, S>) {
+    pub(super) fn queue(&mut self, request: RequestId, deadline: Time, wait: Wait, cx: &Context<'_>) {
         let until =
             cx.steady.plus_micros((1_000 * wait.millis.min(WAIT_MILLIS_MAX)).min(deadline.micros_since(cx.now)));
         self.changed.insert(wait.partition.clone());
@@ -123,7 +123,7 @@ impl TopicWaits {
     }
 
     /// Ends the waits whose time is over.
-    pub(super) fn tick<S: StateStore>(&mut self, machine: &Machine, cx: &mut Context<'_, S>) {
+    pub(super) fn tick(&mut self, machine: &Machine, cx: &mut Context<'_>) {
         let now = machine.time(cx);
         for (partition, lines) in &mut self.lines {
             for line in lines.values_mut() {
@@ -158,11 +158,11 @@ impl TopicWaits {
     /// # Errors
     /// If the key index fails. The waits go on with the state that is loaded then.
     #[inline(never)]
-    pub(super) fn answer<S: StateStore>(
+    pub(super) fn answer(
         &mut self,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         let moment = Moment { time: machine.time(cx), ..state.header().moment() };
@@ -175,7 +175,7 @@ impl TopicWaits {
                     continue;
                 }
 
-                let look = |tree: &Tree<'_, S>| {
+                let look = |tree: &Tree<'_>| {
                     state.look(tree, |lookup| awaited.availability(partition, *topic_id, moment, lookup))
                 };
                 match Tree::attempt(cx.store, consensus.id(), false, look)? {
@@ -210,7 +210,7 @@ impl TopicWaits {
 
 impl Line {
     /// Wakes waiters for so many messages, and returns their number.
-    fn wake<S: StateStore>(&mut self, ready: u64, cx: &mut Context<'_, S>) -> usize {
+    fn wake(&mut self, ready: u64, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();
         // Consumers that were woken and have not claimed may be gone. Their messages must not stay promised to them.
         let wakes_all = ready == u64::MAX || (ready > 0 && self.silent_ticks > 1);

@@ -15,13 +15,13 @@ use crate::{
         topic::{Expired, Lookup, Partition, PlannedWrite, TopicResult, after_expiry},
         types::{Revision, Value},
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
 };
 
 /// The result of the command on a topic, and the revision of each increment.
 type Computed = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 
-impl<S: StateStore> Writer<'_, S> {
+impl Writer<'_> {
     /// Does a transaction's command on a topic and its increments of own keys, or refuses all of them.
     #[inline(never)]
     pub(super) fn compute(&mut self, transaction: &Transaction, granted: &[Granted]) -> Result<Computed, StoreError> {

@@ -23,7 +23,7 @@ use crate::{
             codec::{deadline_key, deadline_of_key},
         },
     },
-    storage::disk::{Span, StateStore, StoreError},
+    storage::disk::{Span, StoreError},
 };
 
 /// A leader of keys with deadlines notes the time in the log after at most so many microseconds without. A crash of all
@@ -72,11 +72,11 @@ impl Deadlines {
 
     /// The first keys that are due at this time, with their deadlines. The work is bounded, so it may find none
     /// although some are due; the next call goes on from there.
-    pub(crate) fn due<S: StateStore>(
+    pub(crate) fn due(
         &mut self,
         header: &StateHeader,
         memtables: &mut Memtables,
-        tree: &Tree<'_, S>,
+        tree: &Tree<'_>,
         now: LogTime,
     ) -> Result<Vec<(LogTime, Key)>, StoreError> {
         let mut budget = SEARCH_BYTES_MAX;

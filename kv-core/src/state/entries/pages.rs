@@ -23,7 +23,7 @@ use crate::{
             codec::{decode_record, value_in_record},
         },
     },
-    storage::disk::{Span, StateStore, StoreError},
+    storage::disk::{Span, StoreError},
 };
 
 /// A page ends when it has cost so many bytes of work, even without an entry. Deleted keys and those of other arcs
@@ -33,9 +33,9 @@ const PAGE_COST_MAX: usize = 2 * 1024 * 1024;
 const COUNTED_RECORDS_MAX: usize = 4_096;
 
 /// The first entries of a range in this arc, and the bytes of work that they took. The memtables must be ordered.
-pub(crate) fn page<S: StateStore>(
+pub(crate) fn page(
     memtables: &Memtables,
-    tree: &Tree<'_, S>,
+    tree: &Tree<'_>,
     request: &PageRequest,
     arc: Arc,
     now: LogTime,
@@ -109,9 +109,9 @@ pub(crate) fn page<S: StateStore>(
 }
 
 /// The totals of the first entries of a span in this arc, and the bytes of work that they took. It copies no entry.
-fn totals<S: StateStore>(
+fn totals(
     memtables: &Memtables,
-    tree: &Tree<'_, S>,
+    tree: &Tree<'_>,
     span: &Span<'_>,
     grouping: &Grouping,
     arc: Arc,
@@ -137,9 +137,9 @@ fn totals<S: StateStore>(
 
 /// As [`Memtables::visit`], but begins behind a [gap](crate::state::memtable::gaps), and notes the tombstones before
 /// the first live record as one.
-fn visit_entries<S: StateStore>(
+fn visit_entries(
     memtables: &Memtables,
-    tree: &Tree<'_, S>,
+    tree: &Tree<'_>,
     span: &Span<'_>,
     mut visitor: impl FnMut(Visited<'_>),
 ) -> Result<(Option<Bytes>, usize), StoreError> {

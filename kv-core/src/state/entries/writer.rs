@@ -19,14 +19,14 @@ use crate::{
         },
         sessions::Remembered,
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
 };
 
 /// The parts of a state that a write changes, for the time of one command.
-pub(crate) struct Writer<'a, S> {
+pub(crate) struct Writer<'a> {
     pub(crate) header: &'a mut StateHeader,
     pub(crate) memtables: &'a mut Memtables,
-    pub(crate) tree: &'a Tree<'a, S>,
+    pub(crate) tree: &'a Tree<'a>,
     pub(crate) deadlines: &'a mut Deadlines,
     /// Bytes of values that commands have read.
     pub(crate) read_bytes: &'a mut usize,
@@ -36,19 +36,15 @@ pub(crate) struct Writer<'a, S> {
 
 /// The record of a user's key, whether or not the key is in the arc.
 #[inline]
-pub(crate) fn stored<S: StateStore>(
-    memtables: &Memtables,
-    tree: &Tree<'_, S>,
-    key: &Key,
-) -> Result<Option<Stored>, StoreError> {
+pub(crate) fn stored(memtables: &Memtables, tree: &Tree<'_>, key: &Key) -> Result<Option<Stored>, StoreError> {
     let record = memtables.get(tree, &entry_key(key))?;
     record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
 }
 
 /// Runs a rule of topics on the entries. If a lookup fails, the rule sees absent keys, and its result is dropped.
-pub(crate) fn look<S: StateStore, T>(
+pub(crate) fn look<T>(
     memtables: &Memtables,
-    tree: &Tree<'_, S>,
+    tree: &Tree<'_>,
     rule: impl FnOnce(Lookup<'_>) -> T,
 ) -> Result<T, StoreError> {
     let mut failure = None;
@@ -59,7 +55,7 @@ pub(crate) fn look<S: StateStore, T>(
     failure.map_or(Ok(result), Err)
 }
 
-impl<S: StateStore> Writer<'_, S> {
+impl Writer<'_> {
     /// Checks the condition of a write, and does it.
     pub(crate) fn run(&mut self, write: &Write) -> Result<Remembered, StoreError> {
         let key = &write.key;

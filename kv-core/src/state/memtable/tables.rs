@@ -17,7 +17,7 @@ use super::{
 use crate::{
     model::types::LogIndex,
     state::record::RecordKey,
-    storage::disk::{Scanned, Span, StateStore, StoreError},
+    storage::disk::{Scanned, Span, StoreError},
 };
 
 /// Most deleted records that one [`Memtables::walk`] passes.
@@ -81,7 +81,7 @@ impl Memtables {
         Self { seed, active: Memtable::with_seed(seed), ..Self::default() }
     }
 
-    pub(crate) fn get<S: StateStore>(&self, tree: &Tree<'_, S>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    pub(crate) fn get(&self, tree: &Tree<'_>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.changed(key).map_or_else(|| self.gathered.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
     }
 
@@ -96,12 +96,7 @@ impl Memtables {
     }
 
     /// See [`ShardState::gather`](crate::state::ShardState::gather).
-    pub(crate) fn gather<S: StateStore>(
-        &mut self,
-        tree: &Tree<'_, S>,
-        key: &RecordKey,
-        bytes_max: usize,
-    ) -> Result<usize, StoreError> {
+    pub(crate) fn gather(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
         if self.has(key) {
             return Ok(0);
         }
@@ -151,7 +146,7 @@ impl Memtables {
     }
 
     /// The first live records of a span. The memtables must be [ordered](Self::order).
-    pub(crate) fn walk<S: StateStore>(&self, tree: &Tree<'_, S>, span: &Span<'_>) -> Result<Walked, StoreError> {
+    pub(crate) fn walk(&self, tree: &Tree<'_>, span: &Span<'_>) -> Result<Walked, StoreError> {
         let mut records = Vec::new();
         let (last, cost) = self.visit(tree, span, |record| records.extend(record.into_live()))?;
         Ok(Walked { records, last, cost })
@@ -162,9 +157,9 @@ impl Memtables {
     ///
     /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen memtable, which hides them
     /// here.
-    pub(crate) fn visit<S: StateStore>(
+    pub(crate) fn visit(
         &self,
-        tree: &Tree<'_, S>,
+        tree: &Tree<'_>,
         span: &Span<'_>,
         mut visitor: impl FnMut(Visited<'_>),
     ) -> Result<(Option<Bytes>, usize), StoreError> {

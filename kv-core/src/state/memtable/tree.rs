@@ -10,8 +10,8 @@ use crate::{
 };
 
 /// A replica's tree in the key index.
-pub struct Tree<'a, S> {
-    store: &'a S,
+pub struct Tree<'a> {
+    store: &'a dyn StateStore,
     replica: ReplicaId,
     may_wait: bool,
     miss: Cell<Option<Box<Miss>>>,
@@ -24,9 +24,9 @@ pub(crate) struct Miss {
     pub(crate) record_bytes: usize,
 }
 
-impl<'a, S: StateStore> Tree<'a, S> {
+impl<'a> Tree<'a> {
     /// The tree of a replica. Its lookups wait for the disk.
-    pub fn new(store: &'a S, replica: ReplicaId) -> Self {
+    pub fn new(store: &'a dyn StateStore, replica: ReplicaId) -> Self {
         Self { store, replica, may_wait: true, miss: Cell::new(None) }
     }
 
@@ -37,7 +37,7 @@ impl<'a, S: StateStore> Tree<'a, S> {
     /// If the key index fails.
     #[inline]
     pub(crate) fn attempt<T>(
-        store: &'a S,
+        store: &'a dyn StateStore,
         replica: ReplicaId,
         may_wait: bool,
         read: impl FnOnce(&Self) -> Result<T, StoreError>,

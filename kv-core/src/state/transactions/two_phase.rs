@@ -27,17 +27,17 @@ use crate::{
         entries::writer::Writer,
         sessions::{LastApplied, Sessions},
     },
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
 };
 
 /// The parts of a state that a step changes, for the time of one command.
-pub(crate) struct Participant<'a, S> {
-    pub(crate) writer: Writer<'a, S>,
+pub(crate) struct Participant<'a> {
+    pub(crate) writer: Writer<'a>,
     pub(crate) sessions: &'a mut Sessions,
     pub(crate) locks: &'a mut Locks,
 }
 
-impl<S: StateStore> Participant<'_, S> {
+impl Participant<'_> {
     /// Applies a step.
     pub(crate) fn step(&mut self, at: LastApplied, step: &Step) -> Result<CommandOutcome, StoreError> {
         if self.writer.header.arc.is_none() {

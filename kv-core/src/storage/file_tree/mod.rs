@@ -72,7 +72,7 @@ pub trait FileTrees: StateStore {
     fn stored_index(&self, tree: ReplicaId, file_hash: u128) -> Option<Bytes>;
 
     /// Deletes the stored indexes of a tree, except for those of files whose hash `keep` accepts.
-    fn retain_indexes(&self, tree: ReplicaId, keep: impl Fn(u128) -> bool);
+    fn retain_indexes(&self, tree: ReplicaId, keep: &dyn Fn(u128) -> bool);
 
     /// Whether all stored indexes fit into memory. They may have been made for a larger budget.
     fn stored_indexes_fit(&self) -> bool;

@@ -304,7 +304,7 @@ impl FileTrees for KeyIndex {
         self.share.stored.get(tree, file_hash)
     }
 
-    fn retain_indexes(&self, tree: ReplicaId, keep: impl Fn(u128) -> bool) {
+    fn retain_indexes(&self, tree: ReplicaId, keep: &dyn Fn(u128) -> bool) {
         self.share.stored.retain(tree, keep);
     }
 

@@ -27,7 +27,7 @@ const SHARD: ShardId = ShardId(1);
 struct Bench {
     directory: TempDir,
     store: KeyIndex,
-    worker: Worker<RealFiles, KeyIndex>,
+    worker: Worker,
     /// The level of the next checkpoints. It begins below that of compression.
     level: Level,
 }
@@ -49,7 +49,7 @@ impl Bench {
         let meters = Meters::new(|_, _| unlisted_counter(), |_, _| unlisted_gauge());
         let store = KeyIndex::new(directory.path(), FileLimits { memory_bytes_max, open_max }, meters);
         let files = RealFiles::open(directory.path().join("checkpoints")).unwrap();
-        let worker = Worker::new(files, store.clone()).with_merges_of(4);
+        let worker = Worker::new(Box::new(files), Box::new(store.clone())).with_merges_of(4);
         Self { directory, store, worker, level: Level::FIRST }
     }
 

@@ -61,8 +61,6 @@ use crate::{
 pub(crate) struct EventLoopParts {
     pub(crate) shared: Arc<Shared>,
     pub(crate) entry: Entry,
-    /// The node, if it has begun before.
-    pub(crate) node: Option<OpenedNode>,
     /// Creates the node once it belongs to a cluster.
     pub(crate) open: Option<OpenNode>,
     pub(crate) batches: mpsc::Sender<LogBatch>,
@@ -82,7 +80,7 @@ pub(crate) type OpenNode = Box<dyn FnOnce(Membership) -> Result<OpenedNode, Fail
 
 /// A node before its first turn.
 pub(crate) struct OpenedNode {
-    pub(crate) node: Node<KeyIndex>,
+    pub(crate) node: Node,
     /// Its first outputs.
     pub(crate) outputs: Vec<Output>,
     pub(crate) id: NodeId,
@@ -117,7 +115,7 @@ pub(crate) struct EventLoop {
     shared: Arc<Shared>,
     peers: Peers,
     entry: Entry,
-    node: Option<Node<KeyIndex>>,
+    node: Option<Node>,
     open: Option<OpenNode>,
     batches: mpsc::Sender<LogBatch>,
     jobs: JobSender,
@@ -137,20 +135,10 @@ pub(crate) struct EventLoop {
 }
 
 impl EventLoop {
-    /// Creates the event loop. Must be called inside its runtime.
-    pub(crate) fn new(parts: EventLoopParts) -> Self {
-        let EventLoopParts {
-            shared,
-            entry,
-            node,
-            open,
-            batches,
-            jobs,
-            index,
-            tick,
-            description,
-            keeps_room_for_merges,
-        } = parts;
+    /// Creates the event loop. Must be called inside its runtime. `node` is there if it has begun before.
+    pub(crate) fn new(parts: EventLoopParts, node: Option<OpenedNode>) -> Self {
+        let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, keeps_room_for_merges } =
+            parts;
         let peers = Peers::start(&shared);
         let answers = Answers::new(&shared);
 

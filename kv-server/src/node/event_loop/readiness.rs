@@ -7,7 +7,7 @@ use kv_core::{
     types::{NodeId, ShardId, Time},
 };
 
-use crate::{disk::KeyIndex, shared::Shared};
+use crate::shared::Shared;
 
 /// For so long a new node waits for the addresses of the others. Some of them may never tell theirs.
 const ADDRESSES_MICROS: u64 = 10_000_000;
@@ -36,7 +36,7 @@ impl Readiness {
     }
 
     /// Publishes whether the node is ready. Returns an input for the core if clients can no longer connect, or can again.
-    pub(super) fn tick(&mut self, node: &Node<KeyIndex>, shared: &Shared, now: Time) -> Option<Input> {
+    pub(super) fn tick(&mut self, node: &Node, shared: &Shared, now: Time) -> Option<Input> {
         // Checking a thousand replicas takes a while, so a ready node is checked less often.
         self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
         if !self.ticks_ready.is_multiple_of(LOOK_TICKS) {
@@ -82,7 +82,7 @@ impl Readiness {
 }
 
 /// The member that had this node's address, until it is removed. A rolling restart must not go on before that.
-fn predecessor(node: &Node<KeyIndex>) -> Option<NodeId> {
+fn predecessor(node: &Node) -> Option<NodeId> {
     let map = node.map();
     let own = map.nodes.iter().find(|known| known.node == node.id())?;
     let earlier = map.nodes.iter().filter(|known| known.node < own.node && known.peer_address == own.peer_address);
@@ -106,25 +106,25 @@ fn problem(shard: &ShardStatus) -> Option<&'static str> {
 
 /// Whether this node has a voting replica of the shard, as far as the map says. The others are not awaited: they are
 /// being filled, or are about to go.
-fn votes(node: &Node<KeyIndex>, shard: ShardId) -> bool {
+fn votes(node: &Node, shard: ShardId) -> bool {
     let rows = &node.map().shards;
     let index = rows.binary_search_by_key(&shard, |row| row.shard);
     index.is_ok_and(|index| rows[index].replica_on(node.id()).is_some())
 }
 
-fn voting_shards(node: &Node<KeyIndex>) -> Vec<ShardStatus> {
+fn voting_shards(node: &Node) -> Vec<ShardStatus> {
     let mut shards = node.status().shards;
     shards.retain(|shard| votes(node, shard.shard));
     shards
 }
 
-fn lagging_shard(node: &Node<KeyIndex>) -> Option<ShardId> {
+fn lagging_shard(node: &Node) -> Option<ShardId> {
     node.lagging_shard().filter(|shard| votes(node, *shard))
 }
 
 /// Why a node to which no peer has connected is not ready. Without replicas nothing else would show it. With them, it is the
 /// cause of what else is missing if the peers are up.
-fn why_uncalled(shared: &Shared, node: &Node<KeyIndex>, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
+fn why_uncalled(shared: &Shared, node: &Node, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
     let matters = if shards.is_empty() {
         node.map().nodes.iter().any(|other| !node.map().members.hosts.shares(other.node, &[node.id()]))
     } else {
@@ -134,7 +134,7 @@ fn why_uncalled(shared: &Shared, node: &Node<KeyIndex>, shards: &[ShardStatus], 
 }
 
 /// Whether clients find this node on the map, and all others if those are awaited.
-fn is_on_map(node: &Node<KeyIndex>, awaits_others: bool) -> bool {
+fn is_on_map(node: &Node, awaits_others: bool) -> bool {
     let mut nodes = node.map().nodes.iter().filter(|known| awaits_others || known.node == node.id());
     nodes.all(|known| !known.client_address.is_empty())
 }

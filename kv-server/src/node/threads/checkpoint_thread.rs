@@ -28,16 +28,17 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-type RealWorker = Worker<RealFiles, KeyIndex>;
-
-/// The worker of a node, which compresses its new files if asked to.
-pub(crate) fn worker(files: RealFiles, store: KeyIndex, compresses: bool) -> RealWorker {
-    Worker::new(files, store).with_compression(if compresses { COMPRESSED_BLOCK_BYTES } else { 0 })
+/// The disks of the thread, and how it writes them.
+pub(crate) struct Disks {
+    pub(crate) files: RealFiles,
+    pub(crate) index: KeyIndex,
+    /// Whether new files are compressed.
+    pub(crate) compresses: bool,
 }
 
 /// Starts the thread. It ends when the sender of jobs is dropped, or after its current step if the node is killed.
 pub(crate) fn start(
-    mut worker: RealWorker,
+    disks: Disks,
     jobs: JobReceiver,
     identity: &NodeIdentity,
     metrics: &Metrics,
@@ -48,8 +49,7 @@ pub(crate) fn start(
     let unproven = metrics.own_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
     let merge_room =
         metrics.own_gauge("kv_disk_merge_bytes", "Free bytes that a merge of the largest replica may need.");
-    let measure = move |worker: &mut RealWorker, events: &[CheckpointEvent]| {
-        written.inc_by(worker.files().take_written_bytes());
+    let measure = move |worker: &Worker, events: &[CheckpointEvent]| {
         unproven.set(worker.unproven_replicas() as f64);
         for event in events {
             if let CheckpointEvent::MergeRoom { bytes } = event {
@@ -61,6 +61,10 @@ pub(crate) fn start(
     let span = identity.span();
     thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
         let _span = span.entered();
+        let files = disks.files.counting_writes(written);
+        let block_bytes = if disks.compresses { COMPRESSED_BLOCK_BYTES } else { 0 };
+        let mut worker = Worker::new(Box::new(files), Box::new(disks.index)).with_compression(block_bytes);
+
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop, measure))) {
             stop.panicked("the checkpoint thread", panic.as_ref());
         }
@@ -68,11 +72,11 @@ pub(crate) fn start(
 }
 
 fn run(
-    worker: &mut RealWorker,
+    worker: &mut Worker,
     jobs: &JobReceiver,
     inbox: &Inbox,
     stop: &Stop,
-    measure: impl Fn(&mut RealWorker, &[CheckpointEvent]),
+    measure: impl Fn(&Worker, &[CheckpointEvent]),
 ) {
     let mut pauses = Pauses::new(Instant::now());
     while !stop.is_abrupt() {

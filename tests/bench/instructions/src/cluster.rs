@@ -26,7 +26,7 @@ const VALUE_BYTES: usize = 128;
 const ROUNDS_MAX: usize = 1_000;
 
 struct Host {
-    node: Node<Empty>,
+    node: Node,
     log: Log<MemoryLog>,
     inputs: Vec<Input>,
     outputs: Vec<Output>,
@@ -57,7 +57,7 @@ impl Cluster {
         let now = Time(1);
         for node in (1..=nodes).map(NodeId) {
             let opening = Opening::first(node, record.clone(), Settings::default(), now);
-            let (node_itself, describe, outputs) = open_node(opening, Empty);
+            let (node_itself, describe, outputs) = open_node(opening, Box::new(Empty));
             let log = Log::create(MemoryLog::default(), LogSettings::default()).expect("memory does not fail");
             hosts.insert(node, Host { node: node_itself, log, inputs: vec![describe], outputs });
         }

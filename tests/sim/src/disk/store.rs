@@ -212,7 +212,7 @@ impl FileTrees for MemoryStore {
         self.inner.borrow().stored.get(&(tree, file_hash)).cloned()
     }
 
-    fn retain_indexes(&self, tree: ReplicaId, keep: impl Fn(u128) -> bool) {
+    fn retain_indexes(&self, tree: ReplicaId, keep: &dyn Fn(u128) -> bool) {
         let mut inner = self.inner.borrow_mut();
         let unwanted: Vec<_> = inner.stored.keys().copied().filter(|(of, hash)| *of == tree && !keep(*hash)).collect();
         unwanted.into_iter().for_each(|file| inner.write(file, None));

@@ -14,7 +14,7 @@ use kv_core::{
     types::{NodeId, ShardId, Time},
 };
 
-use crate::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimFileDisk, SimLogDisk};
+use crate::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimLogDisk};
 
 /// The size of a segment of the log, in bytes.
 const SEGMENT_BYTES: usize = 256 * 1024;
@@ -41,7 +41,7 @@ pub struct Host {
 /// A running process.
 pub struct Process {
     /// The node.
-    pub node: Node<MemoryStore>,
+    pub node: Node,
     /// The inputs that wait for the next turn.
     pub inbox: Vec<Input>,
     /// The batch that the log's thread is writing.
@@ -49,7 +49,7 @@ pub struct Process {
     /// Whether the checkpoint worker has work.
     pub is_working: bool,
     log: Log<SimLogDisk>,
-    worker: Worker<SimFileDisk, MemoryStore>,
+    worker: Worker,
 }
 
 impl Host {
@@ -119,10 +119,11 @@ impl Host {
 
         let mut outputs = Vec::new();
         self.store.begin(&self.disk, AMPLE_PLAN);
-        let mut node = Node::open(opening, self.store.clone(), &mut outputs).map_err(|error| error.to_string())?;
+        let mut node =
+            Node::open(opening, Box::new(self.store.clone()), &mut outputs).map_err(|error| error.to_string())?;
         node.watch_applied();
 
-        let worker = Worker::new(files, self.store.clone());
+        let worker = Worker::new(Box::new(files), Box::new(self.store.clone()));
         self.process = Some(Process { node, inbox: Vec::new(), writing: None, is_working: false, log, worker });
         Ok(outputs)
     }

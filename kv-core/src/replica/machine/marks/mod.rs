@@ -40,7 +40,7 @@ use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, NodeId, ReplicaId, Time},
     replica::consensus::Consensus,
-    storage::{disk::StateStore, log::record::Boundary},
+    storage::log::record::Boundary,
     turn::{
         Context,
         io::{MessageRefusal, Notice},
@@ -161,7 +161,7 @@ impl Marks {
     }
 
     /// Tells the others that this replica makes no checkpoint at a mark, so that the leader does not wait for it.
-    pub(super) fn skip<S: StateStore>(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(super) fn skip(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(MarkSkipped);
         self.skipped = index;
         cx.notice(Notice::MarkSkipped { shard: consensus.shard(), index });
@@ -193,7 +193,7 @@ impl Marks {
     }
 
     /// Requests the reports of the others now and then. The report that ends a doubt is sent once, and may be lost.
-    pub(crate) fn ask_for_reports<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn ask_for_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.since_told_ticks >= RESEND_TICKS {
             self.report_to_all(Wants::Answer, consensus, cx);
         }
@@ -205,13 +205,13 @@ impl Marks {
     }
 
     /// Takes another replica's report, and answers it if that is requested.
-    pub(super) fn take_report<S: StateStore>(
+    pub(super) fn take_report(
         &mut self,
         from: NodeId,
         report: MarkReport,
         is_disputed: bool,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Heard {
         let MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
         let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
@@ -267,11 +267,7 @@ impl Marks {
     ///
     /// # Errors
     /// If a majority holds another state.
-    pub(super) fn compare<S: StateStore>(
-        &mut self,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) -> Result<(), Outvoted> {
+    pub(super) fn compare(&mut self, consensus: &Consensus, cx: &mut Context<'_>) -> Result<(), Outvoted> {
         let configuration = consensus.configuration();
         // A majority agreed at this index, so that the state was right there, whatever was reported of earlier
         // checkpoints.
@@ -322,12 +318,7 @@ impl Marks {
         Ok(())
     }
 
-    fn set_disputed<S: StateStore>(
-        &mut self,
-        disputed: Option<LogIndex>,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    fn set_disputed(&mut self, disputed: Option<LogIndex>, consensus: &Consensus, cx: &mut Context<'_>) {
         let shard = consensus.shard();
         match (self.disputed, disputed) {
             (None, Some(index)) => {
@@ -351,7 +342,7 @@ impl Marks {
     }
 
     /// Has it noted on the disk that a checkpoint is confirmed.
-    fn note_confirmed<S: StateStore>(&self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn note_confirmed(&self, consensus: &Consensus, cx: &mut Context<'_>) {
         if let Some(own) = self.noting.and_then(|index| self.reports.own_at(index)) {
             let shard = consensus.shard();
             let replica = consensus.id();
@@ -363,24 +354,24 @@ impl Marks {
 
     /// Reports a checkpoint that was just made. Called after [`Self::compare`]: if the last report that was lacking has
     /// come, there is nothing to request any more.
-    pub(crate) fn report_checkpoint<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(crate) fn report_checkpoint(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let wants = if self.is_newest_open(consensus) { Wants::Answer } else { Wants::Nothing };
         self.report_to_all(wants, consensus, cx);
     }
 
     /// Reports the checkpoints of a state that was just loaded, and requests the reports of the others.
-    pub(super) fn report_loaded<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    pub(super) fn report_loaded(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.report_to_all(Wants::Answer, consensus, cx);
     }
 
-    fn report_to_all<S: StateStore>(&mut self, wants: Wants, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn report_to_all(&mut self, wants: Wants, consensus: &Consensus, cx: &mut Context<'_>) {
         self.since_told_ticks = 0;
         for to in consensus.other_nodes() {
             self.report_to(to, wants, consensus, cx);
         }
     }
 
-    fn report_to<S: StateStore>(&self, to: NodeId, wants: Wants, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn report_to(&self, to: NodeId, wants: Wants, consensus: &Consensus, cx: &mut Context<'_>) {
         let report = MarkReport {
             number: cx.unique.next_number(),
             checkpoints: self.reports.own_digests(),
@@ -401,12 +392,7 @@ impl Marks {
     }
 
     /// Each tick: reports again where no answer came, and says whether a further mark may end a dispute.
-    pub(super) fn tick<S: StateStore>(
-        &mut self,
-        is_disputed: bool,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
+    pub(super) fn tick(&mut self, is_disputed: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         self.pass(1);
         self.reports.asking.retain(|_, asking| cx.steady.micros_since(asking.last) < ASKING_MICROS_MAX);
 
@@ -452,12 +438,7 @@ impl Marks {
     }
 
     /// True if this leader must propose a mark. A follower requests one from the leader.
-    pub(super) fn seek<S: StateStore>(
-        &mut self,
-        is_full: bool,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
+    pub(super) fn seek(&mut self, is_full: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         if consensus.leads() {
             // Unless memory forces it, the next mark waits for the slow replicas, or they would skip every other one.
             let may_propose = !consensus.is_handing_over()

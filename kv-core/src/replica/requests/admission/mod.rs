@@ -23,7 +23,7 @@ use crate::{
         machine::{Machine, Phase},
     },
     state::{ShardState, Tree},
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
     turn::{
         Context, ShardPressure, WriteKind,
         io::{Answer, Consistency, Durability, KeyRead, Operation, Request},
@@ -39,13 +39,13 @@ impl Requests {
     ///
     /// # Errors
     /// If the key index fails on a read that needs no proof. The read is answered.
-    pub(crate) fn admit<S: StateStore>(
+    pub(crate) fn admit(
         &mut self,
         request: Request,
         default: Durability,
         consensus: &mut Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         if let Err(error) = self.check(&request, default, consensus, machine, cx) {
             cx.reply(request.id, Err(error));
@@ -127,13 +127,13 @@ impl Requests {
         Ok(())
     }
 
-    fn check<S: StateStore>(
+    fn check(
         &self,
         request: &Request,
         default: Durability,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         if self.len() >= cx.settings.waiting_requests_max {
             point!(TooManyWaited);
@@ -199,12 +199,7 @@ impl Requests {
     /// # Errors
     /// If the key index fails. The request is answered.
     #[inline(never)]
-    fn reserve_answer<S: StateStore>(
-        &self,
-        request: &Request,
-        machine: &Machine,
-        cx: &mut Context<'_, S>,
-    ) -> Result<bool, StoreError> {
+    fn reserve_answer(&self, request: &Request, machine: &Machine, cx: &mut Context<'_>) -> Result<bool, StoreError> {
         let (keys, state) = match (&request.operation, machine.state()) {
             _ if !cx.budget.may_answer() => {
                 cx.reply(request.id, Err(too_many_answers()));
@@ -254,12 +249,7 @@ impl Requests {
     }
 
     /// Whether the last expiry has ended, and the node has room for deletes.
-    pub(crate) fn admits_expiry<S: StateStore>(
-        &self,
-        consensus: &Consensus,
-        machine: &Machine,
-        cx: &Context<'_, S>,
-    ) -> bool {
+    pub(crate) fn admits_expiry(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> bool {
         !self.is_expiring() && self.check_room(WriteKind::Essential, consensus, machine, cx).is_ok()
     }
 
@@ -273,12 +263,12 @@ impl Requests {
         self.proposals.queue(Queued::own(command));
     }
 
-    fn queue_read<S: StateStore>(
+    fn queue_read(
         &mut self,
         read: Read,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         if let Some(age) = self.age_if_fresh(read.consistency, cx) {
             let answered = self.answer_read(&read, age, consensus, machine, cx);
@@ -297,12 +287,7 @@ impl Requests {
     }
 
     /// Begins to hand the leadership to a node.
-    fn hand_over<S: StateStore>(
-        &self,
-        to: NodeId,
-        consensus: &mut Consensus,
-        cx: &Context<'_, S>,
-    ) -> Result<Answer, Error> {
+    fn hand_over(&self, to: NodeId, consensus: &mut Consensus, cx: &Context<'_>) -> Result<Answer, Error> {
         if !consensus.leads() {
             Err(not_leading(consensus, cx))
         } else if consensus.hand_to(to) {
@@ -312,14 +297,14 @@ impl Requests {
         }
     }
 
-    fn check_write<S: StateStore>(
+    fn check_write(
         &self,
         write: &Write,
         durability: Durability,
         epoch: Option<Epoch>,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         if durability == Durability::Async {
             check_async(write)?;
@@ -339,13 +324,13 @@ impl Requests {
         check_row(state, epoch, &write.key, consensus, cx)
     }
 
-    pub(crate) fn check_transaction<S: StateStore>(
+    pub(crate) fn check_transaction(
         &self,
         transaction: &Transaction,
         epoch: Option<Epoch>,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         self.check_room(kind_of(transaction), consensus, machine, cx)?;
@@ -358,13 +343,7 @@ impl Requests {
 
     /// Steps that free locks are taken even where writes are refused. Otherwise a full disk would block keys of other
     /// shards.
-    fn check_step<S: StateStore>(
-        &self,
-        step: &Step,
-        consensus: &Consensus,
-        machine: &Machine,
-        cx: &Context<'_, S>,
-    ) -> Result<(), Error> {
+    fn check_step(&self, step: &Step, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         // The coordinator chose this shard by its map, which may be older than a split.
@@ -380,13 +359,7 @@ impl Requests {
     }
 
     /// Queues a step, unless it would lock a key that it must leave to others.
-    fn queue_step<S: StateStore>(
-        &mut self,
-        waiting: Waiting,
-        step: Box<Step>,
-        machine: &Machine,
-        cx: &mut Context<'_, S>,
-    ) {
+    fn queue_step(&mut self, waiting: Waiting, step: Box<Step>, machine: &Machine, cx: &mut Context<'_>) {
         if let (Step::Prepare(prepare), Some(state)) = (&*step, machine.state())
             && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
         {
@@ -397,12 +370,12 @@ impl Requests {
 
     /// A shard that is split off inherits only the sessions that were opened before the split. So a session for a key
     /// waits until the shard has applied a split that is under way.
-    fn check_open_session<S: StateStore>(
+    fn check_open_session(
         &self,
         key: Option<&Key>,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         // Opening a session counts as essential, because a delete that frees the disk may need one.
@@ -429,12 +402,12 @@ impl Requests {
     }
 
     /// Checks that the node and this shard have room for another command.
-    pub(super) fn check_room<S: StateStore>(
+    pub(super) fn check_room(
         &self,
         kind: WriteKind,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> Result<(), Error> {
         let shard = ShardPressure {
             is_log_full: machine.is_log_full(consensus, cx),

@@ -33,7 +33,6 @@ use crate::{
         ShardState,
         transactions::locks::{Intent, KeyLock},
     },
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Consistency, Durability},
@@ -98,12 +97,12 @@ impl Blocked {
 
     /// Lets a read wait if it must, or refuses it if too many wait. The state was current so many microseconds ago.
     #[inline]
-    pub(super) fn holds_up<S: StateStore>(
+    pub(super) fn holds_up(
         &mut self,
         read: &Read,
         age_micros: Option<u64>,
         state: &ShardState,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> bool {
         let Some(lock) = lock_before(read, state.revision(), state) else { return false };
         if let Err(error) = self.check_room(0, cx.settings) {

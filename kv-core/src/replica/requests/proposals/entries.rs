@@ -17,7 +17,6 @@ use crate::{
         requests::refusals::{hint, not_leading},
     },
     state::{ShardState, record::token_state::flip_tag, sessions},
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Answer, Durability},
@@ -32,11 +31,11 @@ impl Proposals {
     }
 
     /// Proposes the commands that were queued, unless a hand-over of the leadership is under way.
-    pub(in crate::replica::requests) fn propose<S: StateStore>(
+    pub(in crate::replica::requests) fn propose(
         &mut self,
         consensus: &mut Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if self.queued.is_empty() {
             return;
@@ -72,12 +71,7 @@ impl Proposals {
 
     /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no
     /// room.
-    fn propose_generation<S: StateStore>(
-        &mut self,
-        consensus: &mut Consensus,
-        machine: &Machine,
-        cx: &mut Context<'_, S>,
-    ) -> bool {
+    fn propose_generation(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) -> bool {
         let level = cx.map.map().members.level.max(machine.state().map_or(Level::FIRST, ShardState::level));
         let proposed = OwnGeneration::Proposed(consensus.term());
         if level < Level::GENERATIONS || self.generation == proposed {
@@ -94,7 +88,7 @@ impl Proposals {
         self.generation == proposed
     }
 
-    fn refuse_group<S: StateStore>(&mut self, group: Vec<Queued>, cx: &mut Context<'_, S>) {
+    fn refuse_group(&mut self, group: Vec<Queued>, cx: &mut Context<'_>) {
         point!(ProposedTooMuch);
         for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
             let error =
@@ -107,12 +101,12 @@ impl Proposals {
         group.into_iter().filter(is_of_sweep).for_each(|queued| self.queue(queued));
     }
 
-    fn propose_group<S: StateStore>(
+    fn propose_group(
         &mut self,
         mut group: Vec<Queued>,
         consensus: &mut Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         // A shard that is split off goes on from the time of the split.
         let has_deadlines =
@@ -165,12 +159,12 @@ impl Proposals {
     /// Whether a write may be acknowledged before its entry is committed: only if the entry's commit is all that it
     /// needs. The totals hold everything of this leader's that is not applied, the commands before it in its own
     /// entry included.
-    fn may_acknowledge_early<S: StateStore>(
+    fn may_acknowledge_early(
         &self,
         command: &Command,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &Context<'_, S>,
+        cx: &Context<'_>,
     ) -> bool {
         let (Some(state), Command::Write(write)) = (machine.state(), command) else { return false };
 
@@ -209,7 +203,7 @@ impl Proposals {
     }
 
     /// Answers the commands up to an index that this replica has not applied as unknown.
-    pub(in crate::replica::requests) fn give_up_to<S: StateStore>(&mut self, index: LogIndex, cx: &mut Context<'_, S>) {
+    pub(in crate::replica::requests) fn give_up_to(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         while let Some(first) = self.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
         {
             let waiting = self.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
@@ -221,11 +215,7 @@ impl Proposals {
     }
 
     /// The leadership is lost: commands that are not applied may still be committed.
-    pub(in crate::replica::requests) fn give_up_all<S: StateStore>(
-        &mut self,
-        consensus: &Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(in crate::replica::requests) fn give_up_all(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         for waiting in self.take_all() {
             if !waiting.answered {
                 point!(WritesUnknown);

@@ -33,7 +33,7 @@ use crate::{
         watch::{Changes, ChangesRequest, Event, EventKind, PROGRESS_MICROS},
     },
     state::{ShardState, Tree, memtable::tables::RECORD_COST_BYTES, record::generations::Fit},
-    storage::disk::{StateStore, StoreError},
+    storage::disk::StoreError,
     turn::{
         Context,
         fetch::{FetchNumber, SPAN_MISSES_MAX},
@@ -120,7 +120,7 @@ impl Ranges {
     }
 
     /// Queues a request for the changes behind a revision. It needs no proof.
-    pub(super) fn queue_changes<S: StateStore>(&mut self, read: Read, cx: &Context<'_, S>) {
+    pub(super) fn queue_changes(&mut self, read: Read, cx: &Context<'_>) {
         // An empty answer must leave well before the deadline, so that a quiet watch hears of progress and not of a
         // timeout.
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
@@ -144,12 +144,12 @@ impl Ranges {
     }
 
     /// One tick. `fresh_as_of` is the time at which a follower's state was last proven to be current.
-    pub(super) fn tick<S: StateStore>(
+    pub(super) fn tick(
         &mut self,
         fresh_as_of: Option<Time>,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         self.starved_ticks = if self.queue.is_empty() { 0 } else { self.starved_ticks + 1 };
         self.watches.tick(fresh_as_of, &mut self.queue, consensus, machine, cx);
@@ -174,12 +174,12 @@ impl Ranges {
     /// # Errors
     /// If the key index fails. The reads that are left are answered from the state that is loaded then.
     #[inline]
-    pub(super) fn answer<S: StateStore>(
+    pub(super) fn answer(
         &mut self,
         reads: &mut Reads,
         consensus: &Consensus,
         machine: &mut Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         self.watches.wake(&mut self.queue, machine);
         // Other shards may use up the budget of every turn, so a starved shard gets one scan beyond it.
@@ -241,16 +241,16 @@ impl Ranges {
     }
 
     /// The result of a read; `None` if it has to wait for changes.
-    fn read_range<S: StateStore>(
+    fn read_range(
         &self,
         range: &RangeRead,
-        (state, tree): (&ShardState, &Tree<'_, S>),
+        (state, tree): (&ShardState, &Tree<'_>),
         (consensus, machine): (&Consensus, &Machine),
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) -> Result<Option<Result<Answer, Error>>, StoreError> {
         debug_assert!(state.applied().0 >= range.index, "a range is read from a state that is as new as its proof");
         let own = |arc: Arc| state.arc().and_then(|own| arc.beginning_in(own));
-        let refusal = |arc: Arc, cx: &Context<'_, S>| {
+        let refusal = |arc: Arc, cx: &Context<'_>| {
             let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");
             Ok(Some(Err(elsewhere(error, state, arc.first, consensus, cx))))
         };
@@ -310,12 +310,12 @@ impl Ranges {
         Ok(Some(Ok(Answer::Changes(Some(Box::new(told))))))
     }
 
-    fn add_listed<S: StateStore>(
+    fn add_listed(
         told: &mut Changes,
         request: &ChangesRequest,
         state: &ShardState,
-        tree: &Tree<'_, S>,
-        cx: &mut Context<'_, S>,
+        tree: &Tree<'_>,
+        cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
         let range = request.range.clone().and(KeyRange { from: told.unlisted.take().unwrap_or_default(), to: None });
         let scan = Scan { range, reverse: false, keys_only: request.keys_only };

@@ -29,7 +29,6 @@ use crate::{
         },
     },
     state::{ShardState, record::generations::Fit},
-    storage::disk::StateStore,
     turn::{Context, io::Consistency},
 };
 
@@ -135,13 +134,13 @@ impl Watches {
     }
 
     /// Lets a request wait that has found no change in this state.
-    pub(super) fn wait_for_changes<S: StateStore>(
+    pub(super) fn wait_for_changes(
         &mut self,
         mut range: RangeRead,
         reads: &mut Reads,
         state: &ShardState,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         // A replica that is cut off would report for ever that nothing changes.
         if !consensus.hears_leader() {
@@ -209,13 +208,13 @@ impl Watches {
     }
 
     /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
-    pub(super) fn tick<S: StateStore>(
+    pub(super) fn tick(
         &mut self,
         fresh_as_of: Option<Time>,
         queue: &mut VecDeque<RangeRead>,
         consensus: &Consensus,
         machine: &Machine,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         self.pass(1);
         self.watched_ticks = self.watched_ticks.saturating_sub(1);

@@ -23,7 +23,6 @@ use crate::{
     model::types::{Epoch, Key, LogIndex, NodeId, ReplicaId, RequestId, Term, Time},
     replica::consensus::Consensus,
     routing::{scan::PageRequest, watch::ChangesRequest},
-    storage::disk::StateStore,
     turn::{
         Context,
         io::{Consistency, KeyRead, MessageRefusal},
@@ -226,12 +225,7 @@ impl Reads {
 
     /// At the leader: begins a round for the reads that wait, unless a lease proves them at once. `acknowledged` is the
     /// last index with a write that was acknowledged early.
-    pub(super) fn begin_round<S: StateStore>(
-        &mut self,
-        acknowledged: LogIndex,
-        consensus: &mut Consensus,
-        cx: &mut Context<'_, S>,
-    ) {
+    pub(super) fn begin_round(&mut self, acknowledged: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         if self.must_resend {
             // The round or its answers may have been lost.
             point!(RoundAskedAgain);
@@ -289,7 +283,7 @@ impl Reads {
 
     /// Adds this shard to the round that the node sends at the end of this turn. An answer to it proves the rounds
     /// before it as well.
-    fn send_round<S: StateStore>(&mut self, consensus: &Consensus, cx: &mut Context<'_, S>) {
+    fn send_round(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.must_resend = false;
         self.unanswered_ticks = 0;
         let shard = consensus.shard();

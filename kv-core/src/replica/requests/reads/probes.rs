@@ -14,7 +14,6 @@ use super::Read;
 use crate::{
     model::types::{LogIndex, NodeId, ShardId, Time},
     replica::consensus::{Consensus, validate::INDEX_MAX},
-    storage::disk::StateStore,
     turn::{Context, io::MessageRefusal, message::PeerMessage},
 };
 
@@ -81,11 +80,11 @@ impl FollowerReads {
     }
 
     /// Sends a probe to the leader, if one is known. `is_watched` has the leader report each commit at once.
-    pub(in crate::replica::requests) fn send_probe<S: StateStore>(
+    pub(in crate::replica::requests) fn send_probe(
         &mut self,
         is_watched: bool,
         consensus: &Consensus,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         debug_assert!(self.probe.is_none(), "a follower has one probe under way");
         let Some(leader) = consensus.leader() else { return };
@@ -96,13 +95,13 @@ impl FollowerReads {
     }
 
     /// The leader's answer to this replica's probe.
-    pub(in crate::replica::requests) fn probe_answered<S: StateStore>(
+    pub(in crate::replica::requests) fn probe_answered(
         &mut self,
         from: NodeId,
         number: u64,
         index: Option<LogIndex>,
         shard: ShardId,
-        cx: &mut Context<'_, S>,
+        cx: &mut Context<'_>,
     ) {
         if index.is_some_and(|index| index.0 > INDEX_MAX) {
             return cx.refuse_message(from, shard, MessageRefusal::OutOfRange);

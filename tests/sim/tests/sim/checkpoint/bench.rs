@@ -13,7 +13,7 @@ use kv_core::{
     state::record::{Footer, StateHeader},
     types::{LogIndex, ReplicaId, SessionId, ShardId},
 };
-use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk, SimFileDisk};
+use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk};
 
 use crate::checkpoint::history::{History, Records};
 
@@ -23,7 +23,7 @@ pub(crate) const REPLICA: ReplicaId = ReplicaId(7);
 pub(crate) struct Bench {
     pub(crate) disk: SimDisk,
     pub(crate) store: MemoryStore,
-    pub(crate) worker: Worker<SimFileDisk, MemoryStore>,
+    pub(crate) worker: Worker,
     /// The newest confirmed checkpoint, according to the last load.
     pub(crate) confirmed: Option<LogIndex>,
 }
@@ -44,7 +44,7 @@ impl Bench {
 
     pub(crate) fn on(disk: SimDisk, store: MemoryStore) -> Self {
         store.begin(&disk, AMPLE_PLAN);
-        let worker = Worker::new(disk.files(), store.clone());
+        let worker = Worker::new(Box::new(disk.files()), Box::new(store.clone()));
         Self { disk, store, worker, confirmed: None }
     }
 

@@ -19,7 +19,7 @@ fn history() -> History {
 
 /// Loads the state with all that the log still has, and checks that no durable checkpoint is lost.
 fn load_and_check(bench: &mut Bench, history: &History, durable: Option<LogIndex>) -> LogIndex {
-    let footers = newest_footers(bench.worker.files()).expect("the disk is on");
+    let footers = newest_footers(&mut bench.disk.files()).expect("the disk is on");
     let initial = durable.is_none().then(|| history.initial());
     let at_least = durable.unwrap_or(LogIndex(1));
     let loaded = bench.load(at_least, None, initial);

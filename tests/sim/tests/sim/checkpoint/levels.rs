@@ -13,7 +13,6 @@ use kv_core::{
     },
     types::{Key, LogIndex},
 };
-use kv_sim::disk::{MemoryStore, SimFileDisk};
 
 use crate::checkpoint::{
     bench::Bench,
@@ -24,8 +23,6 @@ use crate::checkpoint::{
 pub(crate) const RAW: Level = Level::THIRD;
 /// The first level whose files have format 2.
 pub(crate) const COMPRESSED: Level = Level::COMPRESSION;
-
-pub(crate) type SimWorker = Worker<SimFileDisk, MemoryStore>;
 
 /// The changes of one checkpoint: keys by their numbers, each with its value or with none for a delete.
 pub(crate) type Changes = Vec<(usize, Option<Vec<u8>>)>;
@@ -95,15 +92,10 @@ pub(crate) fn record_bytes(history: &History, number: usize) -> u64 {
 impl Bench {
     /// Starts anew on the same disks, with this plan for indexes and with a worker that `adjust` sets up. Loads the
     /// newest state, or the initial one if there is no file.
-    pub(crate) fn start_with(
-        self,
-        history: &History,
-        plan: IndexPlan,
-        adjust: impl Fn(SimWorker) -> SimWorker,
-    ) -> Self {
+    pub(crate) fn start_with(self, history: &History, plan: IndexPlan, adjust: impl Fn(Worker) -> Worker) -> Self {
         let mut bench = self.restart();
         bench.store.begin(&bench.disk, plan);
-        bench.worker = adjust(Worker::new(bench.disk.files(), bench.store.clone()));
+        bench.worker = adjust(Worker::new(Box::new(bench.disk.files()), Box::new(bench.store.clone())));
 
         let loaded = bench.load(LogIndex(1), None, Some(history.initial()));
         bench.check(history, loaded);

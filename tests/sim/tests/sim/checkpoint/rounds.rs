@@ -78,7 +78,7 @@ fn the_first_round_reads_the_base_once_and_the_second_neither_reads_nor_writes_i
 #[test]
 fn a_disk_without_links_copies() {
     let mut receiver = Bench::new();
-    receiver.worker = Worker::new(receiver.disk.files().without_links(), receiver.store.clone());
+    receiver.worker = Worker::new(Box::new(receiver.disk.files().without_links()), Box::new(receiver.store.clone()));
     Round::second(receiver).finish(3);
 }
 

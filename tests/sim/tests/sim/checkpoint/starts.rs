@@ -37,7 +37,7 @@ fn a_start_reads_only_the_ends_of_files_and_the_proof_reads_the_rest() {
     let all = bench.disk.bytes_used();
     let mut rebuilt_alone = 0;
     for lost in bench.store.indexed_files() {
-        bench.store.retain_indexes(REPLICA, |hash| hash != lost);
+        bench.store.retain_indexes(REPLICA, &|hash| hash != lost);
         let read;
         (bench, read) = start(bench, &history);
         rebuilt_alone += u32::from(read < all / 3);

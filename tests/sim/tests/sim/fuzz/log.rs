@@ -259,7 +259,7 @@ fn begin(recovered: Recovered) -> String {
     };
 
     let mut outputs = Vec::new();
-    match Node::open(opening, MemoryStore::default(), &mut outputs) {
+    match Node::open(opening, Box::new(MemoryStore::default()), &mut outputs) {
         Ok(mut node) => {
             node.turn(Time(2), &mut vec![Input::Tick], &mut outputs);
             format!("a node begins, {}", node.status().shards.iter().any(|shard| shard.quarantined))

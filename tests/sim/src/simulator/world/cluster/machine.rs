@@ -42,7 +42,7 @@ use super::{
     member::{Member, Newcomer},
 };
 use crate::{
-    disk::{MemoryStore, SimDisk, SimFileDisk, SimLogDisk},
+    disk::{MemoryStore, SimDisk, SimLogDisk},
     simulator::plan::Plan,
 };
 
@@ -124,10 +124,10 @@ pub(crate) enum Opened {
 /// A running process.
 pub struct Process {
     /// The node.
-    pub node: Node<ColdStore>,
+    pub node: Node,
     pub(super) store: ColdStore,
     log: Log<SimLogDisk>,
-    pub(crate) worker: Worker<SimFileDisk, MemoryStore>,
+    pub(crate) worker: Worker,
     /// The shards whose state is loaded, but whose files may not have been read yet.
     pub(crate) unproven: Vec<ShardId>,
     /// The inputs that wait for the next turn.
@@ -325,11 +325,11 @@ impl Machine {
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
         let store = ColdStore::new(self.store.clone(), plan.cold, opening.run);
         let block_bytes = plan.storage.compressed_block_bytes(opening.seed);
-        let mut node =
-            Node::open(opening, store.clone(), outputs).map_err(|error| StartError::Corrupt(error.to_string()))?;
+        let mut node = Node::open(opening, Box::new(store.clone()), outputs)
+            .map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();
 
-        let worker = Worker::new(self.disk.files(), self.store.clone())
+        let worker = Worker::new(Box::new(self.disk.files()), Box::new(self.store.clone()))
             .with_chunks_of(plan.chunk_bytes_max)
             .with_slices_of(plan.slice_records_max)
             .with_merges_of(plan.merge_deltas)

@@ -79,8 +79,8 @@ impl FileDisk for Files {
 #[derive(Clone)]
 pub(super) struct Uncounted(MemoryStore, Files);
 
-pub(super) fn worker(files: &Files) -> Worker<Files, Uncounted> {
-    Worker::new(files.clone(), Uncounted(MemoryStore::default(), files.clone()))
+pub(super) fn worker(files: &Files) -> Worker {
+    Worker::new(Box::new(files.clone()), Box::new(Uncounted(MemoryStore::default(), files.clone())))
 }
 
 impl FileTrees for Uncounted {
@@ -110,7 +110,7 @@ impl FileTrees for Uncounted {
         None
     }
 
-    fn retain_indexes(&self, _tree: ReplicaId, _keep: impl Fn(u128) -> bool) {}
+    fn retain_indexes(&self, _tree: ReplicaId, _keep: &dyn Fn(u128) -> bool) {}
 
     fn stored_indexes_fit(&self) -> bool {
         true
@@ -139,7 +139,7 @@ impl StateStore for Uncounted {
     }
 }
 
-pub(super) fn run<F: FileDisk, S: FileTrees>(worker: &mut Worker<F, S>) -> Vec<CheckpointEvent> {
+pub(super) fn run(worker: &mut Worker) -> Vec<CheckpointEvent> {
     let mut events = Vec::new();
     while !worker.is_idle() {
         events.append(&mut worker.step().events);

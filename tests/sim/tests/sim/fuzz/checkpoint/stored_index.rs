@@ -52,7 +52,7 @@ impl Chain {
         let disk = SimDisk::new();
         let store = MemoryStore::default();
         store.begin(&disk, PLAN);
-        let mut worker = Worker::new(disk.files(), store.clone()).with_compression(BLOCK_BYTES);
+        let mut worker = Worker::new(Box::new(disk.files()), Box::new(store.clone())).with_compression(BLOCK_BYTES);
         let shard = SHARD;
         let replica = REPLICA;
         let initial = Some(header(1, level));
@@ -94,7 +94,7 @@ impl Chain {
 
         let record_bytes: usize = self.records.iter().map(|(key, value)| key.len() + value.len()).sum();
         let read = bounded(TIMES, index.len() + record_bytes, || {
-            let mut worker = Worker::new(disk.files(), store.clone());
+            let mut worker = Worker::new(Box::new(disk.files()), Box::new(store.clone()));
             let shard = SHARD;
             let replica = REPLICA;
             worker.submit(CheckpointJob::Load { shard, replica, at_least: LogIndex(1), install: None, initial: None });

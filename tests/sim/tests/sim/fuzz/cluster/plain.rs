@@ -16,7 +16,6 @@ use kv_core::{
     },
     node::Node,
     shard_map::{ShardMap, ShardRow},
-    testing::MemoryTrees,
     types::{LogIndex, NodeId, ShardId, Term},
 };
 
@@ -67,7 +66,7 @@ impl Asked {
 }
 
 /// The plain lies among the inputs that a node is about to handle.
-pub(super) fn lies(at: &Node<MemoryTrees>, map: &ShardMap, mut asked: Asked, inputs: &[Input]) -> Lies {
+pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: Asked, inputs: &[Input]) -> Lies {
     let mut lies = Lies::new();
     for input in inputs {
         let answers_for_another = match input {
@@ -96,7 +95,7 @@ pub(super) fn lies(at: &Node<MemoryTrees>, map: &ShardMap, mut asked: Asked, inp
 }
 
 /// Checks that the turn with these outputs refused and counted each of the lies, and returns their number.
-pub(super) fn check(at: &Node<MemoryTrees>, lies: &Lies, outputs: &[Output]) -> u64 {
+pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
     let refused = |whose: &NodeId, about: Option<Option<ShardId>>| {
         let is_theirs = |output: &&Output| match output {
             Output::Notice(Notice::Refused { from, shard, .. }) => {
@@ -122,7 +121,7 @@ pub(super) fn check(at: &Node<MemoryTrees>, lies: &Lies, outputs: &[Output]) -> 
 }
 
 /// A replica that is out of service before or after a turn need not judge the messages of that turn.
-fn hears(at: &Node<MemoryTrees>, about: About) -> bool {
+fn hears(at: &Node, about: About) -> bool {
     let About::One(Some(shard)) = about else { return true };
     !at.shard_status(shard).is_some_and(|status| status.quarantined)
 }

@@ -205,7 +205,7 @@ impl Hooks for Wiretap {
     }
 
     /// Bounds the inputs as the shell does, and checks that the node refuses every plain lie among them.
-    fn turn(&mut self, node: &mut Node<MemoryTrees>, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
+    fn turn(&mut self, node: &mut Node, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         let rest = inputs.split_off(inputs.len().min(TURN_INPUTS_MAX));
         let asked = plain::Asked {
             round: self.asked.get(&node.id()).copied(),

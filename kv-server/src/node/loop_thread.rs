@@ -1,0 +1,85 @@
+//! The thread of the event loop.
+//!
+//! A [`Node`](kv_core::node::Node) can't move between threads, so this thread opens it. The thread then waits for the rest
+//! of the server, because a node whose data are refused must end before any other thread has written to them.
+
+use std::{
+    io,
+    panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    sync::{Arc, mpsc},
+    thread::{self, JoinHandle},
+};
+
+use super::{
+    event_loop::{EventLoopParts, OpenedNode},
+    running::{Surroundings, run_loop},
+};
+use crate::support::stop::{Failure, Trouble};
+
+/// Opens the node of a directory that has begun before. `None` for one that belongs to no cluster yet.
+pub(super) type OpenAtStart = Box<dyn FnOnce() -> Result<Option<OpenedNode>, Failure> + Send>;
+
+/// The rest of the server.
+struct Start {
+    parts: EventLoopParts,
+    around: Surroundings,
+    after: Box<dyn FnOnce() + Send>,
+}
+
+/// A thread that has opened its node, and waits. It ends if this is dropped.
+pub(super) struct LoopThread {
+    start: mpsc::Sender<Start>,
+    thread: JoinHandle<()>,
+}
+
+impl LoopThread {
+    /// Starts the thread, and waits until it has called `open`.
+    pub(super) fn open(name: String, open: OpenAtStart) -> Result<Self, Failure> {
+        let (opened, has_opened) = mpsc::channel();
+        let (start, started) = mpsc::channel();
+        let span = tracing::Span::current();
+        let thread = thread::Builder::new().name(name).spawn(move || {
+            let node = match span.in_scope(open) {
+                Ok(node) => node,
+                Err(failure) => return drop(opened.send(Err(failure))),
+            };
+            let _told = opened.send(Ok(()));
+            if let Ok(start) = started.recv() {
+                run(start, node);
+            }
+        });
+        let thread = thread.map_err(no_thread)?;
+
+        match has_opened.recv() {
+            Ok(verdict) => verdict.map(|()| Self { start, thread }),
+            Err(mpsc::RecvError) => resume_unwind(thread.join().expect_err("only a panic leaves no verdict")),
+        }
+    }
+
+    /// Runs the event loop. The thread calls `after` when the loop has ended, for whatever reason.
+    pub(super) fn run(
+        self,
+        parts: EventLoopParts,
+        around: Surroundings,
+        after: impl FnOnce() + Send + 'static,
+    ) -> JoinHandle<()> {
+        self.start.send(Start { parts, around, after: Box::new(after) }).expect("the thread waits for this");
+        self.thread
+    }
+}
+
+fn run(start: Start, node: Option<OpenedNode>) {
+    let Start { parts, around, after } = start;
+    let shared = Arc::clone(&parts.shared);
+    let _span = shared.identity.span().entered();
+    match catch_unwind(AssertUnwindSafe(|| run_loop(parts, node, around))) {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => shared.stop.fail(Trouble::Internal, format!("the loop can't run: {error}")),
+        Err(panic) => shared.stop.panicked("the loop", panic.as_ref()),
+    }
+    after();
+}
+
+pub(super) fn no_thread(error: io::Error) -> Failure {
+    Failure::new(Trouble::Internal, format!("a thread can't be started: {error}"))
+}
