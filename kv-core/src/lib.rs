@@ -16,6 +16,8 @@ pub mod points;
 // The layers. Each imports only those above it in this list, by their full paths.
 mod model;
 
+mod topics;
+
 mod storage;
 
 mod membership;
@@ -53,7 +55,7 @@ pub use self::{
     membership::{founding, identity, placement},
     model::{
         cluster_settings, codec, command, configuration, counter, error, leap, level, policy, range, refusal, ring,
-        shard_map, topic, types,
+        shard_map, types,
     },
     routing::{parallel, router, scan, totals, watch},
     storage::disk,
@@ -67,6 +69,11 @@ pub mod backup {
         storage::disk::FileSource,
     };
     pub use crate::{model::backup::*, routing::backup_cut::*};
+}
+
+/// Topics: their keys, records and commands, and the rules by which these change.
+pub mod topic {
+    pub use crate::{model::topic::*, topics::*};
 }
 
 /// Users, their rights, and the file in which a node keeps them.

@@ -17,7 +17,7 @@ pub mod range;
 pub mod refusal;
 pub mod ring;
 pub mod shard_map;
-pub mod topic;
+pub(crate) mod topic;
 pub mod transaction;
 pub mod types;
 pub(crate) mod users;

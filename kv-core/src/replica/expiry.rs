@@ -7,11 +7,11 @@ use super::{consensus::Consensus, machine::Machine, requests::Requests};
 use crate::{
     model::{
         command::Command,
-        topic::Expired,
         types::{Key, LogTime},
     },
     state::{EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::StoreError,
+    topics::Expired,
     turn::{
         Context,
         fetch::{Purpose, SPAN_MISSES_MAX},

@@ -20,10 +20,11 @@ use crate::{
         leap::Leap,
         level::Level,
         shard_map::{DroppedChild, Split},
-        topic::{Expired, Partition},
+        topic::Partition,
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
     storage::disk::StoreError,
+    topics::Expired,
 };
 
 impl ShardState {

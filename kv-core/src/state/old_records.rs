@@ -19,10 +19,11 @@ use crate::{
             two_phase::{Resolution, Step},
         },
         level::Level,
-        topic::{Expired, Partition, prefetch_keys},
+        topic::Partition,
         types::Key,
     },
     storage::disk::StoreError,
+    topics::{Expired, prefetch_keys},
 };
 
 impl ShardState {

@@ -22,13 +22,13 @@ use crate::{
         policy::Policy,
         range::KeyRange,
         shard_map::{Arc, NodeDescription, ShardMap},
-        topic::Lookup,
         transaction::Transaction,
         types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, ShardId, Term, Token},
         users::UserStore,
     },
     routing::scan::{Page, PageRequest},
     storage::disk::StoreError,
+    topics::Lookup,
 };
 
 impl ShardState {

@@ -83,15 +83,15 @@ pub struct Amount {
 }
 
 impl Amount {
-    pub(super) fn plus(self, other: Self) -> Self {
+    pub(crate) fn plus(self, other: Self) -> Self {
         Self { count: self.count.saturating_add(other.count), bytes: self.bytes.saturating_add(other.bytes) }
     }
 
-    pub(super) fn add(&mut self, bytes: u64) {
+    pub(crate) fn add(&mut self, bytes: u64) {
         *self = self.plus(Self { count: 1, bytes });
     }
 
-    pub(super) fn remove(&mut self, bytes: u64) {
+    pub(crate) fn remove(&mut self, bytes: u64) {
         self.count = self.count.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
     }
@@ -113,16 +113,16 @@ impl ReturnQueue {
         self.positions.end - self.positions.start
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
+    pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> + use<> {
         let group_id = self.group_id;
         self.positions.clone().map(move |position| Slot::Return { group_id, position })
     }
 
-    pub(super) fn pop(&mut self) -> Option<Slot> {
+    pub(crate) fn pop(&mut self) -> Option<Slot> {
         self.positions.next().map(|position| Slot::Return { group_id: self.group_id, position })
     }
 
-    pub(super) fn push(&mut self) -> Slot {
+    pub(crate) fn push(&mut self) -> Slot {
         self.positions.end += 1;
         Slot::Return { group_id: self.group_id, position: self.positions.end - 1 }
     }
@@ -182,7 +182,7 @@ impl Extra {
     }
 
     /// The same, which it adds if the group has none.
-    pub(super) fn group_mut(&mut self, name: &Name) -> &mut GroupExtra {
+    pub(crate) fn group_mut(&mut self, name: &Name) -> &mut GroupExtra {
         let at = self.groups.iter().position(|group| group.name == *name).unwrap_or_else(|| {
             let returns = ReturnQueue { group_id: self.next_number(), positions: 0..0 };
             self.groups.push(GroupExtra { name: name.clone(), is_turn_of_new: false, retries: 0, returns });
@@ -192,18 +192,18 @@ impl Extra {
     }
 
     /// The group with this id, unless it was removed.
-    pub(super) fn group_with_id(&mut self, group_id: u64) -> Option<&mut GroupExtra> {
+    pub(crate) fn group_with_id(&mut self, group_id: u64) -> Option<&mut GroupExtra> {
         self.groups.iter_mut().find(|group| group.returns.group_id == group_id)
     }
 
     /// Forgets a group. Its timers stay until they fire, and then find no group with their id.
-    pub(super) fn retire(&mut self, name: &Name) {
+    pub(crate) fn retire(&mut self, name: &Name) {
         let Some(at) = self.groups.iter().position(|group| group.name == *name) else { return };
         let returns = self.groups.remove(at).returns;
         self.retired.extend((returns.count() > 0).then_some(returns));
     }
 
-    pub(super) fn next_number(&mut self) -> u64 {
+    pub(crate) fn next_number(&mut self) -> u64 {
         self.counter += 1;
         self.counter - 1
     }
@@ -215,7 +215,7 @@ impl Extra {
     }
 
     /// Whether its record would decode again.
-    pub(super) fn is_within_bounds(&self) -> bool {
+    pub(crate) fn is_within_bounds(&self) -> bool {
         self.groups.len() <= GROUPS_MAX && self.retired.len() <= RETIRED_MAX
     }
 

@@ -215,11 +215,11 @@ impl Partition {
         self.key(b"f/", &group.0)
     }
 
-    pub(super) fn id(&self, id: &[u8]) -> Key {
+    pub(crate) fn id(&self, id: &[u8]) -> Key {
         self.key(b"i/", id)
     }
 
-    pub(super) fn clock(&self) -> Key {
+    pub(crate) fn clock(&self) -> Key {
         self.key(b"clock", b"")
     }
 

@@ -18,26 +18,16 @@
 //!
 //! Clients of level 3 read heads, groups and messages, so these keep their formats.
 //!
-//! A [`TopicCommand`] travels as a part of a transaction, and computes all keys that it touches without a scan.
-//! [`TopicCommand::plan`] has the rules of commands, and [`after_expiry`] those of keys that expire.
+//! A [`TopicCommand`] travels as a part of a transaction. The layer `topics` has the rules by which it changes these keys.
 
-mod claims;
 mod command;
 mod cursor;
-mod draft;
 mod encoding;
-mod expiry;
 mod extra;
 mod keys;
-mod lookups;
 mod offsets;
-mod publishing;
 mod records;
-mod retries;
-mod rules;
 mod small_records;
-#[cfg(test)]
-mod tests;
 mod wait;
 
 pub use self::{
@@ -46,15 +36,11 @@ pub use self::{
         Settlement, TopicAction, TopicCommand, TopicResult, Verdict,
     },
     cursor::Cursor,
-    draft::{Lookup, Moment, PlannedWrite},
-    expiry::{Expired, after_expiry},
     extra::{Amount, Extra, GroupExtra, ReturnQueue, Tuning},
     keys::{KeyKind, Name, PARTITIONS_MAX, Partition, Slot, TOPICS},
-    lookups::prefetch_keys,
     offsets::Offsets,
     records::{DEAD_MAX, GROUPS_MAX, Group, Head, Limits, PENDING_MAX, Pending},
-    retries::RETRIES_PENDING_MAX,
-    rules::Plan,
     small_records::{Pin, Reasons, Retry, Timer},
-    wait::{Availability, Awaited, WAIT_MILLIS_MAX, Wait},
+    wait::{Awaited, WAIT_MILLIS_MAX, Wait},
 };
+pub(crate) use self::{offsets::NUMBER_MAX, small_records::Record};

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use crate::model::codec::{CodecError, Reader, put_varint};
 
 /// No offset, and no other count in a record, is above this. So no sum of two overflows.
-pub(super) const NUMBER_MAX: u64 = 1 << 62;
+pub(crate) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Ascending ranges of offsets. None is empty, and none touches the next.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Offsets {
     }
 
     /// Adds an offset that it does not have.
-    pub(super) fn insert(&mut self, offset: u64) {
+    pub(crate) fn insert(&mut self, offset: u64) {
         debug_assert!(!self.contains(offset), "an offset is added once");
         let at = self.place(offset);
         let follows = at > 0 && self.0[at - 1].end == offset;
@@ -60,7 +60,7 @@ impl Offsets {
     }
 
     /// Removes an offset, and returns whether it was there.
-    pub(super) fn remove(&mut self, offset: u64) -> bool {
+    pub(crate) fn remove(&mut self, offset: u64) -> bool {
         let at = self.place(offset);
         let Some(range) = self.0.get_mut(at).filter(|range| range.start <= offset) else { return false };
         match (range.start == offset, range.end == offset + 1) {
@@ -84,7 +84,7 @@ impl Offsets {
         self.0[self.place(offset)..].iter().map(move |range| range.start.max(offset)..range.end)
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, self.0.len() as u64);
         // Each range is stored as its distance from the lowest possible start, and its length less one. So any bytes
         // decode to ascending ranges that don't touch.
@@ -97,7 +97,7 @@ impl Offsets {
     }
 
     /// Reads a set of offsets below `next`.
-    pub(super) fn decode(reader: &mut Reader, next: u64) -> Result<Self, CodecError> {
+    pub(crate) fn decode(reader: &mut Reader, next: u64) -> Result<Self, CodecError> {
         let count = reader.count(2)?;
         let mut lowest = 0;
         let mut ranges = SmallVec::with_capacity(count);

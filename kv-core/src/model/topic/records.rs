@@ -150,12 +150,12 @@ pub struct Pending {
 
 impl Pending {
     /// Whether a consumer has it, and its visibility time lasts.
-    pub(super) fn is_running(&self, now: LogTime) -> bool {
+    pub(crate) fn is_running(&self, now: LogTime) -> bool {
         self.token != 0 && self.due > now
     }
 
     /// Whether it is due through no fault of its own: it was released, revived by an operator, or voided by a restore.
-    pub(super) fn is_untried(&self) -> bool {
+    pub(crate) fn is_untried(&self) -> bool {
         self.due == LogTime(0)
     }
 }
@@ -168,12 +168,12 @@ impl Group {
     }
 
     /// The place of an offset among the pending ones.
-    pub(super) fn find(&self, offset: u64) -> Result<usize, usize> {
+    pub(crate) fn find(&self, offset: u64) -> Result<usize, usize> {
         self.pending.binary_search_by_key(&offset, |pending| pending.offset)
     }
 
     /// Adds a pending delivery, or replaces the one of its offset.
-    pub(super) fn set(&mut self, pending: Pending) {
+    pub(crate) fn set(&mut self, pending: Pending) {
         match self.find(pending.offset) {
             Ok(at) => self.pending[at] = pending,
             Err(at) => self.pending.insert(at, pending),
@@ -181,25 +181,25 @@ impl Group {
     }
 
     /// The place of the delivery that this token holds.
-    pub(super) fn held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
+    pub(crate) fn held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
         let at = self.find(offset).map_err(|_| Refusal::Late)?;
         let pending = &self.pending[at];
         if token == 0 || pending.token != token { Err(Refusal::Late) } else { Ok(at) }
     }
 
     /// The number of pending deliveries that a claim may take.
-    pub(super) fn count_due(&self, now: LogTime) -> usize {
+    pub(crate) fn count_due(&self, now: LogTime) -> usize {
         self.pending.iter().filter(|pending| pending.due <= now).count()
     }
 
     /// A bound on the pending deliveries of a record, which costs no decoding.
-    pub(super) fn pending_at_most(entry: &Entry) -> usize {
+    pub(crate) fn pending_at_most(entry: &Entry) -> usize {
         entry.value.as_bytes().len() / PENDING_BYTES
     }
 
     /// Its record, which will be written at this revision. Pending deliveries have a fixed width, because each command
     /// of a consumer reads and writes them all.
-    pub(super) fn encode(&self, revision: Revision) -> Vec<u8> {
+    pub(crate) fn encode(&self, revision: Revision) -> Vec<u8> {
         let mut out = Vec::with_capacity(48 + PENDING_BYTES * self.pending.len());
         put_u32(&mut out, GROUP_FORMAT);
         put_varint(&mut out, revision.0);

@@ -19,7 +19,7 @@ use crate::model::{
 };
 
 /// A record that names its topic.
-pub(super) trait Record: Sized {
+pub(crate) trait Record: Sized {
     /// The first bytes: its kind, and the version of its format.
     const FORMAT: [u8; 4];
 

@@ -11,12 +11,13 @@ use crate::{
     model::{
         command::Command,
         error::{Error, RETRY_MUCH_LATER_MS},
-        topic::{Awaited, Moment, Partition, TopicAction, WAIT_MILLIS_MAX, Wait},
+        topic::{Awaited, Partition, TopicAction, WAIT_MILLIS_MAX, Wait},
         types::{LogTime, RequestId, Time},
     },
     replica::{consensus::Consensus, machine::Machine},
     state::Tree,
     storage::disk::StoreError,
+    topics::Moment,
     turn::{
         Context,
         fetch::{FetchNumber, KEY_MISSES_MAX, Purpose},

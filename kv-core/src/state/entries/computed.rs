@@ -12,10 +12,11 @@ use crate::{
         },
         counter,
         refusal::Refusal,
-        topic::{Expired, Lookup, Partition, PlannedWrite, TopicResult, after_expiry},
+        topic::{Partition, TopicResult},
         types::{Revision, Value},
     },
     storage::disk::StoreError,
+    topics::{Expired, Lookup, PlannedWrite, after_expiry},
 };
 
 /// The result of the command on a topic, and the revision of each increment.

@@ -7,7 +7,6 @@ use crate::{
             Action, Condition, Lifetime, Previous, Transacted, Transaction, Write, counter,
             two_phase::{Change, Granted},
         },
-        topic::Lookup,
         transaction::TRANSACTION_BYTES_MAX,
         types::{Entry, Key, LogTime, Revision, Ttl, Value},
     },
@@ -20,6 +19,7 @@ use crate::{
         sessions::Remembered,
     },
     storage::disk::StoreError,
+    topics::Lookup,
 };
 
 /// The parts of a state that a write changes, for the time of one command.

@@ -1,13 +1,15 @@
 //! The state header: the part of a shard's state that is in no record.
 
-use crate::model::{
-    backup::{BackupNotes, Restore},
-    configuration::Configuration,
-    level::Level,
-    ring,
-    shard_map::{self, DroppedChild, Split},
-    topic::Moment,
-    types::{Digest, Epoch, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, Term},
+use crate::{
+    model::{
+        backup::{BackupNotes, Restore},
+        configuration::Configuration,
+        level::Level,
+        ring,
+        shard_map::{self, DroppedChild, Split},
+        types::{Digest, Epoch, Generation, Key, LogIndex, LogTime, Position, Revision, SessionId, Term},
+    },
+    topics::Moment,
 };
 
 /// The numbers of sessions that a shard gives begin with its id, above so many bits. Shards of the founding count from

@@ -8,14 +8,13 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    command::{Claimed, Failure, Settlement, TopicResult, Verdict},
     draft::{Draft, Planned},
-    keys::Name,
-    records::{DEAD_MAX, Group, PENDING_MAX, Pending},
     retries::{RETRIES_PENDING_MAX, places_for_returns},
-    small_records::Reasons,
 };
-use crate::model::types::{LogTime, Ttl};
+use crate::model::{
+    topic::{Claimed, DEAD_MAX, Failure, Group, Name, PENDING_MAX, Pending, Reasons, Settlement, TopicResult, Verdict},
+    types::{LogTime, Ttl},
+};
 
 /// A group while a command changes it.
 struct Change<'a> {

@@ -3,14 +3,12 @@
 //!
 //! This file has the commands of operators. [`super::publishing`] and [`super::claims`] have those of clients.
 
-use super::{
-    command::{TopicAction, TopicCommand, TopicResult},
-    draft::{Draft, Lookup, Moment, Planned, PlannedWrite},
-    keys::Name,
-    records::{GROUPS_MAX, Group, PENDING_MAX, Pending},
-    small_records::Reasons,
+use super::draft::{Draft, Lookup, Moment, Planned, PlannedWrite};
+use crate::model::{
+    refusal::Refusal,
+    topic::{GROUPS_MAX, Group, Name, PENDING_MAX, Pending, Reasons, TopicAction, TopicCommand, TopicResult},
+    types::LogTime,
 };
-use crate::model::{refusal::Refusal, types::LogTime};
 
 /// The writes of a command, to be done in this order, and its result. Of the refusals only `Again` has writes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,13 +4,11 @@
 //! One that it misses only makes a turn wait for the disk.
 
 use super::{
-    command::{OFFSETS_MAX, Publishing, TopicAction, Verdict},
     draft::{Draft, Lookup, Moment},
-    extra::Amount,
-    keys::{KeyKind, Name, Partition, Slot},
-    records::{Group, PENDING_MAX},
     retries::{RETRIES_PENDING_MAX, returns_per_command},
-    small_records::Timer,
+};
+use crate::model::topic::{
+    Amount, Group, KeyKind, Name, OFFSETS_MAX, PENDING_MAX, Partition, Publishing, Slot, Timer, TopicAction, Verdict,
 };
 
 /// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell

@@ -12,6 +12,7 @@ use crate::model::{
     codec::{Reader, hex},
     level::Level,
     refusal::Refusal,
+    topic::*,
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 

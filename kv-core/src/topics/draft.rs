@@ -9,17 +9,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{
-    command::OFFSETS_MAX,
-    extra::Extra,
-    keys::{Name, Partition},
-    offsets::NUMBER_MAX,
-    records::{Group, Head},
-    small_records::{Pin, Record},
-};
 use crate::model::{
     level::Level,
     refusal::Refusal,
+    topic::{Extra, Group, Head, NUMBER_MAX, Name, OFFSETS_MAX, Partition, Pin, Record},
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 

@@ -2,14 +2,12 @@
 //!
 //! Invariant: a delayed message counts for the limits from its publish on. So its timer never meets a full partition.
 
-use super::{
-    command::{Publication, Publishing},
-    draft::{Draft, Planned, PlannedWrite},
-    extra::Amount,
-    keys::Slot,
-    small_records::Timer,
+use super::draft::{Draft, Planned, PlannedWrite};
+use crate::model::{
+    refusal::Refusal,
+    topic::{Amount, Publication, Publishing, Slot, Timer},
+    types::Value,
 };
-use crate::model::{refusal::Refusal, types::Value};
 
 impl Draft<'_> {
     /// Returns the offset of the first message.

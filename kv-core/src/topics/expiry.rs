@@ -3,13 +3,10 @@
 //! Invariant: a timer of a topic that exists fires exactly once. If the partition can't take it, as in the middle of an
 //! import, the timer starts again.
 
-use super::{
-    draft::{Draft, Lookup, Moment, Planned, PlannedWrite},
-    keys::{KeyKind, Partition, Slot},
-    small_records::{Pin, Timer},
-};
+use super::draft::{Draft, Lookup, Moment, Planned, PlannedWrite};
 use crate::model::{
     level::Level,
+    topic::{KeyKind, Partition, Pin, Slot, Timer},
     types::{Entry, Key, Ttl},
 };
 

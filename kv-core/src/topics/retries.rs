@@ -9,15 +9,11 @@
 //! Invariant: the retries of a pin, of a group and of the partition are those that have a timer or an entry in a
 //! return queue.
 
-use super::{
-    command::OFFSETS_MAX,
-    draft::{Draft, Planned, PlannedWrite},
-    keys::{Name, Slot},
-    offsets::NUMBER_MAX,
-    records::{Group, PENDING_MAX, Pending},
-    small_records::{Pin, Retry, Timer},
+use super::draft::{Draft, Planned, PlannedWrite};
+use crate::model::{
+    topic::{Group, NUMBER_MAX, Name, OFFSETS_MAX, PENDING_MAX, Pending, Pin, Retry, Slot, Timer},
+    types::LogTime,
 };
-use crate::model::types::LogTime;
 
 /// Most retries that wait in a group's record. Further ones wait in timers, or in its return queue once they are due.
 pub const RETRIES_PENDING_MAX: usize = 128;
