@@ -13,7 +13,7 @@ use kv_core::{
 };
 use kv_proto::{
     CLUSTER, PROTOCOL,
-    v1::{self, envelope::Content, peer_server::Peer},
+    v1::{self, envelope::Content},
 };
 use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -65,14 +65,12 @@ struct AcceptedPeer {
     level: Level,
 }
 
-#[tonic::async_trait]
-impl Peer for PeerService {
-    type ExchangeStream = ReceiverStream<Result<v1::Envelope, Status>>;
-
-    async fn exchange(
-        &self,
+/// The methods of the service `Peer`.
+impl PeerService {
+    pub(crate) async fn exchange(
+        self: Arc<Self>,
         request: Request<Streaming<v1::Envelope>>,
-    ) -> Result<Response<Self::ExchangeStream>, Status> {
+    ) -> Result<Response<ReceiverStream<Result<v1::Envelope, Status>>>, Status> {
         let origin = Origin::of(request.extensions());
         let mut inbound = request.into_inner();
         let hello = match timeout(HELLO_WAIT, inbound.message()).await {
@@ -103,7 +101,10 @@ impl Peer for PeerService {
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }
 
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
+    pub(crate) async fn join(
+        self: Arc<Self>,
+        request: Request<v1::JoinRequest>,
+    ) -> Result<Response<v1::JoinResponse>, Status> {
         if !membership::is_supported(&self.shared) {
             return Err(unknown_call());
         }

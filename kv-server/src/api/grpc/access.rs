@@ -9,7 +9,7 @@ use kv_core::{
 };
 use kv_proto::{
     limits::{CONFIRM_WAIT, DEADLINE_MAX},
-    v1::{self, access_server::Access, change_user_request::Change, peer_access_server::PeerAccess},
+    v1::{self, change_user_request::Change},
 };
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
@@ -39,10 +39,10 @@ impl AccessService {
     }
 }
 
-#[tonic::async_trait]
-impl Access for AccessService {
-    async fn change_user(
-        &self,
+/// The methods of the service `Access`.
+impl AccessService {
+    pub(super) async fn change_user(
+        self: Arc<Self>,
         request: Request<v1::ChangeUserRequest>,
     ) -> Result<Response<v1::ChangeUserResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -54,8 +54,8 @@ impl Access for AccessService {
         .await
     }
 
-    async fn list_users(
-        &self,
+    pub(super) async fn list_users(
+        self: Arc<Self>,
         request: Request<v1::ListUsersRequest>,
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -69,7 +69,10 @@ impl Access for AccessService {
         .await
     }
 
-    async fn list_acts(&self, request: Request<v1::ListActsRequest>) -> Result<Response<v1::ListActsResponse>, Status> {
+    pub(super) async fn list_acts(
+        self: Arc<Self>,
+        request: Request<v1::ListActsRequest>,
+    ) -> Result<Response<v1::ListActsResponse>, Status> {
         let caller = Caller::of(request.extensions());
         self.counted(async {
             Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &caller, true).await?.acts })
@@ -78,9 +81,12 @@ impl Access for AccessService {
     }
 }
 
-#[tonic::async_trait]
-impl PeerAccess for AccessService {
-    async fn apply(&self, request: Request<v1::LedgerRequest>) -> Result<Response<v1::LedgerResponse>, Status> {
+/// The methods of the service `PeerAccess`.
+impl AccessService {
+    pub(super) async fn apply(
+        self: Arc<Self>,
+        request: Request<v1::LedgerRequest>,
+    ) -> Result<Response<v1::LedgerResponse>, Status> {
         let v1::LedgerRequest { command, wants_acts } = request.into_inner();
         let applied = match UserStoreCommand::decode(&mut Reader::new(command)) {
             Ok(command) => membership::apply_to_user_store(&self.shared, command, wants_acts, true).await,
@@ -89,7 +95,10 @@ impl PeerAccess for AccessService {
         applied.map(Response::new).map_err(|error| error_to_status(&error))
     }
 
-    async fn confirm(&self, request: Request<v1::ConfirmRequest>) -> Result<Response<v1::ConfirmResponse>, Status> {
+    pub(super) async fn confirm(
+        self: Arc<Self>,
+        request: Request<v1::ConfirmRequest>,
+    ) -> Result<Response<v1::ConfirmResponse>, Status> {
         let v1::ConfirmRequest { node, version } = request.into_inner();
         user_store::check_tls(&self.shared).map_err(|error| error_to_status(&error))?;
         if node != self.shared.identity.node().0

@@ -15,7 +15,7 @@ use kv_proto::{
         transaction_from_wire, unexpected_answer,
     },
     limits::{BACKUP_READS_MAX, DEADLINE_DEFAULT},
-    v1::{self, BackupStepKind, backup_server::Backup},
+    v1::{self, BackupStepKind},
 };
 use tonic::{Request, Response, Status};
 
@@ -33,9 +33,12 @@ pub(super) struct BackupService {
     pub(super) shared: Arc<Shared>,
 }
 
-#[tonic::async_trait]
-impl Backup for BackupService {
-    async fn run_steps(&self, request: Request<v1::RunStepsRequest>) -> Result<Response<v1::RunStepsResponse>, Status> {
+/// The methods of the service `Backup`.
+impl BackupService {
+    pub(super) async fn run_steps(
+        self: Arc<Self>,
+        request: Request<v1::RunStepsRequest>,
+    ) -> Result<Response<v1::RunStepsResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let v1::RunStepsRequest { cut, steps } = request.into_inner();
         let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
@@ -47,8 +50,9 @@ impl Backup for BackupService {
                 let security = &self.shared.security;
                 security.audit.begin(caller.line(security, "take a backup")).end(None);
             }
+            let service = &*self;
             let results = steps.iter().map(|step| async move {
-                self.ask(ShardId(step.shard), BackupRequest::Step(CutId(cut), backup_step_from_wire(step)?)).await
+                service.ask(ShardId(step.shard), BackupRequest::Step(CutId(cut), backup_step_from_wire(step)?)).await
             });
             Ok(v1::RunStepsResponse {
                 results: join_all(results).await.into_iter().map(backup_result_to_wire).collect(),
@@ -57,14 +61,17 @@ impl Backup for BackupService {
         .await
     }
 
-    async fn note_backup(&self, request: Request<v1::NoteBackupRequest>) -> Result<Response<v1::NoteResponse>, Status> {
+    pub(super) async fn note_backup(
+        self: Arc<Self>,
+        request: Request<v1::NoteBackupRequest>,
+    ) -> Result<Response<v1::NoteResponse>, Status> {
         let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
         let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
         self.counted(self.note(META_SHARD, Note { notes, ..Note::default() })).await
     }
 
-    async fn note_restore(
-        &self,
+    pub(super) async fn note_restore(
+        self: Arc<Self>,
         request: Request<v1::NoteRestoreRequest>,
     ) -> Result<Response<v1::NoteResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -93,8 +100,8 @@ impl Backup for BackupService {
         .await
     }
 
-    async fn put_restored(
-        &self,
+    pub(super) async fn put_restored(
+        self: Arc<Self>,
         request: Request<v1::PutRestoredRequest>,
     ) -> Result<Response<v1::PutRestoredResponse>, Status> {
         let caller = Caller::of(request.extensions());

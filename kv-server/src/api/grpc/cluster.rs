@@ -1,9 +1,12 @@
 //! The service `Cluster`: the map and its changes, the status of this node, transfers of leadership, and operations that
 //! change the members or move replicas.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use futures_util::{Stream, StreamExt, stream};
+use futures_util::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
 use kv_core::{
     error::Error,
     io::{Operation, Request as CoreRequest},
@@ -12,7 +15,7 @@ use kv_core::{
     types::{MapVersion, NodeId, RequestId, ShardId},
     users::Need,
 };
-use kv_proto::v1::{self, cluster_server::Cluster};
+use kv_proto::v1;
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 
@@ -36,19 +39,20 @@ pub(super) struct ClusterService {
     pub(super) shared: Arc<Shared>,
 }
 
-#[tonic::async_trait]
-impl Cluster for ClusterService {
-    type WatchTopologyStream = Pin<Box<dyn Stream<Item = Result<v1::TopologyResponse, Status>> + Send>>;
-
-    async fn topology(&self, request: Request<v1::TopologyRequest>) -> Result<Response<v1::TopologyResponse>, Status> {
+/// The methods of the service `Cluster`.
+impl ClusterService {
+    pub(super) async fn topology(
+        self: Arc<Self>,
+        request: Request<v1::TopologyRequest>,
+    ) -> Result<Response<v1::TopologyResponse>, Status> {
         let map = self.shared.view.known_map().map_err(|error| error_to_status(&error))?;
         Ok(Response::new(topology(&self.shared, &map, MapVersion(request.get_ref().changes_since))))
     }
 
-    async fn watch_topology(
-        &self,
+    pub(super) async fn watch_topology(
+        self: Arc<Self>,
         request: Request<v1::WatchTopologyRequest>,
-    ) -> Result<Response<Self::WatchTopologyStream>, Status> {
+    ) -> Result<Response<BoxStream<'static, Result<v1::TopologyResponse, Status>>>, Status> {
         let have = request.get_ref().map_version;
         let shared = Arc::clone(&self.shared);
         let closing = shared.lifecycle.closing.clone().cancelled_owned();
@@ -69,7 +73,10 @@ impl Cluster for ClusterService {
         Ok(Response::new(Box::pin(stream::select(maps, revoked).take_until(closing))))
     }
 
-    async fn status(&self, request: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+    pub(super) async fn status(
+        self: Arc<Self>,
+        request: Request<v1::StatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
         let mut status = status::of_node(&self.shared).await.map_err(|error| error_to_status(&error))?;
         if let Some(vitals) = &mut status.vitals {
             let caller = Caller::of(request.extensions());
@@ -78,8 +85,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(status))
     }
 
-    async fn transfer_leader(
-        &self,
+    pub(super) async fn transfer_leader(
+        self: Arc<Self>,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -96,8 +103,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
-    async fn change_node(
-        &self,
+    pub(super) async fn change_node(
+        self: Arc<Self>,
         request: Request<v1::ChangeNodeRequest>,
     ) -> Result<Response<v1::ChangeNodeResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -109,8 +116,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }
 
-    async fn plan_replicas(
-        &self,
+    pub(super) async fn plan_replicas(
+        self: Arc<Self>,
         request: Request<v1::PlanReplicasRequest>,
     ) -> Result<Response<v1::PlanReplicasResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -122,8 +129,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(v1::PlanReplicasResponse {}))
     }
 
-    async fn accept_plan(
-        &self,
+    pub(super) async fn accept_plan(
+        self: Arc<Self>,
         request: Request<v1::AcceptPlanRequest>,
     ) -> Result<Response<v1::AcceptPlanResponse>, Status> {
         let caller = Caller::of(request.extensions());
@@ -132,7 +139,10 @@ impl Cluster for ClusterService {
         Ok(Response::new(v1::AcceptPlanResponse {}))
     }
 
-    async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteResponse>, Status> {
+    pub(super) async fn invite(
+        self: Arc<Self>,
+        request: Request<v1::InviteRequest>,
+    ) -> Result<Response<v1::InviteResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let host = &request.get_ref().host;
         let invited = async {
@@ -148,8 +158,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(v1::InviteResponse {}))
     }
 
-    async fn change_policy(
-        &self,
+    pub(super) async fn change_policy(
+        self: Arc<Self>,
         request: Request<v1::ChangePolicyRequest>,
     ) -> Result<Response<v1::ChangePolicyResponse>, Status> {
         if self.shared.identity.level < Level::POLICY {
@@ -166,8 +176,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(response))
     }
 
-    async fn split_shard(
-        &self,
+    pub(super) async fn split_shard(
+        self: Arc<Self>,
         request: Request<v1::SplitShardRequest>,
     ) -> Result<Response<v1::SplitShardResponse>, Status> {
         let caller = Caller::of(request.extensions());

@@ -7,7 +7,7 @@ use kv_core::error::{Error, ErrorKind};
 use kv_proto::{
     CLUSTER, HERE_ONLY,
     limits::DEADLINE_DEFAULT,
-    v1::{self, kv_server::Kv, op::Operation, result::Result as Answered},
+    v1::{self, op::Operation, result::Result as Answered},
 };
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
 
@@ -44,7 +44,7 @@ impl KvService {
         Ok(if metadata.contains_key(HERE_ONLY) { self.gateway.clone().here_only() } else { self.gateway.clone() })
     }
 
-    /// Opens a stream of watches. The node's route for that is [`watch_route`](super::watch_route).
+    /// Opens a stream of watches, for [`watch_route`](super::watch_route).
     pub(super) fn open_watches(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<WatchStream, Status> {
         let (metadata, extensions, requests) = request.into_parts();
         Ok(WatchStream::open(self.gateway(&metadata, Method::Watch)?, Caller::of(&extensions), requests))
@@ -86,16 +86,12 @@ fn mismatch() -> Status {
     ))
 }
 
-#[tonic::async_trait]
-impl Kv for KvService {
-    type BatchStream = BoxStream<'static, Result<v1::BatchResponseMessage, Status>>;
-    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
-    type WatchStream = WatchStream;
-
-    async fn batch(
-        &self,
+/// The methods of the service `Kv`.
+impl KvService {
+    pub(super) async fn batch(
+        self: Arc<Self>,
         request: Request<Streaming<v1::BatchRequestMessage>>,
-    ) -> Result<Response<Self::BatchStream>, Status> {
+    ) -> Result<Response<BoxStream<'static, Result<v1::BatchResponseMessage, Status>>>, Status> {
         let connection = request.extensions().get::<Arc<ConnectionState>>().cloned();
         // The listener creates this state for every connection.
         let connection = connection.ok_or_else(|| Status::internal("the connection has no state"))?;
@@ -104,23 +100,32 @@ impl Kv for KvService {
         Ok(Response::new(Box::pin(answers)))
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+    pub(super) async fn get(
+        self: Arc<Self>,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetResponse>, Status> {
         match self.call(request.map(Operation::Get)).await? {
             Answered::Get(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
     }
 
-    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+    pub(super) async fn put(
+        self: Arc<Self>,
+        request: Request<v1::PutRequest>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
         self.write(request.map(Operation::Put)).await
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+    pub(super) async fn delete(
+        self: Arc<Self>,
+        request: Request<v1::DeleteRequest>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
         self.write(request.map(Operation::Delete)).await
     }
 
-    async fn open_session(
-        &self,
+    pub(super) async fn open_session(
+        self: Arc<Self>,
         request: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionResponse>, Status> {
         match self.call(request.map(Operation::OpenSession)).await? {
@@ -129,33 +134,42 @@ impl Kv for KvService {
         }
     }
 
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
+    pub(super) async fn scan(
+        self: Arc<Self>,
+        request: Request<v1::ScanRequest>,
+    ) -> Result<Response<BoxStream<'static, Result<v1::ScanResponse, Status>>>, Status> {
         let (metadata, extensions, scan) = request.into_parts();
         let pages = self.gateway(&metadata, Method::Scan)?.scan(Caller::of(&extensions), scan);
         let pages = pages.map_err(|error| error_to_status(&error))?;
         Ok(Response::new(pages.map_err(|error| error_to_status(&error)).boxed()))
     }
 
-    async fn put_with_ttl(
-        &self,
+    pub(super) async fn put_with_ttl(
+        self: Arc<Self>,
         request: Request<v1::PutWithTtlRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
         self.write(request.map(Operation::PutWithTtl)).await
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::WriteResponse>, Status> {
+    pub(super) async fn renew(
+        self: Arc<Self>,
+        request: Request<v1::RenewRequest>,
+    ) -> Result<Response<v1::WriteResponse>, Status> {
         self.write(request.map(Operation::Renew)).await
     }
 
-    async fn get_ttl(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetTtlResponse>, Status> {
+    pub(super) async fn get_ttl(
+        self: Arc<Self>,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<v1::GetTtlResponse>, Status> {
         match self.call(request.map(Operation::GetTtl)).await? {
             Answered::GetTtl(response) => Ok(Response::new(response)),
             _ => Err(mismatch()),
         }
     }
 
-    async fn increment(
-        &self,
+    pub(super) async fn increment(
+        self: Arc<Self>,
         request: Request<v1::IncrementRequest>,
     ) -> Result<Response<v1::IncrementResponse>, Status> {
         match self.call(request.map(Operation::Increment)).await? {
@@ -164,15 +178,17 @@ impl Kv for KvService {
         }
     }
 
-    async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+    pub(super) async fn transact(
+        self: Arc<Self>,
+        request: Request<v1::TransactRequest>,
+    ) -> Result<Response<v1::TransactResponse>, Status> {
         self.transaction(request.map(Operation::Transact)).await
     }
 
-    async fn execute(&self, request: Request<v1::ExecuteRequest>) -> Result<Response<v1::TransactResponse>, Status> {
+    pub(super) async fn execute(
+        self: Arc<Self>,
+        request: Request<v1::ExecuteRequest>,
+    ) -> Result<Response<v1::TransactResponse>, Status> {
         self.transaction(request.map(|request| Operation::Execute(Box::new(request)))).await
-    }
-
-    async fn watch(&self, request: Request<Streaming<v1::WatchRequest>>) -> Result<Response<WatchStream>, Status> {
-        self.open_watches(request).map(Response::new)
     }
 }

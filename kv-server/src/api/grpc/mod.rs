@@ -7,25 +7,29 @@ mod health;
 mod kv;
 mod kv_stream;
 mod kv_watch;
+mod routes;
 mod topics;
 mod watch_route;
 
 use std::sync::Arc;
 
+use axum::Router;
 use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX},
-    v1::{
-        access_server::AccessServer, backup_server::BackupServer, cluster_server::ClusterServer, kv_server::KvServer,
-        peer_access_server::PeerAccessServer, peer_server::PeerServer, topics_server::TopicsServer,
-    },
+    methods::Method,
 };
 use prost::Message;
 use prost_types::FileDescriptorSet;
-use tonic::{codec::CompressionEncoding, service::Routes};
+use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
 use self::{
-    access::AccessService, backup::BackupService, cluster::ClusterService, health::HealthService, kv::KvService,
+    access::AccessService,
+    backup::BackupService,
+    cluster::ClusterService,
+    health::HealthService,
+    kv::KvService,
+    routes::{Limits, ServiceRoutes},
 };
 use crate::{
     access::guard,
@@ -45,14 +49,15 @@ use crate::{
 /// Longest request of a health check, which needs no certificate. It has only a service's name.
 const HEALTH_BYTES_MAX: usize = 4 * 1024;
 
+const STORE_LIMITS: Limits =
+    Limits { takes_gzip: true, request_bytes_max: Some(MESSAGE_BYTES_MAX), response_bytes_max: None };
+
 /// Serves clients until the node closes.
 pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let health = HealthServer::new(HealthService { lifecycle: Arc::clone(&shared.lifecycle) })
         .max_decoding_message_size(HEALTH_BYTES_MAX);
-    let access =
-        AccessServer::new(AccessService { shared: Arc::clone(&shared) }).accept_compressed(CompressionEncoding::Gzip);
-    let backup = BackupServer::new(BackupService { shared: Arc::clone(&shared) });
-    let routes = store_routes(&shared).add_service(health).add_service(access).add_service(backup);
+    let router = backup_routes(access_routes(store_routes(&shared), &shared), &shared);
+    let routes = Routes::from(router).add_service(health);
     let reflection = "the committed descriptors decode";
     let routes = routes.add_service(descriptions().build_v1().expect(reflection));
     let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));
@@ -63,17 +68,11 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
 
 /// Serves peers until the node closes.
 pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
-    let peer = PeerServer::new(PeerService { shared: Arc::clone(&shared) })
-        .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    let server = http2::server(PEER_PENDING_RESETS_MAX).layer(CountCalls { closing: None });
-    let access = PeerAccessServer::new(AccessService { shared: Arc::clone(&shared) });
     // With TLS, nodes pass calls on at this port.
-    let routes = if shared.security.tls.is_some() {
-        store_routes(&shared).add_service(peer).add_service(access)
-    } else {
-        Routes::new(peer)
-    };
+    let router =
+        if shared.security.tls.is_some() { peer_access_routes(store_routes(&shared), &shared) } else { no_routes() };
+    let routes = Routes::from(peer_routes(router, &shared));
+    let server = http2::server(PEER_PENDING_RESETS_MAX).layer(CountCalls { closing: None });
     let own = Arc::clone(&shared);
     let frames = OtherProtocol {
         first_byte: PREFACE[0],
@@ -83,22 +82,103 @@ pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
         .await;
 }
 
+/// A router that answers every call with `Unimplemented`.
+fn no_routes() -> Router {
+    Routes::default().into_axum_router()
+}
+
 /// The services `Kv`, `Topics` and `Cluster`.
-fn store_routes(shared: &Arc<Shared>) -> Routes {
-    // Responses are not compressed: it would cost more CPU than the saved bandwidth is worth.
+fn store_routes(shared: &Arc<Shared>) -> Router {
     let service = Arc::new(KvService::new(shared));
-    let kv = KvServer::from_arc(Arc::clone(&service))
-        .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let topics = TopicsServer::from_arc(Arc::clone(&service))
-        .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let cluster = ClusterServer::new(ClusterService { shared: Arc::clone(shared) })
-        .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let watch = axum::routing::any(move |call| async move { watch_route::serve(&service, call).await });
-    Routes::new(kv).add_service(topics).add_service(cluster).into_axum_router().route("/kv.v1.Kv/Watch", watch).into()
+    let router = kv_routes(no_routes(), Arc::clone(&service));
+    cluster_routes(topic_routes(router, service), shared)
+}
+
+fn kv_routes(router: Router, service: Arc<KvService>) -> Router {
+    let limits = Limits { response_bytes_max: Some(MESSAGE_BYTES_MAX), ..STORE_LIMITS };
+    ServiceRoutes::new(router, Arc::clone(&service), limits)
+        .streaming(Method::Batch, KvService::batch)
+        .unary(Method::Get, KvService::get)
+        .unary(Method::GetTtl, KvService::get_ttl)
+        .unary(Method::Put, KvService::put)
+        .unary(Method::PutWithTtl, KvService::put_with_ttl)
+        .unary(Method::Delete, KvService::delete)
+        .unary(Method::Renew, KvService::renew)
+        .unary(Method::Increment, KvService::increment)
+        .unary(Method::Transact, KvService::transact)
+        .unary(Method::Execute, KvService::execute)
+        .unary(Method::OpenSession, KvService::open_session)
+        .server_streaming(Method::Scan, KvService::scan)
+        .route(Method::Watch, watch_route::route(service))
+        .finish()
+}
+
+fn topic_routes(router: Router, service: Arc<KvService>) -> Router {
+    ServiceRoutes::new(router, service, STORE_LIMITS)
+        .unary(Method::CreateTopic, KvService::create_topic)
+        .unary(Method::DescribeTopic, KvService::describe_topic)
+        .unary(Method::ListTopics, KvService::list_topics)
+        .unary(Method::DeleteTopic, KvService::delete_topic)
+        .unary(Method::Publish, KvService::publish)
+        .unary(Method::PublishWith, KvService::publish_with)
+        .server_streaming(Method::Subscribe, KvService::subscribe)
+        .unary(Method::Claim, KvService::claim)
+        .unary(Method::Ack, KvService::ack)
+        .unary(Method::Fail, KvService::fail)
+        .finish()
+}
+
+fn cluster_routes(router: Router, shared: &Arc<Shared>) -> Router {
+    let service = Arc::new(ClusterService { shared: Arc::clone(shared) });
+    ServiceRoutes::new(router, service, STORE_LIMITS)
+        .unary(Method::Topology, ClusterService::topology)
+        .server_streaming(Method::WatchTopology, ClusterService::watch_topology)
+        .unary(Method::Status, ClusterService::status)
+        .unary(Method::TransferLeader, ClusterService::transfer_leader)
+        .unary(Method::ChangeNode, ClusterService::change_node)
+        .unary(Method::PlanReplicas, ClusterService::plan_replicas)
+        .unary(Method::SplitShard, ClusterService::split_shard)
+        .unary(Method::AcceptPlan, ClusterService::accept_plan)
+        .unary(Method::ChangePolicy, ClusterService::change_policy)
+        .unary(Method::Invite, ClusterService::invite)
+        .finish()
+}
+
+fn access_routes(router: Router, shared: &Arc<Shared>) -> Router {
+    let service = Arc::new(AccessService { shared: Arc::clone(shared) });
+    ServiceRoutes::new(router, service, Limits { takes_gzip: true, ..Limits::default() })
+        .unary(Method::ChangeUser, AccessService::change_user)
+        .unary(Method::ListUsers, AccessService::list_users)
+        .unary(Method::ListActs, AccessService::list_acts)
+        .finish()
+}
+
+fn backup_routes(router: Router, shared: &Arc<Shared>) -> Router {
+    let service = Arc::new(BackupService { shared: Arc::clone(shared) });
+    ServiceRoutes::new(router, service, Limits::default())
+        .unary(Method::RunSteps, BackupService::run_steps)
+        .unary(Method::NoteBackup, BackupService::note_backup)
+        .unary(Method::NoteRestore, BackupService::note_restore)
+        .unary(Method::PutRestored, BackupService::put_restored)
+        .finish()
+}
+
+fn peer_routes(router: Router, shared: &Arc<Shared>) -> Router {
+    let service = Arc::new(PeerService { shared: Arc::clone(shared) });
+    let bytes_max = Some(PEER_MESSAGE_BYTES_MAX);
+    let limits = Limits { takes_gzip: false, request_bytes_max: bytes_max, response_bytes_max: bytes_max };
+    ServiceRoutes::new(router, service, limits)
+        .streaming(Method::Exchange, PeerService::exchange)
+        .unary(Method::Join, PeerService::join)
+        .finish()
+}
+
+fn peer_access_routes(router: Router, shared: &Arc<Shared>) -> Router {
+    let service = Arc::new(AccessService { shared: Arc::clone(shared) });
+    ServiceRoutes::new(router, service, Limits::default())
+        .unary(Method::Apply, AccessService::apply)
+        .unary(Method::Confirm, AccessService::confirm)
+        .finish()
 }
 
 fn guarded(routes: Routes, port: Port, shared: &Arc<Shared>) -> Routes {

@@ -1,6 +1,6 @@
 //! The service `Topics`. It only converts: the [gateway](crate::api::gateway::topics) runs the calls.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use kv_client::{
@@ -11,7 +11,7 @@ use kv_client::{
 use kv_proto::{
     limits::DEADLINE_DEFAULT,
     methods::Method,
-    v1::{self, ack_request, topics_server::Topics},
+    v1::{self, ack_request},
 };
 use tonic::{Code, Request, Response, Status};
 
@@ -43,40 +43,53 @@ impl KvService {
     }
 }
 
-#[tonic::async_trait]
-impl Topics for KvService {
-    type SubscribeStream = BoxStream<'static, Result<v1::SubscribeResponse, Status>>;
-
-    async fn create_topic(&self, request: Request<v1::CreateTopicRequest>) -> Answer<v1::CreateTopicResponse> {
+/// The methods of the service `Topics`.
+impl KvService {
+    pub(super) async fn create_topic(
+        self: Arc<Self>,
+        request: Request<v1::CreateTopicRequest>,
+    ) -> Answer<v1::CreateTopicResponse> {
         let (client, v1::CreateTopicRequest { topic, settings }) = self.client(request)?;
         client.topic(topic).create(options_from_wire(settings.unwrap_or_default())).await.map_err(failed)?;
         Ok(Response::new(v1::CreateTopicResponse {}))
     }
 
-    async fn describe_topic(&self, request: Request<v1::DescribeTopicRequest>) -> Answer<v1::DescribeTopicResponse> {
+    pub(super) async fn describe_topic(
+        self: Arc<Self>,
+        request: Request<v1::DescribeTopicRequest>,
+    ) -> Answer<v1::DescribeTopicResponse> {
         let (client, request) = self.client(request)?;
         Ok(Response::new(status_to_wire(&client.topic(request.topic).describe().await.map_err(failed)?)))
     }
 
-    async fn list_topics(&self, request: Request<v1::ListTopicsRequest>) -> Answer<v1::ListTopicsResponse> {
+    pub(super) async fn list_topics(
+        self: Arc<Self>,
+        request: Request<v1::ListTopicsRequest>,
+    ) -> Answer<v1::ListTopicsResponse> {
         let (client, request) = self.client(request)?;
         let topics = client.topics_with_prefix(&request.prefix).await.map_err(failed)?;
         Ok(Response::new(v1::ListTopicsResponse { topics }))
     }
 
-    async fn delete_topic(&self, request: Request<v1::DeleteTopicRequest>) -> Answer<v1::DeleteTopicResponse> {
+    pub(super) async fn delete_topic(
+        self: Arc<Self>,
+        request: Request<v1::DeleteTopicRequest>,
+    ) -> Answer<v1::DeleteTopicResponse> {
         let (client, request) = self.client(request)?;
         client.topic(request.topic).delete().await.map_err(failed)?;
         Ok(Response::new(v1::DeleteTopicResponse {}))
     }
 
-    async fn publish(&self, request: Request<v1::PublishRequest>) -> Answer<v1::PublishResponse> {
+    pub(super) async fn publish(self: Arc<Self>, request: Request<v1::PublishRequest>) -> Answer<v1::PublishResponse> {
         let (client, v1::PublishRequest { topic, values, key }) = self.client(request)?;
         let published = client.topic(topic).publish_batch(values).key(key).await.map_err(failed)?;
         Ok(Response::new(published_to_wire(published)))
     }
 
-    async fn publish_with(&self, request: Request<v1::PublishWithRequest>) -> Answer<v1::PublishResponse> {
+    pub(super) async fn publish_with(
+        self: Arc<Self>,
+        request: Request<v1::PublishWithRequest>,
+    ) -> Answer<v1::PublishResponse> {
         let (client, v1::PublishWithRequest { topic, values, key, delay_ms, id }) = self.client(request)?;
         let mut publish = client.topic(topic).publish_batch(values).key(key);
         if let Some(delay) = optional_time(delay_ms) {
@@ -88,7 +101,10 @@ impl Topics for KvService {
         Ok(Response::new(published_to_wire(publish.await.map_err(failed)?)))
     }
 
-    async fn subscribe(&self, request: Request<v1::SubscribeRequest>) -> Answer<Self::SubscribeStream> {
+    pub(super) async fn subscribe(
+        self: Arc<Self>,
+        request: Request<v1::SubscribeRequest>,
+    ) -> Answer<BoxStream<'static, Result<v1::SubscribeResponse, Status>>> {
         let (gateway, caller, time) = self.begin(&request)?;
         let request = request.into_inner();
         let start = if request.position.is_empty() { Start::Now } else { request.position.parse().map_err(failed)? };
@@ -96,7 +112,7 @@ impl Topics for KvService {
         Ok(Response::new(news.map_ok(news_to_wire).map_err(failed).boxed()))
     }
 
-    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Answer<v1::ClaimResponse> {
+    pub(super) async fn claim(self: Arc<Self>, request: Request<v1::ClaimRequest>) -> Answer<v1::ClaimResponse> {
         let wait_max = timeout_of(request.metadata()).map(|time| time - CLAIM_MARGIN.min(time / 2));
         let (gateway, caller, time) = self.begin(&request)?;
         let mut request = request.into_inner();
@@ -106,7 +122,7 @@ impl Topics for KvService {
         Ok(Response::new(v1::ClaimResponse { deliveries }))
     }
 
-    async fn ack(&self, request: Request<v1::AckRequest>) -> Answer<v1::AckResponse> {
+    pub(super) async fn ack(self: Arc<Self>, request: Request<v1::AckRequest>) -> Answer<v1::AckResponse> {
         let (client, v1::AckRequest { topic, group, ids, verdict }) = self.client(request)?;
         let verdict = match verdict {
             None => Verdict::Done,
@@ -118,7 +134,7 @@ impl Topics for KvService {
         Ok(Response::new(v1::AckResponse { late: id_texts(&late) }))
     }
 
-    async fn fail(&self, request: Request<v1::FailRequest>) -> Answer<v1::AckResponse> {
+    pub(super) async fn fail(self: Arc<Self>, request: Request<v1::FailRequest>) -> Answer<v1::AckResponse> {
         let (client, v1::FailRequest { topic, group, ids, reason, retry_after_ms, dead }) = self.client(request)?;
         let ids = delivery_ids(&ids).map_err(failed)?;
         let nack = nack(&reason, retry_after_ms.map(Duration::from_millis), dead);

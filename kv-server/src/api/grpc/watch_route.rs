@@ -8,6 +8,7 @@
 use std::{
     future::{Ready, ready},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll},
 };
 
@@ -28,7 +29,7 @@ use tonic::{
     server::{Grpc, StreamingService},
 };
 
-use super::{kv::KvService, kv_watch::WatchStream};
+use super::{kv::KvService, kv_watch::WatchStream, routes::Route};
 
 /// First size of the buffer for requests. It grows as they need it.
 const REQUEST_BUFFER_BYTES: usize = 128;
@@ -37,8 +38,15 @@ const PIECE_BYTES: usize = 32 * 1024;
 /// Prefix of each gRPC message: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
 
+pub(super) fn route(service: Arc<KvService>) -> Route {
+    Arc::new(move |call| {
+        let service = Arc::clone(&service);
+        Box::pin(async move { serve(&service, call).await })
+    })
+}
+
 /// Answers a call. tonic decodes its requests and makes the head of the response.
-pub(super) async fn serve(service: &KvService, call: axum::extract::Request) -> http::Response<Body> {
+async fn serve(service: &KvService, call: axum::extract::Request) -> http::Response<Body> {
     let mut opened = None;
     let response = Grpc::new(WatchCodec::default())
         .accept_compressed(CompressionEncoding::Gzip)

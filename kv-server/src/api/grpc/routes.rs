@@ -1,0 +1,236 @@
+//! Routes each gRPC call to its method.
+//!
+//! tonic's generated servers compile all of its framing again for each method. Here tonic sees only boxed requests and
+//! responses. So the framing is compiled once, and each method adds only its messages.
+//!
+//! The methods are plain `async fn`s, not those of the generated traits. `async_trait` gives each method lifetime bounds of
+//! its own, and rustc then proves anew for each that all of the node's state is `Send`. That took a third of its checks.
+
+use std::{any::Any, convert::Infallible, sync::Arc};
+
+use axum::Router;
+use bytes::{Buf, Bytes};
+use futures_util::{
+    StreamExt, TryStreamExt,
+    future::BoxFuture,
+    stream::{BoxStream, Stream},
+};
+use kv_proto::{
+    frame::{self, Frame, FrameCodec},
+    methods::Method,
+};
+use prost::Message;
+use tonic::{
+    Request, Response, Status, Streaming,
+    body::Body,
+    codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codegen::http,
+    server::Grpc,
+};
+use tower::service_fn;
+
+/// The future of a method.
+pub(super) trait Answering<A>: Future<Output = Result<Response<A>, Status>> + Send + 'static {}
+
+impl<A, F: Future<Output = Result<Response<A>, Status>> + Send + 'static> Answering<A> for F {}
+
+/// A method that takes one request.
+type ErasedHandler<A> =
+    Arc<dyn Fn(Request<AnyRequest>) -> BoxFuture<'static, Result<Response<A>, Status>> + Send + Sync>;
+
+/// Answers a call, from its HTTP request to its HTTP response.
+pub(super) type Route = Arc<dyn Fn(axum::extract::Request) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
+
+/// The messages that a service takes and sends.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Limits {
+    /// Whether requests may be compressed. Responses never are: that would cost more CPU than the bandwidth is worth.
+    pub(super) takes_gzip: bool,
+    /// By default tonic's 4 MiB.
+    pub(super) request_bytes_max: Option<usize>,
+    /// By default there is no limit.
+    pub(super) response_bytes_max: Option<usize>,
+}
+
+impl Limits {
+    fn apply_to<C: Codec>(self, codec: C) -> Grpc<C> {
+        let grpc = Grpc::new(codec).apply_max_message_size_config(self.request_bytes_max, self.response_bytes_max);
+        if self.takes_gzip { grpc.accept_compressed(CompressionEncoding::Gzip) } else { grpc }
+    }
+}
+
+/// Adds the methods of a service to a router.
+pub(super) struct ServiceRoutes<S> {
+    router: Router,
+    service: Arc<S>,
+    limits: Limits,
+}
+
+impl<S: Send + Sync + 'static> ServiceRoutes<S> {
+    pub(super) fn new(router: Router, service: Arc<S>, limits: Limits) -> Self {
+        Self { router, service, limits }
+    }
+
+    /// Adds a method with one request and one response.
+    pub(super) fn unary<Q, A, F>(self, method: Method, handler: fn(Arc<S>, Request<Q>) -> F) -> Self
+    where
+        Q: Frame,
+        A: Message + 'static,
+        F: Answering<A>,
+    {
+        let handler = self.erase(handler, erase_response);
+        let route = unary_route(handler, AnyCodec::of::<Q>(), self.limits);
+        self.route(method, route)
+    }
+
+    /// Adds a method with one request and a stream of responses.
+    pub(super) fn server_streaming<Q, A, F>(self, method: Method, handler: fn(Arc<S>, Request<Q>) -> F) -> Self
+    where
+        Q: Frame,
+        A: Message + 'static,
+        F: Answering<BoxStream<'static, Result<A, Status>>>,
+    {
+        let handler = self.erase(handler, |responses| responses.map_ok(erase_response).boxed());
+        let route = server_streaming_route(handler, AnyCodec::of::<Q>(), self.limits);
+        self.route(method, route)
+    }
+
+    /// Adds a method with a stream each way. Such a method reads its requests itself, so tonic must know their type.
+    pub(super) fn streaming<Q, A, R, F>(self, method: Method, handler: fn(Arc<S>, Request<Streaming<Q>>) -> F) -> Self
+    where
+        Q: Frame,
+        A: Message + 'static,
+        R: Stream<Item = Result<A, Status>> + Send + 'static,
+        F: Answering<R>,
+    {
+        let service = Arc::clone(&self.service);
+        let limits = self.limits;
+        let route: Route = Arc::new(move |call| {
+            let service = Arc::clone(&service);
+            Box::pin(async move {
+                let method = service_fn(move |requests| handler(Arc::clone(&service), requests));
+                limits.apply_to(FrameCodec::<A, Q>::default()).streaming(method, call).await
+            })
+        });
+        self.route(method, route)
+    }
+
+    /// Adds a method that does its own framing.
+    pub(super) fn route(mut self, method: Method, route: Route) -> Self {
+        self.router = add_route(self.router, method, route);
+        self
+    }
+
+    pub(super) fn finish(self) -> Router {
+        self.router
+    }
+
+    fn erase<Q: Frame, A: 'static, E: 'static, F: Answering<A>>(
+        &self,
+        handler: fn(Arc<S>, Request<Q>) -> F,
+        erase: fn(A) -> E,
+    ) -> ErasedHandler<E> {
+        let service = Arc::clone(&self.service);
+        Arc::new(move |request| {
+            let service = Arc::clone(&service);
+            Box::pin(async move {
+                let request = request.map(|message| *message.downcast().expect("the route's codec makes this type"));
+                Ok(handler(service, request).await?.map(erase))
+            })
+        })
+    }
+}
+
+fn add_route(router: Router, method: Method, route: Route) -> Router {
+    let path = method.path().expect("only a method with a path gets a route");
+    let service = service_fn(move |call| {
+        let response = route(call);
+        async move { Ok::<_, Infallible>(response.await) }
+    });
+    router.route_service(path, service)
+}
+
+fn unary_route(handler: ErasedHandler<AnyResponse>, codec: AnyCodec, limits: Limits) -> Route {
+    Arc::new(move |call| {
+        let handler = Arc::clone(&handler);
+        Box::pin(async move { limits.apply_to(codec).unary(service_fn(&*handler), call).await })
+    })
+}
+
+fn server_streaming_route(
+    handler: ErasedHandler<BoxStream<'static, Result<AnyResponse, Status>>>,
+    codec: AnyCodec,
+    limits: Limits,
+) -> Route {
+    Arc::new(move |call| {
+        let handler = Arc::clone(&handler);
+        Box::pin(async move { limits.apply_to(codec).server_streaming(service_fn(&*handler), call).await })
+    })
+}
+
+type AnyRequest = Box<dyn Any + Send>;
+type AnyResponse = Box<dyn Encode>;
+
+/// [`Message::encode`], which a trait object can't offer.
+trait Encode: Send {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>);
+}
+
+impl<M: Message> Encode for M {
+    fn encode_into(&self, buffer: &mut EncodeBuf<'_>) {
+        self.encode(buffer).expect("the buffer grows as needed");
+    }
+}
+
+fn erase_response<A: Message + 'static>(response: A) -> AnyResponse {
+    Box::new(response)
+}
+
+/// Decodes the requests of one method, and encodes responses of any type.
+///
+/// The method could not decode its request itself. By then tonic has read the body to its end, and a call that fails
+/// after that may have taken effect as far as the caller is told.
+#[derive(Clone, Copy)]
+struct AnyCodec {
+    decode: fn(Bytes) -> Result<AnyRequest, Status>,
+}
+
+impl AnyCodec {
+    fn of<Q: Frame>() -> Self {
+        Self { decode: |bytes| Ok(Box::new(frame::decode::<Q>(bytes)?)) }
+    }
+}
+
+impl Codec for AnyCodec {
+    type Encode = AnyResponse;
+    type Decode = AnyRequest;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        *self
+    }
+
+    fn decoder(&mut self) -> Self {
+        *self
+    }
+}
+
+impl Encoder for AnyCodec {
+    type Item = AnyResponse;
+    type Error = Status;
+
+    fn encode(&mut self, response: AnyResponse, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        response.encode_into(buffer);
+        Ok(())
+    }
+}
+
+impl Decoder for AnyCodec {
+    type Item = AnyRequest;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<AnyRequest>, Status> {
+        (self.decode)(buffer.copy_to_bytes(buffer.remaining())).map(Some)
+    }
+}
