@@ -14,7 +14,7 @@ pub(crate) mod view;
 
 use std::{panic::AssertUnwindSafe, sync::Arc};
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::BoxFuture};
 use kv_core::{cluster_settings::ClusterSettings, types::NodeId};
 use tokio::sync::watch;
 
@@ -132,7 +132,11 @@ impl Shared {
     where
         Task: Future<Output = ()> + Send + 'static,
     {
-        let task = task(Arc::clone(self));
+        self.spawn_boxed(what, Box::pin(task(Arc::clone(self))));
+    }
+
+    /// It is not generic, so that tokio's code for a task is compiled once.
+    fn spawn_boxed(&self, what: &'static str, task: BoxFuture<'static, ()>) {
         let stop = Arc::clone(&self.stop);
         tokio::spawn(async move {
             if let Err(panic) = AssertUnwindSafe(task).catch_unwind().await {

@@ -75,6 +75,13 @@ impl TestCluster {
         data: Option<PathBuf>,
         mut change: impl FnMut(&mut Config),
     ) -> Result<Self, Failure> {
+        let cluster = Self::launch(nodes, data, &mut change)?;
+        cluster.ready().await?;
+        Ok(cluster)
+    }
+
+    /// Starts the nodes. It is not generic, so that each test compiles only its own `change`.
+    fn launch(nodes: u64, data: Option<PathBuf>, change: &mut dyn FnMut(&mut Config)) -> Result<Self, Failure> {
         let (data, temporary) = match data {
             Some(data) => (data, None),
             None => {
@@ -115,8 +122,6 @@ impl TestCluster {
             let addresses = server.addresses();
             cluster.nodes.insert(id, Slot { config, addresses, server: Some(server) });
         }
-
-        cluster.ready().await?;
         Ok(cluster)
     }
 
