@@ -10,12 +10,9 @@
 //! | [`script`] | runs the golden scripts of `tests/sim/scripts` |
 //! | [`simulator`] | whole clusters with clients and faults, drawn from a seed |
 //! | [`planted`] | plants the bugs of `tests/sim/bugs` in a copy of the sources |
-//! | `protocol_model` | an exhaustive model of transactions over shards; it uses none of the others |
 
 pub mod disk;
 pub mod invariants;
 pub mod planted;
-#[cfg(test)]
-mod protocol_model;
 pub mod script;
 pub mod simulator;

@@ -9,6 +9,7 @@ mod listed_nodes;
 mod log;
 mod manual;
 mod points;
+mod protocol_model;
 mod scenarios;
 mod scripts;
 mod seeds;

@@ -32,7 +32,7 @@
 //!
 //! # Running it
 //!
-//! `cargo test -p kv-sim --lib protocol_model` walks the small scenarios and plants the faults. With `-- --nocapture` it prints
+//! `cargo test --workspace --test sim protocol_model` walks the small scenarios and plants the faults. With `-- --nocapture` it prints
 //! the shortest trace of each fault. With `--release` and `-- --ignored --test-threads 1` it walks the large scenarios.
 
 mod faults;
