@@ -7,8 +7,8 @@
 //! Invariant: clients link no consensus code. They use this crate without its feature `node`: types, ring, map and
 //! router. The feature `files` adds states and their files, for the reader of backups.
 
-// That reader uses few of the items that a node does.
-#![cfg_attr(all(feature = "files", not(feature = "node")), allow(dead_code, unused_imports))]
+// A client uses few of the items that a node does. The others are private then, so that rustc generates no code for them.
+#![cfg_attr(not(feature = "node"), allow(dead_code, unreachable_pub, unused_imports))]
 
 #[macro_use]
 pub mod points;
@@ -24,11 +24,15 @@ mod membership;
 
 mod routing;
 
-#[cfg(feature = "files")]
+#[cfg(feature = "node")]
 pub mod state;
+#[cfg(all(feature = "files", not(feature = "node")))]
+mod state;
 
-#[cfg(feature = "files")]
+#[cfg(feature = "node")]
 pub mod checkpoint;
+#[cfg(all(feature = "files", not(feature = "node")))]
+mod checkpoint;
 
 #[cfg(feature = "node")]
 mod turn;
@@ -43,16 +47,8 @@ pub mod node;
 pub mod testing;
 
 // Other crates name the modules without their layer, as kv-client and kv-server show them in their public types.
-#[cfg(feature = "files")]
-pub use self::storage::{file_tree, log};
-#[cfg(feature = "node")]
 pub use self::{
-    membership::planner,
-    node::recovery,
-    turn::{inbox, io, message, settings},
-};
-pub use self::{
-    membership::{founding, identity, placement},
+    membership::{founding, placement},
     model::{
         cluster_settings, codec, command, configuration, counter, error, leap, level, policy, range, refusal, ring,
         shard_map, types,
@@ -60,12 +56,19 @@ pub use self::{
     routing::{parallel, router, scan, totals, watch},
     storage::disk,
 };
+#[cfg(feature = "node")]
+pub use self::{
+    membership::{identity, planner},
+    node::recovery,
+    storage::{file_tree, log},
+    turn::{inbox, io, message, settings},
+};
 
 /// Backups and restores: their requests, the cut, and the reader of their files.
 pub mod backup {
     #[cfg(feature = "files")]
     pub use crate::{
-        checkpoint::{backup_reader::*, transfer::offers::CHUNK_BYTES_MAX},
+        checkpoint::{backup_reader::*, job::MANIFEST_FILES_MAX, transfer::offers::CHUNK_BYTES_MAX},
         storage::disk::FileSource,
     };
     pub use crate::{model::backup::*, routing::backup_cut::*};

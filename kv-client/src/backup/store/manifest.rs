@@ -13,8 +13,7 @@ use std::{
 };
 
 use kv_core::{
-    backup::{BackupShard, cover_the_ring},
-    checkpoint::job::MANIFEST_FILES_MAX,
+    backup::{BackupShard, MANIFEST_FILES_MAX, cover_the_ring},
     shard_map,
     types::{ClusterId, Digest, LogTime, Position},
 };
