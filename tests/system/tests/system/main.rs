@@ -5,4 +5,5 @@ mod e2e;
 mod layers;
 mod manual;
 mod releases;
+mod shared_builds;
 mod supply_chain;

@@ -237,7 +237,7 @@ fn an_application_that_embeds_the_client_compiles_nothing_of_the_command_line() 
 }
 
 /// The packages that a build compiles, each with its features. One that is compiled in two ways is there twice.
-fn compiled(arguments: &[&str]) -> BTreeSet<String> {
+pub(crate) fn compiled(arguments: &[&str]) -> BTreeSet<String> {
     let format = ["--prefix", "none", "--format", "{p} {f}"];
     let output = cargo().args(["tree", "--locked", "--offline"]).args(arguments).args(format).output();
     let output = output.expect("cargo runs");
@@ -246,15 +246,6 @@ fn compiled(arguments: &[&str]) -> BTreeSet<String> {
     let packages: BTreeSet<_> = tree.lines().map(|line| line.trim_end_matches("(*)").trim().to_owned()).collect();
     assert!(packages.len() > 100, "the tree was not understood: {tree}");
     packages
-}
-
-/// Otherwise the tests would compile again what the tutorial's build has compiled, and one of them runs that build.
-#[test]
-fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
-    let programs = compiled(&["--workspace", "-e", "normal,build"]);
-    let tests = compiled(&["--workspace", "-e", "normal,build,dev"]);
-    let again: Vec<_> = programs.difference(&tests).collect();
-    assert!(again.is_empty(), "tests give these more features; name them in tests/system/Cargo.toml: {again:#?}");
 }
 
 #[test]

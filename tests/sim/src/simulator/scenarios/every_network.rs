@@ -153,7 +153,7 @@ mod tests {
              # links go, it has no majority of its own, but entries of its last moments reach voters; no node with a majority\n\
              # hears it, and each of these needs the vote of a voter that did. The voter can't know that the newer entries are\n\
              # not decided, so Raft has it refuse; nobody who could be elected can get at the entries. It ends when a link\n\
-             # comes back. Written by `KV_REGENERATE=1 cargo test -p kv-sim exceptions`.\n",
+             # comes back. Written by `KV_REGENERATE=1 cargo test --workspace --test sim-units exceptions`.\n",
         );
         for (number, network) in digraphs::all().into_iter().enumerate() {
             if let Some(leader) = network.trap() {
@@ -161,7 +161,7 @@ mod tests {
             }
         }
         if std::env::var_os("KV_REGENERATE").is_some() {
-            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/networks-exceptions.txt");
+            let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../sim/networks-exceptions.txt");
             std::fs::write(path, &list).unwrap();
         }
         assert!(list == EXCEPTIONS || std::env::var_os("KV_REGENERATE").is_some(), "run it with KV_REGENERATE=1");

@@ -1,0 +1,50 @@
+//! Commands that people run one after the other compile no dependency twice. `packaging/features` sees to that.
+
+use std::collections::BTreeSet;
+
+use crate::supply_chain::compiled;
+
+/// The packages and features of `cargo playground`.
+const PLAYGROUND: [&str; 4] = ["-p", "kv-server", "--features", "kv-features/tests"];
+
+/// The dependencies of a build along these kinds of edges, each with its version and features.
+fn dependencies(build: &[&str], edges: &str) -> BTreeSet<String> {
+    let mut packages = compiled(&[build, &["-e", edges]].concat());
+    packages.retain(|package| !package.is_empty() && !package.starts_with("kv-"));
+    packages
+}
+
+/// Otherwise the tests would compile again what the tutorial's build has compiled, and one of them runs that build.
+#[test]
+fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
+    let programs = compiled(&["--workspace", "-e", "normal,build"]);
+    let tests = compiled(&["--workspace", "-e", "normal,build,dev"]);
+    let again: Vec<_> = programs.difference(&tests).collect();
+    assert!(again.is_empty(), "tests give these more features; name them in tests/system/Cargo.toml: {again:#?}");
+}
+
+#[test]
+fn the_playground_has_the_features_of_the_tests() {
+    let alias = include_str!("../../../../.cargo/config.toml");
+    assert!(alias.contains(r#""--package", "kv-server", "--features", "kv-features/tests""#), "{alias}");
+
+    let playground = dependencies(&PLAYGROUND, "normal,build");
+    let tests = dependencies(&["--workspace"], "normal,build,dev");
+    let again: Vec<_> = playground.difference(&tests).collect();
+    assert!(again.is_empty(), "tests give these other features; name them in packaging/features: {again:#?}");
+}
+
+#[test]
+fn the_server_and_the_command_line_give_a_dependency_the_same_features() {
+    fn name_and_version(package: &str) -> Vec<&str> {
+        package.split(' ').take(2).collect()
+    }
+
+    let server = dependencies(&["-p", "kv-server"], "normal,no-proc-macro");
+    let command_line = dependencies(&["-p", "kv-client"], "normal,no-proc-macro");
+    let of_server: BTreeSet<_> = server.iter().map(|package| name_and_version(package)).collect();
+
+    let again: Vec<_> =
+        command_line.difference(&server).filter(|package| of_server.contains(&name_and_version(package))).collect();
+    assert!(again.is_empty(), "the server gives these other features; name them in packaging/features: {again:#?}");
+}
