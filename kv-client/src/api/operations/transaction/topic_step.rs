@@ -2,7 +2,7 @@
 //!
 //! Topics are built on transactions, so a transaction knows this step only as a [`TopicStep`].
 
-use std::{any::Any, fmt::Debug, sync::Arc};
+use std::{any::Any, fmt::Debug, panic::RefUnwindSafe, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use kv_core::{
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::model::error::{Error, ErrorKind, Result};
 
 /// What a transaction does on a topic. Its command is made for each try, because a publish may change its partition.
-pub(crate) trait TopicStep: Any + Debug + Send + Sync {
+pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
     /// The transaction's earlier step and this one, as one step.
     fn after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
     where

@@ -221,3 +221,9 @@ async fn a_program_for_the_operations_of_0_1_3_runs() {
     leaders(&client).await.unwrap();
     backups(&client, cluster.directory().join("store").to_str().unwrap()).await.unwrap();
 }
+
+/// A program may use a transaction inside `catch_unwind`.
+const _: fn() = || {
+    fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    is_unwind_safe::<kv_client::Transaction>();
+};
