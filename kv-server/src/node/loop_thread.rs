@@ -26,7 +26,7 @@ struct Start {
     after: Box<dyn FnOnce() + Send>,
 }
 
-/// A thread that has opened its node, and waits. It ends if this is dropped.
+/// A thread that has opened its node, and waits.
 pub(super) struct LoopThread {
     start: mpsc::Sender<Start>,
     thread: JoinHandle<()>,
@@ -39,7 +39,10 @@ impl LoopThread {
         let (start, started) = mpsc::channel();
         let span = tracing::Span::current();
         let thread = thread::Builder::new().name(name).spawn(move || {
-            let node = match span.in_scope(open) {
+            let node = span.in_scope(open);
+            // The caller's span must not stay open for the node's life.
+            drop(span);
+            let node = match node {
                 Ok(node) => node,
                 Err(failure) => return drop(opened.send(Err(failure))),
             };
@@ -54,6 +57,12 @@ impl LoopThread {
             Ok(verdict) => verdict.map(|()| Self { start, thread }),
             Err(mpsc::RecvError) => resume_unwind(thread.join().expect_err("only a panic leaves no verdict")),
         }
+    }
+
+    /// Ends the thread, and waits until it has closed the node.
+    pub(super) fn abandon(self) {
+        drop(self.start);
+        let _ended = self.thread.join();
     }
 
     /// Runs the event loop. The thread calls `after` when the loop has ended, for whatever reason.

@@ -163,11 +163,16 @@ impl Server {
         let inbox = Arc::clone(&shared.inbox);
         let stop = Arc::clone(&shared.stop);
         let disks = checkpoint_thread::Disks { files, index: store.clone(), compresses: config.compression };
-        let workers = [
-            log_thread::start(log, batches_in, Arc::clone(&shared)).map_err(no_thread)?,
-            checkpoint_thread::start(disks, jobs_in, &shared.identity, &shared.metrics, inbox, stop)
-                .map_err(no_thread)?,
-        ];
+        let workers = log_thread::start(log, batches_in, Arc::clone(&shared)).and_then(|log| {
+            Ok([log, checkpoint_thread::start(disks, jobs_in, &shared.identity, &shared.metrics, inbox, stop)?])
+        });
+        let workers = match workers {
+            Ok(workers) => workers,
+            Err(error) => {
+                loop_thread.abandon();
+                return Err(no_thread(error));
+            }
+        };
 
         let (ended, has_ended) = watch::channel(false);
         let thread = loop_thread.run(parts, Surroundings { config, listeners, data }, move || {
