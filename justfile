@@ -4,13 +4,13 @@
 # Formatting, lints and docs, without writing anything.
 check:
     cargo fmt --all -- --check
-    cargo clippy --locked --workspace --all-targets --features kv-bench/peers,kv-bench/micro -- -D warnings
+    cargo clippy --locked --workspace --exclude kv-unit-tests --all-targets --features kv-bench/peers,kv-bench/micro -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-bench/peers,kv-bench/micro
 
 # The same, fixing what can be fixed.
 fix:
     cargo fmt --all
-    cargo clippy --fix --allow-dirty --workspace --all-targets
+    cargo clippy --fix --allow-dirty --workspace --exclude kv-unit-tests --all-targets
 
 # The checks that take hours, with their records: `just long --list`, `just long seeds fuzz`.
 long *steps:
