@@ -134,7 +134,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         Arc::new(move |request| {
             let service = Arc::clone(&service);
             Box::pin(async move {
-                let request = request.map(|message| *message.downcast().expect("the route's codec makes this type"));
+                let request = request.map(|message| *message.0.downcast().expect("the route's codec makes this type"));
                 Ok(handler(service, request).await?.map(erase))
             })
         })
@@ -168,7 +168,9 @@ fn server_streaming_route(
     })
 }
 
-type AnyRequest = Box<dyn Any + Send>;
+/// A struct and no alias: rustc can't prove a future `Send` that passes this trait object to a closure.
+struct AnyRequest(Box<dyn Any + Send>);
+
 type AnyResponse = Box<dyn Encode>;
 
 /// [`Message::encode`], which a trait object can't offer.
@@ -197,7 +199,7 @@ struct AnyCodec {
 
 impl AnyCodec {
     fn of<Q: Frame>() -> Self {
-        Self { decode: |bytes| Ok(Box::new(frame::decode::<Q>(bytes)?)) }
+        Self { decode: |bytes| Ok(AnyRequest(Box::new(frame::decode::<Q>(bytes)?))) }
     }
 }
 
