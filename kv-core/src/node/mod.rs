@@ -1,7 +1,7 @@
 //! A node: all replicas of one loop, behind one plain function.
 //!
 //! [`Node::turn`] takes inputs and returns outputs. It reads no clock, draws no random number and does no
-//! IO; the only calls out of it read the key index ([`StateStore::try_get`], [`StateStore::try_scan`]).
+//! IO; the only calls out of it read the key index (its `try_get` and `try_scan`).
 //!
 //! A turn, in order: inputs go to their replicas; writes are proposed, all reads share a round; raft's Readies are
 //! taken until no replica has one; committed entries are applied and answered; checkpoints begin where they are due;
