@@ -10,6 +10,7 @@
 //! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
 //! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time; `Drop`, and dropped children in state headers; the policy, with the settings of the cluster; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
 //! | 4 | batches of commands of format 4; blocks of the log of version 4; timers of topics, with delays, fair retries, deduplication and order; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; leaders that an operator has chosen; checkpoint files of format 2, with compressed blocks |
+//! | 5 | batches of commands of format 5; blocks of the log of version 5; retries whose messages stay in their partition; expiry that no lock or timer holds up |
 //!
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.
@@ -78,6 +79,8 @@ impl Level {
     /// The level from which on a cluster has topics.
     pub const TOPICS: Self = Self(3);
 
+    /// The level of release 0.1.3. A check for one of its features uses that feature's constant.
+    pub const FOURTH: Self = Self(4);
     /// The level from which on topics have timers: delayed messages, and retries that hold up no other message.
     pub const TOPIC_TIMERS: Self = Self(4);
     /// The level from which on no key expires during a restore.
@@ -91,8 +94,13 @@ impl Level {
     /// The level from which on checkpoint files have format 2, and may have compressed blocks.
     pub const COMPRESSION: Self = Self(4);
 
+    /// The level from which on a message stays in its partition while its retry waits.
+    pub const LISTED_RETRIES: Self = Self(5);
+    /// The level from which on no lock and no timer holds up the expiry of other keys.
+    pub const FAIR_EXPIRY: Self = Self(5);
+
     /// The level of this build.
-    pub const NEWEST: Self = Self(4);
+    pub const NEWEST: Self = Self(5);
 
     /// Most members of a cluster at this level. A further one is refused.
     #[must_use]

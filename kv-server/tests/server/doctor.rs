@@ -65,7 +65,7 @@ async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
     faults.fill_disk(false);
     until(async || admin.set("repair-paused", "true").await.and(admin.hold_upgrade().await)).await;
     finds(&client, "repairs-off", "").await;
-    finds(&client, "versions", "held at level 4").await;
+    finds(&client, "versions", "held at level 5").await;
     until(async || admin.unset("repair-paused").await.and(admin.finish_upgrade().await)).await;
     cluster.partition(&[1], &[2]).unwrap();
     finds(&client, "links", "can't reach node").await;

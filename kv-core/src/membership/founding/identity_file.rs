@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The newest format of data directories that this version reads and writes. It grows when the stored data changes.
-pub const DATA_FORMAT: u32 = 4;
+pub const DATA_FORMAT: u32 = 5;
 /// The format of the identity of a node that takes part in the founding of its cluster. Those that join later have the
 /// next one, so that release 0.1.0, which could not work with them, refuses their directories and changes nothing.
 pub(super) const FORMAT_OF_FOUNDERS: u32 = 1;

@@ -127,7 +127,7 @@ fn the_version_names_commit_and_data_format() {
     assert!(said.starts_with(concat!("kv-server ", env!("CARGO_PKG_VERSION"))), "{said}");
     // When built in a checkout, the program knows its commit.
     let commit = option_env!("KV_COMMIT").unwrap_or("unknown");
-    assert!(said.contains(&format!("(commit {commit}, data format 4)")), "{said}");
+    assert!(said.contains(&format!("(commit {commit}, data format 5)")), "{said}");
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub struct Members {
     pub second: u64,
     /// How many of them have release 0.1.2 instead: none, or all.
     pub third: u64,
+    /// How many of those have release 0.1.3 in place of 0.1.2.
+    pub fourth: u64,
     /// How many nodes get another build in a simulated minute, on average.
     pub upgrades: f64,
     /// Percentage of them that go back to the older build, among those that could.
@@ -53,6 +55,7 @@ impl Default for Members {
             older: 0,
             second: 0,
             third: 0,
+            fourth: 0,
             upgrades: 0.0,
             back_percent: 0,
             joins: 0,
@@ -117,6 +120,7 @@ impl Members {
     #[must_use]
     pub fn older_build(&self, node: u64) -> Level {
         let build = match node {
+            _ if node <= self.fourth => Level::FOURTH,
             _ if node <= self.third => Level::THIRD,
             _ if node <= self.second => Level::MEMBERS,
             _ => Level::FIRST,

@@ -20,11 +20,12 @@ impl Plan {
             ..self.data
         };
 
-        // The level rises from 3 to 4 while the topic is in use.
+        // The level rises from 3 or 4 while the topic is in use.
         if rng.u32(..3) == 0 {
             self.members.older = rng.u64(1..=self.nodes);
             self.members.third = self.nodes;
             self.members.upgrades = 6.0 + 30.0 * rng.f64();
+            self.members.fourth = if rng.bool() { self.nodes } else { 0 };
         }
     }
 }
