@@ -127,7 +127,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
         taking / rounds
     );
 
-    let share = ((map.shards.len() - 1) * REPLICATION) as f64 * MEMBERS as f64 / map.nodes.len() as f64;
+    let share = share_of_last_host(&map);
     println!(
         "a host that joins gets {moved} replicas, {:.3} of its share; none moves between others, and no host or zone has a majority",
         moved as f64 / share
@@ -137,6 +137,18 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     } else {
         Err(format!("the share is {share:.1}"))
     }
+}
+
+/// The replicas that the host that has joined should get. Each zone has one replica of each shard, so the hosts of a
+/// larger zone get less than an even share.
+fn share_of_last_host(map: &ShardMap) -> f64 {
+    let shards = (map.shards.len() - 1) as f64;
+    let zone = zone_of(NodeId(map.nodes.len() as u64));
+    let members_in_zone = map.nodes.iter().filter(|known| zone_of(known.node) == zone).count();
+
+    let in_cluster = shards * REPLICATION as f64 / map.nodes.len() as f64;
+    let in_zone = shards / members_in_zone as f64;
+    in_cluster.min(in_zone) * MEMBERS as f64
 }
 
 /// Checks that each shard has one vote on a host, and a minority in a zone.
