@@ -35,7 +35,7 @@ const fn row(
 
 /// All rows.
 pub const ROWS: &[Row] = &[
-    row("one process killed", (&["kill"], ""), (&["kill"], ""), "L S O R D A"),
+    row("one process killed", (&["kill", "crash-loop"], ""), (&["kill"], ""), "L S O R D A"),
     row("all killed at once", (NONE, "as several kills"), (&["kill-all"], ""), "L S O R D A"),
     row("orderly stop", (&["asked-to-stop"], ""), (NONE, "the server's tests"), "L S O A"),
     row(
@@ -105,7 +105,7 @@ pub const ROWS: &[Row] = &[
     ),
     row(
         "messages lost, duplicated, reordered, damaged, minutes late",
-        (&["loss", "duplicates", "reorder", "minutes", "clog", "corrupt", "reset"], ""),
+        (&["loss", "duplicates", "reorder", "minutes", "clog", "corrupt", "reset", "long-loss"], ""),
         (&["loss", "slow", "cut"], "no duplicates"),
         "L S O A",
     ),
@@ -122,7 +122,7 @@ pub const ROWS: &[Row] = &[
         "L, ages, sessions",
     ),
     row("repeated hand-overs", (&["transfer", "transfers"], ""), (&["transfer"], ""), "L S O"),
-    row("starved CPU; nodes that stay slow", (&["starve", "slow"], ""), (&["starve"], ""), "L A"),
+    row("starved CPU; nodes that stay slow", (&["starve", "slow", "sites"], ""), (&["starve"], ""), "L A"),
     row(
         "clients that time out, reorder, lose sessions, or have old maps",
         (NONE, "half of all runs"),

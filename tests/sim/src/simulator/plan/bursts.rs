@@ -56,10 +56,16 @@ pub enum Burst {
     Reject,
     /// Nodes are slow for many seconds.
     Slow,
+    /// A node's links lose long messages, and carry short ones.
+    LongLoss,
+    /// A node is killed again and again, soon after each start.
+    CrashLoop,
+    /// The nodes are in two or three sites, at different distances.
+    Sites,
 }
 
 /// The number of kinds.
-pub const KINDS: usize = 22;
+pub const KINDS: usize = 25;
 /// So many kinds are drawn before the length of bursts, so that a new kind changes no other choice of a seed.
 const KINDS_BEFORE_LENGTH: usize = 19;
 
@@ -87,6 +93,9 @@ pub(crate) const ALL: [(Burst, &str, f64); KINDS] = [
     (Burst::Reset, "reset", 20.0),
     (Burst::Reject, "reject", 6.0),
     (Burst::Slow, "slow", 2.0),
+    (Burst::LongLoss, "long-loss", 2.0),
+    (Burst::CrashLoop, "crash-loop", 1.0),
+    (Burst::Sites, "sites", 2.0),
 ];
 
 /// The names of all kinds.
@@ -149,6 +158,8 @@ impl Burst {
                 | Self::Transfers
                 | Self::Reset
                 | Self::Reject
+                | Self::LongLoss
+                | Self::Sites
         )
     }
 }

@@ -8,13 +8,16 @@
 //! [`crate::simulator::world::faults::bursts::links`] adds harder conditions.
 //!
 //! *Never produced here*: an envelope of which only a part arrives (all its messages share its fate;
-//! [`crate::simulator::world::faults::deposed_leaders`] removes single messages); a link that is slower for larger envelopes, or
-//! that refuses more than it can hold; a message that is altered on its way.
+//! [`crate::simulator::world::faults::deposed_leaders`] and a limit of length remove single messages); a link that is slower
+//! for larger envelopes, or that refuses more than it can hold; a message that is altered on its way.
 
 use std::rc::Rc;
 
 use fastrand::Rng;
-use kv_core::identity::{Hello, Introduction};
+use kv_core::{
+    identity::{Hello, Introduction},
+    message::PeerMessage,
+};
 
 use super::weather::{Turn, Weather};
 use crate::simulator::{
@@ -46,6 +49,10 @@ pub struct Network {
     held_until: Vec<u64>,
     /// The additional delay of all envelopes from and to each end.
     delays: Vec<u64>,
+    /// The positions of the nodes on a line, in microseconds of travel; empty if they are all in one site.
+    positions: Vec<u64>,
+    /// The longest message that each link carries.
+    message_bytes_max: Vec<usize>,
     /// The time at which the last envelope of each link and lane arrives.
     last_arrival: Vec<[u64; LANES]>,
     /// The effects of bursts on messages.
@@ -83,6 +90,8 @@ impl Network {
             cuts: vec![0; ends * ends],
             held_until: vec![0; ends * ends],
             delays: vec![0; ends],
+            positions: Vec::new(),
+            message_bytes_max: vec![usize::MAX; ends * ends],
             last_arrival: vec![[0; LANES]; ends * ends],
             weather: Weather::default(),
             weather_rng: plan.stream("weather"),
@@ -104,6 +113,9 @@ impl Network {
         }
 
         let mut at = now + self.links.delay_micros_min + self.jitter() + self.delays[from].max(self.delays[to]);
+        if let (Some(sender), Some(receiver)) = (self.positions.get(from), self.positions.get(to)) {
+            at += sender.abs_diff(*receiver);
+        }
         if self.chance(self.links.late_ppm) {
             self.counts.late += 1;
             at += self.rng.u64(..=self.links.late_micros_max);
@@ -159,6 +171,26 @@ impl Network {
         self.delays[end] = micros;
     }
 
+    /// Gives each node a position on a line. An envelope between two nodes takes their distance longer, in microseconds.
+    pub fn place_nodes(&mut self, positions: Vec<u64>) {
+        self.positions = positions;
+    }
+
+    /// Lets these links lose all messages above a length.
+    pub fn limit_length(&mut self, links: &[(End, End)], bytes_max: usize) {
+        for (from, to) in links {
+            self.message_bytes_max[from * self.ends + to] = bytes_max;
+        }
+    }
+
+    /// Removes the messages that are too long for a link.
+    pub fn drop_long(&self, from: End, to: End, messages: &mut Vec<PeerMessage>) {
+        let bytes_max = self.message_bytes_max[from * self.ends + to];
+        if bytes_max < usize::MAX {
+            messages.retain(|message| message.bytes_about() <= bytes_max);
+        }
+    }
+
     /// Holds back all that is sent on a link until `until`; 0 ends that for later envelopes.
     pub fn hold(&mut self, from: End, to: End, until: u64) {
         self.held_until[from * self.ends + to] = until;
@@ -186,6 +218,8 @@ impl Network {
         self.cuts.fill(0);
         self.held_until.fill(0);
         self.delays.fill(0);
+        self.positions.clear();
+        self.message_bytes_max.fill(usize::MAX);
         self.links.drop_ppm = 0;
         self.links.duplicate_ppm = 0;
         self.links.late_ppm = 0;

@@ -208,6 +208,7 @@ impl World {
 
     pub(crate) fn send(&mut self, from: usize, to: usize, lane: usize, mut messages: Vec<PeerMessage>) {
         self.keep_unaware(from, to, &mut messages);
+        self.network.drop_long(from, to, &mut messages);
         if messages.is_empty() {
             return self.spare.push(messages);
         }

@@ -7,8 +7,9 @@
 //! leave the other choices of a seed as they are.
 //!
 //! The limits of each kind are described where it is made: [`links`], [`crate::simulator::world::cluster::clock`], [`stalls`],
-//! [`slowness`].
+//! [`slowness`], [`lasting`].
 
+pub(crate) mod lasting;
 pub mod links;
 pub mod slowness;
 pub(crate) mod stalls;
@@ -62,6 +63,10 @@ pub enum Next {
         /// Whether it is slow from now on.
         is_slow: bool,
     },
+    /// A node in a crash loop is killed.
+    Kill(usize),
+    /// These links carry long messages again.
+    CarryLong(Vec<Cut>),
 }
 
 /// Draws the bursts.
@@ -119,6 +124,8 @@ impl World {
             Next::Transfer { period, until } => self.transfer_again(period, until),
             Next::Feed(node) => self.machines[node].starved = None,
             Next::Slow { node, how, is_slow } => self.set_slow(node, how, is_slow),
+            Next::Kill(node) => self.kill_in_loop(node),
+            Next::CarryLong(links) => self.network.limit_length(&links, usize::MAX),
         }
     }
 
@@ -138,6 +145,9 @@ impl World {
             Burst::Reset => self.reset_some(node),
             Burst::Reject => self.reject(node),
             Burst::Slow => self.slow_down(node),
+            Burst::LongLoss => self.lose_long_messages(node),
+            Burst::CrashLoop => self.begin_crash_loop(node),
+            Burst::Sites => self.draw_sites(),
             Burst::Clog => self.clog(node),
             Burst::Transfers => {
                 let until = self.now + self.bursts.lasts();
