@@ -232,6 +232,7 @@ points! {
     HandOverHopeless: "a leader whose node stops had offered the leadership to all others, and gave up",
     HandOverRefused: "a replica whose node stops did not campaign when it was told to",
     HandOverWaitedLongEnough: "a leader handed over although some of its entries were not applied",
+    StalledLeaderSteppedDown: "a leader stepped down because it committed nothing, although its followers answered",
     HandOverDone: "a hand-over ended with another leader",
     HandOverGivenUp: "a hand-over ended with the old leader",
 

@@ -120,6 +120,7 @@ impl Consensus {
         // raft does not check whether a replica that is told to campaign has a vote.
         let has_vote = raft.promotable();
         has_vote
+            && !self.stall.abstains(steady)
             && raft.state != StateRole::Candidate
             && !is_vote_fresh
             && !self.is_installing()

@@ -28,7 +28,8 @@ pub(super) enum Eagerness {
     Ready,
     /// Its state is not proven yet: it leaves the others the first chance, and campaigns after 2 to 4.
     Unverified,
-    /// It must not campaign at all: a snapshot is being taken over, a promise binds it, or its node is about to stop.
+    /// It must not campaign at all: a snapshot is being taken over, a promise binds it, it has just stepped down, or
+    /// its node is about to stop.
     Never,
 }
 

@@ -93,6 +93,8 @@ impl Consensus {
             "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"
         );
 
+        self.step_down_if_stalled(cx);
+
         // A leader has nobody to probe. Its commit index is current once it has committed an entry of its own term.
         let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
         self.catch_up.tick(applied, is_current || is_current_leader);
@@ -106,7 +108,11 @@ impl Consensus {
     }
 
     fn eagerness(&self, can_serve: bool, steady: Time) -> Eagerness {
-        if self.is_installing() || self.leadership.is_stopping || self.promise.binds(steady) {
+        if self.stall.abstains(steady)
+            || self.is_installing()
+            || self.leadership.is_stopping
+            || self.promise.binds(steady)
+        {
             Eagerness::Never
         } else if can_serve {
             Eagerness::Ready
@@ -145,6 +151,10 @@ impl Consensus {
         if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.pressure.stands_aside()) {
             point!(HandOverRefused);
             return Ok(());
+        }
+
+        if message.kind == RaftMessageKind::TimeoutNow {
+            self.stall.note_hand_over();
         }
 
         // The leader may be answering reads under a lease that rests on this replica's promise to elect no other.

@@ -4,11 +4,12 @@
 //! hands out the committed entries up to [`Consensus::handed_out`]. Outside of this module only a replica's status
 //! names a type of raft-rs: its role.
 //!
-//! This file opens the group, answers questions about it, and takes proposals. Five files drive it:
+//! This file opens the group, answers questions about it, and takes proposals. Six files drive it:
 //!
 //! - [`leadership`] gives raft ticks and messages, and reports changes of role.
 //! - [`campaigns`] begins elections that don't wait for a timeout.
 //! - [`hand_over`] gives the leadership to the replica that should have it.
+//! - [`stall`] ends a leadership in which nothing is committed.
 //! - [`ready`] writes, syncs and sends what raft has produced. **Start there**: it explains the order that safety
 //!   needs.
 //! - [`members`] changes the group's replicas.
@@ -29,6 +30,7 @@ mod log;
 mod members;
 mod promise;
 mod ready;
+mod stall;
 pub(crate) mod validate;
 
 use raft::{RawNode, StateRole, eraftpb};
@@ -45,6 +47,7 @@ use self::{
     members::PlanProgress,
     promise::Promise,
     ready::{Flights, SteppedSnapshot},
+    stall::Stall,
 };
 pub(crate) use self::{leadership::RoleChange, log::LogStore, members::change_of};
 use crate::{
@@ -82,6 +85,7 @@ pub(crate) struct Consensus {
     leadership: Leadership,
     campaigns: Campaigns,
     hand_overs: HandOvers,
+    stall: Stall,
     promise: Promise,
     followers: Followers,
     catch_up: CatchUp,
@@ -178,6 +182,7 @@ impl Consensus {
             leadership: Leadership::default(),
             campaigns: Campaigns::default(),
             hand_overs: HandOvers::default(),
+            stall: Stall::default(),
             promise: Promise::at_start(settings),
             followers: Followers::default(),
             catch_up: CatchUp::new(is_new),

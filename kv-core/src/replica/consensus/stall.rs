@@ -1,0 +1,99 @@
+//! A leader that commits nothing steps down, although its followers answer.
+//!
+//! A link may carry heartbeats and lose long appends, as behind a tunnel with a wrong MTU. raft then sees no reason for
+//! an election, and a hand-over can't work, since no successor gets the whole log. So the leader becomes a follower,
+//! and leaves the election to the others. Their leader overwrites the entries that were stuck.
+//!
+//! Where all links are merely slow, each new leader would give up in turn. So a replica that is stuck again soon
+//! waits twice as long each time.
+
+use raft::ProgressState;
+
+use super::Consensus;
+use crate::{
+    model::types::{LogIndex, ReplicaId, Time},
+    turn::Context,
+};
+
+/// A leader steps down after this many election timeouts without a commit.
+const STALL_TIMEOUTS: u64 = 6;
+/// That time doubles at most this often.
+const DOUBLINGS_MAX: u32 = 4;
+/// It then does not campaign for this many election timeouts. With its longer log it would win again.
+const ABSTAIN_TIMEOUTS: u64 = 4;
+/// The wait stays doubled for this many times its own length, in which the other replicas have had their turns.
+const RELAPSE_FACTOR: u64 = 3;
+
+/// The count by which a leader finds that it commits nothing.
+#[derive(Debug, Default)]
+pub(super) struct Stall {
+    /// The commit index at the last tick.
+    commit: LogIndex,
+    /// For how many ticks a synced entry has waited above that index.
+    ticks: u64,
+    doublings: u32,
+    /// Until when a stall counts as a relapse, on the steady clock.
+    doubled_until: Time,
+    abstains_until: Time,
+}
+
+impl Stall {
+    /// Whether the replica has just stepped down, and must not campaign.
+    pub(super) fn abstains(&self, steady: Time) -> bool {
+        steady < self.abstains_until
+    }
+
+    /// A leader that hands over to this replica was not stuck, so the links are not all slow.
+    pub(super) fn note_hand_over(&mut self) {
+        self.doublings = 0;
+    }
+
+    fn note_step_down(&mut self, cx: &Context<'_>) {
+        let after = |ticks: u64| cx.steady.plus_micros(ticks.saturating_mul(cx.settings.tick_micros));
+        self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        self.doubled_until = after(RELAPSE_FACTOR * self.ticks_max(cx));
+        self.abstains_until = after(ABSTAIN_TIMEOUTS * cx.settings.election_ticks);
+    }
+
+    fn ticks_max(&self, cx: &Context<'_>) -> u64 {
+        (STALL_TIMEOUTS * cx.settings.election_ticks) << self.doublings
+    }
+}
+
+impl Consensus {
+    /// Each tick: a leader steps down if its entries are stuck, and the others could go on without it.
+    pub(super) fn step_down_if_stalled(&mut self, cx: &Context<'_>) {
+        let commit = self.commit();
+        let is_waiting = self.leads() && self.matched(self.id) > Some(commit);
+        if !is_waiting || commit != self.stall.commit {
+            self.stall.commit = commit;
+            self.stall.ticks = 0;
+            return;
+        }
+
+        let stall = &mut self.stall;
+        if stall.ticks == 0 && cx.steady >= stall.doubled_until {
+            stall.doublings = 0;
+        }
+        stall.ticks += 1;
+        if stall.ticks < stall.ticks_max(cx) {
+            return;
+        }
+
+        // Without such a majority this replica would be elected again, and could not even answer reads then.
+        if !self.configuration.is_majority(|replica| self.is_healthy_follower(replica, cx)) {
+            return;
+        }
+
+        point!(StalledLeaderSteppedDown);
+        self.stall.note_step_down(cx);
+        let raft = &mut self.raft.raft;
+        raft.become_follower(raft.term, 0);
+    }
+
+    fn is_healthy_follower(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {
+        let progress = self.raft.raft.prs().get(replica.0);
+        let awaits_snapshot = progress.is_some_and(|progress| progress.state == ProgressState::Snapshot);
+        replica != self.id && self.has_heard(replica) && !awaits_snapshot && !self.is_on_unfit_node(replica, cx)
+    }
+}
