@@ -229,6 +229,7 @@ points! {
     HandOverUnproven: "a leader without a proven state began to hand over",
     HandOverToNobody: "a leader had to hand over and no other replica was fit to lead",
     HandOverToPreferredLeader: "a leader handed over to the preferred leader",
+    HandOverToSubstitute: "a leader handed over to a more suitable node, because the preferred leader was not fit",
     HandOverHopeless: "a leader whose node stops had offered the leadership to all others, and gave up",
     HandOverRefused: "a replica whose node stops did not campaign when it was told to",
     HandOverWaitedLongEnough: "a leader handed over although some of its entries were not applied",

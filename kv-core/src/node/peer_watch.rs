@@ -2,7 +2,7 @@
 
 use super::Node;
 use crate::{
-    model::{level::Level, types::NodeId},
+    model::{cluster_settings::Setting, level::Level, types::NodeId},
     turn::{
         LossCause,
         io::{Notice, Output},
@@ -31,6 +31,8 @@ impl Node {
             return;
         }
 
+        let was_leader = self.follows(peer);
+        self.surroundings.health.note_failure(peer, was_leader, &self.surroundings.settings);
         self.surroundings.health.lose(peer, cause);
         self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
 
@@ -38,18 +40,24 @@ impl Node {
         coordinator.retry_due_steps(&mut shards, &mut cx);
     }
 
+    /// Whether a peer leads a shard of this node.
+    fn follows(&self, peer: NodeId) -> bool {
+        self.replicas.iter().any(|replica| replica.leader() == Some(peer))
+    }
+
     /// Each tick: loses the leaders that have fallen silent, and pings the partners when that is due.
     pub(super) fn watch_peers(&mut self, outputs: &mut Vec<Output>) {
-        for peer in self.surroundings.health.tick(self.surroundings.settings.election_ticks) {
+        for peer in self.surroundings.health.tick(&self.surroundings.settings) {
             self.pings.forget(peer);
             // Only a leader owes heartbeats. Any other peer may just have nothing to say.
-            if self.replicas.iter().any(|replica| replica.leader() == Some(peer)) {
+            if self.follows(peer) {
                 self.lose_peer(peer, LossCause::Silence, outputs);
             }
         }
 
         if self.pings.tick(&self.peers, &self.setting_sync, &mut self.surroundings.lend(outputs)) {
             self.surroundings.health.note_unfit(self.pings.unfit_partners());
+            self.surroundings.health.leader_zone = self.setting_sync.of_cluster().get(Setting::LeaderZone);
             self.note_slowness(outputs);
         }
     }

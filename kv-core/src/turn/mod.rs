@@ -12,6 +12,7 @@
 
 pub(crate) mod batcher;
 mod budget;
+mod crash_loop;
 pub(crate) mod disk_room;
 pub(crate) mod fetch;
 pub mod inbox;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use super::{crash_loop::CrashLoop, settings::Settings};
 use crate::model::types::NodeId;
 
 /// The peers that a node has lost, and those that are unfit to lead.
@@ -19,6 +20,10 @@ pub(crate) struct PeerHealth {
     lost: BTreeMap<NodeId, Loss>,
     /// The peers whose pings say that they are unfit to lead.
     unfit: Vec<NodeId>,
+    /// The peers that have lately failed while they led.
+    crash_loops: BTreeMap<NodeId, CrashLoop>,
+    /// The hash of the zone whose nodes should lead.
+    pub(crate) leader_zone: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -63,9 +68,32 @@ impl PeerHealth {
         self.lost.insert(peer, Loss { cause, ticks: 0 });
     }
 
+    /// Counts the loss of a peer as a failure, if the peer led or has failed before.
+    pub(crate) fn note_failure(&mut self, peer: NodeId, was_leader: bool, settings: &Settings) {
+        if let Some(crash_loop) = self.crash_loops.get_mut(&peer) {
+            crash_loop.note_failure(was_leader, settings);
+        } else if was_leader {
+            self.crash_loops.insert(peer, CrashLoop::FIRST_FAILURE);
+        }
+    }
+
+    /// Whether a peer has failed so often that it should not lead yet.
+    pub(crate) fn is_on_probation(&self, peer: NodeId, settings: &Settings) -> bool {
+        self.crash_loops.get(&peer).is_some_and(|crash_loop| crash_loop.is_on_probation(settings))
+    }
+
     /// Counts a tick. Returns the peers that have now been silent for an election timeout.
-    pub(crate) fn tick(&mut self, election_ticks: u64) -> Vec<NodeId> {
+    pub(crate) fn tick(&mut self, settings: &Settings) -> Vec<NodeId> {
+        let election_ticks = settings.election_ticks;
         self.last_heard = None;
+
+        // The time in which a peer is down proves nothing about it.
+        self.crash_loops.retain(|peer, crash_loop| {
+            if self.silent_ticks.contains_key(peer) {
+                crash_loop.tick();
+            }
+            !crash_loop.is_forgotten(settings)
+        });
 
         // A loss ends after an election timeout, since raft's own timeouts have taken over by then. So a peer that
         // reaches this node in one direction only can lead again.

@@ -5,16 +5,23 @@
 //! is slow or stops) hands it to any fit replica. The preferred leader waits for the end of a move, unless the leader's
 //! node drains.
 //!
+//! While the preferred leader is not fit, the leadership goes to a *substitute*: a fit replica whose node has a higher
+//! [`Suitability`] than the leader's. So it leaves a node that drains, and returns to the leader zone.
+//!
 //! A hand-over has two halves. First the leader only notes its successor, and proposes nothing more. It tells raft when
 //! it has answered all that it proposed. A leader that is deposed sooner could only call those writes unknown, and a
 //! caller without a session may not send them again.
 
+use std::cmp::Reverse;
+
 use super::Consensus;
 use crate::{
     model::{
+        cluster_settings::zone_hash,
         command::{Command, encode_batch},
+        level::Level,
         shard_map::ShardRow,
-        types::{LogIndex, LogTime, NodeId, ReplicaId, Term},
+        types::{LogIndex, LogTime, NodeId, ReplicaId, Term, Time},
     },
     turn::Context,
 };
@@ -38,10 +45,12 @@ const ASIDE_PAUSE_TIMEOUTS: u64 = 20;
 /// The counters by which a leader decides when to hand over.
 #[derive(Debug, Default)]
 pub(super) struct HandOvers {
-    /// For how many ticks the preferred leader has been fit to lead.
-    preferred_fit_ticks: u64,
-    /// For how many ticks in a row it has not been.
-    preferred_unfit_ticks: u64,
+    /// For how long the preferred leader has been fit to lead.
+    preferred: FitStreak,
+    /// For how long there has been a substitute, while the preferred leader was not fit.
+    substitute: FitStreak,
+    /// When a substitute last got an offer, on the steady clock.
+    substituted_at: Option<Time>,
     /// The commit index at the last two ticks at which this replica led, the older one first.
     commits: [LogIndex; 2],
     /// For how many ticks this replica has led.
@@ -74,6 +83,40 @@ struct Successor {
     /// The term in which this replica chose it.
     term: Term,
     waited_ticks: u64,
+}
+
+/// How well a node suits the leadership. The fields are in the order of their weight.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Suitability {
+    /// It neither drains nor leaves.
+    stays: bool,
+    /// It is not in a crash loop.
+    is_stable: bool,
+    is_in_leader_zone: bool,
+}
+
+/// Counts the ticks for which a successor has been fit.
+#[derive(Debug, Default)]
+struct FitStreak {
+    fit_ticks: u64,
+    /// For how many ticks in a row it has not been.
+    unfit_ticks: u64,
+}
+
+impl FitStreak {
+    /// Counts a tick. Returns whether that has ended a streak.
+    fn tick(&mut self, is_fit: bool, heartbeat_ticks: u64) -> bool {
+        if is_fit {
+            self.unfit_ticks = 0;
+            self.fit_ticks += 1;
+            return false;
+        }
+
+        // Once in each election timeout raft forgets which followers have answered, so a healthy one looks silent
+        // until it answers the next heartbeat. Only a longer gap restarts the count.
+        self.unfit_ticks += 1;
+        self.unfit_ticks > 2 * heartbeat_ticks && std::mem::take(&mut self.fit_ticks) > 0
+    }
 }
 
 impl HandOvers {
@@ -115,7 +158,8 @@ impl HandOvers {
         point!(HandOverDone if self.is_handing_over && !leads);
         self.is_handing_over = false;
         self.successor = None;
-        self.preferred_fit_ticks = 0;
+        self.preferred.fit_ticks = 0;
+        self.substitute.fit_ticks = 0;
         self.leading_ticks = 0;
         self.offers = 0;
     }
@@ -182,37 +226,82 @@ impl Consensus {
         }
 
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
-        let is_fit = self.has_log_up_to(preferred, commit_before) && !self.is_on_unfit_node(preferred, cx);
+        let is_fit = self.suitability(preferred, cx).is_stable
+            && self.has_log_up_to(preferred, commit_before)
+            && !self.is_on_unfit_node(preferred, cx);
+        if self.hand_overs.preferred.tick(is_fit, cx.settings.heartbeat_ticks) {
+            point!(PreferredLeaderUnfitAgain);
+        }
 
-        // During a move a new leader would have other files, and would begin to fill the learner anew.
-        let is_moving = self.fills_a_learner() || self.configuration.is_joint();
-        let hand_overs = &mut self.hand_overs;
-        if !is_fit {
-            // Once in each election timeout raft forgets which followers have answered, so a healthy one looks silent
-            // until it answers the next heartbeat. Only a longer gap restarts the count.
-            hand_overs.preferred_unfit_ticks += 1;
-            if hand_overs.preferred_unfit_ticks > 2 * cx.settings.heartbeat_ticks {
-                point!(PreferredLeaderUnfitAgain if hand_overs.preferred_fit_ticks > 0);
-                hand_overs.preferred_fit_ticks = 0;
-            }
+        if is_fit {
+            self.hand_to_preferred(preferred, cx);
+        } else if self.hand_overs.preferred.fit_ticks == 0 {
+            self.hand_to_substitute(commit_before, cx);
+        }
+    }
+
+    fn hand_to_preferred(&mut self, preferred: ReplicaId, cx: &Context<'_>) {
+        let hand_overs = &self.hand_overs;
+        let has_paused =
+            !hand_overs.has_handed_over || hand_overs.since_hand_over_ticks >= cx.settings.hand_over_pause_ticks;
+        if !self.is_hand_over_due(&hand_overs.preferred, has_paused, cx) {
             return;
         }
 
-        hand_overs.preferred_unfit_ticks = 0;
-        hand_overs.preferred_fit_ticks += 1;
-        let has_paused =
-            !hand_overs.has_handed_over || hand_overs.since_hand_over_ticks >= cx.settings.hand_over_pause_ticks;
+        point!(HandOverToPreferredLeader);
+        let hand_overs = &mut self.hand_overs;
+        hand_overs.has_handed_over = true;
+        hand_overs.is_handing_over = true;
+        hand_overs.since_hand_over_ticks = 0;
+        hand_overs.preferred.fit_ticks = 0;
+        self.transfer_leadership(preferred);
+    }
 
+    /// Hands over to the most suitable voter that has the log up to an index, if it suits better than this replica.
+    fn hand_to_substitute(&mut self, index: LogIndex, cx: &Context<'_>) {
+        let own = self.suitability(self.id, cx);
+        let voters = self.configuration.voters.iter().copied();
+        let better = voters.filter(|replica| self.suitability(*replica, cx) > own);
+        let fit = better.filter(|replica| self.has_log_up_to(*replica, index) && !self.is_on_unfit_node(*replica, cx));
+        let substitute = fit.max_by_key(|replica| self.suitability(*replica, cx));
+
+        self.hand_overs.substitute.tick(substitute.is_some(), cx.settings.heartbeat_ticks);
+        let Some(substitute) = substitute else { return };
+
+        let pause_micros = cx.settings.hand_over_pause_ticks.saturating_mul(cx.settings.tick_micros);
+        let has_paused = self.hand_overs.substituted_at.is_none_or(|at| cx.steady.micros_since(at) >= pause_micros);
+        if !self.is_hand_over_due(&self.hand_overs.substitute, has_paused, cx) {
+            return;
+        }
+
+        point!(HandOverToSubstitute);
+        let hand_overs = &mut self.hand_overs;
+        hand_overs.is_handing_over = true;
+        hand_overs.substituted_at = Some(cx.steady);
+        hand_overs.substitute.fit_ticks = 0;
+        self.transfer_leadership(substitute);
+    }
+
+    /// Whether a successor has been fit for long enough.
+    fn is_hand_over_due(&self, successor: &FitStreak, has_paused: bool, cx: &Context<'_>) -> bool {
         // An operator waits for a node that drains or leaves, so its hand-over skips the usual delays.
-        let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas()
-            && hand_overs.preferred_fit_ticks >= 2 * cx.settings.election_ticks;
-        if is_urgent || (hand_overs.preferred_fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving) {
-            point!(HandOverToPreferredLeader);
-            hand_overs.has_handed_over = true;
-            hand_overs.is_handing_over = true;
-            hand_overs.since_hand_over_ticks = 0;
-            hand_overs.preferred_fit_ticks = 0;
-            self.transfer_leadership(preferred);
+        let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas();
+        if is_urgent && successor.fit_ticks >= 2 * cx.settings.election_ticks {
+            return true;
+        }
+
+        // During a move a new leader would have other files, and would begin to fill the learner anew.
+        let is_moving = self.fills_a_learner() || self.configuration.is_joint();
+        successor.fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving
+    }
+
+    fn suitability(&self, replica: ReplicaId, cx: &Context<'_>) -> Suitability {
+        let Some(node) = self.node_of(replica) else { return Suitability::default() };
+        let map = cx.map.map();
+        Suitability {
+            stays: map.members.standing(node).takes_replicas(),
+            is_stable: !cx.health.is_on_probation(node, cx.settings),
+            is_in_leader_zone: cx.health.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node))),
         }
     }
 
@@ -234,9 +323,7 @@ impl Consensus {
             return;
         }
 
-        // A slow leader still serves, which a successor with a full disk would not.
-        let takes_unfit = !has_state || cx.pressure.is_troubled();
-        let Some(other) = self.other_in_turn(takes_unfit, cx) else {
+        let Some(other) = self.other_in_turn(has_state, cx) else {
             point!(HandOverToNobody);
             return;
         };
@@ -339,14 +426,23 @@ impl Consensus {
     }
 
     /// Another voter that has all that is committed, a different one each term and after each offer that came to
-    /// nothing. With `takes_unfit` it may be on a node that is unfit to lead, if there is no better one.
-    fn other_in_turn(&self, takes_unfit: bool, cx: &Context<'_>) -> Option<ReplicaId> {
+    /// nothing. The most suitable nodes come first.
+    fn other_in_turn(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
         let (unfit, fit): (Vec<_>, Vec<_>) = caught_up.partition(|replica| self.is_on_unfit_node(*replica, cx));
 
-        let choice = if fit.is_empty() && takes_unfit { unfit } else { fit };
-        let turn = usize::try_from(self.term().0 + self.hand_overs.offers).unwrap_or(0) % choice.len().max(1);
-        choice.get(turn).copied()
+        // A slow leader still serves, which a successor with a full disk would not.
+        let takes_unfit = !has_state || cx.pressure.is_troubled();
+        let mut choice = if fit.is_empty() && takes_unfit { unfit } else { fit };
+        let count = choice.len().max(1) as u64;
+        choice.rotate_left((self.term().0 % count) as usize);
+
+        // Two suitable replicas would choose each other for ever if no ping told them of each other's trouble. None
+        // tells of a missing state.
+        if has_state && cx.map.map().members.level >= Level::SLOW_NODES {
+            choice.sort_by_key(|replica| Reverse(self.suitability(*replica, cx)));
+        }
+        choice.get((self.hand_overs.offers % count) as usize).copied()
     }
 }
