@@ -56,6 +56,8 @@ struct Partner {
     awaits_answer: bool,
     /// Its last ping, and the tick at which that came.
     told: Option<(Ping, u64)>,
+    /// It is in another site, so its verdicts on this node's delay don't count.
+    is_distant: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +70,18 @@ struct Sample {
 impl Partner {
     fn round_trip_micros(&self) -> Option<u64> {
         self.median(|sample| Some(sample.round_trip_micros))
+    }
+
+    /// The newest round trips, sorted by their length. They show a change before the partner's median does.
+    fn recent_round_trips(&self) -> Vec<u64> {
+        let recent = self.samples.iter().rev().take(SAMPLES / 3);
+        let mut micros: Vec<u64> = recent.map(|sample| sample.round_trip_micros).collect();
+        micros.sort_unstable();
+        micros
+    }
+
+    fn has_verdict(&self, reason: SlowReason) -> bool {
+        self.told.is_some_and(|(ping, _)| ping.verdict == Some(reason))
     }
 
     /// An idle disk is not a fast one, so it has no median.
@@ -159,7 +173,11 @@ impl Pings {
         if margin_micros == 0 {
             self.slowness.reset();
         } else {
+            if self.partners.values().any(|partner| partner.has_verdict(SlowReason::Delay)) {
+                self.find_distant_partners(margin_micros);
+            }
             self.slowness.judge(self.verdicts(settings, view), cx.steady);
+            self.probe_disk(margin_micros, cx);
         }
 
         self.send_pings(margin_micros, peers, cx);
@@ -185,7 +203,8 @@ impl Pings {
     /// Counts the partners' verdicts on this node.
     fn verdicts(&self, settings: &SettingSync, view: NodeView<'_>) -> Verdicts {
         let told = self.partners.values().filter_map(|partner| partner.told).map(|(ping, _)| ping);
-        let count = |reason| told.clone().filter(|ping| ping.verdict == Some(reason)).count();
+        let near = self.partners.values().filter(|partner| !partner.is_distant);
+        let delay = near.filter(|partner| partner.has_verdict(SlowReason::Delay)).count();
 
         // The operator wants the leaders near the clients, however far that is from the other zones.
         let leader_zone = settings.of_cluster().get(Setting::LeaderZone);
@@ -193,9 +212,43 @@ impl Pings {
 
         Verdicts {
             partners: self.partners.len(),
-            disk: count(SlowReason::Disk),
-            delay: if is_in_leader_zone { 0 } else { count(SlowReason::Delay) },
+            disk: self.partners.values().filter(|partner| partner.has_verdict(SlowReason::Disk)).count(),
+            delay: if is_in_leader_zone { 0 } else { delay },
             has_unfit_partner: told.clone().any(|ping| ping.is_unfit),
+        }
+    }
+
+    /// Finds the partners that call this node's answers late only because they are far away.
+    ///
+    /// A slow link or CPU delays all of a node's round trips. If one is much shorter than that to the partner, the delay
+    /// lies between two sites, and the partner is no better off.
+    fn find_distant_partners(&mut self, margin_micros: u64) {
+        let has_all_samples = self.partners.values().all(|partner| partner.samples.len() == SAMPLES);
+        let recent = self.partners.values().map(Partner::recent_round_trips);
+        let nearest = recent.filter_map(|micros| micros.get(micros.len() / 2).copied()).min().unwrap_or(u64::MAX);
+
+        for partner in self.partners.values_mut() {
+            // Distance delays every round trip, whereas a lack of CPU time spares some.
+            let shortest = partner.recent_round_trips().first().copied().unwrap_or(0);
+            // A site stays distant while the near partner restarts.
+            let stays_distant = partner.is_distant && !has_all_samples;
+            partner.is_distant = stays_distant || is_much_longer(shortest, nearest, margin_micros);
+        }
+    }
+
+    /// Syncs an empty block now and then while this node's disk or a partner's counts as slow. In an idle cluster there
+    /// would be no syncs to compare, and the disk would seem to have recovered.
+    fn probe_disk(&self, margin_micros: u64, cx: &mut Context<'_>) {
+        let (ended, _) = self.last_sync;
+        if cx.steady.micros_since(ended) < SYNC_FRESH_MICROS / 2 || !cx.outbox.batcher.is_idle() {
+            return;
+        }
+
+        let has_slow_partner = self.partners.values().any(|partner| {
+            partner.told.is_some_and(|(ping, _)| ping.is_unfit) && partner.sync_micros() > Some(margin_micros)
+        });
+        if (has_slow_partner || self.slow_reason() == Some(SlowReason::Disk)) && !cx.pressure.is_troubled() {
+            cx.outbox.batcher.push(Vec::new());
         }
     }
 
@@ -231,6 +284,10 @@ fn stands_out(node: NodeId, times: &[(NodeId, u64)], margin_micros: u64) -> bool
     let mut others: Vec<u64> = times.iter().filter(|(of, _)| *of != node).map(|(_, micros)| *micros).collect();
     others.sort_unstable();
     let Some(&usual) = others.get(others.len().saturating_sub(1) / 2) else { return false };
+    is_much_longer(own, usual, margin_micros)
+}
+
+fn is_much_longer(own: u64, usual: u64, margin_micros: u64) -> bool {
     own > usual.saturating_mul(SLOW_TIMES) && own > usual.saturating_add(margin_micros)
 }
 

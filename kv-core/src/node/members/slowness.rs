@@ -9,7 +9,7 @@
 //!   answers begin no slowness while the node is busy, or while a partner can't lead.
 //! - The time to recover counts from the last bad sign, and doubles with each relapse.
 //!
-//! A verdict needs a third node to compare with, and a verdict on the disk needs writes. A node counts as busy while
+//! A verdict needs a third node to compare with, and a slow disk shows only after writes. A node counts as busy while
 //! its loop uses over a third of a core. Bounded and stale reads may still reach a slow node.
 
 use crate::{model::types::Time, turn::message::SlowReason};
