@@ -3737,7 +3737,7 @@ pub enum Consistency {
     /// The state at a moment between request and answer.
     Linearizable = 1,
     /// At most `age_ms_max` old. Any replica answers, once it can prove the age by asking the leader. An age below the
-    /// round-trip time between the nodes may never be proven: the read then ends at its deadline.
+    /// round-trip time between the nodes gets a linearizable answer, after one round trip to the leader.
     Bounded = 2,
     /// The replica's current state, however old. Any replica answers.
     Stale = 3,

@@ -109,57 +109,33 @@ fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
     assert!(matches!(place.cluster.hooks.replies.get(&read), Some(Ok(Answer::Got { .. }))));
 }
 
-/// A read for which no answer can be new enough is asked for until its deadline, but not as fast as the network brings
-/// answers.
 #[test]
-fn a_read_that_wants_a_state_too_new_is_asked_for_once_a_tick() {
+fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_proof() {
     let mut place = place(&Settings::default());
     let shard = place.shard;
     let leader = place.leader;
-    let [follower, other] = place.followers;
-    let asks = |outputs: &[Output]| {
-        let ask = |output: &&Output| {
-            let Output::Send { message, .. } = output else { return false };
-            matches!(message, PeerMessage::ReadProbe { .. } | PeerMessage::LeadershipAsk { .. })
-        };
-        outputs.iter().filter(ask).count()
-    };
+    let [follower, _] = place.followers;
+
     // Each turn is 10 us after the one before.
     let too_new = get("a", Consistency::Bounded { age_micros_max: 9 });
-    let at_follower = place.cluster.ask(follower, shard, too_new.clone());
+    let first = place.cluster.ask(follower, shard, too_new.clone());
     let outputs = place.turn(follower);
     let Some(Output::Send { message: PeerMessage::ReadProbe { probe, .. }, .. }) = outputs.first() else {
         panic!("the leader is asked: {outputs:?}")
     };
+
+    let second = place.cluster.ask(follower, shard, too_new.clone());
     let message = place.answer(*probe, 1);
     let outputs = place.hear(follower, leader, message);
-    assert!(!answers(&outputs, at_follower), "{outputs:?}");
-    assert_eq!(asks(&outputs), 0, "{outputs:?}");
+    assert!(answers(&outputs, first), "{outputs:?}");
+    assert!(!answers(&outputs, second), "the probe had left before this read came");
+    place.cluster.perform(follower, outputs);
 
     let at_leader = place.cluster.ask(leader, shard, too_new);
-    let outputs = place.turn(leader);
-    let round = outputs.iter().find_map(|output| match output {
-        Output::Send { message: PeerMessage::LeadershipAsk { round, .. }, .. } => Some(*round),
-        _ => None,
-    });
-    let round = round.unwrap();
-    let shards = vec![shard];
-    let outputs = place.hear(leader, other, PeerMessage::LeadershipAnswer { round, shards, promise_micros: 0 });
-    assert!(!answers(&outputs, at_leader), "{outputs:?}");
-    assert_eq!(asks(&outputs), 0, "{outputs:?}");
-
-    for (node, asked) in [(follower, 1), (leader, 2)] {
-        place.cluster.give(node, Input::Tick);
-        let outputs = place.turn(node);
-        assert_eq!(asks(&outputs), asked, "{outputs:?}");
-        place.cluster.perform(node, outputs);
-    }
-    // Nothing goes on by itself, and in the end both are told.
-    place.cluster.settle();
-    place.cluster.run_ticks(150);
-    for read in [at_follower, at_leader] {
-        let error = place.cluster.hooks.replies[&read].as_ref().unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Timeout);
+    place.cluster.run_ticks(2);
+    for read in [second, at_leader] {
+        let reply = &place.cluster.hooks.replies[&read];
+        assert!(matches!(reply, Ok(Answer::Got { age_micros: Some(0), .. })), "{reply:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use super::{
     backups::{RESTORE_OVER, check_readable, closed},
     cold::{ColdGet, age_after_fetch, begin_fetch},
     proposals::Waiting,
-    reads::{Proven, Read, Target, Waiter},
+    reads::{Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
 };
 use crate::{
@@ -210,48 +210,47 @@ impl Requests {
                 continue;
             }
 
-            let is_too_late = match &proven.waiter {
+            match &proven.waiter {
                 Waiter::Probe { from, probe } => {
                     let index = Some(proven.index);
                     cx.send(*from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe: *probe, index });
-                    false
                 }
                 Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(proven.as_of)) {
-                    Some(age) => {
-                        failed = self.answer_read(read, Some(age), consensus, machine, cx);
-                        false
+                    Some(age) => failed = self.answer_read(read, Some(age), consensus, machine, cx),
+                    None => {
+                        point!(ReadTookTooLongToProve);
+                        failed = self.answer_read(&read.as_linearizable(), Some(0), consensus, machine, cx);
                     }
-                    // The round took longer than the read's bound on age.
-                    None => true,
                 },
-            };
-
-            match proven.waiter {
-                Waiter::Read(read) if is_too_late => {
-                    point!(ReadTookTooLongToProve);
-                    self.reads.too_late.push(read);
-                }
-                waiter if failed.is_err() => self.reads.proven.push(Proven { waiter, ..proven }),
-                _ => {}
+            }
+            if failed.is_err() {
+                self.reads.proven.push(proven);
             }
         }
 
         // A follower's bounded reads wait until a probe has shown the state to be recent enough.
         let is_probing = self.reads.is_probing();
         for read in std::mem::take(&mut self.reads.follower.waiting) {
-            debug_assert_ne!(read.consistency, Consistency::Linearizable, "no probe proves a linearizable read");
-            let age = self.age_if_fresh(read.consistency, cx).filter(|_| failed.is_ok());
-            if let Some(age) = age {
+            debug_assert_ne!(read.consistency, Consistency::Linearizable, "only a leader takes linearizable reads");
+            if failed.is_err() {
+                self.reads.follower.waiting.push(read);
+                continue;
+            }
+
+            if let Some(age) = self.age_if_fresh(read.consistency, cx) {
                 failed = self.answer_read(&read, age, consensus, machine, cx);
+            } else if read.is_proven && self.has_proven_state() {
+                point!(ProbeTookTooLong);
+                failed = self.answer_read(&read.as_linearizable(), Some(0), consensus, machine, cx);
+            } else {
+                let has_lost_its_probe = read.asked && !is_probing;
+                let queue =
+                    if has_lost_its_probe { &mut self.reads.too_late } else { &mut self.reads.follower.waiting };
+                queue.push(read);
+                continue;
             }
             if failed.is_err() {
                 self.reads.follower.waiting.push(read);
-            } else if age.is_none() {
-                // The probe that was sent for it took too long.
-                let is_too_late = read.asked && !is_probing;
-                point!(ProbeTookTooLong if is_too_late);
-                let waiting = if is_too_late { &mut self.reads.too_late } else { &mut self.reads.follower.waiting };
-                waiting.push(read);
             }
         }
         failed

@@ -61,8 +61,16 @@ impl Requests {
             "no request waits for a replica that is out of service"
         );
         let waiting = Waiting { request: id, deadline, answered: false };
-        let read =
-            |target, consistency| Read { request: id, target, epoch, consistency, deadline, asked: false, misses: 0 };
+        let read = |target, consistency| Read {
+            request: id,
+            target,
+            epoch,
+            consistency,
+            deadline,
+            asked: false,
+            is_proven: false,
+            misses: 0,
+        };
 
         match operation {
             Operation::Get { key, consistency } => {

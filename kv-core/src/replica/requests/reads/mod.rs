@@ -44,8 +44,18 @@ pub(super) struct Read {
     pub(super) deadline: Time,
     /// A probe was sent for it.
     pub(super) asked: bool,
+    /// That probe, or a later one, has proven the state.
+    pub(super) is_proven: bool,
     /// How often its lookup has missed.
     pub(super) misses: u8,
+}
+
+impl Read {
+    /// The same read, once a proof that began after its arrival has taken longer than its bound on age. The state has
+    /// every write that was acknowledged before the call, which satisfies any bound.
+    pub(super) fn as_linearizable(&self) -> Self {
+        Self { consistency: Consistency::Linearizable, ..self.clone() }
+    }
 }
 
 /// The thing that is read.
@@ -83,7 +93,7 @@ pub(super) struct Reads {
     must_resend: bool,
     /// Proven, and not answered yet.
     pub(super) proven: Vec<Proven>,
-    /// Reads of bounded age for which every proof came too late: they wait for a new one from the next tick on.
+    /// Reads of bounded age whose proof was lost, or has grown too old: they get a new one from the next tick on.
     pub(super) too_late: Vec<Read>,
     /// The term in which the rounds were sent.
     term: Term,
@@ -154,7 +164,8 @@ impl Reads {
     /// Each tick: rounds that were not answered within a heartbeat's time are resent, since messages may have been
     /// lost. Reads for which all answers came too late wait for newer ones.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
-        let again = std::mem::take(&mut self.too_late).into_iter().map(|read| Read { asked: false, ..read });
+        let again =
+            std::mem::take(&mut self.too_late).into_iter().map(|read| Read { asked: false, is_proven: false, ..read });
         if leads {
             self.waiting.extend(again.map(Waiter::Read));
         } else {

@@ -3,8 +3,8 @@
 //! At a replica that does not lead, a read of bounded age requests an index from the leader by a *probe*. The state
 //! is then at most as old as the moment at which the probe was sent, on this node's clock. A heartbeat does not show
 //! how old a state is. At the leader such a read shares a round, and its age reaches back to when that began: a leader
-//! that stood still meanwhile may have been deposed, and does not know it. A read that wants a newer state than an
-//! answer can prove probes again once a tick, not as fast as the network brings answers.
+//! that stood still meanwhile may have been deposed, and does not know it. If a read's own probe or round takes
+//! longer than its bound, the read is answered as a linearizable one, with an age of 0.
 //!
 //! A peer's message about reads counts only if the peer holds the shard, and an answer to a probe only from the leader
 //! that got the probe: a node that could answer for another could have old states taken for new ones. A peer waits with
@@ -54,6 +54,7 @@ impl FollowerReads {
             }
             self.fresh_as_of = self.fresh_as_of.max(Some(probe.asked_at));
             self.probe = None;
+            self.waiting.iter_mut().for_each(|read| read.is_proven |= read.asked);
         }
     }
 

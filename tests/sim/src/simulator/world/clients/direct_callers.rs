@@ -60,7 +60,7 @@ impl World {
         self.direct_callers.asked += 1;
         let id = RequestId(DIRECT_CALLERS | self.direct_callers.asked);
         let deadline = Time(machine.clock.at(now).0 + DEADLINE_MICROS);
-        process.serving.insert(id, (client, shard, operation.clone()));
+        process.serving.insert(id, (client, shard, operation.clone(), now));
         let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
         let moment = self.observer.own_moment();
         let recorded = self.observer.history.invoke(client as u64, call, moment);

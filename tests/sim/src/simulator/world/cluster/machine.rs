@@ -148,8 +148,8 @@ pub struct Process {
     pub busy_until: u64,
     /// The time that its turns have taken since the node was last told.
     pub busy_micros: u64,
-    /// Requests without an answer: the client, the shard, and the operation.
-    pub serving: BTreeMap<RequestId, (usize, ShardId, Operation)>,
+    /// Requests without an answer: the client, the shard, the operation, and the time of its arrival.
+    pub serving: BTreeMap<RequestId, (usize, ShardId, Operation, u64)>,
 }
 
 /// The contents of a directory at the moment when its node begins.

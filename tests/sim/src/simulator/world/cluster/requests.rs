@@ -29,7 +29,7 @@ impl World {
             return;
         };
         request.deadline = Time(machine.clock.at(self.now).0 + remaining_micros);
-        process.serving.insert(request.id, (client, request.shard, request.operation.clone()));
+        process.serving.insert(request.id, (client, request.shard, request.operation.clone(), self.now));
         self.trace.note([self.now, request.id.0, request.shard.0]);
         self.give(node, Input::Request(request));
     }
@@ -47,7 +47,7 @@ impl World {
         }
 
         let process = self.machines[node].process.as_mut().expect("it just took a turn");
-        let Some((client, shard, _)) = process.serving.remove(&request) else {
+        let Some((client, shard, ..)) = process.serving.remove(&request) else {
             let what = format!("node {} answered request {request} twice, or without being asked", node + 1);
             self.fail("each request is answered once", what);
             return;

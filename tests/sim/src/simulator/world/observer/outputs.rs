@@ -124,7 +124,7 @@ impl World {
 
     fn answered(&mut self, node: usize, request: RequestId, answer: &Answer, facts: &mut Vec<Fact>) {
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
-        let Some((_, shard, operation)) = process.serving.get(&request) else { return };
+        let Some((_, shard, operation, arrived_at)) = process.serving.get(&request) else { return };
         if self.divergence.is_altered(node, *shard) {
             return;
         }
@@ -141,7 +141,11 @@ impl World {
                     };
                     let told_micros = *age_micros;
                     let at = *revision;
-                    let current_at_micros = age_micros.map(|age| self.machines[node].micros_before_turn(age));
+                    // An age of 0 claims a linearizable answer, which is current as of the call.
+                    let current_at_micros = match *age_micros {
+                        Some(0) => Some(*arrived_at),
+                        age_micros => age_micros.map(|age| self.machines[node].micros_before_turn(age)),
+                    };
                     facts.push(Fact::AnsweredOldRead { place, at, asked_micros_max, told_micros, current_at_micros });
                 }
             }
