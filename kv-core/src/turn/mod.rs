@@ -48,8 +48,8 @@ use crate::{
     storage::disk::{Lookup, StateStore},
 };
 
-/// At the default rate of moves, a lost replica is replaced so many times as fast.
-const REPAIR_RATE_FACTOR: u64 = 4;
+/// A lost replica is replaced at this rate at least, unless an operator has lowered the rate of moves.
+const REPAIR_BYTES_PER_SECOND: u64 = 4 * MOVE_BYTES_PER_SECOND_DEFAULT;
 
 /// Numbers that this node never uses twice, over all its starts: the start's own number plus a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -100,15 +100,16 @@ impl Context<'_> {
     }
 
     /// The bytes for which so many bytes of a new replica count, at the rate of moves. A shard that has lost a replica
-    /// is at risk until the new one is there, so its bytes count less. A rate that an operator has set holds for all.
+    /// is at risk until the new one is there, so its bytes count less. A lowered rate holds for all.
     pub(crate) fn paced_bytes(&self, shard: ShardId, bytes: u64) -> u64 {
         let members = &self.map.map().members;
         let is_lost = |node: NodeId| matches!(members.standing(node), Standing::Dead | Standing::Leaving);
         let is_repair = self.map.row(shard).is_some_and(|row| row.replicas.iter().any(|place| is_lost(place.node)));
 
-        let is_hurried = is_repair && self.settings.move_bytes_per_second == MOVE_BYTES_PER_SECOND_DEFAULT;
+        let rate = self.settings.move_bytes_per_second;
+        let is_hurried = is_repair && (MOVE_BYTES_PER_SECOND_DEFAULT..REPAIR_BYTES_PER_SECOND).contains(&rate);
         point!(RepairHurried if is_hurried);
-        if is_hurried { bytes.div_ceil(REPAIR_RATE_FACTOR) } else { bytes }
+        if is_hurried { bytes.saturating_mul(rate).div_ceil(REPAIR_BYTES_PER_SECOND) } else { bytes }
     }
 
     pub(crate) fn notice(&mut self, notice: Notice) {

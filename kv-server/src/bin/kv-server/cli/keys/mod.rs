@@ -172,8 +172,8 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_NO_COMPRESSION", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     no_compression: Option<bool>,
-    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB, and four times
-    /// that to replace a lost replica]. A new replica verifies its files at four times this rate.
+    /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB]. Unless you lower
+    /// it, a lost replica is replaced at 128MiB or more. A new replica verifies its files at four times this rate.
     #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,
