@@ -3,7 +3,7 @@
 //! Only a base merge frees deleted keys, and it writes the rest of its shard before it frees anything. So puts end
 //! while the disk still has room for that merge, beside the reserve.
 //!
-//! If the operator has chosen the reserve, puts leave the merge only room that belongs to the log. Puts could never
+//! If the operator has switched that off, puts leave the merge only room that belongs to the log. Puts could never
 //! count on that room, and a full node shrinks its log for the merge.
 
 use super::settings::Settings;
@@ -28,7 +28,7 @@ pub(super) enum Room {
 /// Whether puts leave room for a base merge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum MergeReserve {
-    /// The operator has chosen the reserve.
+    /// The operator has switched it off.
     #[default]
     Off,
     /// They will, once the disk has had that room. An upgrade of a nearly full node must not stop its puts.

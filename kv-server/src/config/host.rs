@@ -134,6 +134,17 @@ mod tests {
         assert!(usual.compression);
         assert!(usual.keeps_room_for_merges());
 
+        for (reserve_mib, merge_room, is_kept) in
+            [(255, None, false), (257, None, true), (255, Some(true), true), (256, Some(false), false)]
+        {
+            let mut config = Config { merge_room, ..host.clone() };
+            config.settings.disk_reserve_bytes = reserve_mib << 20;
+            assert_eq!(second(config).keeps_room_for_merges(), is_kept, "{reserve_mib} MiB, {merge_room:?}");
+        }
+
+        let small = second(Config { sets_watch_history: true, memory_bytes: Some(512 << 20), ..host.clone() });
+        assert_eq!(small.memory_budget().settings.watch_history_bytes, 64 << 20);
+
         let chosen = second(Config { compression: false, sets_disk_reserve: true, ..host });
         assert!(!chosen.compression);
         assert!(!chosen.keeps_room_for_merges());

@@ -100,10 +100,14 @@ pub struct Config {
     pub weight: u32,
     /// Whether a `weight` of 1, the default, replaces another that the cluster has recorded. Other weights always do.
     pub sets_weight: bool,
-    /// Whether `settings.disk_reserve_bytes` was chosen although it has its default value. Unless the reserve is
-    /// chosen, puts also leave room for a merge of the largest replica. If it is, they leave only room that belongs to
-    /// the log.
+    /// Whether puts leave room for a merge of the largest replica, beside the reserve. With `None` they do, unless
+    /// `settings.disk_reserve_bytes` is below its default.
+    pub merge_room: Option<bool>,
+    /// Switches that room off while `merge_room` is `None`. Prefer `merge_room`.
     pub sets_disk_reserve: bool,
+    /// Whether `settings.watch_history_bytes` holds even with its default value, which otherwise shrinks with the
+    /// memory budget.
+    pub sets_watch_history: bool,
     /// Whether new checkpoint files are compressed. The node reads compressed files in any case.
     pub compression: bool,
     /// Allows listening on addresses that other machines can reach, although connections are not encrypted.
@@ -165,7 +169,9 @@ impl Config {
             zone: String::new(),
             weight: 1,
             sets_weight: false,
+            merge_room: None,
             sets_disk_reserve: false,
+            sets_watch_history: false,
             compression: true,
             insecure: false,
             tls: None,
@@ -202,9 +208,19 @@ impl Config {
         contacts
     }
 
-    /// Whether puts leave room for a merge, as they do unless the reserve was chosen.
+    /// Whether puts leave room for a merge. An operator who lowers the reserve wants to use more of a small disk.
     pub(crate) fn keeps_room_for_merges(&self) -> bool {
-        !self.sets_disk_reserve && self.settings.disk_reserve_bytes == Settings::default().disk_reserve_bytes
+        let is_lowered = self.settings.disk_reserve_bytes < Settings::default().disk_reserve_bytes;
+        self.merge_room.unwrap_or(!is_lowered && !self.sets_disk_reserve)
+    }
+
+    /// The memory limits that follow from these settings.
+    pub(crate) fn memory_budget(&self) -> memory_budget::MemoryBudget {
+        let mut budget = memory_budget::MemoryBudget::new(self.memory_bytes, self.unread_bytes_max, &self.settings);
+        if self.sets_watch_history {
+            budget.settings.watch_history_bytes = self.settings.watch_history_bytes;
+        }
+        budget
     }
 
     /// Settings that all members must agree on to found a cluster.

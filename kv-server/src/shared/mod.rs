@@ -77,7 +77,7 @@ impl Shared {
         let metrics = Arc::new(Metrics::new());
         let stop = Arc::default();
         let files = SmallFiles::default();
-        let memory = MemoryBudget::new(config.memory_bytes, config.unread_bytes_max, &config.settings);
+        let memory = config.memory_budget();
         memory.publish(&metrics);
         let lifecycle = Arc::new(Lifecycle::new(&stop));
 

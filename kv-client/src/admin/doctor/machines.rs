@@ -103,7 +103,8 @@ fn merge_room(evidence: &Evidence<'_>) -> Option<Finding> {
 
     let what = format!("Puts go on, but the disk has no room to merge the largest shard on {nodes}");
     let advice = "Only a merge frees deleted keys, so deletes may not help once the disk is full. Enlarge the disk, \
-                  or add a node. If you have set `--disk-reserve-bytes`, take it out, and puts will leave that room.";
+                  or add a node. If you have lowered `--disk-reserve-bytes`, add `--merge-room`, and puts will leave \
+                  that room.";
     Some(Finding::warning("merge-room", what, advice))
 }
 

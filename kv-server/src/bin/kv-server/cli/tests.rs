@@ -144,10 +144,12 @@ fn compression_is_on_unless_it_is_turned_off() {
 }
 
 #[test]
-fn a_disk_reserve_counts_as_chosen_even_with_its_default_value() {
+fn a_default_value_that_is_named_means_what_it_says() {
     let config = |text: &str| parse_file(&format!("node = 1\ncluster = '1=a:1'\n{text}")).unwrap().config().unwrap();
-    assert!(!config("").sets_disk_reserve);
-    assert!(config("disk_reserve_bytes = '256MiB'").sets_disk_reserve);
+    assert!(!config("disk_reserve_bytes = '256MiB'").sets_disk_reserve);
+    assert_eq!(config("disk_reserve_bytes = '256MiB'").merge_room, None);
+    assert_eq!(config("merge_room = false").merge_room, Some(false));
+    assert!(config("watch_history_bytes = '64MiB'").sets_watch_history);
 }
 
 /// Fuzz target for configuration files. The parser's tables and error texts can't be bounded tightly: a key of one

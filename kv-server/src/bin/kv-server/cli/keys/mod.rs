@@ -163,11 +163,15 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_CHECKPOINT_TICKS", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
-    /// Free disk space below which puts are refused; deletes are refused below half of it. Puts also leave a merge up
-    /// to 128MiB that the log has not taken yet [default: 256MiB, and room for a merge of the largest shard].
+    /// Free disk space below which puts are refused; deletes are refused below half of it [default: 256MiB].
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
+    /// Beside the reserve, keep room for a merge of the largest shard, so that deletes can free a full disk [default:
+    /// true, unless the reserve is below 256MiB].
+    #[arg(long, env = "KV_MERGE_ROOM", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[serde(default, deserialize_with = "toml_values::switch")]
+    merge_room: Option<bool>,
     /// Write new checkpoint files without compression. That takes less CPU and more disk space.
     #[arg(long, env = "KV_NO_COMPRESSION", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
@@ -237,7 +241,7 @@ impl Keys {
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
             http_data, ui, ui_write, traces, http_hosts, http_origins, watch_history_bytes,
-            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes, no_compression,
+            insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes, merge_room, no_compression,
             move_bytes_per_second, split_bytes, shards_per_node, engine, members, loops, memory_bytes, unread_bytes_max, connections_max)
     }
 
@@ -361,7 +365,8 @@ impl Keys {
         config.zone = self.zone.unwrap_or_default();
         config.weight = self.weight.unwrap_or(config.weight);
         config.sets_weight = self.weight.is_some();
-        config.sets_disk_reserve = self.disk_reserve_bytes.is_some();
+        config.merge_room = self.merge_room;
+        config.sets_watch_history = self.watch_history_bytes.is_some();
         config.compression = !self.no_compression.unwrap_or(false);
         config.hold_level = self.hold_level.unwrap_or(false);
         config.insecure = self.insecure.unwrap_or(false);
