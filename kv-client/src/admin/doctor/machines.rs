@@ -30,7 +30,8 @@ const INDEX_PART_MAX: f64 = 0.7;
 fn full_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.disk_full.then_some(()))?;
     let advice = "Any space that is still free is kept for the merges that free deleted keys. Enlarge the disk, or \
-                  delete keys while half of its reserve is left. Never delete files of the data directory.";
+                  delete keys while half of its reserve is left. A disk without inodes counts as full too: see \
+                  `df -i`. Never delete files of the data directory.";
     Some(Finding::critical("disk-full", format!("The disk is full on {nodes}, so puts are refused there"), advice))
 }
 

@@ -90,7 +90,7 @@ pub(crate) struct OpenedNode {
 /// The figures that the log's thread and the monitor of free space have reported so far.
 #[derive(Default)]
 struct DiskUse {
-    free_bytes: u64,
+    free_bytes: Option<u64>,
     log_bytes: u64,
     log_syncs: u64,
     log_written_bytes: u64,
@@ -99,7 +99,7 @@ struct DiskUse {
 impl DiskUse {
     fn note(&mut self, input: &Input) {
         match input {
-            Input::DiskFree { bytes } => self.free_bytes = *bytes,
+            Input::DiskFree { bytes } => self.free_bytes = Some(*bytes),
             Input::Synced(report) => {
                 self.log_bytes = report.bytes;
                 self.log_syncs += 1;
@@ -356,7 +356,7 @@ impl EventLoop {
 
         self.inputs.extend(self.keeps_room_for_merges.then_some(Input::KeepRoomForMerges));
         // The free space was reported before the node existed.
-        if let bytes @ 1.. = self.disk.free_bytes {
+        if let Some(bytes) = self.disk.free_bytes {
             self.inputs.push(Input::DiskFree { bytes });
         }
         self.perform();
@@ -449,7 +449,7 @@ impl EventLoop {
             peer_queue_messages: self.peers.queued(),
             index_bytes: self.index.memory_bytes(),
             index_bytes_max: self.index.memory_bytes_max(),
-            disk_free_bytes: self.disk.free_bytes,
+            disk_free_bytes: self.disk.free_bytes.unwrap_or(0),
             log_bytes: self.disk.log_bytes,
             log_syncs: self.disk.log_syncs,
             log_written_bytes: self.disk.log_written_bytes,

@@ -1,10 +1,14 @@
 //! Watches the free space of the disk.
 
-use std::{path::PathBuf, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use kv_client::text::shown_path;
 use kv_core::io::Input;
-use tokio::time::{Instant, sleep};
+use rustix::fs::StatVfs;
+use tokio::{
+    task::spawn_blocking,
+    time::{Instant, sleep},
+};
 
 use crate::{
     shared::inbox::{Event, Inbox},
@@ -12,12 +16,15 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Bounds of the time between two checks. The kernel knows the free space without accessing the disk.
+/// Bounds of the time between two checks.
 const INTERVAL_MIN: Duration = Duration::from_millis(20);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// A node that writes 1 GiB a second uses at most a quarter of the free space between two checks.
 const FREE_BYTES_PER_MILLISECOND: u64 = 4 << 20;
+
+/// A disk with fewer free inodes counts as full. The rest is for the files of the writes that were accepted.
+const FREE_INODES_MIN: u64 = 64;
 
 /// The result of one check.
 #[derive(Clone, Copy)]
@@ -39,12 +46,27 @@ pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, 
     // A failure is logged only the first time in a row.
     let mut is_told = true;
     let mut last_report: Option<Report> = None;
+    let mut lacked_inodes = false;
+
+    // The node must not take its first write before it knows its room, so the loop waits for this one check.
+    let mut measured = rustix::fs::statvfs(&data).map_err(io::Error::from);
     loop {
-        match rustix::fs::statvfs(&data) {
+        match measured {
             Ok(disk) => {
                 is_told = true;
                 metrics.disk_size(disk.f_blocks.saturating_mul(disk.f_frsize));
-                let bytes = faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize));
+
+                let lacks_inodes = lacks_inodes(disk.f_files, disk.f_favail);
+                if lacks_inodes && !lacked_inodes {
+                    tracing::warn!(
+                        free_inodes = disk.f_favail,
+                        path = %shown_path(&data),
+                        "the disk has run out of inodes, and counts as full; remove files of other programs"
+                    );
+                }
+                lacked_inodes = lacks_inodes;
+                let bytes =
+                    if lacks_inodes { 0 } else { faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize)) };
 
                 let report = Report { free_bytes: bytes, at: Instant::now() };
                 if last_report.is_none_or(|last| report.is_due_after(last)) {
@@ -60,7 +82,18 @@ pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, 
                 sleep(INTERVAL_MAX).await;
             }
         }
+        measured = measure(data.clone()).await;
     }
+}
+
+/// Asks the file system on another thread. One on the network may take seconds, which would stop the event loop.
+async fn measure(data: PathBuf) -> io::Result<StatVfs> {
+    Ok(spawn_blocking(move || rustix::fs::statvfs(&data)).await??)
+}
+
+/// File systems without a fixed number of inodes, such as Btrfs, report a total of 0.
+fn lacks_inodes(total: u64, free: u64) -> bool {
+    total > 0 && free < FREE_INODES_MIN
 }
 
 /// The time until the next check. It shrinks with the free space, or fast writers would use up the whole reserve
@@ -98,6 +131,13 @@ mod tests {
         assert!(!is_due(100, INTERVAL_MIN));
         assert!(!is_due(101, INTERVAL_MIN));
         assert!(is_due(101, Duration::from_secs(1)));
+    }
+
+    #[test]
+    fn only_a_disk_that_counts_its_inodes_can_lack_them() {
+        assert!(lacks_inodes(500, 63));
+        assert!(!lacks_inodes(500, 64));
+        assert!(!lacks_inodes(0, 0));
     }
 
     #[test]
