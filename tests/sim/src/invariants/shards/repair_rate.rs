@@ -1,5 +1,5 @@
-//! A repair keeps to its rate (ours): at the default rate of moves, the files for a lost replica go much faster than
-//! that rate. A rate that an operator has chosen holds for them too.
+//! A repair keeps to its rate (ours): the files for a lost replica go much faster than the default rate of moves, and
+//! no slower if an operator has raised that rate. A lowered rate holds for them too.
 //!
 //! This shows only for large files, and without other faults. So only some scenarios demand it.
 
@@ -32,10 +32,10 @@ impl RepairRate {
         }
     }
 
-    /// Judges the largest stream of a shard as a repair, in a cluster with this rate of moves.
+    /// Judges the largest stream of a shard as a repair, in a cluster whose rate of moves is at most twice the default.
     ///
     /// # Errors
-    /// If it was too slow for the default rate, or too fast for another.
+    /// If it was too slow, or too fast for a lowered rate.
     pub fn check(&self, shard: ShardId, move_bytes_per_second: u64) -> Result<(), String> {
         let streams = self.0.range((shard, 0)..=(shard, u64::MAX)).map(|(_, sent)| sent);
         let sent = streams.max_by_key(|sent| sent.bytes).ok_or("no file was sent")?;
@@ -43,8 +43,8 @@ impl RepairRate {
 
         // The pieces of the first tick go at once, so every stream seems a little faster than it is.
         let was_hurried = rate > move_bytes_per_second * 3 / 2;
-        let is_default = move_bytes_per_second == Settings::default().move_bytes_per_second;
-        if was_hurried == is_default {
+        let is_lowered = move_bytes_per_second < Settings::default().move_bytes_per_second;
+        if was_hurried != is_lowered {
             return Ok(());
         }
         Err(format!("{} bytes went at {rate} a second, and the rate of moves is {move_bytes_per_second}", sent.bytes))
@@ -71,10 +71,11 @@ mod tests {
     }
 
     #[test]
-    fn only_the_default_rate_may_and_must_be_exceeded() {
+    fn only_a_lowered_rate_limits_a_repair() {
         let default = Settings::default().move_bytes_per_second;
         assert!(holds(default, 3));
         assert!(!holds(default, 10));
+        assert!(!holds(default + 1, 10));
         assert!(holds(1 << 20, 10));
         assert!(!holds(1 << 20, 3));
     }

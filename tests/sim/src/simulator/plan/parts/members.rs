@@ -43,6 +43,8 @@ pub struct Members {
     pub settings: f64,
     /// Whether each founder names a zone, which the operator may choose for the leaders.
     pub has_zones: bool,
+    /// How many nodes in a row share such a zone.
+    pub zone_nodes: u64,
     /// The operations that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
     pub kept: Kept,
 }
@@ -67,6 +69,7 @@ impl Default for Members {
             users: 0.0,
             settings: 0.0,
             has_zones: false,
+            zone_nodes: 1,
             kept: Kept::All,
         }
     }

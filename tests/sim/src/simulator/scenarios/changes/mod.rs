@@ -87,6 +87,7 @@ const SCENARIOS: &[Scenario] = &[
     ),
     ("a dead node's replica is replaced at the default rate", repairs::default_rate, repairs::hurried),
     ("a dead node's replica is replaced at a chosen rate", repairs::chosen_rate, repairs::limited),
+    ("a dead node's replica is replaced at a raised rate", repairs::raised_rate, repairs::hurried),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -22,6 +22,11 @@ pub(super) fn default_rate(plan: &mut Plan) {
     plan.settings.silence_ticks = 20;
 }
 
+pub(super) fn raised_rate(plan: &mut Plan) {
+    default_rate(plan);
+    plan.settings.move_bytes_per_second += 1024 * 1024;
+}
+
 pub(super) fn chosen_rate(plan: &mut Plan) {
     default_rate(plan);
     plan.settings.move_bytes_per_second = 1024 * 1024;

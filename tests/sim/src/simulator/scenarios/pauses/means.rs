@@ -69,6 +69,17 @@ impl Stage<'_> {
         set(self, Setting::Leaders, value.map(|value| value as u64))
     }
 
+    /// Runs `part` while the clients begin no operation.
+    pub(super) fn without_writes(&mut self, part: impl FnOnce(&mut Self)) {
+        self.world.closing = true;
+        part(self);
+
+        self.world.closing = false;
+        for client in 0..self.world.clients.len() {
+            self.world.schedule_work(client);
+        }
+    }
+
     /// A node that leads some shard.
     pub(super) fn draw_leader(&self) -> usize {
         let counts = leaderships(self.world);

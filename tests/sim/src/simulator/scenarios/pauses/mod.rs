@@ -5,6 +5,7 @@
 //! run judge it too.
 
 mod failover;
+mod giving_way;
 mod hand_overs;
 mod means;
 mod placement;
@@ -44,6 +45,13 @@ const SCENARIOS: &[Scenario] = &[
     ("an operator chooses leaders", usual, placement::choices),
     ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),
     ("a node is killed while another is slow", usual, failover::kill_beside_a_slow_node),
+    ("a node's links lose long messages", giving_way::long_values, giving_way::long_messages_are_lost),
+    ("a node is drained while another is slow", giving_way::little_load, giving_way::drain_beside_a_slow_node),
+    ("a node of the leader zone stops", giving_way::shared_zone, giving_way::stop_in_the_leader_zone),
+    ("a node of the leader zone is killed", giving_way::shared_zone, giving_way::kill_in_the_leader_zone),
+    ("a node is in a crash loop", giving_way::little_load, giving_way::crash_loop),
+    ("a disk stays slow while nobody writes", usual, slow_nodes::slow_and_idle),
+    ("equal nodes are in distant sites", slow_nodes::several_nodes, slow_nodes::sites),
 ];
 
 /// So many seeds in a row play each scenario once.

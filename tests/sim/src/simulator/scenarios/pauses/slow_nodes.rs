@@ -114,3 +114,39 @@ pub(super) fn overload(stage: &mut Stage) -> Reached {
     });
     Ok(())
 }
+
+/// Without writes there are no syncs that would show the disk to be slow.
+pub(super) fn slow_and_idle(stage: &mut Stage) -> Reached {
+    let victim = settled_leader(stage)?;
+    stage.world.set_slow(victim, Slow::Disk, true);
+    stage.pass(8 * SECOND);
+
+    stage.without_writes(|stage| {
+        without_changes(stage, |stage| stage.pass(70 * SECOND));
+        stage.world.set_slow(victim, Slow::Disk, false);
+        stage.settle_within(60);
+    });
+    Ok(())
+}
+
+pub(super) fn several_nodes(plan: &mut Plan) {
+    plan.nodes = plan.stream("size").u64(4..=5);
+    plan.workload.operations_per_second = 10;
+}
+
+/// Most of a node's partners may be far away, but each node has a near one.
+pub(super) fn sites(stage: &mut Stage) -> Reached {
+    let distance_micros = stage.world.plan.stream("distance").u64(10_000..50_000);
+    let positions = (0..stage.world.plan.nodes).map(|node| node % 2 * distance_micros).collect();
+    stage.world.network.place_nodes(positions);
+
+    stage.pass(15 * SECOND);
+    stage.world.stop(1, false, "killed");
+    stage.world.schedule_start(1, 3 * SECOND);
+    stage.pass(10 * SECOND);
+
+    if stage.world.counts.turned_slow > 0 {
+        stage.world.fail(STEADY, "a node counts as slow for the distance between the sites".to_owned());
+    }
+    Ok(())
+}

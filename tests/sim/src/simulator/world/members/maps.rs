@@ -36,7 +36,11 @@ impl Machine {
             incarnation: member.incarnation,
             peer_address: member.peer_address.clone(),
             client_address: client_address(self.id()),
-            zone: if plan.members.has_zones { zone_of(self.id()) } else { member.zone.clone() },
+            zone: if plan.members.has_zones {
+                zone_of(NodeId(self.id().0.div_ceil(plan.members.zone_nodes)))
+            } else {
+                member.zone.clone()
+            },
             weight: member.weight,
         }
     }

@@ -1,0 +1,145 @@
+//! A leader that can't lead, or should not, gives way even if its preferred successor is in trouble too.
+
+use kv_core::{
+    cluster_settings::{Setting, zone_hash},
+    command::ClusterCommand,
+    io::{Input, Operation},
+    shard_map::Standing,
+    types::{META_SHARD, ShardId},
+};
+
+use super::means::leaderships;
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::{
+        settings::set,
+        stage::{Reached, SECOND, Stage},
+    },
+    world::faults::bursts::slowness::Slow,
+};
+
+const COMMITS: &str = "a shard whose healthy majority can talk commits again within 10 s";
+const GIVES_WAY: &str = "a node that should not lead gives way";
+
+/// The node that [`shared_zone`] leaves outside the zone of the other two.
+const OUTSIDER: usize = 2;
+
+pub(super) fn long_values(plan: &mut Plan) {
+    plan.shards = 3;
+    plan.workload.value_bytes_max = 2_000;
+    plan.workload.operations_per_second = 30;
+}
+
+pub(super) fn little_load(plan: &mut Plan) {
+    plan.shards = 6;
+    plan.workload.operations_per_second = 10;
+}
+
+pub(super) fn shared_zone(plan: &mut Plan) {
+    plan.members.has_zones = true;
+    plan.members.zone_nodes = 2;
+    plan.workload.operations_per_second = 10;
+}
+
+/// Lets time pass, and fails the run if a shard acknowledges no write for ten seconds.
+fn expect_commits(stage: &mut Stage, seconds: u64) {
+    for _ in 0..10 * seconds {
+        stage.pass(SECOND / 10);
+        for shard in (1..=stage.world.plan.shards).map(ShardId) {
+            let written_at = stage.world.written_at(shard).unwrap_or(0);
+            if stage.world.now > written_at + 10 * SECOND {
+                return stage.world.fail(COMMITS, format!("shard {shard} took its last write at {written_at}"));
+            }
+        }
+    }
+}
+
+fn expect_no_leadership(stage: &mut Stage, node: usize) {
+    let counts = leaderships(stage.world);
+    if counts[node] > 0 {
+        stage.world.fail(GIVES_WAY, format!("node {} should lead nothing, and the nodes lead {counts:?}", node + 1));
+    }
+}
+
+/// Heartbeats pass, so the followers see no reason for an election.
+pub(super) fn long_messages_are_lost(stage: &mut Stage) -> Reached {
+    let victim = stage.draw_leader();
+    let mut links = stage.world.peer_links_of(victim);
+    if stage.world.plan.stream("one way").bool() {
+        links.retain(|(from, _)| *from == victim);
+    }
+
+    stage.world.network.limit_length(&links, 1_400);
+    // Long enough for the leadership to come back several times.
+    expect_commits(stage, 160);
+    Ok(())
+}
+
+pub(super) fn drain_beside_a_slow_node(stage: &mut Stage) -> Reached {
+    stage.settle_within(20);
+    let slow = stage.draw_leader();
+    stage.world.set_slow(slow, Slow::Link, true);
+    stage.pass(10 * SECOND);
+
+    let counts = leaderships(stage.world);
+    if counts[slow] > 0 {
+        return Err("the slow node gives its leaderships away");
+    }
+    let drained = (0..counts.len()).max_by_key(|node| counts[*node]).ok_or("there are nodes")?;
+
+    let command = ClusterCommand::Stand { node: stage.world.machines[drained].id(), standing: Standing::Draining };
+    let leader = stage.world.leader_of(META_SHARD).ok_or("the meta shard has a leader")?;
+    stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
+    stage.pass(10 * SECOND);
+    expect_no_leadership(stage, drained);
+    Ok(())
+}
+
+/// Moves all leaders to the zone of the first two nodes, and returns one of these.
+fn settle_in_the_leader_zone(stage: &mut Stage) -> Result<usize, &'static str> {
+    stage.until("the zones are known", |world| world.membership.map.nodes.iter().all(|node| !node.zone.is_empty()))?;
+    let zone = zone_hash(&stage.world.membership.map.nodes[0].zone);
+    set(stage, Setting::LeaderZone, Some(zone))?;
+    stage.settle_within(80);
+    Ok(stage.draw_leader())
+}
+
+pub(super) fn stop_in_the_leader_zone(stage: &mut Stage) -> Reached {
+    let victim = settle_in_the_leader_zone(stage)?;
+    // Under writes, the other node of the zone could lag just when the leader chooses.
+    stage.without_writes(|stage| {
+        stage.pass(SECOND);
+        stage.world.give(victim, Input::HandOver);
+        stage.pass(SECOND);
+    });
+
+    stage.world.stop(victim, false, "is stopped");
+    expect_no_leadership(stage, OUTSIDER);
+    Ok(())
+}
+
+pub(super) fn kill_in_the_leader_zone(stage: &mut Stage) -> Reached {
+    let victim = settle_in_the_leader_zone(stage)?;
+    stage.world.stop(victim, false, "killed");
+    stage.pass(15 * SECOND);
+    expect_no_leadership(stage, OUTSIDER);
+    Ok(())
+}
+
+/// Each run of the node is long enough for an ordinary hand-over.
+pub(super) fn crash_loop(stage: &mut Stage) -> Reached {
+    stage.settle_within(20);
+    let victim = stage.draw_leader();
+
+    for crashes in 1..=6 {
+        stage.world.stop(victim, false, "killed");
+        stage.world.schedule_start(victim, SECOND);
+        stage.pass(19 * SECOND);
+        if crashes >= 3 {
+            expect_no_leadership(stage, victim);
+        }
+    }
+
+    stage.settle_within(70);
+    Ok(())
+}
