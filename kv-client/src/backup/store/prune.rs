@@ -23,7 +23,7 @@ use super::{
     listing::{At, Listed, MANIFESTS, ORDER, rank_of},
     lock::{RUNNING, StoreLock, Term, age},
     manifest::Backup,
-    retention::{Keeper, Retention},
+    retention::{Candidate, Retention, kept_by},
 };
 use crate::backup::{
     CLEAN_UP_WAIT,
@@ -228,16 +228,17 @@ impl Store {
     }
 
     async fn divide(&self, pruning: &Pruning, files: &Files, pins: &[Pin]) -> Result<Division> {
+        let all = self.manifests().await?;
+        let mut kept = self.kept_by_rules(pruning, &all, files).await?;
+        kept.extend(pins.iter().filter(|pin| pin.holds).map(|pin| pin.backup.clone()));
+
         let mut division = Division { needed: pruning.spared.clone(), ..Division::default() };
-        let mut keepers = BTreeMap::<ClusterId, Keeper>::new();
         // The clusters of which a backup stays that would bring keys back.
         let mut covered = BTreeSet::new();
-
-        for listed in self.manifests().await?.into_iter().rev() {
+        for listed in all.into_iter().rev() {
+            // Manifests are read twice, since all of them together may not fit into memory.
             let backup = self.read_manifest(&listed).await??;
-            let is_kept = keepers.entry(backup.cluster).or_default().keeps(&pruning.retention, backup.time)
-                || pruning.cluster.is_some_and(|cluster| cluster != backup.cluster)
-                || pins.iter().any(|pin| pin.holds && pin.backup == backup.id);
+            let is_kept = kept.contains(&backup.id) || pruning.cluster.is_some_and(|cluster| cluster != backup.cluster);
             let is_useful = backup.manifest.has_keys() && backup.manifest.files().all(|file| files.seems_whole(file));
             let is_last_useful = is_useful && covered.insert(backup.cluster);
 
@@ -255,6 +256,24 @@ impl Store {
             }
         }
         Ok(division)
+    }
+
+    /// The ids of the backups that the retention keeps.
+    async fn kept_by_rules(&self, pruning: &Pruning, all: &[Listed], files: &Files) -> Result<BTreeSet<String>> {
+        let mut kept = BTreeSet::new();
+        let mut clusters = BTreeMap::<ClusterId, (Vec<String>, Vec<Candidate>)>::new();
+        for listed in all {
+            let backup = self.read_manifest(listed).await??;
+            let is_whole = backup.manifest.files().all(|file| files.seems_whole(file));
+            let (ids, candidates) = clusters.entry(backup.cluster).or_default();
+            ids.push(backup.id);
+            candidates.push(Candidate { time: backup.time, is_whole });
+        }
+
+        for (ids, candidates) in clusters.values() {
+            kept.extend(kept_by(&pruning.retention, candidates).into_iter().map(|index| ids[index].clone()));
+        }
+        Ok(kept)
     }
 
     /// Deletes objects of one folder, durably. Returns false if the term has ended, so that another backup may need them.

@@ -6,12 +6,13 @@ use std::{
 };
 
 const HOUR_SECONDS: u64 = 3_600;
-const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 /// The backups of a cluster that stay. A backup stays if any rule keeps it. Without any rule, all stay.
 ///
 /// A rule for a period keeps the last backup of so many hours, days, weeks or months in UTC. Only periods that have a
-/// backup count, so a timer that has stood still loses none.
+/// backup count, so a timer that has stood still loses none. Until every such rule has its count, the oldest backup stays too.
+///
+/// A backup with known damage takes no whole backup's place. Nor does one whose date contradicts those of the others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Retention {
@@ -33,35 +34,93 @@ impl Retention {
     }
 }
 
-/// Applies the rules to the backups of one cluster, the newest first.
-#[derive(Default)]
-pub(super) struct Keeper {
-    seen: u64,
-    /// For each rule, the periods of which it has kept a backup.
-    periods: [BTreeSet<u64>; 5],
+/// What the rules know of a backup.
+#[derive(Clone, Copy)]
+pub(super) struct Candidate {
+    pub(super) time: SystemTime,
+    /// False if it has known damage.
+    pub(super) is_whole: bool,
 }
 
-impl Keeper {
-    /// Whether the next backup stays.
-    pub(super) fn keeps(&mut self, retention: &Retention, time: SystemTime) -> bool {
-        let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let day = seconds / DAY_SECONDS;
-        self.seen += 1;
-        let rules = [
-            (retention.last, self.seen),
-            (retention.hourly, seconds / HOUR_SECONDS),
-            (retention.daily, day),
-            // The first day of 1970 was a Thursday.
-            (retention.weekly, (day + 3) / 7),
-            (retention.monthly, month_of(time)),
-        ];
-
-        let mut is_kept = retention.keeps_all();
-        for ((count, period), periods) in rules.into_iter().zip(&mut self.periods) {
-            is_kept |= periods.len() < count && periods.insert(period);
-        }
-        is_kept
+/// Applies the rules to the backups of one cluster, in the order in which they were taken. Returns the indexes of those that stay.
+pub(super) fn kept_by(retention: &Retention, backups: &[Candidate]) -> BTreeSet<usize> {
+    let all: Vec<_> = backups.iter().map(|backup| backup.time).enumerate().collect();
+    if retention.keeps_all() {
+        return (0..all.len()).collect();
     }
+    let whole: Vec<_> = all.iter().copied().filter(|(index, _)| backups[*index].is_whole).collect();
+
+    // A doubtful backup may still be of use, so it stays as long as any other would, but beside the one that it would replace.
+    let mut kept = apply(retention, &all);
+    kept.extend(apply(retention, &whole));
+    kept.extend(apply(&Retention { last: 0, ..*retention }, &with_rising_dates(&whole)));
+    kept
+}
+
+/// The index of a backup, and its date.
+type Dated = (usize, SystemTime);
+/// Numbers the period in which a time lies.
+type PeriodOf = fn(SystemTime) -> u64;
+
+fn apply(retention: &Retention, backups: &[Dated]) -> BTreeSet<usize> {
+    let mut kept: BTreeSet<_> = backups.iter().rev().take(retention.last).map(|(index, _)| *index).collect();
+    let rules: [(usize, PeriodOf); 4] = [
+        (retention.hourly, hour_of),
+        (retention.daily, day_of),
+        (retention.weekly, week_of),
+        (retention.monthly, month_of),
+    ];
+
+    for (count, period_of) in rules {
+        let mut periods = BTreeSet::new();
+        for (index, time) in backups.iter().rev() {
+            if periods.len() < count && periods.insert(period_of(*time)) {
+                kept.insert(*index);
+            }
+        }
+        // The rule asks to reach further back than any backup does.
+        if periods.len() < count {
+            kept.extend(backups.first().map(|(index, _)| *index));
+        }
+    }
+    kept
+}
+
+/// The longest subsequence whose dates never fall; of several, the one that was taken earliest. The other backups probably had
+/// a wrong clock. This machine's clock can't tell which, since it may be the wrong one.
+fn with_rising_dates(backups: &[Dated]) -> Vec<Dated> {
+    // `latest_starts[n]` is the latest date that `n` rising dates follow.
+    let mut latest_starts = Vec::new();
+    let mut lengths = Vec::new();
+    for (_, time) in backups.iter().rev() {
+        let followers = latest_starts.partition_point(|start| start >= time);
+        match latest_starts.get_mut(followers) {
+            Some(start) => *start = *time,
+            None => latest_starts.push(*time),
+        }
+        lengths.push(followers + 1);
+    }
+
+    let mut rising = Vec::new();
+    for (backup, length) in backups.iter().zip(lengths.into_iter().rev()) {
+        if rising.len() + length == latest_starts.len() {
+            rising.push(*backup);
+        }
+    }
+    rising
+}
+
+fn hour_of(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / HOUR_SECONDS
+}
+
+fn day_of(time: SystemTime) -> u64 {
+    hour_of(time) / 24
+}
+
+fn week_of(time: SystemTime) -> u64 {
+    // The first day of 1970 was a Thursday.
+    (day_of(time) + 3) / 7
 }
 
 /// Such as 202701.
@@ -75,16 +134,35 @@ mod tests {
 
     use super::*;
 
-    /// Takes a backup each hour of 2027's first 100 days, and prunes after each. Returns the times of those that are left.
-    fn left_by(retention: Retention) -> Vec<String> {
+    /// Takes a backup in each of these hours of 2027, and prunes after each. Returns the times of those that are left.
+    fn left_of(hours: impl IntoIterator<Item = u64>, retention: Retention) -> Vec<String> {
         let first = humantime::parse_rfc3339("2027-01-01T00:30:00Z").unwrap();
         let mut backups = Vec::new();
-        for hour in 0..100 * 24 {
-            backups.insert(0, first + Duration::from_secs(hour * HOUR_SECONDS));
-            let mut keeper = Keeper::default();
-            backups.retain(|time| keeper.keeps(&retention, *time));
+        for hour in hours {
+            backups.push(Candidate { time: first + Duration::from_secs(hour * HOUR_SECONDS), is_whole: true });
+            backups = kept_by(&retention, &backups).into_iter().map(|index| backups[index]).collect();
         }
-        backups.iter().map(|time| humantime::format_rfc3339(*time).to_string()[5..13].to_owned()).collect()
+        backups
+            .iter()
+            .rev()
+            .map(|backup| humantime::format_rfc3339(backup.time).to_string()[5..13].to_owned())
+            .collect()
+    }
+
+    fn left_by(retention: Retention) -> Vec<String> {
+        left_of(0..100 * 24, retention)
+    }
+
+    #[test]
+    fn a_wrong_date_pushes_no_backup_out_and_does_not_stay_for_good() {
+        let left = |days: &[u64]| {
+            left_of(days.iter().map(|day| (day - 1) * 24), Retention { daily: 3, ..Retention::default() })
+        };
+        assert_eq!(left(&[20, 21, 22, 1]), ["01-01T00", "01-22T00", "01-21T00", "01-20T00"]);
+        assert_eq!(left(&[20, 21, 22, 21]), ["01-21T00", "01-22T00", "01-21T00", "01-20T00"]);
+        for wrong in [1, 300] {
+            assert_eq!(left(&[20, 21, 22, wrong, 23, 24, 25]), ["01-25T00", "01-24T00", "01-23T00"]);
+        }
     }
 
     #[test]
@@ -94,7 +172,10 @@ mod tests {
         assert_eq!(left_by(Retention { daily: 3, ..none }), ["04-10T23", "04-09T23", "04-08T23"]);
         // The 4th of April is a Sunday.
         assert_eq!(left_by(Retention { weekly: 3, ..none }), ["04-10T23", "04-04T23", "03-28T23"]);
-        assert_eq!(left_by(Retention { monthly: 9, ..none }), ["04-10T23", "03-31T23", "02-28T23", "01-31T23"]);
+        assert_eq!(
+            left_by(Retention { monthly: 9, ..none }),
+            ["04-10T23", "03-31T23", "02-28T23", "01-31T23", "01-01T00"]
+        );
 
         let all = left_by(Retention { last: 1, hourly: 2, daily: 2, weekly: 2, monthly: 2 });
         assert_eq!(all, ["04-10T23", "04-10T22", "04-09T23", "04-04T23", "03-31T23"]);

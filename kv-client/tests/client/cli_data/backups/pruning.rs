@@ -138,3 +138,30 @@ fn a_store_that_takes_not_even_a_lock_is_pruned_by_hand_or_by_the_next_backup() 
     cluster.kv(&format!("backup {URL} --full --keep 1")).fails(0, "was full");
     assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 1);
 }
+
+#[test]
+fn a_damaged_backup_does_not_take_the_place_of_its_days_whole_one() {
+    let (cluster, url) = backed_up();
+    redate(&url, &cluster.ids(&url)[0], "2020-03-19T03:00");
+    let whole = redate(&url, &cluster.back_up(&url), "2020-03-20T03:00");
+    let earlier_files = files(&url, "files");
+    let damaged = redate(&url, &cluster.back_up(&format!("{url} --full")), "2020-03-20T23:00");
+    flip_a_bit(&files(&url, "files").into_iter().rfind(|file| !earlier_files.contains(file)).unwrap());
+    cluster.kv(&format!("backup verify {url}")).fails(1, &damaged);
+
+    let newest = cluster.back_up(&format!("{url} --keep-daily 2"));
+    assert_eq!(cluster.ids(&url), [whole, damaged, newest]);
+}
+
+#[test]
+fn the_first_backup_stays_until_all_rules_have_their_counts() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let [first, _, last] = ["2020-03-20T03:00", "2020-03-20T03:10", "2020-03-20T03:20"]
+        .map(|time| redate(&url, &cluster.back_up(&url), time));
+
+    cluster.ok(&format!("backup prune {url} --keep-hourly 1 --keep-daily 7"));
+    assert_eq!(cluster.ids(&url), [first, last.clone()]);
+    cluster.ok(&format!("backup prune {url} --keep-hourly 1"));
+    assert_eq!(cluster.ids(&url), [last]);
+}
