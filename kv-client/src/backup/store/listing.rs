@@ -34,7 +34,7 @@ pub enum At {
     /// `--at`.
     #[default]
     Newest,
-    /// The last one that is dated in this second or before.
+    /// The last one that is dated in this second or before. If a wrong clock leaves that in doubt, only an id chooses.
     Time(SystemTime),
     /// The one whose id begins so.
     Id(String),
@@ -50,9 +50,15 @@ pub(super) struct Listed {
 
 impl Store {
     pub(super) fn choose<'a>(&self, all: &'a [Listed], at: &At) -> Result<&'a Listed> {
+        if let At::Time(time) = at
+            && let Some(listed) = self.last_up_to(all, *time)?
+        {
+            return Ok(listed);
+        }
+
         let mut fitting = all.iter().rev().filter(|listed| match at {
             At::Newest => true,
-            At::Time(time) => listed.time.duration_since(*time).unwrap_or_default().as_secs() == 0,
+            At::Time(_) => false,
             At::Id(id) => id.len() >= SHORT_ID_DIGITS_MIN && listed.id.starts_with(id),
         });
         let what = match (fitting.next(), fitting.next()) {
@@ -62,6 +68,40 @@ impl Store {
             _ => "no such backup; `kv backup list` shows those it has",
         };
         Err(Error::Invalid(format!("{} has {what}", self.url)))
+    }
+
+    /// The last backup up to a time, unless the dates contradict the order of the backups in a way that matters.
+    fn last_up_to<'a>(&self, all: &'a [Listed], time: SystemTime) -> Result<Option<&'a Listed>> {
+        let mut chosen: Option<&Listed> = None;
+        let mut doubtful = None;
+        // The latest date so far. One in the future is wrong, and casts no doubt on others.
+        let mut reached = UNIX_EPOCH;
+
+        for listed in all {
+            for date in [listed.time, listed.rank] {
+                if !is_ahead(date) || is_up_to(date, time) {
+                    reached = reached.max(date);
+                }
+            }
+            if !is_up_to(listed.time, time) {
+                continue;
+            }
+
+            let follows_later_one = !is_up_to(reached, time);
+            if !follows_later_one && listed.time + CLOCK_SKEW_MAX >= reached {
+                chosen = Some(listed);
+                doubtful = None;
+            } else if follows_later_one && chosen.is_some_and(|chosen| listed.time < chosen.time) {
+                // Neither its date nor its place speaks for it.
+                self.tracker.warn(format!("{}, so it is passed over", listed.dated_back()));
+            } else {
+                doubtful = Some(listed);
+            }
+        }
+
+        let Some(doubtful) = doubtful else { return Ok(chosen) };
+        let advice = "choose one with --at ID; `kv backup list` shows them in the order in which they were taken";
+        Err(Error::Invalid(format!("{}, so a clock was wrong; {advice}", doubtful.dated_back())))
     }
 
     /// All manifests, the oldest first.
@@ -103,7 +143,17 @@ pub(super) fn is_ahead(time: SystemTime) -> bool {
     time > SystemTime::now() + CLOCK_SKEW_MAX
 }
 
+/// Whether a date lies in the second of `time`, or before.
+fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
+    date.duration_since(time).unwrap_or_default().as_secs() == 0
+}
+
 impl Listed {
+    fn dated_back(&self) -> String {
+        let time = humantime::format_rfc3339_seconds(self.time);
+        format!("backup {} is dated {time}, but was taken after one with a later date", self.id)
+    }
+
     /// A warning, if its date is in the future.
     pub(super) fn dated_ahead(&self) -> Option<String> {
         let time = humantime::format_rfc3339_seconds(self.time);

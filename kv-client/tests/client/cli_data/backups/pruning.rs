@@ -165,3 +165,27 @@ fn the_first_backup_stays_until_all_rules_have_their_counts() {
     cluster.ok(&format!("backup prune {url} --keep-hourly 1"));
     assert_eq!(cluster.ids(&url), [last]);
 }
+
+#[test]
+fn a_time_never_chooses_a_later_backup_that_a_wrong_clock_has_dated_back() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let days = ["2020-03-20", "2020-03-22", "2010-01-01", "2020-03-21", "2020-03-24"];
+    let ids = days.map(|day| {
+        cluster.ok(&format!("put taken {day}"));
+        redate(&url, &cluster.back_up(&url), &format!("{day}T03:00"))
+    });
+    // The third and the fourth have found the backup of the 22nd, and ranked themselves above it.
+    fs::create_dir_all(format!("{url}/order")).unwrap();
+    fs::write(format!("{url}/order/{}-1584846000001", ids[2]), "").unwrap();
+    fs::write(format!("{url}/order/{}-1584846000002", ids[3]), "").unwrap();
+    assert_eq!(cluster.ids(&url), ids);
+
+    let get = |at: &str| cluster.kv(&format!("backup get {url} taken --at {at}"));
+    assert_eq!(get("2020-03-20").ok(), "2020-03-20");
+    assert_eq!(get("2020-03-24").ok(), "2020-03-24");
+    for in_doubt in ["2015-01-01", "2020-03-21", "2020-03-23"] {
+        get(in_doubt).fails(2, "a clock was wrong");
+    }
+    assert_eq!(get(&ids[2]).ok(), "2010-01-01");
+}
