@@ -184,6 +184,7 @@ impl Run<'_> {
             self.prepare().await?;
             let backup = written.insert(self.write_backup(&store_lock).await?);
             is_noted = self.note(backup).await;
+            let _or_with_the_next_backup = self.store.note_manifest().await;
             self.prune(&store_lock).await
         };
         let removed = self.store.tracker.run(store_lock.hold(Box::pin(work))).await;
@@ -210,6 +211,9 @@ impl Run<'_> {
         }
 
         self.uploads.prepare().await?;
+        if predecessor.is_none() {
+            self.store.note_orphans().await?;
+        }
         if !self.options.is_full {
             self.uploads.find_earlier(predecessor.as_ref()).await?;
         }
@@ -448,7 +452,12 @@ impl Run<'_> {
     fn pruning(&self) -> Pruning {
         let BackupOptions { keep, retention, .. } = *self.options;
         let retention = Retention { last: retention.last.max(keep.map_or(0, NonZeroUsize::get)), ..retention };
-        Pruning { retention, cluster: Some(self.nodes.cluster_id()), spared: self.uploads.ready() }
+        Pruning {
+            retention,
+            cluster: Some(self.nodes.cluster_id()),
+            spared: self.uploads.ready(),
+            ..Pruning::default()
+        }
     }
 }
 

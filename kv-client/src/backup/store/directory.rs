@@ -23,6 +23,7 @@ use super::{
     is_hex,
     listing::{MANIFESTS, ORDER},
     lock::{RUNNING, STALE},
+    orphans::{NO_ORPHANS, ORPHANS},
 };
 
 /// The bit of a folder's mode that lets other users enter it.
@@ -132,6 +133,7 @@ impl Directory {
         self.remove_halves_in(HASHES, |name, _| file_of_hash(name).is_some())?;
         self.remove_halves_in(MANIFESTS, |name, _| name.ends_with(".json") && has_id(name))?;
         self.remove_halves_in(ORDER, |name, _| has_id(name))?;
+        self.remove_halves_in(ORPHANS, |name, _| name == NO_ORPHANS || has_id(name))?;
         // These are written without the lock.
         self.remove_halves_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;
         self.remove_halves_in(RUNNING, |name, half| has_id(name) && is_stale(half))

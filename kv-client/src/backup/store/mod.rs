@@ -7,6 +7,8 @@
 //! | `files/SOURCE-RANDOM` | a checkpoint file, perhaps encrypted; see [`upload`] and [`download`] |
 //! | `hashes/SOURCE-RANDOM-BYTES-SHA256` | nothing. It says that the file is complete, so that a later backup may use it |
 //! | `damaged/SOURCE-RANDOM` | nothing. A reader has found this file damaged, so no later backup uses it |
+//! | `orphans/HASH` | the names of the files that a backup has found in a store without manifests; see [`orphans`] |
+//! | `orphans/none` | nothing. The store was empty, and its first backup is not complete yet |
 //! | `running/RANDOM` | nothing; the [`lock`] of a backup |
 //! | `running/pin-ID-RANDOM` | nothing; a restore reads this backup, so [`prune`] leaves it |
 //!
@@ -22,6 +24,7 @@ mod keys;
 pub(super) mod listing;
 pub(super) mod lock;
 pub(super) mod manifest;
+mod orphans;
 pub(super) mod prune;
 mod requests;
 pub(super) mod retention;

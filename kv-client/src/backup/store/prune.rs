@@ -13,6 +13,7 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_client::admin::format::size;
 use kv_core::{backup::BACKUP_DIRECTORY, types::ClusterId};
 use object_store::{ObjectMeta, path::Path};
 use tokio::time::timeout;
@@ -23,6 +24,7 @@ use super::{
     listing::{At, Listed, MANIFESTS, ORDER, rank_of},
     lock::{RUNNING, StoreLock, Term, age},
     manifest::Backup,
+    orphans::{ORPHAN_DAYS, ORPHANS, Orphans},
     retention::{Candidate, Retention, kept_by},
 };
 use crate::backup::{
@@ -57,6 +59,10 @@ pub(crate) struct Pruning {
     pub(crate) cluster: Option<ClusterId>,
     /// Files that stay although no backup has them.
     pub(crate) spared: BTreeSet<String>,
+    /// Whether the caller knows why the store may have no manifest.
+    pub(crate) allows_no_manifest: bool,
+    /// Whether the files go that were listed as [orphans](super::orphans).
+    pub(crate) removes_orphans: bool,
 }
 
 /// The backups of a store, divided by the rules.
@@ -66,6 +72,7 @@ struct Division {
     kept: BTreeSet<String>,
     /// The files of those that are kept, and the spared ones.
     needed: BTreeSet<String>,
+    ended_orphan_lists: Vec<Path>,
 }
 
 impl Division {
@@ -94,9 +101,20 @@ impl Store {
     /// store too. The newest backup of a cluster that has keys, and no known damage, always stays.
     ///
     /// # Errors
-    /// If the store fails, a backup is writing to it, or a manifest can't be read. The backups that are left are whole.
+    /// If the store fails, a backup is writing to it, a manifest can't be read, or the store has files but no manifest.
+    /// The backups that are left are whole.
     pub async fn prune(&self, retention: &Retention) -> Result<Pruned> {
         self.prune_alone(&Pruning { retention: *retention, ..Pruning::default() }).await
+    }
+
+    /// The same, but it also removes the files that stay because all manifests are missing, or were within 30 days.
+    ///
+    /// # Errors
+    /// If the store fails, a backup is writing to it, or a manifest can't be read.
+    pub async fn prune_with_orphans(&self, retention: &Retention) -> Result<Pruned> {
+        let pruning =
+            Pruning { retention: *retention, allows_no_manifest: true, removes_orphans: true, ..Pruning::default() };
+        self.prune_alone(&pruning).await
     }
 
     /// Says what [`Self::prune`] would remove.
@@ -108,7 +126,7 @@ impl Store {
         let previewing = async {
             let files = self.files().await?;
             // The lock is not taken, so that reading is enough.
-            let division = self.divide(&pruning, &files, &self.pins(&StoreLock::new(self)).await?).await?;
+            let division = self.divide(&pruning, &files, &StoreLock::new(self)).await?;
             let removed = division.old.iter().map(|listed| listed.id.clone()).collect();
             Ok(Pruned { removed, kept: division.kept.len(), freed_bytes: division.unneeded_bytes(&files) })
         };
@@ -142,7 +160,8 @@ impl Store {
                 self.delete(&object).await?;
             }
 
-            let pruned = self.prune_with(&Pruning::default(), &lock).await?;
+            let pruning = Pruning { allows_no_manifest: !doomed.is_empty(), ..Pruning::default() };
+            let pruned = self.prune_with(&pruning, &lock).await?;
             Ok(Pruned { removed: doomed.into_keys().collect(), ..pruned })
         };
         self.under(&lock, Box::pin(removing)).await
@@ -181,7 +200,7 @@ impl Store {
     async fn prune_in_one_term(&self, pruning: &Pruning, lock: &StoreLock<'_>, pruned: &mut Pruned) -> Result<bool> {
         let term = lock.renew().await?;
         let files = self.files().await?;
-        let division = self.divide(pruning, &files, &self.pins(lock).await?).await?;
+        let division = self.divide(pruning, &files, lock).await?;
         pruned.kept = division.kept.len();
 
         let old_manifests = division.old.iter().map(|listed| listed.object.location.clone()).collect();
@@ -215,6 +234,7 @@ impl Store {
             (BACKUP_DIRECTORY, those(&files.files, |name| division.is_unneeded(name))),
             (DAMAGED, those(&files.damaged, |name| division.is_unneeded(name))),
             (ORDER, those(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
+            (ORPHANS, division.ended_orphan_lists.clone()),
             (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
         ];
         for (folder, objects) in steps {
@@ -227,10 +247,13 @@ impl Store {
         Ok(true)
     }
 
-    async fn divide(&self, pruning: &Pruning, files: &Files, pins: &[Pin]) -> Result<Division> {
+    async fn divide(&self, pruning: &Pruning, files: &Files, lock: &StoreLock<'_>) -> Result<Division> {
         let all = self.manifests().await?;
+        if all.is_empty() && !pruning.allows_no_manifest {
+            self.check_no_orphans(files).await?;
+        }
         let mut kept = self.kept_by_rules(pruning, &all, files).await?;
-        kept.extend(pins.iter().filter(|pin| pin.holds).map(|pin| pin.backup.clone()));
+        kept.extend(self.pins(lock).await?.into_iter().filter(|pin| pin.holds).map(|pin| pin.backup));
 
         let mut division = Division { needed: pruning.spared.clone(), ..Division::default() };
         // The clusters of which a backup stays that would bring keys back.
@@ -255,7 +278,25 @@ impl Store {
                 division.old.push(listed);
             }
         }
+
+        let now = lock.now(&self.objects_in(RUNNING).await?);
+        self.spare(self.orphans(now, pruning.removes_orphans).await?, files, &mut division);
         Ok(division)
+    }
+
+    fn spare(&self, orphans: Orphans, files: &Files, division: &mut Division) {
+        let unneeded_bytes = division.unneeded_bytes(files);
+        division.needed.extend(orphans.files);
+        division.ended_orphan_lists = orphans.ended_lists;
+
+        let spared_bytes = unneeded_bytes - division.unneeded_bytes(files);
+        if spared_bytes > 0 {
+            self.tracker.warn(format!(
+                "{} of files stay for {ORPHAN_DAYS} days after their manifests went missing; {}",
+                size(spared_bytes),
+                self.advice_on_orphans()
+            ));
+        }
     }
 
     /// The ids of the backups that the retention keeps.

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use super::{
     Cluster, backed_up, files, flip_a_bit, json,
-    s3::{Bucket, S3, URL},
+    s3::{Bucket, S3, Trouble, URL},
 };
 
 /// Writes a backup's manifest anew, as a machine with this clock would have. Returns its new id.
@@ -188,4 +188,46 @@ fn a_time_never_chooses_a_later_backup_that_a_wrong_clock_has_dated_back() {
         get(in_doubt).fails(2, "a clock was wrong");
     }
     assert_eq!(get(&ids[2]).ok(), "2010-01-01");
+}
+
+#[test]
+fn files_whose_manifests_are_away_outlast_prunes_and_backups() {
+    let (cluster, url) = backed_up();
+    let manifest = files(&url, "backups").remove(0);
+    let away = cluster.path("away");
+    fs::rename(&manifest, &away).unwrap();
+    cluster.kv(&format!("backup prune {url} --dry-run")).fails(5, "no manifest in backups/");
+    fs::remove_dir(format!("{url}/backups")).unwrap();
+    cluster.kv(&format!("backup prune {url}")).fails(5, "no manifest in backups/");
+    for _ in 0..2 {
+        cluster.kv(&format!("backup {url} --full --keep 1")).fails(0, "put the manifests back");
+    }
+
+    fs::rename(&away, &manifest).unwrap();
+    assert_eq!(cluster.ok(&format!("backup verify {url}")).lines().count(), 2);
+
+    fs::remove_dir_all(format!("{url}/backups")).unwrap();
+    cluster.ok(&format!("backup prune {url} --orphans"));
+    assert!(files(&url, "files").is_empty());
+}
+
+#[test]
+fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    s3.trouble("PUT backups/", 0, Trouble::Refuses);
+    cluster.kv(&format!("backup {URL}")).fails(5, "AccessDenied");
+    s3.heal();
+    cluster.ok(&format!("backup prune {URL}"));
+    assert_eq!(s3.count("files/"), 0);
+
+    cluster.back_up(URL);
+    let orphan = s3.names("files/").remove(0);
+    s3.write(&s3.names("backups/")[0], None);
+    for (days, left) in [(0, 1), (29, 1), (1, 0)] {
+        s3.pass_minutes(days * 24 * 60);
+        cluster.back_up(&format!("{URL} --full --keep 1"));
+        assert_eq!(s3.count(&orphan), left);
+        assert_eq!(s3.count("orphans/"), left);
+    }
 }

@@ -56,6 +56,9 @@ pub(super) struct Prune {
     /// Only say what would be removed
     #[arg(long)]
     dry_run: bool,
+    /// Also remove the files that stay because their manifests in backups/ went missing
+    #[arg(long, conflicts_with = "dry_run")]
+    orphans: bool,
 }
 
 #[derive(Debug, clap::Args)]
@@ -80,8 +83,15 @@ fn id(text: &str) -> Result<String, &'static str> {
 pub(super) async fn prune(session: &Session, wanted: Prune, output: &Output) -> Result<(), Exit> {
     let store = session.open(&wanted.url).await?;
     let retention = wanted.rules.retention();
-    let pruning =
-        async { if wanted.dry_run { store.preview_prune(&retention).await } else { store.prune(&retention).await } };
+    let pruning = async {
+        if wanted.dry_run {
+            store.preview_prune(&retention).await
+        } else if wanted.orphans {
+            store.prune_with_orphans(&retention).await
+        } else {
+            store.prune(&retention).await
+        }
+    };
     let pruned = session.follow_to_its_end(pruning).await.map_err(stopped(LEFT_WHOLE))?;
     tell(&pruned, wanted.dry_run, output)
 }
