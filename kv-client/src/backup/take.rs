@@ -72,6 +72,9 @@ pub struct BackupOptions {
     pub stays_encrypted: bool,
     /// Sends all files anew, so that the backup shares none with earlier ones.
     pub is_full: bool,
+    /// [Protects](Store::protect) the backup. If only that fails, [`Backup::is_protected`] is false, and [`Taken::removed`]
+    /// has the error.
+    pub is_protected: bool,
     /// The rate at which all nodes together are read; 0 for no limit.
     pub bytes_per_second: u64,
 }
@@ -84,6 +87,7 @@ impl Default for BackupOptions {
             recipients: Vec::new(),
             stays_encrypted: false,
             is_full: false,
+            is_protected: false,
             bytes_per_second: BYTES_PER_SECOND_DEFAULT,
         }
     }
@@ -183,6 +187,9 @@ impl Run<'_> {
         let work = async {
             self.prepare().await?;
             let backup = written.insert(self.write_backup(&store_lock).await?);
+            if self.options.is_protected {
+                self.store.protect_under_lock(backup).await?;
+            }
             is_noted = self.note(backup).await;
             let _or_with_the_next_backup = self.store.note_manifest().await;
             self.prune(&store_lock).await

@@ -21,7 +21,7 @@ use kv_core::backup::BACKUP_DIRECTORY;
 use super::{
     files::{DAMAGED, HASHES, file_of_hash, is_file_name},
     is_hex,
-    listing::{MANIFESTS, ORDER},
+    listing::{MANIFESTS, ORDER, PROTECTED},
     lock::{RUNNING, STALE},
     orphans::{NO_ORPHANS, ORPHANS},
 };
@@ -133,6 +133,7 @@ impl Directory {
         self.remove_halves_in(HASHES, |name, _| file_of_hash(name).is_some())?;
         self.remove_halves_in(MANIFESTS, |name, _| name.ends_with(".json") && has_id(name))?;
         self.remove_halves_in(ORDER, |name, _| has_id(name))?;
+        self.remove_halves_in(PROTECTED, |name, _| has_id(name))?;
         self.remove_halves_in(ORPHANS, |name, _| name == NO_ORPHANS || has_id(name))?;
         // These are written without the lock.
         self.remove_halves_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;

@@ -17,6 +17,7 @@ use crate::backup::error::{Error, Result};
 
 pub(super) const MANIFESTS: &str = "backups";
 pub(super) const ORDER: &str = "order";
+pub(super) const PROTECTED: &str = "protected";
 /// The digits of an id.
 pub(super) const ID_DIGITS: usize = 16;
 /// So many of them are enough to choose a backup.
@@ -45,6 +46,7 @@ pub(super) struct Listed {
     pub(super) time: SystemTime,
     pub(super) rank: SystemTime,
     pub(super) id: String,
+    pub(super) is_protected: bool,
     pub(super) object: ObjectMeta,
 }
 
@@ -110,11 +112,13 @@ impl Store {
         let manifests = self.objects_in(MANIFESTS).await?;
         let order = self.objects_in(ORDER).await?;
         let ranks: BTreeMap<_, _> = order.keys().filter_map(|name| rank_of(name)).collect();
+        let protected = self.objects_in(PROTECTED).await?;
 
         let listed = |(name, object): (String, ObjectMeta)| {
             let (time, id) = name.strip_suffix(".json")?.rsplit_once('-').filter(|(_, id)| is_hex(id, ID_DIGITS))?;
             let time = humantime::parse_rfc3339(&time.replace('_', ":")).ok()?;
-            Some(Listed { time, rank: ranks.get(id).copied().unwrap_or(time), id: id.to_owned(), object })
+            let rank = ranks.get(id).copied().unwrap_or(time);
+            Some(Listed { time, rank, id: id.to_owned(), is_protected: protected.contains_key(id), object })
         };
         let mut all: Vec<_> = manifests.into_iter().filter_map(listed).collect();
         if !all.iter().any(|listed| is_ahead(listed.time)) {

@@ -79,6 +79,8 @@ pub struct Backup {
     pub stored_bytes: u64,
     /// Whether it takes an identity to read it.
     pub is_encrypted: bool,
+    /// Whether it stays until it is removed by its id; see [`Store::protect`].
+    pub is_protected: bool,
     pub(crate) manifest: Arc<Manifest>,
 }
 
@@ -176,7 +178,8 @@ impl Listed {
                 && manifest.shards.iter().all(|shard| shard.files.len() <= MANIFEST_FILES_MAX)
                 && manifest.files().all(|file| is_file_name(&file.name))
         });
-        Ok(Backup::new(self.id.clone(), self.time, manifest.ok_or_else(damaged)?))
+        let backup = Backup::new(self.id.clone(), self.time, manifest.ok_or_else(damaged)?);
+        Ok(Backup { is_protected: self.is_protected, ..backup })
     }
 }
 
@@ -194,6 +197,7 @@ impl Backup {
             data_bytes: manifest.shards.iter().map(|shard| shard.data_bytes).fold(0, u64::saturating_add),
             stored_bytes: manifest.shards.iter().map(Shard::stored_bytes).fold(0, u64::saturating_add),
             is_encrypted: !manifest.recipients.is_empty(),
+            is_protected: false,
             manifest: Arc::new(manifest),
         }
     }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `backups/TIME-ID.json` | a [`manifest`]. It is written last, and only it makes a backup |
 //! | `order/ID-MILLIS` | nothing. This backup counts as one of that time in the [`listing`], since an earlier one has a later date |
+//! | `protected/ID` | nothing. This backup stays until it is removed by its id |
 //! | `files/SOURCE-RANDOM` | a checkpoint file, perhaps encrypted; see [`upload`] and [`download`] |
 //! | `hashes/SOURCE-RANDOM-BYTES-SHA256` | nothing. It says that the file is complete, so that a later backup may use it |
 //! | `damaged/SOURCE-RANDOM` | nothing. A reader has found this file damaged, so no later backup uses it |

@@ -1,4 +1,4 @@
-//! Removes old backups and their files, but none that a restore has *pinned*.
+//! Removes old backups and their files, but none that a restore has *pinned* or an operator has *protected*.
 //!
 //! A restore writes its pin, and then looks for the manifest. A prune removes manifests, and then looks for pins again
 //! before it removes files. So either the restore fails before it has begun, or its files stay.
@@ -21,10 +21,12 @@ use tokio::time::timeout;
 use super::{
     Store,
     files::{DAMAGED, Files, HASHES, file_of_hash, is_file_name},
-    listing::{At, Listed, MANIFESTS, ORDER, rank_of},
+    is_hex,
+    listing::{At, ID_DIGITS, Listed, MANIFESTS, ORDER, PROTECTED, rank_of},
     lock::{RUNNING, StoreLock, Term, age},
     manifest::Backup,
     orphans::{ORPHAN_DAYS, ORPHANS, Orphans},
+    path,
     retention::{Candidate, Retention, kept_by},
 };
 use crate::backup::{
@@ -97,6 +99,26 @@ impl Store {
         self.find(&At::Id(backup.id.clone())).await.map(drop)
     }
 
+    /// Keeps a backup until it is [removed](Self::remove) by its id. It counts for no rule of a [`Retention`].
+    ///
+    /// # Errors
+    /// `Invalid` if there is no such backup. `Store` if the store fails, or a backup is writing to it.
+    pub async fn protect(&self, at: &At) -> Result<Backup> {
+        let lock = StoreLock::new(self);
+        let protecting = async {
+            let mut backup = self.find(at).await?;
+            self.protect_under_lock(&mut backup).await?;
+            Ok(backup)
+        };
+        self.under(&lock, Box::pin(protecting)).await
+    }
+
+    pub(crate) async fn protect_under_lock(&self, backup: &mut Backup) -> Result<()> {
+        self.put(PROTECTED, &backup.id, "").await?;
+        backup.is_protected = true;
+        Ok(())
+    }
+
     /// Applies the rules to the backups of each cluster, and removes all files that no backup needs. It works in a full
     /// store too. The newest backup of a cluster that has keys, and no known damage, always stays.
     ///
@@ -133,7 +155,7 @@ impl Store {
         self.tracker.run(Box::pin(previewing)).await
     }
 
-    /// Removes backups by their ids, also damaged ones, and all files that no other backup needs.
+    /// Removes backups by their ids, also damaged and protected ones, and all files that no other backup needs.
     ///
     /// # Errors
     /// As [`Self::prune`]. `Invalid` if an id fits no backup, or one that a restore has [pinned](Self::pin), unless
@@ -143,9 +165,13 @@ impl Store {
         let removing = async {
             let all = self.manifests().await?;
             let mut doomed = BTreeMap::new();
+            let mut markers = Vec::new();
             for id in ids {
                 let listed = self.choose(&all, &At::Id(id.clone()))?;
                 doomed.insert(listed.id.clone(), listed.object.location.clone());
+                if listed.is_protected {
+                    markers.push(path(PROTECTED, &listed.id));
+                }
             }
 
             let mut pins = self.pins(&lock).await?;
@@ -156,8 +182,9 @@ impl Store {
                     "a restore of backup {backup} has begun within two days; {advice}"
                 )));
             }
-            for object in pins.into_iter().map(|pin| pin.object).chain(doomed.values().cloned()).collect::<Vec<_>>() {
-                self.delete(&object).await?;
+            markers.extend(pins.into_iter().map(|pin| pin.object));
+            for object in markers.iter().chain(doomed.values()) {
+                self.delete(object).await?;
             }
 
             let pruning = Pruning { allows_no_manifest: !doomed.is_empty(), ..Pruning::default() };
@@ -209,7 +236,7 @@ impl Store {
         }
         pruned.removed.extend(division.old.iter().map(|listed| listed.id.clone()));
 
-        // Nothing tells any more which files a pinned backup without a manifest has.
+        // Nothing tells any more which files a pinned or protected backup without a manifest has.
         let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.holds);
         if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !division.kept.contains(&pin.backup)) {
             self.tracker.warn(format!(
@@ -217,6 +244,14 @@ impl Store {
             ));
             return Ok(true);
         }
+        let protected = self.objects_in(PROTECTED).await?;
+        if let Some(id) = protected.keys().find(|id| is_hex(id, ID_DIGITS) && !division.kept.contains(*id)) {
+            let advice = format!("put it back, or delete {PROTECTED}/{id}");
+            return Err(Error::Store(format!(
+                "no file is removed, since the manifest of the protected backup {id} is missing; {advice}"
+            )));
+        }
+
         let hashes =
             those(&files.hashes, |name| file_of_hash(name).is_some_and(|file| division.is_unneeded(&file.name)));
         if !self.delete_all(HASHES, hashes, lock, term).await? || lock.renew().await? != term {
@@ -299,11 +334,15 @@ impl Store {
         }
     }
 
-    /// The ids of the backups that the retention keeps.
+    /// The ids of the backups that are protected, or that the retention keeps.
     async fn kept_by_rules(&self, pruning: &Pruning, all: &[Listed], files: &Files) -> Result<BTreeSet<String>> {
         let mut kept = BTreeSet::new();
         let mut clusters = BTreeMap::<ClusterId, (Vec<String>, Vec<Candidate>)>::new();
         for listed in all {
+            if listed.is_protected {
+                kept.insert(listed.id.clone());
+                continue;
+            }
             let backup = self.read_manifest(listed).await??;
             let is_whole = backup.manifest.files().all(|file| files.seems_whole(file));
             let (ids, candidates) = clusters.entry(backup.cluster).or_default();

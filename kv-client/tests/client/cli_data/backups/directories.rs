@@ -19,7 +19,7 @@ fn a_guessed_subcommand_takes_no_backup() {
         assert_eq!(back_up(word).status.code(), Some(2), "{word}");
     }
     assert_eq!(fs::read_dir(&home).unwrap().count(), 0);
-    for directory in ["./status", "status", "backups", "nightly"] {
+    for directory in ["./status", "status", "backups", "nightly", "project"] {
         assert!(back_up(directory).status.success(), "{directory}");
     }
 }

@@ -231,3 +231,34 @@ fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days()
         assert_eq!(s3.count("orphans/"), left);
     }
 }
+
+#[test]
+fn a_protected_backup_stays_beside_the_others_until_it_is_removed_by_its_id() {
+    let (cluster, url) = backed_up();
+    let first = cluster.ids(&url).remove(0);
+    cluster.kv(&format!("backup protect {url} 0000000000000000")).fails(2, "no such backup");
+    cluster.ok(&format!("backup protect {url} {first}"));
+    cluster.back_up(&format!("{url} --full --keep 1"));
+    let second = cluster.back_up(&format!("{url} --full --keep 1 --protect"));
+    assert_eq!(cluster.backups(&url), 3);
+    let last = cluster.back_up(&format!("{url} --full --keep 1"));
+    assert_eq!(cluster.ids(&url), [&*first, &second, &last]);
+    assert_eq!(json(&cluster.ok(&format!("backup list {url} -o json")))["backups"][1]["protected"], true);
+
+    let manifest = files(&url, "backups").into_iter().min().unwrap();
+    fs::rename(&manifest, cluster.path("away")).unwrap();
+    cluster.kv(&format!("backup prune {url}")).fails(5, &format!("protected backup {first} is missing"));
+    fs::rename(cluster.path("away"), &manifest).unwrap();
+    cluster.ok(&format!("backup verify {url}"));
+
+    cluster.ok(&format!("backup remove {url} {first} {second}"));
+    assert_eq!(cluster.ids(&url), [last]);
+    assert!(files(&url, "protected").is_empty());
+}
+
+#[test]
+fn a_backup_that_could_not_be_protected_says_so() {
+    let s3 = S3::start();
+    s3.trouble("PUT protected/", 0, Trouble::Refuses);
+    s3.serve(Cluster::start()).kv(&format!("backup {URL} --protect")).fails(9, "whole, but not protected");
+}

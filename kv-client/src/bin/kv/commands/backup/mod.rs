@@ -43,6 +43,8 @@ enum OnStore {
     Scan(look::Scan),
     /// Read a key of a backup; needs no cluster
     Get(look::Get),
+    /// Keep a backup until `remove` names it, whatever the --keep options say; needs no cluster
+    Protect(prune::Protect),
     /// Remove the backups that no rule keeps, and the files that no backup needs; needs no cluster
     Prune(prune::Prune),
     /// Remove backups by their ids, and the files that no other needs; needs no cluster
@@ -57,6 +59,7 @@ pub(crate) async fn run(common: &Common, command: BackupCommand, output: &Output
         OnStore::Verify(wanted) => verify::run(session, wanted, output).await,
         OnStore::Scan(wanted) => look::scan(session, wanted, output).await,
         OnStore::Get(wanted) => look::get(session, wanted, output).await,
+        OnStore::Protect(wanted) => prune::protect(&session, wanted, output).await,
         OnStore::Prune(_) | OnStore::Remove(_) if command.take.has_rules() => {
             Err(Exit::Usage("nothing was removed: write the rules behind `prune`".to_owned()))
         }
@@ -70,14 +73,18 @@ async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit>
     let listed = session.follow(store.list()).await.map_err(stopped(""))?;
     let rows = listed.iter().flatten().map(|backup| {
         let encrypted = if backup.is_encrypted { "yes" } else { "no" }.to_owned();
+        let protected = if backup.is_protected { "yes" } else { "no" }.to_owned();
         let [data, stored] = [backup.data_bytes, backup.stored_bytes].map(size);
-        [time(backup), backup.id.clone(), data, stored, encrypted, backup.cluster.to_string()]
+        [time(backup), backup.id.clone(), data, stored, encrypted, backup.cluster.to_string(), protected]
     });
 
     match output.format {
         Format::Json => output.line(json!({ "backups": listed.iter().flatten().map(as_json).collect::<Vec<_>>() }))?,
-        Format::Table => output.line(table(["TIME", "ID", "DATA", "FILES", "ENCRYPTED", "CLUSTER"], rows.collect()))?,
-        Format::Raw => rows.into_iter().try_for_each(|row| output.line(row.join("\t")))?,
+        Format::Table => {
+            output.line(table(["TIME", "ID", "DATA", "FILES", "ENCRYPTED", "CLUSTER", "PROTECTED"], rows.collect()))?
+        }
+        // Scripts rely on the cluster being the last field.
+        Format::Raw => rows.into_iter().try_for_each(|[row @ .., _]| output.line(row.join("\t")))?,
     }
     end(listed.into_iter().filter_map(Result::err).collect(), "")
 }
@@ -101,5 +108,6 @@ fn as_json(backup: &Backup) -> Value {
     json!({
         "id": backup.id, "time": time(backup), "cluster": backup.cluster.to_string(),
         "data_bytes": backup.data_bytes, "stored_bytes": backup.stored_bytes, "encrypted": backup.is_encrypted,
+        "protected": backup.is_protected,
     })
 }

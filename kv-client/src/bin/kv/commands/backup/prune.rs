@@ -1,11 +1,14 @@
-//! `backup prune` and `backup remove`, and the rules that `backup` shares with the first.
+//! `backup prune`, `backup protect` and `backup remove`, and the rules that `backup` shares with the first.
 
 use std::num::NonZeroUsize;
 
 use kv_client::admin::format::{count, size};
 use serde_json::json;
 
-use super::session::{Session, stopped};
+use super::{
+    as_json, name,
+    session::{Session, stopped},
+};
 use crate::{
     backup::{At, Pruned, Retention},
     output::{Format, Output, exit::Exit},
@@ -73,6 +76,15 @@ pub(super) struct Remove {
     force: bool,
 }
 
+#[derive(Debug, clap::Args)]
+pub(super) struct Protect {
+    /// Where the backups are kept
+    url: String,
+    /// The backup with this id, or the last one up to this time, or `newest`
+    #[arg(value_name = "TIME|ID")]
+    at: At,
+}
+
 fn id(text: &str) -> Result<String, &'static str> {
     match text.parse() {
         Ok(At::Id(id)) => Ok(id),
@@ -94,6 +106,15 @@ pub(super) async fn prune(session: &Session, wanted: Prune, output: &Output) -> 
     };
     let pruned = session.follow_to_its_end(pruning).await.map_err(stopped(LEFT_WHOLE))?;
     tell(&pruned, wanted.dry_run, output)
+}
+
+pub(super) async fn protect(session: &Session, wanted: Protect, output: &Output) -> Result<(), Exit> {
+    let store = session.open(&wanted.url).await?;
+    let backup = session.follow_to_its_end(store.protect(&wanted.at)).await.map_err(stopped(""))?;
+    if output.format == Format::Json {
+        return output.line(as_json(&backup));
+    }
+    output.line(format!("OK  {} stays until `kv backup remove` names it", name(&backup)))
 }
 
 pub(super) async fn remove(session: &Session, wanted: Remove, output: &Output) -> Result<(), Exit> {

@@ -19,7 +19,7 @@ use crate::{
 /// The exit code of a backup that is whole, and so must not be taken again at once.
 const NOT_PRUNED: u8 = 9;
 
-const SUBCOMMANDS: [&str; 6] = ["list", "verify", "scan", "get", "prune", "remove"];
+const SUBCOMMANDS: [&str; 7] = ["list", "verify", "scan", "get", "protect", "prune", "remove"];
 /// Words that other tools have as subcommands.
 const GUESSES: &str = "abort add cancel cat check clean cleanup config create del delete describe diff du dump expire \
     export find forget gc history import info init inspect keys ls log logs make now purge read repair restore rm run \
@@ -32,6 +32,9 @@ pub(super) struct Take {
     url: Option<String>,
     #[command(flatten)]
     rules: Rules,
+    /// Keep this backup until `kv backup remove` names it
+    #[arg(long)]
+    protect: bool,
     /// Send all files anew, and share none with earlier backups
     #[arg(long)]
     full: bool,
@@ -66,6 +69,7 @@ pub(super) async fn run(common: &Common, wanted: Take, session: Session, output:
         recipients: wanted.encrypt_to,
         stays_encrypted: !wanted.no_encryption,
         is_full: wanted.full,
+        is_protected: wanted.protect,
         bytes_per_second: wanted.bytes_per_second,
         ..BackupOptions::default()
     };
@@ -76,7 +80,12 @@ pub(super) async fn run(common: &Common, wanted: Take, session: Session, output:
     let taken = session.follow_to_its_end(taking).await.map_err(stopped(state))?;
     tell(&taken, output)?;
 
-    let state = "The backup is whole, but older ones or their files are not removed. The next backup tries that again.";
+    let state = if wanted.protect && !taken.backup.is_protected {
+        format!("The backup is whole, but not protected. Run `kv backup protect URL {}`.", taken.backup.id)
+    } else {
+        "The backup is whole, but older ones or their files are not removed. The next backup tries that again."
+            .to_owned()
+    };
     taken.removed.map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
 
@@ -85,8 +94,9 @@ fn is_meant_as_subcommand(word: &str) -> bool {
     let word = word.to_ascii_lowercase();
     let is_slip_of = |known: &str| known.len() > 3 && strsim::damerau_levenshtein(&word, known) == 1;
     let is_known = SUBCOMMANDS.into_iter().chain(GUESSES.split(' ')).any(|known| known == word);
-    // A directory may well be called `last`.
-    let is_slip = word != "last" && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_slip_of);
+    // A directory may well be called `last` or `project`.
+    let is_slip = !["last", "project"].contains(&word.as_str())
+        && SUBCOMMANDS.into_iter().chain(["status", "restore"]).any(is_slip_of);
     is_known || (is_slip && word.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
@@ -104,6 +114,7 @@ fn tell(taken: &Taken, output: &Output) -> Result<(), Exit> {
     }
 
     let older = if removed > 0 { format!("; {removed} older removed") } else { String::new() };
+    let protected = if taken.backup.is_protected { "; protected" } else { "" };
     let [stored, sent] = [taken.backup.stored_bytes, taken.sent_bytes].map(size);
-    output.line(format!("OK  {}: {stored}, {sent} of it sent{older}", name(&taken.backup)))
+    output.line(format!("OK  {}: {stored}, {sent} of it sent{protected}{older}", name(&taken.backup)))
 }
