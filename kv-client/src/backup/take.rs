@@ -53,6 +53,8 @@ const SHARDS_AT_ONCE: usize = 4;
 const FUTILE_CUTS_MAX: usize = 8;
 /// A read is sent so many times before the backup turns to another cut, and to other replicas.
 const READ_ATTEMPTS: usize = 3;
+/// An upload that is lost is begun so many times.
+const UPLOAD_ATTEMPTS: usize = 3;
 const RENEW_EVERY: Duration = Duration::from_micros(KEEP_MICROS / 6);
 /// A silent node delays the next renewal of all others by so long.
 const RENEW_WAIT: Duration = Duration::from_micros(KEEP_MICROS / 3);
@@ -317,16 +319,16 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// An upload that is lost on its way looks like a slow one, and uses up the store's timeout. So it gets a second one. If
+    /// An upload that is lost on its way looks like a slow one, and uses up the store's timeout. So it gets another one. If
     /// the whole store is silent, the renewal of the lock ends the backup before that.
     async fn copy_file(&self, source: &Source, number: u32, file: &FileDescription) -> Result<()> {
-        match self.upload(source, number, file).await? {
-            Err(failure) if failure.is_silence() => {
-                self.store.tracker.expect_more(file.bytes);
-                Ok(self.upload(source, number, file).await??)
+        for _ in 1..UPLOAD_ATTEMPTS {
+            match self.upload(source, number, file).await? {
+                Err(failure) if failure.is_loss() => self.store.tracker.expect_more(file.bytes),
+                uploaded => return Ok(uploaded?),
             }
-            uploaded => Ok(uploaded?),
         }
+        Ok(self.upload(source, number, file).await??)
     }
 
     /// The inner error is the store's.

@@ -16,6 +16,7 @@ use object_store::{
 };
 use reqwest::Url;
 
+use super::transient::Connector;
 use crate::backup::error::{Error, Result};
 
 /// The longest pause between two attempts at a request.
@@ -89,7 +90,7 @@ impl Cloud {
                 for (name, value) in settings {
                     builder = builder.with_config(name.parse().expect("only known settings are kept"), value);
                 }
-                builder.build().map(|store| Box::new(store) as Box<dyn ObjectStore>)
+                builder.with_http_connector(Connector).build().map(|store| Box::new(store) as Box<dyn ObjectStore>)
             }};
         }
         let built = match self.vendor {

@@ -28,7 +28,7 @@ pub(super) enum Cause {
     Silent,
     /// The store has only said that it is busy.
     Unavailable,
-    /// The connection failed.
+    /// The connection failed, or the store has lost an upload.
     Broken,
     Full,
     /// The object is in a storage class from which it can't be read.
@@ -79,8 +79,9 @@ impl Failure {
         Self { cause: Cause::Silent, text }
     }
 
-    pub(crate) fn is_silence(&self) -> bool {
-        self.cause == Cause::Silent
+    /// Whether the request or its answer was lost.
+    pub(crate) fn is_loss(&self) -> bool {
+        matches!(self.cause, Cause::Silent | Cause::Broken)
     }
 
     /// Whether the store has answered, and would answer the same again.
@@ -137,6 +138,9 @@ impl<'a> Answer<'a> {
             }
             (code, _) if code.contains("QuotaExceeded") || code.contains("StorageFull") => (Cause::Full, FULL),
             (_, 507) => (Cause::Full, FULL),
+            ("NoSuchUpload" | "InvalidPart" | "InvalidBlockList", _) => {
+                (Cause::Broken, "see that nothing aborts running uploads there")
+            }
             ("NoSuchBucket" | "ContainerNotFound", _) => (Cause::Refused, "create the bucket, or correct the URL"),
             ("AuthorizationHeaderMalformed" | "PermanentRedirect", _) => (Cause::Refused, REGION),
             ("RequestTimeTooSkewed", _) => (Cause::Refused, "set the clock of this machine"),

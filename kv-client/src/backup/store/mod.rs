@@ -29,6 +29,7 @@ mod orphans;
 pub(super) mod prune;
 mod requests;
 pub(super) mod retention;
+mod transient;
 pub(super) mod upload;
 
 use std::{

@@ -215,13 +215,30 @@ impl Upload<'_> {
         let store = self.uploads.store;
         let mut writer = self.writer.take().expect("it is finished once");
         // It waits for the last parts, and then completes the upload.
-        store.wait_for("write to", 2, writer.shutdown()).await?;
+        if let Err(failure) = store.wait_for("write to", 2, writer.shutdown()).await
+            && !self.has_arrived().await
+        {
+            return Err(failure);
+        }
         store.give_to_owner(&path(BACKUP_DIRECTORY, &self.file.name)).await?;
 
         let file = File { sha256: kv_core::codec::hex(self.hasher.clone().finish().as_ref()), ..self.file.clone() };
         store.put(HASHES, &hash_name(&file), "").await?;
         lock(&self.uploads.ready).insert(file.name[..SOURCE_DIGITS].to_owned(), file);
         Ok(())
+    }
+
+    /// Whether only the answer was lost. Some stores refuse to complete an upload a second time. No other upload has this name.
+    ///
+    /// The writer is not `Sync`, so a shared borrow would keep a backup from running in a spawned task.
+    async fn has_arrived(&mut self) -> bool {
+        let store = self.uploads.store;
+        // A file in a directory may be there without being durable.
+        if store.place.cloud.is_none() {
+            return false;
+        }
+        let found = store.head(&path(BACKUP_DIRECTORY, &self.file.name)).await;
+        matches!(found, Ok(Some(object)) if object.size == self.file.stored_bytes)
     }
 }
 

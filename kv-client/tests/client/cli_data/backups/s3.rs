@@ -1,6 +1,6 @@
 //! Enough of S3 for small backups, on loopback and in memory. It refuses, hangs or hangs up when it is told to.
 //!
-//! It checks no signature and takes no upload in parts; [`seaweedfs`](super::seaweedfs) does.
+//! It checks no signature; [`seaweedfs`](super::seaweedfs) does.
 
 use std::{
     collections::BTreeMap,
@@ -20,6 +20,10 @@ pub(super) enum Trouble {
     Hangs,
     /// Answers with this status and this code.
     Answers(&'static str, &'static str),
+    /// The same, so many times.
+    AnswersAtFirst(usize, &'static str, &'static str),
+    /// Does the work and hangs up, so many times.
+    LosesAnswer(usize),
     /// Answers 503 so many times.
     IsBusy(usize),
     /// Never answers, so many times.
@@ -49,6 +53,8 @@ pub(super) struct S3 {
 struct State {
     /// By their names below the URL, each with the minute in which it was written.
     objects: BTreeMap<String, (u32, Vec<u8>)>,
+    /// The parts of unfinished uploads, by their numbers.
+    parts: BTreeMap<String, BTreeMap<u32, Vec<u8>>>,
     minute: u32,
     /// The first line of each request so far.
     requests: Vec<String>,
@@ -151,7 +157,11 @@ impl S3 {
         let trouble = state.next_trouble(&head);
         let (status, body) = match trouble {
             Some(Trouble::Refuses) => error("403 Forbidden", "AccessDenied"),
-            Some(Trouble::Answers(status, code)) => error(status, code),
+            Some(Trouble::Answers(status, code) | Trouble::AnswersAtFirst(_, status, code)) => error(status, code),
+            Some(Trouble::LosesAnswer(_)) => {
+                state.apply(&head, body);
+                return Ok(());
+            }
             Some(Trouble::IsBusy(_)) => error("503 Service Unavailable", "SlowDown"),
             Some(Trouble::Hangs) => {
                 self.healed.wait_while(state, |state| state.trouble.is_some()).unwrap().apply(&head, body)
@@ -182,7 +192,12 @@ impl State {
         if std::mem::replace(after, after.saturating_sub(1)) > 0 {
             return None;
         }
-        if let Trouble::IsBusy(times) | Trouble::Swallows(times) | Trouble::BreaksOff(times) = trouble {
+        if let Trouble::IsBusy(times)
+        | Trouble::Swallows(times)
+        | Trouble::BreaksOff(times)
+        | Trouble::LosesAnswer(times)
+        | Trouble::AnswersAtFirst(times, ..) = trouble
+        {
             *times = times.checked_sub(1)?;
         }
         self.is_troubled = true;
@@ -203,9 +218,32 @@ impl State {
         (format!("200 OK{version}"), Vec::new())
     }
 
+    /// Begins, continues, completes or aborts an upload in parts. As MinIO, it forgets one that is complete.
+    fn upload(&mut self, name: &str, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
+        if head.contains("?uploads") {
+            self.parts.insert(name.to_owned(), BTreeMap::new());
+            return ("200 OK".to_owned(), "<Result><UploadId>1</UploadId></Result>".into());
+        }
+        let Some(mut parts) = self.parts.remove(name) else { return error("404 Not Found", "NoSuchUpload") };
+
+        if let Some(number) = between(head, "partNumber=", '&') {
+            parts.insert(number.parse().unwrap(), body);
+            self.parts.insert(name.to_owned(), parts);
+        } else if head.starts_with("POST") {
+            self.objects.insert(name.to_owned(), (self.minute, Vec::from_iter(parts.into_values()).concat()));
+        }
+        ("200 OK".to_owned(), "<Result><ETag>1</ETag></Result>".into())
+    }
+
     /// Returns the status with any further fields, and the body.
     fn apply(&mut self, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
         let name = between(head, " ", ' ').unwrap_or_default();
+        if let Some((name, query)) = name.split_once('?')
+            && query.contains("upload")
+        {
+            return self.upload(name, head, body);
+        }
+
         let text = if head.starts_with("PUT") {
             return self.put(name, head, body);
         } else if head.starts_with("DELETE") {

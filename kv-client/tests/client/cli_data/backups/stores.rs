@@ -2,6 +2,8 @@
 
 use std::fs;
 
+use kv_server::testing::TestCluster;
+
 use super::{
     Cluster, json,
     s3::{Bucket, S3, Trouble, URL},
@@ -41,6 +43,42 @@ fn a_request_that_is_swallowed_is_sent_again() {
         cluster.ok(&format!("{command} {URL} --store-timeout 6s"));
         assert!(s3.is_troubled());
     }
+}
+
+#[test]
+fn a_transient_refusal_is_repeated_although_its_status_blames_the_client() {
+    let s3 = S3::start();
+    let cluster = filled(&s3);
+    for request in ["PUT files/", "PUT backups/", "GET /bucket?", "DELETE files/"] {
+        s3.trouble(request, 0, Trouble::AnswersAtFirst(2, "400 Bad Request", "RequestTimeout"));
+        cluster.ok(&format!("backup {URL} --full --keep 1"));
+        assert!(s3.is_troubled());
+    }
+
+    s3.trouble("", 0, Trouble::Answers("409 Conflict", "OperationAborted"));
+    cluster.kv(&format!("backup list {URL} --store-timeout 1s")).fails(5, "409 Conflict (OperationAborted)");
+}
+
+#[test]
+fn an_upload_in_parts_is_begun_again_only_if_the_store_has_lost_it() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1)));
+    let mut noise = vec![0; 9 << 20];
+    fastrand::fill(&mut noise);
+    cluster.run(&[b"blob", b"put", b"files/noise", b"-"], &noise).ok();
+
+    // The first POST begins the upload, and the second completes it.
+    for (trouble, copies) in [
+        (Trouble::LosesAnswer(1), 1),
+        (Trouble::BreaksOff(1), 1),
+        (Trouble::AnswersAtFirst(1, "404 Not Found", "NoSuchUpload"), 2),
+    ] {
+        s3.trouble("POST files/", 1, trouble);
+        let taken = json(&cluster.ok(&format!("backup {URL} --full -o json")));
+        assert!(s3.is_troubled());
+        assert_eq!(taken["sent_bytes"].as_u64().unwrap() / (8 << 20), copies);
+    }
+    cluster.ok(&format!("backup verify {URL}"));
 }
 
 #[test]
