@@ -125,7 +125,13 @@ impl Store {
             work(&Download::new(&store, shard, &is_wanted)?, shard)
         });
 
-        let worked = async { working.await.unwrap_or_else(|error| Err(Error::Store(format!("can't read: {error}")))) };
+        let worked = async {
+            let result = working.await.unwrap_or_else(|error| Err(Error::Store(format!("can't read: {error}"))));
+            if matches!(result, Err(Error::Damaged(_))) {
+                self.check_not_removed(backup).await?;
+            }
+            result
+        };
         self.tracker.run(worked).await.map_err(|error| match error {
             Error::Invalid(what) => {
                 let advice = "name the file with its secret key by --identity";

@@ -18,7 +18,11 @@ impl Store {
         let list = async {
             let mut backups = Vec::new();
             for listed in self.manifests().await? {
-                backups.push(self.read_manifest(&listed).await?);
+                match self.read_manifest(&listed).await {
+                    // A prune has removed it since the listing.
+                    Err(_) if matches!(self.head(&listed.object.location).await, Ok(None)) => {}
+                    read => backups.push(read?),
+                }
             }
             Ok(backups)
         };

@@ -17,6 +17,7 @@ use kv_core::{
     shard_map,
     types::{ClusterId, Digest, LogTime, Position},
 };
+use object_store::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -82,6 +83,8 @@ pub struct Backup {
     /// Whether it stays until it is removed by its id; see [`Store::protect`].
     pub is_protected: bool,
     pub(crate) manifest: Arc<Manifest>,
+    /// The manifest's place in the store.
+    object: Path,
 }
 
 /// The lowest format of a manifest that may name the checkpoint file with these first bytes.
@@ -99,9 +102,15 @@ impl Store {
             Err(failure) if failure.cause == Cause::Archived => {
                 Ok(Err(Error::Damaged(format!("the manifest of backup {} is archived: {}", listed.id, failure.text))))
             }
-            bytes => Ok(listed.decode(&bytes?.ok_or_else(|| {
-                Error::Store(format!("backup {} was removed meanwhile; run the command again", listed.id))
-            })?)),
+            bytes => Ok(listed.decode(&bytes?.ok_or_else(|| removed_meanwhile(&listed.id))?)),
+        }
+    }
+
+    /// Fails if a backup was removed. A prune removes the manifest first, so files that are missing without it are no damage.
+    pub(crate) async fn check_not_removed(&self, backup: &Backup) -> Result<()> {
+        match self.head(&backup.object).await? {
+            Some(_) => Ok(()),
+            None => Err(removed_meanwhile(&backup.id)),
         }
     }
 
@@ -151,13 +160,17 @@ impl Store {
             }
         }
 
-        Ok(Some(Backup::new(id, time, manifest)))
+        Ok(Some(Backup::new(id, time, manifest, path(MANIFESTS, &name))))
     }
 
     async fn has_files_of(&self, manifest: &Manifest) -> Result<bool> {
         let files = self.files().await?;
         Ok(manifest.files().all(|file| files.may_use(file)))
     }
+}
+
+fn removed_meanwhile(id: &str) -> Error {
+    Error::Store(format!("backup {id} was removed meanwhile; `kv backup list` shows those that are left"))
 }
 
 impl Listed {
@@ -178,7 +191,7 @@ impl Listed {
                 && manifest.shards.iter().all(|shard| shard.files.len() <= MANIFEST_FILES_MAX)
                 && manifest.files().all(|file| is_file_name(&file.name))
         });
-        let backup = Backup::new(self.id.clone(), self.time, manifest.ok_or_else(damaged)?);
+        let backup = Backup::new(self.id.clone(), self.time, manifest.ok_or_else(damaged)?, name.clone());
         Ok(Backup { is_protected: self.is_protected, ..backup })
     }
 }
@@ -189,7 +202,7 @@ impl Backup {
         Vec::from_iter(self.manifest.recipients.iter().map(|key| key.escape_debug().to_string())).join(" or ")
     }
 
-    fn new(id: String, time: SystemTime, manifest: Manifest) -> Self {
+    fn new(id: String, time: SystemTime, manifest: Manifest, object: Path) -> Self {
         Self {
             id,
             time,
@@ -199,6 +212,7 @@ impl Backup {
             is_encrypted: !manifest.recipients.is_empty(),
             is_protected: false,
             manifest: Arc::new(manifest),
+            object,
         }
     }
 }

@@ -247,3 +247,23 @@ fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
     s3.heal();
     ends(verify, 0, "was removed meanwhile");
 }
+
+#[test]
+fn a_backup_that_is_removed_while_it_is_read_is_not_called_damaged() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    cluster.fill(100, 10);
+    for (command, lookups) in [("backup scan", 0), ("backup scan", 1), ("backup verify --at newest", 0)] {
+        let id = cluster.back_up(URL);
+        let reading = hanging(&s3, &cluster, command, &lookup_of_shard(&s3, 1), lookups);
+        cluster.ok(&format!("backup remove {URL} {id}"));
+        s3.heal();
+        ends(reading, 5, "was removed meanwhile");
+    }
+
+    let id = cluster.back_up(URL);
+    let listing = hanging(&s3, &cluster, "backup list", "GET backups/", 0);
+    cluster.ok(&format!("backup remove {URL} {id}"));
+    s3.heal();
+    ends(listing, 0, "");
+}

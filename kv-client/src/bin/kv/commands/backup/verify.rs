@@ -41,8 +41,7 @@ pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Re
     for backup in backups {
         let id = backup.as_ref().ok().filter(|_| wanted.at.is_none()).map(|backup| backup.id.clone());
         match session.follow(prove(&store, backup, wanted.reading.has_identity())).await {
-            // A prune removes a backup's manifest before its files.
-            Err(Error::Damaged(_)) if is_removed(&store, id.as_deref()).await => {
+            Err(Error::Store(_)) if is_removed(&store, id.as_deref()).await => {
                 eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
             }
             Ok((backup, keys)) if output.format == Format::Json => whole.push(json!({ "id": backup.id, "keys": keys })),
