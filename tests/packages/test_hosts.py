@@ -177,6 +177,11 @@ def test_an_upgrade_keeps_seven_backups_seven_days(hosts: None) -> None:
         set_for_backups(line)
         assert schedule() == expected, line
 
+    # The file may lie on a disk that is mounted only after the generators have run.
+    on("host1", "mv /etc/kv/backup.env /root; systemctl daemon-reload; mv /root/backup.env /etc/kv")
+    assert schedule() == NIGHTLY
+    set_for_backups("BACKUP_OPTIONS=--keep-hourly=24")
+
     # The operator's own schedule wins, in both forms of `systemctl edit`.
     timer, weekly = Path("/run/host1/etc/systemd/system/kv-backup.timer"), ["Sun *-*-* 03:00:00"]
     for file, reset in ((Path(f"{timer}.d/override.conf"), "OnCalendar=\n"), (timer, "")):
