@@ -87,6 +87,10 @@ fn nanos(text: &str, more_units: &[Unit]) -> Result<u128, String> {
     let mut rest = text;
     let mut sum = 0_u128;
     while !rest.is_empty() {
+        // `1m.30s` does not mean a minute and 0.3 seconds.
+        if rest.starts_with('.') && rest != text {
+            return Err("a point can't follow a unit".to_owned());
+        }
         let (number, tail) = split(rest, is_of_number);
         let (unit, tail) = split(tail, |character| !is_of_number(character) && !character.is_whitespace());
         let unit = match (number, unit) {
@@ -182,6 +186,7 @@ mod tests {
             ("1M", "lower case"),
             ("3y", "\"y\" is no unit"),
             ("1\u{1b}[m", "\\u{1b}"),
+            ("1m.30s", "can't follow a unit"),
             ("1.2.3s", "1.2.3 is no number"),
             (".", ". is no number"),
             ("99999999999999999999999999999999999999999999w", "too long"),

@@ -1,12 +1,15 @@
-//! Reads what people write: text files, however an editor has saved them, [times](duration()) and [sizes](size()).
+//! Reads what people write: text files, however an editor has saved them, [times](duration()), [dates](date()),
+//! [numbers](number()) and [sizes](size()).
 //!
 //! Windows tools write UTF-16 (`>` of PowerShell), put a byte-order mark before UTF-8, and end lines with CR LF. Very
 //! old tools end them with CR alone. All of these decode to the same text. Other encodings can't be recognized from
 //! their bytes: such a file is refused, with the line and the byte.
 
 mod binary;
+mod date;
 mod decoder;
 mod duration;
+mod number;
 pub mod pasted;
 mod size;
 
@@ -14,8 +17,10 @@ use std::path::Path;
 
 use self::decoder::Unit;
 pub use self::{
+    date::date,
     decoder::Decoder,
     duration::{duration, loose_duration, millis, ttl},
+    number::{number, number_within, positive, whole_millis, whole_minutes},
     size::{NotSize, exact_size, size, size_as},
 };
 

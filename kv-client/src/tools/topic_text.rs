@@ -26,7 +26,7 @@ fn or_none<T>(text: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Resul
 }
 
 fn positive<T: FromStr + Default + PartialOrd>(text: &str) -> Option<T> {
-    text.trim().replace('_', "").parse().ok().filter(|number| *number > T::default())
+    text::pasted::text(text).replace('_', "").parse().ok().filter(|number| *number > T::default())
 }
 
 /// Reads a number from 1, or `none`.
@@ -49,9 +49,26 @@ pub fn age_limit(text: &str) -> Result<Limit<Duration>, String> {
 
 /// Reads the first and the longest pause of a backoff. One time stands for both.
 pub fn backoff(typed: &str) -> Result<(Duration, Duration), String> {
-    let (min, max) = typed.split_once("..").unwrap_or((typed, typed));
-    let pause = |pause| text::duration(pause).map_err(|why| format!("{why}; a backoff looks like 1s..10m"));
-    Ok((pause(min)?, pause(max)?))
+    const EXAMPLE: &str = "a backoff looks like 1s..10m";
+    let pause = |pause: &str| text::duration(pause).map_err(|why| format!("{why}; {EXAMPLE}"));
+    let typed = text::pasted::text(typed).replace('…', "...");
+
+    // A third point belongs to the range, unless it may as well begin a fraction.
+    if typed.contains("....") || (typed.starts_with('.') && typed.contains("...")) {
+        return Err(format!("write two points between the times, and a 0 before a fraction; {EXAMPLE}"));
+    }
+    if let Some((min, max)) = typed.split_once("...").or_else(|| typed.split_once("..")) {
+        return Ok((pause(min)?, pause(max)?));
+    }
+
+    // `1m 30s` is one time, but nobody means the sum by `1s 10m`.
+    if let Some((first, second)) = typed.split_once(' ')
+        && matches!((pause(first), pause(second)), (Ok(first), Ok(second)) if first < second)
+    {
+        return Err(format!("write two points between the times; {EXAMPLE}"));
+    }
+    let both = pause(&typed)?;
+    Ok((both, both))
 }
 
 /// Reads the fate of a publish at a limit.

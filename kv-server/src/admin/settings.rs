@@ -1,6 +1,6 @@
 //! Reads and writes the names and values of the cluster's settings as people do.
 
-use kv_client::text::{NotSize, exact_size, size};
+use kv_client::text::{NotSize, exact_size, size, whole_millis, whole_minutes};
 use kv_core::{
     cluster_settings::{ClusterSettings, LEADER_MODES, LOG_LEVELS, Setting, zone_hash},
     error::Error,
@@ -80,6 +80,8 @@ fn value(setting: Setting, text: &str) -> Result<u64, String> {
         }
         Setting::RepairPaused => position(text, &SWITCHES).map_err(advise)? as u64 % 2,
         Setting::MoveBytesPerSecond | Setting::SplitBytes => bytes(setting, text)?,
+        Setting::SlowMs => whole_millis(text)?,
+        Setting::RepairMinutes => whole_minutes(text)?,
         // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
         _ => text.replace('_', "").parse().map_err(|_| "write a whole number without a unit, such as `3`")?,
     };
@@ -171,6 +173,8 @@ mod tests {
         for typed in ["1MiB", " 1\u{a0}mib\r", "1_048_576", "1024 KiB"] {
             assert_eq!(read("Split_Bytes", typed).unwrap(), PolicyChange::Set(Setting::SplitBytes, Some(1 << 20)));
         }
+        assert_eq!(read("slow-ms", "50ms").unwrap(), PolicyChange::Set(Setting::SlowMs, Some(50)));
+        assert_eq!(read("repair-minutes", "1h").unwrap(), PolicyChange::Set(Setting::RepairMinutes, Some(60)));
     }
 
     fn map_with_zone(zone: &str) -> ShardMap {
@@ -208,10 +212,10 @@ mod tests {
             ("split-bytes", "1.5GiB", "whole number"),
             ("split-bytes", "99999999999TiB", "`0`"),
             ("repair-minutes", "90", "`60`"),
-            ("repair-minutes", "1h", "without a unit"),
+            ("repair-minutes", "90s", "whole number of minutes"),
             ("repair-paused", "ture", "`true`"),
             ("leaders", "one", "`spread` or `gathered`"),
-            ("slow-ms", "10ms", "without a unit"),
+            ("slow-ms", "2m", "`60000`"),
             ("log-level", "warning\u{1b}", "`warn`"),
         ] {
             let error = read(name, value).unwrap_err();

@@ -50,10 +50,14 @@ impl FromStr for Start {
             _ if text == "start" => return Ok(Self::Oldest),
             _ if text == "now" => return Ok(Self::Now),
             Some(("offset", offset)) => {
-                (offset.parse().ok().map(Self::Offset), "write a whole number, as in offset:17")
+                (text::number(offset).ok().map(Self::Offset), "write a whole number, as in offset:17")
             }
             Some(("time", time)) => {
-                (utc_time(time).map(Self::Time), "write a time in UTC, as in time:2027-01-31T08:00")
+                let start = text::date(time).map(|span| Self::Time(*span.start()));
+                (
+                    start,
+                    "write a time in UTC or with its offset, as in time:2027-01-31T08:00 or time:2027-01-31T09:00+01:00",
+                )
             }
             Some(("ago", span)) => {
                 let time = text::duration(span).ok().and_then(|span| SystemTime::now().checked_sub(span));
@@ -66,12 +70,6 @@ impl FromStr for Start {
         };
         start.ok_or_else(|| invalid(advice))
     }
-}
-
-/// Reads a time of RFC 3339 in UTC. Its seconds, or its whole time of day, may be left out.
-fn utc_time(text: &str) -> Option<SystemTime> {
-    let time = text.trim_end_matches("+00:00").trim_end_matches('Z');
-    ["", ":00", "T00:00:00"].iter().find_map(|rest| humantime::parse_rfc3339_weak(&format!("{time}{rest}")).ok())
 }
 
 impl fmt::Display for Position {

@@ -166,7 +166,8 @@ impl Listed {
     }
 }
 
-/// An id or its first four or more digits; `newest`; or a time in UTC. A date or a minute stands for its last second.
+/// An id or its first four or more digits; `newest`; or a time, in UTC unless it has an offset. A date or a minute
+/// stands for its last second.
 impl FromStr for At {
     type Err = Error;
 
@@ -179,16 +180,10 @@ impl FromStr for At {
             return Ok(Self::Id(text.to_lowercase()));
         }
 
-        let time = text.trim_end_matches("UTC").trim_end().trim_end_matches("+00:00").trim_end_matches('Z');
-        let rest = match time.len() {
-            length if length == "2027-01-31".len() => "T23:59:59",
-            length if length == "2027-01-31T03:00".len() => ":59",
-            _ => "",
-        };
-        let advice = "write the id of a backup, or a time in UTC such as 2027-01-31 or 2027-01-31T03:00; `kv backup list` shows both";
-        humantime::parse_rfc3339_weak(&format!("{time}{rest}"))
-            .map(Self::Time)
-            .map_err(|_| Error::Invalid(advice.to_owned()))
+        let advice = "write the id of a backup, or a time in UTC or with its offset, such as 2027-01-31 or \
+                      2027-01-31T03:00+01:00; `kv backup list` shows both";
+        let span = kv_client::text::date(text).ok_or_else(|| Error::Invalid(advice.to_owned()))?;
+        Ok(Self::Time(*span.end()))
     }
 }
 
@@ -200,7 +195,13 @@ mod tests {
     fn a_date_or_a_minute_stands_for_its_last_second() {
         let time = |text| At::Time(humantime::parse_rfc3339(text).unwrap());
         assert_eq!("2027-01-31".parse::<At>().unwrap(), time("2027-01-31T23:59:59Z"));
-        for minute in ["2027-01-31T03:00", "2027-01-31 03:00", "2027-01-31T03:00Z", "2027-01-31 03:00 UTC"] {
+        for minute in [
+            "2027-01-31T03:00",
+            "2027-01-31 03:00",
+            "2027-01-31T03:00Z",
+            "2027-01-31 03:00 UTC",
+            "2027-01-31T05:00+02:00",
+        ] {
             assert_eq!(minute.parse::<At>().unwrap(), time("2027-01-31T03:00:59Z"), "{minute}");
         }
         for second in ["2027-01-31T03:00:07Z", "2027-01-31 03:00:07", "2027-01-31T03:00:07+00:00"] {
@@ -208,7 +209,7 @@ mod tests {
         }
         assert_eq!("5D1c".parse::<At>().unwrap(), At::Id("5d1c".to_owned()));
 
-        for wrong in ["", "5d1", "2027-02-30", "2027-01-31T03", "2027-01-31T03:00+02:00", "2027-01-31T03:00:00+02:00"] {
+        for wrong in ["", "5d1", "2027-02-30", "2027-01-31T03", "2027-01-31T03:00 CET"] {
             assert!(wrong.parse::<At>().is_err(), "{wrong}");
         }
     }

@@ -56,7 +56,7 @@ pub struct Scan {
     #[arg(long)]
     pub reverse: bool,
     /// At most this many keys
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = text::number::<u64>)]
     pub limit: Option<u64>,
     /// Leave the values out
     #[arg(long)]
@@ -95,7 +95,7 @@ pub struct Ttl {
     #[arg(long, group = "change")]
     pub remove: bool,
     /// Change it only if the key is at this revision
-    #[arg(long, value_name = "REVISION", requires = "change", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "REVISION", requires = "change", value_parser = text::positive)]
     pub if_revision: Option<u64>,
 }
 

@@ -16,7 +16,7 @@ pub struct Create {
     /// Its name: 1 to 128 of A-Z, a-z, 0-9, '.', '_' and '-'
     pub topic: String,
     /// Partitions, 1 to 64; each keeps the order of its messages, and their number never changes
-    #[arg(long, value_name = "N", default_value = "1")]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = text::number::<u32>)]
     pub partitions: u32,
     /// Delete each message once all groups have settled it
     #[arg(long)]

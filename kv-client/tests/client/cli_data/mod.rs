@@ -11,6 +11,7 @@ mod operating;
 mod published_lines;
 mod running;
 mod topics;
+mod values;
 
 use std::{
     ffi::OsStr,

@@ -181,7 +181,7 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
 
     // The `+` of `increment=+5` arrives as a space.
     let number = |text: &str| {
-        text.trim_start().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())
+        text.trim().parse().map_err(|_| "it must be a whole number of 64 bits, such as 1 or -5".to_owned())
     };
     let increment = v1::IncrementRequest {
         key: key.as_bytes().clone(),

@@ -42,7 +42,7 @@ pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
     query.allow("a listing", &["prefix", "from", "to", "after", "limit", "reverse", "keys_only", "consistency"])?;
     let limit = query.read("limit", |text| {
-        let limit = text.parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
+        let limit = text.trim().parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
         limit.ok_or_else(|| {
             format!("it is {}, and can be 1 to {ENTRIES_MAX}; `next` leads to more", quoted(text.as_bytes()))
         })

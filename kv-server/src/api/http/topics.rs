@@ -260,7 +260,7 @@ fn text_of(call: &Call<'_>, name: &str) -> Option<String> {
 }
 
 fn number(text: &str) -> Result<u32, String> {
-    text.parse().ok().filter(|number| *number > 0).ok_or_else(|| "write a whole number from 1".to_owned())
+    text.trim().parse().ok().filter(|number| *number > 0).ok_or_else(|| "write a whole number from 1".to_owned())
 }
 
 impl From<kv_client::Error> for Problem {

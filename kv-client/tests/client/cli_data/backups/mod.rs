@@ -47,7 +47,7 @@ impl Cluster {
     }
 
     /// A path that goes with the cluster.
-    fn path(&self, name: &str) -> String {
+    pub(super) fn path(&self, name: &str) -> String {
         self.nodes.directory().join(name).to_str().unwrap().to_owned()
     }
 

@@ -88,20 +88,20 @@ pub(crate) struct Recover {
     pub(crate) apply: bool,
     /// The nodes that are lost for good, such as 2,3, to be asked for nothing. They must be those that this command names
     /// without --apply.
-    #[arg(long, value_delimiter = ',', value_name = "IDS")]
+    #[arg(long, value_delimiter = ',', value_name = "IDS", value_parser = kv_client::text::number::<u64>)]
     pub(crate) lost_nodes: Vec<u64>,
     /// The number of shards of which nothing is left, to be asked for nothing. They begin empty.
-    #[arg(long, value_name = "COUNT")]
+    #[arg(long, value_name = "COUNT", value_parser = kv_client::text::number::<usize>)]
     pub(crate) empty_shards: Option<usize>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
     /// Number of nodes.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
+    #[arg(long, default_value_t = 3, value_parser = kv_client::text::number_within::<u64>(1..=9))]
     pub(crate) nodes: u64,
     /// Number of shards.
-    #[arg(long, default_value_t = 12)]
+    #[arg(long, default_value_t = 12, value_parser = kv_client::text::number::<u32>)]
     pub(crate) shards: u32,
     /// Keep the data in this directory. Without it the data is removed at the end.
     #[arg(long)]

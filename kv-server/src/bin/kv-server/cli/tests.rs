@@ -22,7 +22,7 @@ fn the_command_line_is_sound() {
 fn a_flag_beats_the_file_and_the_file_the_default() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("kv.toml");
-    let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = 20\n";
+    let text = "node = 2\ncluster = \"1=a:1,2=b:2\"\nshards = 6\ninsecure = true\ntick_ms = \"20ms\"\n";
     std::fs::write(&file, text).unwrap();
     let serve = serve(&["--config", file.to_str().unwrap(), "--shards", "24"]);
     let config = serve.keys().unwrap().config().unwrap();

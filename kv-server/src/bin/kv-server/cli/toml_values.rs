@@ -28,6 +28,15 @@ pub(super) fn size<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) 
     read.map(Some).map_err(D::Error::custom)
 }
 
+/// Accepts the same numbers as milliseconds, or a time with a unit.
+pub(super) fn millis<'de, D: Deserializer<'de>, T: TryFrom<u128>>(deserializer: D) -> Result<Option<T>, D::Error> {
+    let text = match unquoted(Value::deserialize(deserializer)?) {
+        Value::String(text) => text,
+        other => other.to_string(),
+    };
+    typed::whole_millis(&text).map(Some).map_err(D::Error::custom)
+}
+
 /// The number, if the value is one in quotes; otherwise the value.
 fn unquoted(value: Value) -> Value {
     match value.as_str().and_then(|text| typed::text(text).to_ascii_lowercase().parse().ok()) {

@@ -20,7 +20,7 @@ use crate::{
 struct Source {
     /// Where the backups are kept
     url: String,
-    /// The backup with this id, or the last one up to this time in UTC; by default the newest
+    /// The backup with this id, or the last one up to this time (in UTC, or with an offset); by default the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]

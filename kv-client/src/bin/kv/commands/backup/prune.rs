@@ -20,19 +20,19 @@ const LEFT_WHOLE: &str = "The backups that are left are whole.";
 #[derive(Debug, clap::Args)]
 pub(super) struct Rules {
     /// Keep the newest N backups of a cluster, and remove those that no --keep option keeps
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
     /// Keep the last backup of each of the last N hours that have one
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_hourly: Option<NonZeroUsize>,
     /// Keep the last backup of each of the last N days, in UTC, that have one
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_daily: Option<NonZeroUsize>,
     /// Keep the last backup of each of the last N weeks that have one
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_weekly: Option<NonZeroUsize>,
     /// Keep the last backup of each of the last N months that have one
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<NonZeroUsize>)]
     keep_monthly: Option<NonZeroUsize>,
 }
 

@@ -28,7 +28,7 @@ pub(crate) struct Restore {
     /// Where the backups are kept
     #[arg(required_unless_present = "cancel")]
     url: Option<String>,
-    /// The backup with this id, or the last one up to this time in UTC; by default the newest
+    /// The backup with this id, or the last one up to this time (in UTC, or with an offset); by default the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     /// Write the keys with this prefix into a cluster that has keys and goes on serving; '' for all

@@ -46,7 +46,7 @@ pub(super) struct Reading {
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
     /// Work on so many shards at once, up to 64; each takes about 50 MiB of memory
-    #[arg(long, value_name = "N", default_value_t = JOBS_DEFAULT.get() as u8, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(long, value_name = "N", default_value_t = JOBS_DEFAULT.get() as u8, value_parser = text::number_within::<u8>(1..=64))]
     jobs: u8,
 }
 

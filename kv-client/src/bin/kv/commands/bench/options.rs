@@ -16,14 +16,14 @@ pub(crate) struct Options {
     #[arg(long, default_value = "put=50,get=50")]
     pub(crate) mix: Mix,
     /// Operations outstanding at any time; with --rate, at most this many
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    #[arg(long, default_value_t = 64, value_parser = kv_client::text::number_within::<u32>(1..=65_536))]
     pub(crate) out: u32,
     /// Operations per second, due at an even pace; latency then counts from when each was due. Without it, each caller
     /// sends its next operation when the last one is answered
     #[arg(long, value_name = "PER_SECOND", value_parser = rate)]
     pub(crate) rate: Option<f64>,
     /// Number of different keys
-    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 10_000, value_parser = kv_client::text::positive)]
     pub(crate) keys: u64,
     /// Length of each key, in bytes or as in 1KiB
     #[arg(long, default_value_t = 16, value_name = "SIZE", value_parser = typed::size_within(1..=4_096))]
@@ -38,7 +38,7 @@ pub(crate) struct Options {
     #[arg(long, default_value_t = 100, value_name = "SIZE", value_parser = typed::size_within(0..=1_048_576))]
     pub(crate) value_bytes: u32,
     /// Connections to each node, over which the callers are spread
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1_024))]
+    #[arg(long, default_value_t = 1, value_parser = kv_client::text::number_within::<u32>(1..=1_024))]
     pub(crate) connections: u32,
     /// How long to run before measuring; not with --count
     #[arg(long, default_value = "1s", value_parser = typed::duration)]
@@ -47,10 +47,10 @@ pub(crate) struct Options {
     #[arg(long, default_value = "10s", value_parser = typed::duration, conflicts_with = "count")]
     pub(crate) duration: Duration,
     /// How often to measure, under the same load; the median by throughput is shown whole
-    #[arg(long, default_value_t = 1, conflicts_with = "count", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[arg(long, default_value_t = 1, conflicts_with = "count", value_parser = kv_client::text::number_within::<u32>(1..=1_000))]
     pub(crate) repeat: u32,
     /// Number of operations to run, instead of a duration
-    #[arg(long)]
+    #[arg(long, value_parser = kv_client::text::number::<u64>)]
     pub(crate) count: Option<u64>,
     /// Write all keys once before measuring
     #[arg(long)]
@@ -65,7 +65,7 @@ pub(crate) struct Options {
     #[arg(long = "async")]
     pub(crate) is_async: bool,
     /// Seed of the choice of keys and values; the same seed chooses the same
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = kv_client::text::number::<u64>)]
     pub(crate) seed: u64,
 }
 
@@ -182,7 +182,7 @@ fn choice(text: &str) -> Result<Choice, String> {
 }
 
 fn rate(text: &str) -> Result<f64, String> {
-    match text.parse() {
+    match kv_client::text::pasted::text(text).replace('_', "").parse() {
         Ok(rate) if rate > 0.0 && rate <= 1e7 => Ok(rate),
         _ => Err("write a number above 0, and at most 10 million".to_owned()),
     }

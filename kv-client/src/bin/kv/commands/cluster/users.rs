@@ -62,13 +62,13 @@ pub(crate) enum UserCommand {
         /// The user
         name: String,
         /// Operations in a second
-        #[arg(long, group = "limit", value_name = "NUMBER")]
+        #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
         operations: Option<u32>,
         /// Bytes of keys and values in a second, as in 10MiB
         #[arg(long, group = "limit", value_name = "SIZE", value_parser = typed::size_within(0..=u32::MAX))]
         bytes: Option<u32>,
         /// Open connections; a client needs up to two
-        #[arg(long, group = "limit", value_name = "NUMBER")]
+        #[arg(long, group = "limit", value_name = "NUMBER", value_parser = kv_client::text::number::<u32>)]
         connections: Option<u32>,
     },
 }

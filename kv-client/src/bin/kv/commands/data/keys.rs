@@ -48,7 +48,7 @@ pub(crate) struct Put {
     #[arg(long, conflicts_with = "if_revision")]
     pub(crate) if_absent: bool,
     /// Only if the key is at this revision; 0 = absent
-    #[arg(long, value_name = "REVISION")]
+    #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
     pub(crate) if_revision: Option<u64>,
     /// Show what the key held before
     #[arg(long)]
@@ -81,7 +81,7 @@ pub(crate) struct Del {
     #[arg(short, long, conflicts_with = "key")]
     pub(crate) yes: bool,
     /// Only if the key is at this revision; 0 = absent
-    #[arg(long, value_name = "REVISION")]
+    #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
     pub(crate) if_revision: Option<u64>,
     /// Show what the key held before
     #[arg(long)]

@@ -53,7 +53,7 @@ pub(crate) struct Publish {
     #[arg(long, conflicts_with = "from_line")]
     id: Option<OsString>,
     /// Skip the lines before this one, to go on after a failure
-    #[arg(long, value_name = "N", conflicts_with_all = ["value", "file"], value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", conflicts_with_all = ["value", "file"], value_parser = kv_client::text::positive)]
     from_line: Option<u64>,
 }
 

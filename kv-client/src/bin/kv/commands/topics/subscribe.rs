@@ -26,7 +26,7 @@ pub(crate) struct Subscribe {
     #[command(flatten)]
     options: topics::Subscribe,
     /// End after this many messages
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = kv_client::text::number::<u64>)]
     limit: Option<u64>,
 }
 

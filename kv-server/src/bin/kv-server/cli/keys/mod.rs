@@ -135,15 +135,15 @@ pub(crate) struct Keys {
     hold_level: Option<bool>,
     /// Milliseconds for which the node goes on serving after a signal to stop, while it is not ready, so that load
     /// balancers drop it first [default: 0].
-    #[arg(long, env = "KV_STOP_DELAY_MS", value_parser = typed::number::<u32>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    #[arg(long, env = "KV_STOP_DELAY_MS", value_parser = typed::whole_millis::<u32>)]
+    #[serde(default, deserialize_with = "toml_values::millis")]
     stop_delay_ms: Option<u32>,
     /// What to log: error, warn, info, debug, or a filter [default: info].
     #[arg(long, env = "KV_LOG_LEVEL")]
     log_level: Option<String>,
     /// Length of a tick in milliseconds [default: 50]. Should be the same on all nodes.
-    #[arg(long, env = "KV_TICK_MS", value_parser = typed::number::<u64>)]
-    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    #[arg(long, env = "KV_TICK_MS", value_parser = typed::whole_millis::<u64>)]
+    #[serde(default, deserialize_with = "toml_values::millis")]
     tick_ms: Option<u64>,
     /// Ticks between a leader's heartbeats [default: 2]. Should be the same on all nodes.
     #[arg(long, env = "KV_HEARTBEAT_TICKS", value_parser = typed::number::<u64>)]

@@ -45,7 +45,7 @@ pub(crate) enum BlobCommand {
         #[arg(long, conflicts_with = "if_revision")]
         if_absent: bool,
         /// Only if the blob is at this revision
-        #[arg(long, value_name = "REVISION")]
+        #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
         if_revision: Option<u64>,
         #[command(flatten)]
         grace: Grace,
@@ -78,7 +78,7 @@ pub(crate) enum BlobCommand {
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
         blob: Place,
         /// Only if the blob is at this revision
-        #[arg(long, value_name = "REVISION")]
+        #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
         if_revision: Option<u64>,
         #[command(flatten)]
         grace: Grace,

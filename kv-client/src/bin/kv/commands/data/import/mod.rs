@@ -52,10 +52,10 @@ pub(crate) struct Import {
     /// The file; - reads standard input
     file: PathBuf,
     /// Begin at this line, counted from 1; an import that stops names it
-    #[arg(long, value_name = "N", default_value = "1", value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, value_name = "N", default_value = "1", value_parser = kv_client::text::positive)]
     from_line: u64,
     /// Most writes at once; take fewer if the user has a limit of operations
-    #[arg(long, value_name = "N", default_value = "256", value_parser = clap::value_parser!(u16).range(1..=4096))]
+    #[arg(long, value_name = "N", default_value = "256", value_parser = kv_client::text::number_within::<u16>(1..=4096))]
     parallel: u16,
 }
 

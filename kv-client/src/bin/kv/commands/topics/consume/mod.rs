@@ -23,7 +23,7 @@ pub(crate) struct Consume {
     #[arg(long)]
     group: String,
     /// Run up to so many commands at once, 1 to 1024
-    #[arg(long, value_name = "N", default_value = "1", requires = "command", value_parser = clap::value_parser!(u64).range(1..=1024))]
+    #[arg(long, value_name = "N", default_value = "1", requires = "command", value_parser = text::number_within::<u64>(1..=1024))]
     jobs: u64,
     /// A message goes to another consumer this long after this one has died; a living one extends the time
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = console::ttl)]
@@ -38,10 +38,10 @@ pub(crate) struct Consume {
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = text::duration)]
     drain: Duration,
     /// Without a command: write up to so many messages at once, 1 to 128
-    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "command", value_parser = clap::value_parser!(u64).range(1..=128))]
+    #[arg(long, value_name = "N", default_value = "1", conflicts_with = "command", value_parser = text::number_within::<u64>(1..=128))]
     batch: u64,
     /// End after this many deliveries
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = text::number::<u64>)]
     limit: Option<u64>,
     /// End once no message has come for this long; 0 takes those that are there
     #[arg(long, value_name = "DURATION", value_parser = text::duration)]
