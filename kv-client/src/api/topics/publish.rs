@@ -73,9 +73,9 @@ impl Publish {
     /// Lets nobody get the messages before this time has passed, 1 millisecond to 100 years. They get their offsets when
     /// they are due, and count for the topic's limits from now on. Each must fit into 1 MiB less its key and 80 bytes.
     ///
-    /// This needs a cluster at level 4.
+    /// This needs a cluster at level 4. Zero stands for no delay.
     pub fn delay(self, delay: Duration) -> Self {
-        Self { delay: Some(delay), ..self }
+        Self { delay: (!delay.is_zero()).then_some(delay), ..self }
     }
 
     /// Sets a deduplication id of 1 to 128 bytes. Within the topic's [window](super::TopicOptions::dedup_window), a further

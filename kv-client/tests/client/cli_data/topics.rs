@@ -234,7 +234,7 @@ fn a_transaction_adds_to_counters_or_changes_nothing() {
 #[test]
 fn messages_are_delayed_deduplicated_rewound_and_purged() {
     let cluster = with_topic("--backoff 1ms..1m --dedup-window 1h");
-    cluster.ok("publish t first --id a");
+    cluster.ok("publish t first --id a --delay 0");
     assert_eq!(json(&cluster.ok("publish t again --id a -o json"))["duplicate"], true);
     cluster.run(&words("publish t --delay 1h"), b"late\nlater\n").ok();
     cluster.ok("publish t second --delay 1ms");
@@ -251,7 +251,7 @@ fn messages_are_delayed_deduplicated_rewound_and_purged() {
     assert_eq!(cluster.ok("topic purge t --yes"), "4\n");
 
     for (line, code, cause) in [
-        ("publish t v --delay 0", 2, "between 1 millisecond and 100 years"),
+        ("publish t v --delay 6000w", 2, "between 1 millisecond and 100 years"),
         ("publish t --id a", 2, "one message"),
         ("topic change t --backoff 1m..1s", 2, "must not be longer"),
         ("topic change t --dedup-window 2d", 2, "one day"),

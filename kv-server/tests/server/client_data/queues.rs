@@ -37,7 +37,7 @@ async fn a_delayed_message_comes_after_later_ones(client: &Client) {
     assert!(soon.time < Some(far));
 
     refused(topic.publish("more").await, ErrorKind::Full, "2 of its messages are delayed");
-    refused(topic.publish("now").delay(Duration::ZERO).await, ErrorKind::Invalid, "a delay is between");
+    refused(topic.publish("never").delay(Duration::MAX).await, ErrorKind::Invalid, "a delay is between");
     refused(topic.publish(vec![0; (1 << 20) - 32]).delay(HOUR).await, ErrorKind::Invalid, "less 64 bytes");
     let status = topic.describe().await.unwrap();
     assert_eq!((status.messages(), status.delayed()), (1, 2));

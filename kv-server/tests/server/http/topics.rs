@@ -217,7 +217,7 @@ async fn ids_delays_and_failures_work_over_http() {
     let client = client_of(&cluster).await;
     caller.ask("PUT /v1/topics/t?backoff=1m..1s&timeout=60").await.refused(400, "must not be longer");
     caller.ask("PUT /v1/topics/t?queue&backoff=1ms..2ms&dedup_window=1h&timeout=60").await.expect(201);
-    caller.ask("POST /v1/topics/t?delay=0&timeout=60").await.refused(400, "a delay is between");
+    caller.ask("POST /v1/topics/t?delay=6000w&timeout=60").await.refused(400, "a delay is between");
     caller.ask("POST /v1/topics/t?id=&timeout=60").await.refused(400, "1 to 128 bytes");
 
     assert_eq!(post(&caller, "?id=a", "job").await, json!({ "partition": 0, "offset": 0 }));
