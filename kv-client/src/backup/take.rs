@@ -193,7 +193,6 @@ impl Run<'_> {
                 self.store.protect_under_lock(backup).await?;
             }
             is_noted = self.note(backup).await;
-            let _or_with_the_next_backup = self.store.note_manifest().await;
             self.prune(&store_lock).await
         };
         let removed = self.store.tracker.run(store_lock.hold(Box::pin(work))).await;

@@ -145,6 +145,7 @@ impl Store {
         if !self.has_files_of(&manifest).await? {
             return Ok(None);
         }
+        self.expect_manifest().await?;
         self.rank_last(&id, time).await?;
         self.put(MANIFESTS, &name, bytes).await?;
 

@@ -55,12 +55,16 @@ impl Store {
         Ok(self.put(ORPHANS, &sha256(list.as_bytes())[..LIST_NAME_DIGITS], list).await?)
     }
 
-    /// Removes the marker, now that the store has a manifest.
-    pub(crate) async fn note_manifest(&self) -> Result<()> {
-        if self.awaits_first_backup().await? {
-            self.delete(&path(ORPHANS, NO_ORPHANS)).await?;
+    /// Ends the marker. That comes before a manifest is written, so that no crash leaves both.
+    pub(super) async fn expect_manifest(&self) -> Result<()> {
+        if !self.awaits_first_backup().await? {
+            return Ok(());
         }
-        Ok(())
+        match self.delete(&path(ORPHANS, NO_ORPHANS)).await {
+            // Only an empty marker counts, since a timer may lack the right to delete.
+            Err(failure) if failure.is_refusal() => Ok(self.put(ORPHANS, NO_ORPHANS, "ended").await?),
+            deleted => Ok(deleted?),
+        }
     }
 
     /// Checks that a store without manifests may be pruned.
@@ -96,6 +100,6 @@ impl Store {
     }
 
     async fn awaits_first_backup(&self) -> Result<bool> {
-        Ok(self.objects_in(ORPHANS).await?.contains_key(NO_ORPHANS))
+        Ok(self.objects_in(ORPHANS).await?.get(NO_ORPHANS).is_some_and(|marker| marker.size == 0))
     }
 }

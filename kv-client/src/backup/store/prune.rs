@@ -75,6 +75,7 @@ struct Division {
     /// The files of those that are kept, and the spared ones.
     needed: BTreeSet<String>,
     ended_orphan_lists: Vec<Path>,
+    ended_protections: Vec<Path>,
 }
 
 impl Division {
@@ -129,7 +130,8 @@ impl Store {
         self.prune_alone(&Pruning { retention: *retention, ..Pruning::default() }).await
     }
 
-    /// The same, but it also removes the files that stay because all manifests are missing, or were within 30 days.
+    /// The same, but it also removes the files that stay because all manifests are missing, or were within 30 days. And it
+    /// gives up protected backups whose manifests are missing.
     ///
     /// # Errors
     /// If the store fails, a backup is writing to it, or a manifest can't be read.
@@ -236,7 +238,7 @@ impl Store {
         }
         pruned.removed.extend(division.old.iter().map(|listed| listed.id.clone()));
 
-        // Nothing tells any more which files a pinned or protected backup without a manifest has.
+        // Nothing tells any more which files a pinned backup without a manifest has.
         let (pins, ended): (Vec<_>, Vec<_>) = self.pins(lock).await?.into_iter().partition(|pin| pin.holds);
         if let Some(Pin { backup, object, .. }) = pins.iter().find(|pin| !division.kept.contains(&pin.backup)) {
             self.tracker.warn(format!(
@@ -244,14 +246,6 @@ impl Store {
             ));
             return Ok(true);
         }
-        let protected = self.objects_in(PROTECTED).await?;
-        if let Some(id) = protected.keys().find(|id| is_hex(id, ID_DIGITS) && !division.kept.contains(*id)) {
-            let advice = format!("put it back, or delete {PROTECTED}/{id}");
-            return Err(Error::Store(format!(
-                "no file is removed, since the manifest of the protected backup {id} is missing; {advice}"
-            )));
-        }
-
         let hashes =
             those(&files.hashes, |name| file_of_hash(name).is_some_and(|file| division.is_unneeded(&file.name)));
         if !self.delete_all(HASHES, hashes, lock, term).await? || lock.renew().await? != term {
@@ -270,6 +264,7 @@ impl Store {
             (DAMAGED, those(&files.damaged, |name| division.is_unneeded(name))),
             (ORDER, those(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
             (ORPHANS, division.ended_orphan_lists.clone()),
+            (PROTECTED, division.ended_protections.clone()),
             (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
         ];
         for (folder, objects) in steps {
@@ -287,10 +282,21 @@ impl Store {
         if all.is_empty() && !pruning.allows_no_manifest {
             self.check_no_orphans(files).await?;
         }
+        // Nothing tells which files such a backup has.
+        let mut missing = self.objects_in(PROTECTED).await?;
+        missing.retain(|id, _| is_hex(id, ID_DIGITS) && all.iter().all(|listed| listed.id != *id));
+        if let Some(id) = missing.keys().next()
+            && !pruning.removes_orphans
+        {
+            let advice = self.advice_on_orphans();
+            return Err(Error::Store(format!("the manifest of the protected backup {id} is missing; {advice}")));
+        }
+
         let mut kept = self.kept_by_rules(pruning, &all, files).await?;
         kept.extend(self.pins(lock).await?.into_iter().filter(|pin| pin.holds).map(|pin| pin.backup));
 
-        let mut division = Division { needed: pruning.spared.clone(), ..Division::default() };
+        let ended_protections = missing.into_values().map(|marker| marker.location).collect();
+        let mut division = Division { needed: pruning.spared.clone(), ended_protections, ..Division::default() };
         // The clusters of which a backup stays that would bring keys back.
         let mut covered = BTreeSet::new();
         for listed in all.into_iter().rev() {

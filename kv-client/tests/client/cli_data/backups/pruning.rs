@@ -215,11 +215,12 @@ fn files_whose_manifests_are_away_outlast_prunes_and_backups() {
 fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
-    s3.trouble("PUT backups/", 0, Trouble::Refuses);
+    s3.trouble("PUT hashes/", 0, Trouble::Refuses);
     cluster.kv(&format!("backup {URL}")).fails(5, "AccessDenied");
     s3.heal();
+    let left_over = s3.names("files/").remove(0);
     cluster.ok(&format!("backup prune {URL}"));
-    assert_eq!(s3.count("files/"), 0);
+    assert_eq!(s3.count(&left_over), 0);
 
     cluster.back_up(URL);
     let orphan = s3.names("files/").remove(0);
@@ -261,4 +262,28 @@ fn a_backup_that_could_not_be_protected_says_so() {
     let s3 = S3::start();
     s3.trouble("PUT protected/", 0, Trouble::Refuses);
     s3.serve(Cluster::start()).kv(&format!("backup {URL} --protect")).fails(9, "whole, but not protected");
+}
+
+#[test]
+fn missing_manifests_are_noticed_although_the_timer_may_not_delete() {
+    let s3 = S3::start();
+    let cluster = s3.serve(Cluster::start());
+    s3.trouble("DELETE", 0, Trouble::Refuses);
+    cluster.back_up(URL);
+    s3.heal();
+
+    s3.write(&s3.names("backups/")[0], None);
+    cluster.kv(&format!("backup prune {URL}")).fails(5, "no manifest in backups/");
+}
+
+#[test]
+fn nothing_is_pruned_until_a_protected_backup_without_a_manifest_is_given_up() {
+    let (cluster, url) = backed_up();
+    cluster.back_up(&format!("{url} --protect"));
+    fs::remove_file(files(&url, "backups").into_iter().max().unwrap()).unwrap();
+    cluster.kv(&format!("backup {url} --keep 1")).fails(9, "--orphans");
+    assert_eq!(cluster.backups(&url), 2);
+
+    cluster.ok(&format!("backup prune {url} --orphans"));
+    cluster.ok(&format!("backup {url} --keep 1"));
 }
