@@ -112,10 +112,14 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         Err(error) => return Err(error),
     };
 
-    // This node has applied the change, and makes its map from it in the same turn.
+    // This node has applied the change, and makes its map from it in the same turn. If it has just moved, it also waits
+    // for its own new address. The new node would refuse its certificate otherwise, and so never get a newer map.
     let mut maps = shared.view.subscribe();
-    let has_node = |map: &Option<Arc<CheckedMap>>| map.as_ref().is_some_and(|map| map.node(node).is_some());
-    let map = timeout(OPERATION_WAIT, maps.wait_for(has_node)).await;
+    let is_current = |map: &CheckedMap| {
+        let recorded = map.node(shared.identity.node());
+        map.node(node).is_some() && recorded.is_none_or(|own| own.peer_address == shared.view.addresses.own)
+    };
+    let map = timeout(OPERATION_WAIT, maps.wait_for(|map| map.as_deref().is_some_and(is_current))).await;
     match (map, shared.identity.cluster()) {
         (Ok(Ok(map)), Some(cluster)) => {
             let cluster_incarnation = shared.peering.starts.cluster_incarnation();

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 
 use kv_core::types::NodeId;
+use kv_proto::v1::{JoinRequest, peer_client::PeerClient};
 use kv_server::{Ending, Listeners, Server, testing::until, tls::TlsConfig};
 
 use super::*;
@@ -51,6 +52,29 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
         until(async || member(&after, node).await.is_some_and(is_there)).await;
     }
     assert_eq!(after.get("key").await.unwrap().unwrap().value, "value");
+}
+
+#[tokio::test]
+async fn a_node_that_has_just_moved_gives_a_new_node_its_new_address() {
+    let mut cluster = start(1, |_| {}).await;
+    crate::support::until_layout(&client(&cluster).await.admin(), |layout| layout.level > 1).await;
+    let (moved, ports) = listeners();
+    cluster.kill(1).unwrap();
+    let config = Config { shards: 2, ..Config::new(NodeId(1), [(NodeId(1), moved.clone())].into(), cluster.data(1)) };
+    let _server = Server::start_with(config, ports).unwrap();
+
+    let (address, _ports) = listeners();
+    let request = JoinRequest {
+        incarnation: vec![7; 16].into(),
+        peer_address: address.clone(),
+        client_address: address,
+        weight: 1,
+        level: kv_core::level::Level::NEWEST.0,
+        ..Default::default()
+    };
+    let member = PeerClient::connect(format!("http://{moved}")).await.unwrap();
+    let answer = until(async || member.clone().join(request.clone()).await).await;
+    assert_eq!(answer.into_inner().map.unwrap().nodes[0].peer_address, moved);
 }
 
 #[tokio::test]
