@@ -33,6 +33,7 @@ fn node(id: u64, zone: &str, replicas: usize) -> Node {
         is_unreachable: false,
         unready_reason: None,
         is_slow: false,
+        is_stalled: false,
         is_too_old: None,
         data_bytes: None,
         room_bytes: None,

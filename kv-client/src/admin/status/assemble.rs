@@ -55,6 +55,9 @@ impl Layout {
                 is_slow: answer
                     .and_then(|answer| answer.status.vitals.as_ref())
                     .is_some_and(|vitals| vitals.slow_reason != i32::from(v1::SlowReason::Unspecified)),
+                is_stalled: answer
+                    .and_then(|answer| answer.status.vitals.as_ref())
+                    .is_some_and(|vitals| vitals.log_stalled),
                 unready_reason: answer
                     .map(|answer| shown(answer.status.unready_reason.as_bytes()))
                     .filter(|reason| !reason.is_empty()),
@@ -121,7 +124,7 @@ impl Layout {
         });
         let troubled: BTreeSet<_> = troubled.collect();
         Tolerance::new(map, self.replication.unwrap_or(0), |shard, node| {
-            self.node(node).is_some_and(|node| !node.is_silent() && !node.is_unreachable)
+            self.node(node).is_some_and(|node| !node.is_silent() && !node.is_unreachable && !node.is_stalled)
                 && !troubled.contains(&(shard, node))
         })
     }

@@ -131,6 +131,8 @@ pub struct Node {
     pub is_unreachable: bool,
     /// Whether most nodes that share a shard with it find it slow, so that it gives its leaderships away.
     pub is_slow: bool,
+    /// Whether its disk does not answer, so that it helps to commit no write.
+    pub is_stalled: bool,
     /// Why it is not ready; `None` if it is, or does not tell.
     pub unready_reason: Option<String>,
     /// Whether its version is too old for members that change; `None` if it does not answer.
@@ -142,6 +144,11 @@ pub struct Node {
 }
 
 impl Node {
+    /// Whether it is ready, and its disk answers.
+    pub(crate) fn can_commit(&self) -> bool {
+        !self.is_stalled && self.report.as_ref().is_ok_and(|report| report.ready)
+    }
+
     /// Whether neither this client nor any leader hears it.
     #[must_use]
     pub fn is_silent(&self) -> bool {

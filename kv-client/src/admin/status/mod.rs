@@ -72,7 +72,7 @@ impl ClusterDetail {
         let stops = |other: NodeId| self.layout.host_of(other) == self.layout.host_of(node);
         let stays = |other: NodeId| {
             !stops(other)
-                && self.layout.node(other).is_some_and(|other| other.report.as_ref().is_ok_and(|report| report.ready))
+                && self.layout.node(other).is_some_and(|other| other.can_commit())
                 && self.nodes.get(&other).is_some_and(|detail| detail.caught_up != Some(false))
         };
         let is_sound = |replica: &&ReplicaStatus| {

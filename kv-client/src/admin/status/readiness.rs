@@ -16,10 +16,7 @@ impl Layout {
     /// still has a replica keeps its majority without both.
     #[must_use]
     pub fn can_spare(&self, node: NodeId) -> bool {
-        let is_ready = |other: &NodeId| {
-            *other != node
-                && self.node(*other).is_some_and(|other| other.report.as_ref().is_ok_and(|report| report.ready))
-        };
+        let is_ready = |other: &NodeId| *other != node && self.node(*other).is_some_and(Node::can_commit);
         let bears_it = |voters: Vec<NodeId>| {
             !voters.contains(&node) || voters.iter().copied().filter(is_ready).count() > voters.len() / 2 + 1
         };

@@ -265,6 +265,7 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
                 _ if cluster.layout.node(node.node).is_some_and(|node| node.is_unreachable) => "unreachable",
                 _ if !report.ready => "not ready",
                 Some(false) => "catching up",
+                _ if cluster.layout.node(node.node).is_some_and(|node| node.is_stalled) => "stalled",
                 _ if cluster.layout.node(node.node).is_some_and(|node| node.is_slow) => "slow",
                 _ => "ready",
             };
@@ -312,6 +313,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
     let nodes = status.nodes.iter().map(|node| {
         let mut object = node_json(node, detail.nodes.get(&node.node));
         object["standing"] = json!(standing(&detail.layout, node.node).map(Standing::name));
+        object["stalled"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_stalled));
         object["slow"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_slow));
         object
     });
