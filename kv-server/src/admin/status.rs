@@ -82,6 +82,7 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         disk_full: report.node.as_ref().is_some_and(|node| node.disk_full),
         log_stalled: report.node.as_ref().is_some_and(|node| node.log_stalled),
         slow_reason: slow_reason_to_wire(report.node.as_ref().and_then(|node| node.slow)).into(),
+        is_distant: report.is_distant,
         loop_cores: report.loop_cores,
         indivisible_shards: report.node.iter().flat_map(|node| &node.indivisible).map(|shard| shard.0).collect(),
         index_bytes: report.index_bytes,

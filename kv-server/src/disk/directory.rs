@@ -6,6 +6,7 @@
 //! | `identity` | format, node id, incarnation, and the cluster's founding record once it is known |
 //! | `map` | the newest map of the cluster |
 //! | `starts` | its starts, the last known start of each peer, and whether a peer has refused it as a copy |
+//! | `runs` | when the last runs began and how they ended; it may be deleted at any time |
 //! | `promises-MICROS` | with read leases: an empty file that names how long the node's promises last |
 //! | `log/` | segments of the log |
 //! | `checkpoints/` | base and delta files |

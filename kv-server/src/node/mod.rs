@@ -37,6 +37,7 @@ pub(crate) mod entry;
 pub(crate) mod event_loop;
 pub(crate) mod host;
 mod loop_thread;
+mod run_history;
 pub(crate) mod running;
 pub(crate) mod server;
 pub(crate) mod tasks;

@@ -32,7 +32,7 @@ use kv_core::{
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
-use super::{event_loop::description::OwnDescription, running::Surroundings};
+use super::{event_loop::description::OwnDescription, run_history::RunHistory, running::Surroundings};
 use crate::{
     config::{Config, Listeners, resolve_peers},
     disk::{DATA_FORMAT, DataDirectory, DirectoryError, KeyIndex, RealFiles, RealLog, keep_promises},
@@ -174,6 +174,8 @@ impl Server {
             }
         };
 
+        let history = RunHistory::begin(&data, clock::seconds(), &shared.vitals.disruptions);
+        let stop = Arc::clone(&shared.stop);
         let (ended, has_ended) = watch::channel(false);
         let thread = loop_thread.run(parts, Surroundings { config, listeners, data }, move || {
             // The event loop has dropped its senders, which ends the other threads.
@@ -183,6 +185,7 @@ impl Server {
             }
             store.close();
             drop(audit);
+            history.end(stop.ending());
             // From here on nobody writes to the directory.
             drop(directory_lock);
             ended.send_replace(true);

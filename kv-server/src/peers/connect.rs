@@ -17,19 +17,19 @@ use kv_core::{
     message::Lane,
     types::NodeId,
 };
-use kv_proto::{
-    PROTOCOL,
-    v1::{self, envelope::Content},
-};
-use tokio::time::{sleep, timeout};
+use kv_proto::v1::{self, envelope::Content};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
+    contact::Contact,
+    frames::NO_SIGN_OF_LIFE,
+    greeting::{greet, padded_hello},
     link::{Greeted, Link},
     queue::LaneQueue,
     refusals::{self, Refusals},
 };
 use crate::{
-    convert::{id_to_wire, level_from_wire, level_to_wire},
+    convert::{id_to_wire, level_from_wire},
     net::dial::{CONNECT_WAIT, Pings},
     shared::{
         Shared,
@@ -37,6 +37,7 @@ use crate::{
         peering::{contacts::Unreached, directory_starts as starts},
     },
     support::clock,
+    telemetry::vitals::disruptions::Cause,
 };
 
 /// Pause after the first failed attempt. It doubles up to [`PAUSE_MAX`].
@@ -63,31 +64,20 @@ struct Welcomed {
     level: Level,
 }
 
-/// The core knows of the main connection to a peer until this is dropped.
-struct Contact<'a> {
-    shared: &'a Shared,
-    peer: NodeId,
-}
-
-impl<'a> Contact<'a> {
-    fn new(shared: &'a Shared, peer: NodeId, level: Level) -> Self {
-        shared.inbox.push(Event::Input(Input::Contact { peer, level: Some(level) }));
-        Self { shared, peer }
-    }
-}
-
-impl Drop for Contact<'_> {
-    fn drop(&mut self) {
-        self.shared.inbox.push(Event::Input(Input::Contact { peer: self.peer, level: None }));
-    }
-}
-
 /// Why a connection ended or could not be opened.
 enum Broken {
     /// The peer was not reached or did not complete the handshake.
     NotMade(String),
-    /// The handshake had been completed, so messages may be lost.
+    /// The peer or the network has ended it. Messages may be lost.
     Lost(String),
+    /// This node has ended it. Messages may be lost.
+    Closed(String),
+}
+
+/// The end of the last connection. It was the network's doing if the same process answers again.
+struct Loss {
+    run: u64,
+    reason: String,
 }
 
 impl LaneTask {
@@ -103,23 +93,35 @@ impl LaneTask {
 
     /// Connects for as long as the node runs.
     pub(super) async fn run(self) {
+        let mut contact = Contact::new(&self.shared.inbox, self.to);
+        let mut loss = None;
         let mut pause = PAUSE_MIN;
-        for attempt in 0.. {
-            // A peer may have several addresses, such as the configured one and the map's. The attempts take them in
+        let mut address_index = 0;
+        loop {
+            // A peer may have several addresses, such as the configured one and the map's. Failed attempts take them in
             // turn.
             let addresses = self.shared.view.addresses_to_dial(self.to);
-            let address = addresses.get(attempt % addresses.len().max(1)).map_or("", String::as_str);
+            let address = addresses.get(address_index % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
+                contact.end();
                 self.miss(address, &addresses, "the link is cut by request".to_owned());
                 self.shared.peering.links.until(self.shared.identity.node(), self.to, true).await;
             }
 
+            let began = Instant::now();
             self.queue.begin();
-            let broken = self.connect(address).await;
+            let broken = self.connect(address, &mut contact, &mut loss).await;
             let lost = self.queue.fail();
             let (was_up, reason) = match broken {
-                Broken::NotMade(reason) => (false, reason),
+                Broken::NotMade(reason) => {
+                    contact.attempt_failed();
+                    (false, reason)
+                }
                 Broken::Lost(reason) => (true, reason),
+                Broken::Closed(reason) => {
+                    contact.end();
+                    (true, reason)
+                }
             };
 
             // A broken connection may have lost messages that had already left the queue, so the core is told even if
@@ -129,9 +131,17 @@ impl LaneTask {
                 self.shared.inbox.push(Event::Input(Input::Undelivered { to: self.to, shard: None }));
             }
             tracing::debug!(peer = %self.to, lane = ?self.lane, address, %reason, "no connection");
+
+            // A failover may be waiting for the next attempt. Only connections that end at once are paced.
+            if contact.is_alive() && (!was_up || began.elapsed() >= PAUSE_MIN) {
+                pause = PAUSE_MIN;
+                continue;
+            }
+
             // A connection that breaks and is restored at once is not logged.
             if !was_up && self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 self.miss(address, &addresses, reason);
+                address_index += 1;
             }
 
             pause = if was_up { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
@@ -149,44 +159,13 @@ impl LaneTask {
     }
 
     /// Connects, and uses the connection until it breaks.
-    async fn connect(&self, address: &str) -> Broken {
+    async fn connect(&self, address: &str, contact: &mut Contact, loss: &mut Option<Loss>) -> Broken {
         let founded = self.shared.identity.cluster().is_some();
-        if address.is_empty() {
-            return Broken::NotMade("no address is known".to_owned());
-        }
-        if let Err(reason) = transport::resolve(address).await {
-            return Broken::NotMade(reason.to_string());
-        }
-
-        let hello = || hello(&self.shared, self.to, self.lane);
-        let pings = if self.lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
-        let listed = self.shared.identity.is_listed_and_unfounded().then(|| self.shared.identity.incarnation());
-        let by_grpc = async {
-            let greeted = Link::by_grpc(&self.shared.dialer, address, pings, hello).await;
-            if let (Ok((_, Some(Content::Refusal(refusal)))), Some(incarnation)) = (&greeted, listed) {
-                refusals::check_listed(&self.shared, self.to, refusal, incarnation)?;
-            }
-            self.welcomed(greeted).await
+        let round_trip = self.shared.peering.contacts.greeting_time(self.to).unwrap_or_default();
+        let welcomed = match contact.await_answer(round_trip, Box::pin(self.open_by_grpc(address))).await {
+            Ok(welcomed) => self.switch_to_frames(address, welcomed).await,
+            Err(reason) => return Broken::NotMade(reason),
         };
-
-        let mut welcomed = match timeout(2 * CONNECT_WAIT, by_grpc).await {
-            Ok(Ok(welcomed)) => welcomed,
-            Ok(Err(reason)) => return Broken::NotMade(reason),
-            Err(_) => return Broken::NotMade("no answer in time".to_owned()),
-        };
-        self.refusals.accepted(self.to);
-
-        if welcomed.takes_frames && welcomed.start.is_some() && self.shared.identity.level >= Level::MEMBERS {
-            let by_frames =
-                async { self.welcomed(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await };
-            match timeout(CONNECT_WAIT, by_frames).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
-                Ok(framed) => welcomed = framed,
-                Err(reason) if self.lane == Lane::Main => {
-                    tracing::info!(peer = %self.to, reason, "the peer is not reached by frames; gRPC stays");
-                }
-                Err(_) => {}
-            }
-        }
 
         // The level that peers need may have risen during the handshake, so the queue checks it under its own lock.
         if !self.queue.connected(welcomed.level) {
@@ -197,12 +176,83 @@ impl LaneTask {
             self.shared.peering.contacts.reach(self.to, address);
         }
 
-        // Only the main connection tells whether the peer is alive. Both guards last until `send_queue` returns.
+        let run = welcomed.start.map(|start| start.run);
+        if let Some(loss) = loss.take()
+            && run == Some(loss.run)
+        {
+            self.count_broken_connection(&loss.reason);
+        }
+
+        // Only the main connection tells whether the peer is alive.
         let start = welcomed.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.peering.starts.mark_answering(self.to, start));
-        let _contact = start.map(|_| Contact::new(&self.shared, self.to, welcomed.level));
-        self.send_queue(welcomed, founded).await
+        match start {
+            Some(start) => contact.connected(start.run, welcomed.level),
+            None => contact.end(),
+        }
+
+        let broken = self.send_queue(welcomed, founded).await;
+        if let (Broken::Lost(reason), Some(run)) = (&broken, run) {
+            *loss = Some(Loss { run, reason: reason.clone() });
+        }
+        broken
+    }
+
+    async fn open_by_grpc(&self, address: &str) -> Result<Welcomed, String> {
+        if address.is_empty() {
+            return Err("no address is known".to_owned());
+        }
+        transport::resolve(address).await.map_err(|reason| reason.to_string())?;
+
+        let listed = self.shared.identity.is_listed_and_unfounded().then(|| self.shared.identity.incarnation());
+        let opening = async {
+            let greeted = greet(&self.shared, address, self.to, self.lane).await;
+            if let (Ok((_, Some(Content::Refusal(refusal)))), Some(incarnation)) = (&greeted, listed) {
+                refusals::check_listed(&self.shared, self.to, refusal, incarnation)?;
+            }
+            self.welcomed(greeted).await
+        };
+
+        let welcomed = timeout(2 * CONNECT_WAIT, opening).await.map_err(|_| "no answer in time".to_owned())??;
+        self.refusals.accepted(self.to);
+        Ok(welcomed)
+    }
+
+    /// Replaces a gRPC connection by one for frames, if that can be opened.
+    async fn switch_to_frames(&self, address: &str, by_grpc: Welcomed) -> Welcomed {
+        if !by_grpc.takes_frames || by_grpc.start.is_none() || self.shared.identity.level < Level::MEMBERS {
+            return by_grpc;
+        }
+
+        // Commits wait for long appends too. With frames, no sign of life waits behind a long message.
+        let pings = if self.lane == Lane::Snapshot { Pings::Rare } else { Pings::Frequent };
+        let hello = || padded_hello(&self.shared, self.to, self.lane);
+        let opening = async { self.welcomed(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await };
+
+        match timeout(CONNECT_WAIT, opening).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+            Ok(framed) => {
+                if let Link::Frames(sending) = &framed.link {
+                    self.shared.peering.contacts.note_greeting_time(self.to, sending.greeting_time);
+                }
+                framed
+            }
+            Err(reason) => {
+                if self.lane == Lane::Main {
+                    tracing::info!(peer = %self.to, reason, "the peer is not reached by frames; gRPC stays");
+                }
+                by_grpc
+            }
+        }
+    }
+
+    fn count_broken_connection(&self, reason: &str) {
+        let (cause, text) = if reason == NO_SIGN_OF_LIFE {
+            (Cause::ConnectionSilent, format!("a connection to node {} fell silent", self.to))
+        } else {
+            (Cause::ConnectionClosed, format!("a connection to node {} ended while that node ran ({reason})", self.to))
+        };
+        self.shared.vitals.disruptions.note(cause, text, clock::now());
     }
 
     /// Why a peer whose build has this level can't be talked to.
@@ -269,41 +319,13 @@ impl LaneTask {
         };
 
         let reason = tokio::select! {
-            reason = link.send(envelopes) => reason,
+            reason = link.send(envelopes) => return Broken::Lost(reason),
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
             () = self.shared.peering.until_too_old(level) => self.too_old(level),
             // A handshake without a cluster id is valid for the founding only.
             () = self.shared.identity.until_founded(), if !founded => "the cluster is founded".to_owned(),
         };
-        Broken::Lost(reason)
-    }
-}
-
-/// This node's greeting.
-pub(super) fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
-    let own = shared.peering.starts.own();
-    let cluster_incarnation = shared.peering.starts.cluster_incarnation();
-    v1::PeerHello {
-        protocol: PROTOCOL,
-        cluster: shared.identity.cluster().map(|cluster| id_to_wire(cluster.id.0)).unwrap_or_default(),
-        node: shared.identity.node().0,
-        incarnation: id_to_wire(shared.identity.incarnation().0),
-        kind: match lane {
-            Lane::Main => v1::ConnectionKind::Main,
-            Lane::Bulk => v1::ConnectionKind::Bulk,
-            Lane::Snapshot => v1::ConnectionKind::Snapshot,
-        }
-        .into(),
-        to: to.0,
-        start: own.start.number,
-        run: own.start.run,
-        earlier: starts::earlier_to_wire(own.earlier),
-        level: level_to_wire(shared.peering.level_greeted()),
-        life: cluster_incarnation.number,
-        life_run: cluster_incarnation.run,
-        address: shared.view.addresses.own.clone(),
-        searches: false,
-        listed: shared.identity.is_listed_and_unfounded(),
+        Broken::Closed(reason)
     }
 }

@@ -6,6 +6,10 @@
 //! keep their order. They are dropped if a queue is full or a connection breaks; the core is told, and they are never
 //! sent twice.
 //!
+//! Heartbeats must not pass where appends can't, or a leader would keep a shard that it can't serve. So long appends
+//! take the main connection while their own can't be restored. If the path loses them, they block that one too. It
+//! then stays down, because a [`greeting`] is long.
+//!
 //! The log warns in three cases:
 //!
 //! - A peer is unreachable for 30 s, unless it is drained, dead or leaving.
@@ -17,7 +21,9 @@
 
 mod accept;
 mod connect;
+mod contact;
 mod frames;
+mod greeting;
 mod link;
 mod queue;
 mod refusals;
@@ -43,6 +49,7 @@ use self::{queue::LaneQueue, refusals::Refusals};
 use crate::{
     convert::{HeartbeatRow, founding_to_wire, message_to_wire},
     shared::{Shared, inbox::Event},
+    support::log_rate_limit::LogRateLimit,
 };
 
 #[cfg(test)]
@@ -57,6 +64,7 @@ pub(crate) struct Peers {
     shared: Arc<Shared>,
     refusals: Arc<Refusals>,
     lanes: BTreeMap<(NodeId, Lane), OpenLane>,
+    fallback_warnings: LogRateLimit,
 }
 
 /// One connection, and the task that maintains it until this is dropped.
@@ -73,7 +81,12 @@ impl Peers {
         });
         shared.spawn("the search for moved peers", search::find_moved_peers);
         shared.spawn("the wait for a peer's call", search::warn_if_not_called);
-        let mut peers = Self { shared: Arc::clone(shared), refusals: Arc::default(), lanes: BTreeMap::new() };
+        let mut peers = Self {
+            shared: Arc::clone(shared),
+            refusals: Arc::default(),
+            lanes: BTreeMap::new(),
+            fallback_warnings: LogRateLimit::default(),
+        };
         peers.connect_to(&shared.view.configured_members());
         peers
     }
@@ -129,14 +142,10 @@ impl Peers {
 
     /// Queues a message of the core. If it is dropped at once, the core is told.
     pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
-        let lane = message.lane();
+        let lane = self.choose_lane(to, message.lane());
         let shard = message.shard();
         let bytes = message.bytes_about();
 
-        // Only partners get these lanes in advance. A node without a main lane is no member, and gets none.
-        if lane != Lane::Main && self.lanes.contains_key(&(to, Lane::Main)) {
-            self.open(to, lane);
-        }
         let is_taken = match HeartbeatRow::of(&message) {
             Some(heartbeat) => {
                 self.lanes.get(&(to, lane)).is_some_and(|lane| lane.queue.push_heartbeat(heartbeat, bytes))
@@ -148,6 +157,30 @@ impl Peers {
             self.shared.metrics.undelivered();
             self.shared.inbox.push(Event::Input(Input::Undelivered { to, shard }));
         }
+    }
+
+    /// The lane that a message takes: its own, or the main one if only that can be connected.
+    fn choose_lane(&mut self, to: NodeId, own: Lane) -> Lane {
+        // A node without a main lane is no member, and gets no other.
+        if own == Lane::Main || !self.lanes.contains_key(&(to, Lane::Main)) {
+            return own;
+        }
+
+        // Only partners get these lanes in advance.
+        self.open(to, own);
+        let main = &self.lanes[&(to, Lane::Main)].queue;
+        if !self.lanes[&(to, own)].queue.falls_back_to(main) {
+            return own;
+        }
+
+        if let Some(unsaid) = self.fallback_warnings.check() {
+            tracing::warn!(
+                peer = %to, lane = ?own, unsaid,
+                "a connection for long messages is not made in time; check the MTU, and limits of connections"
+            );
+        }
+        // A snapshot would hold up the heartbeats for too long.
+        if own == Lane::Bulk { Lane::Main } else { own }
     }
 
     /// Queues a message of the founding protocol, which repeats lost messages.

@@ -1,11 +1,11 @@
 //! Bounded queue of one connection to a peer. It is sent one envelope at a time. Consecutive heartbeats share a
 //! message, even if they are from different turns.
 
-use std::{collections::VecDeque, sync::Mutex};
+use std::{collections::VecDeque, sync::Mutex, time::Duration};
 
 use kv_core::{level::Level, message::Lane, settings::shrunk_bytes};
 use kv_proto::v1;
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::Instant};
 
 use crate::{convert::HeartbeatRow, support::locks::lock};
 
@@ -19,12 +19,16 @@ const BULK_BYTES_MAX: usize = 64 * 1024 * 1024;
 const BYTES_LEAST: usize = 4 * 1024 * 1024;
 /// Bytes of one envelope. A single message may be longer.
 const ENVELOPE_BYTES_MAX: usize = 1024 * 1024;
+/// After this time without a connection, a lane's messages take the main one. An ordinary reconnection is quicker.
+const FALLBACK_WAIT: Duration = Duration::from_secs(1);
 
 /// The queue of one connection.
 pub(super) struct LaneQueue {
     bytes_max: usize,
     waiting: Mutex<Waiting>,
     filled: Notify,
+    /// The time at which the connection was last made or lost.
+    changed_at: Mutex<Instant>,
 }
 
 #[derive(Default)]
@@ -53,7 +57,19 @@ impl LaneQueue {
     pub(super) fn new(lane: Lane, thousandths: usize) -> Self {
         let bytes_max = if lane == Lane::Main { MAIN_BYTES_MAX } else { BULK_BYTES_MAX };
         let bytes_max = shrunk_bytes(bytes_max, thousandths).max(BYTES_LEAST);
-        Self { bytes_max, waiting: Mutex::default(), filled: Notify::new() }
+        Self { bytes_max, waiting: Mutex::default(), filled: Notify::new(), changed_at: Mutex::new(Instant::now()) }
+    }
+
+    /// Whether this lane has had no connection for a while, although the main lane had one all that time.
+    pub(super) fn falls_back_to(&self, main: &Self) -> bool {
+        if self.is_connected() || !main.is_connected() {
+            return false;
+        }
+        [self, main].iter().all(|queue| lock(&queue.changed_at).elapsed() >= FALLBACK_WAIT)
+    }
+
+    fn is_connected(&self) -> bool {
+        lock(&self.waiting).level.is_some()
     }
 
     /// Whether messages are accepted.
@@ -115,6 +131,7 @@ impl LaneQueue {
     pub(super) fn connected(&self, level: Level) -> bool {
         let mut waiting = lock(&self.waiting);
         waiting.level = Some(level);
+        *lock(&self.changed_at) = Instant::now();
         level >= waiting.level_needed
     }
 
@@ -138,6 +155,9 @@ impl LaneQueue {
     /// Drops all messages after the connection broke or could not be opened. True if there were any.
     pub(super) fn fail(&self) -> bool {
         let mut waiting = lock(&self.waiting);
+        if waiting.level.is_some() {
+            *lock(&self.changed_at) = Instant::now();
+        }
         let lost = !waiting.messages.is_empty();
         waiting.close();
         lost
@@ -221,6 +241,25 @@ mod tests {
         assert!(queue.connected(Level::MEMBERS));
         queue.need_level(Level::MEMBERS);
         assert_eq!(queue.next().await.map(|batch| batch.messages.len()), Some(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lane_falls_back_only_after_the_main_one_was_connected_alone_for_a_while() {
+        let main = LaneQueue::new(Lane::Main, 1_000);
+        let bulk = LaneQueue::new(Lane::Bulk, 1_000);
+        tokio::time::advance(FALLBACK_WAIT).await;
+        assert!(main.connected(Level::FIRST));
+        assert!(!bulk.falls_back_to(&main), "the peer has just come back");
+
+        tokio::time::advance(FALLBACK_WAIT).await;
+        bulk.fail();
+        assert!(bulk.falls_back_to(&main), "a failed attempt does not restart the wait");
+
+        assert!(bulk.connected(Level::FIRST));
+        tokio::time::advance(FALLBACK_WAIT).await;
+        assert!(!bulk.falls_back_to(&main));
+        bulk.fail();
+        assert!(!bulk.falls_back_to(&main), "it may only have been reset");
     }
 
     fn heartbeat(shard: u64, is_answer: bool) -> HeartbeatRow {

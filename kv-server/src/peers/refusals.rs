@@ -29,7 +29,11 @@ pub(super) struct Refusals {
 impl Refusals {
     /// Handles a refused handshake, and returns why the peer is not reached.
     pub(super) fn refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
-        shared.peering.hold.refused(shared.identity.node(), shared.peering.level_needed(), &refusal.message);
+        // The peer's advice to upgrade this node would be wrong. The next greeting has the level of its build.
+        if shared.peering.hold.refused(shared.identity.node(), shared.peering.level_needed(), &refusal.message) {
+            return "the cluster's level has risen".to_owned();
+        }
+
         let kind = match refusal.reason() {
             v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember => RefusalKind::Banned,
             v1::RefusalReason::OlderCopy => RefusalKind::OlderCopy,

@@ -8,11 +8,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use kv_client::transport;
-use kv_core::{level::Level, message::Lane, types::NodeId};
+use kv_core::{level::Level, types::NodeId};
 use kv_proto::v1::{self, envelope::Content};
 use tokio::time::{sleep, timeout};
 
-use super::{connect::hello, link::Link};
+use super::{greeting::search_hello, link::Link};
 use crate::{
     convert::id_to_wire,
     net::dial::{CONNECT_WAIT, Pings},
@@ -75,7 +75,7 @@ async fn greet(shared: &Shared, address: &str, to: NodeId) {
     if transport::resolve(address).await.is_err() {
         return;
     }
-    let greeting = || v1::PeerHello { searches: true, ..hello(shared, to, Lane::Main) };
+    let greeting = || search_hello(shared, to);
     let answer = timeout(2 * CONNECT_WAIT, Link::by_grpc(&shared.dialer, address, Pings::Rare, greeting)).await;
     let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.view.known_map()) else { return };
     if welcome.cluster != id_to_wire(shared.identity.cluster_id().0) {

@@ -11,11 +11,17 @@ use kv_core::{
     users::UserStore,
 };
 
+use super::vitals::disruptions::Cause;
+
 /// The status that the event loop reports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
     /// Status of the core; `None` until the cluster is founded.
     pub(crate) node: Option<NodeStatus>,
+    /// Whether the node is slow only because its zone is far from the others.
+    pub(crate) is_distant: bool,
+    /// The cause of each recent disruption.
+    pub(crate) disruptions: Vec<Cause>,
     /// At the leader of the meta shard: the changes that the cluster is about to make by itself.
     pub(crate) planner: Option<PlannerStatus>,
     /// At that leader too: the last backup and the last restore.

@@ -972,6 +972,31 @@ pub struct Vitals {
     /// Whether it takes puts although its disk has no room for a merge of its largest shard, beside the reserve.
     #[prost(bool, tag = "21")]
     pub lacks_merge_room: bool,
+    /// Whether it is slow only because its zone is far from the others.
+    #[prost(bool, tag = "23")]
+    pub is_distant: bool,
+    /// Set if its replicas have often had to replace a failed leader.
+    #[prost(message, optional, tag = "24")]
+    pub elections: ::core::option::Option<Instability>,
+    /// Set if it has often been restarted.
+    #[prost(message, optional, tag = "25")]
+    pub restarts: ::core::option::Option<Instability>,
+    /// Set if its connections to running peers have often broken.
+    #[prost(message, optional, tag = "26")]
+    pub broken_connections: ::core::option::Option<Instability>,
+}
+/// A disruption that has recently happened again and again.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Instability {
+    /// How often it has happened. The count stops at 100.
+    #[prost(uint32, tag = "1")]
+    pub count: u32,
+    /// The time over which it was counted.
+    #[prost(uint64, tag = "2")]
+    pub window_seconds: u64,
+    /// The most frequent cause, for people.
+    #[prost(string, tag = "3")]
+    pub cause: ::prost::alloc::string::String,
 }
 /// A part of a histogram of times.
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
@@ -2566,6 +2591,9 @@ pub struct Hello {
     /// Whether the node may send the changes of the map in place of whole maps.
     #[prost(bool, tag = "4")]
     pub takes_map_changes: bool,
+    /// Whether the node may send empty batches while a long message of the client is arriving, as a sign of progress.
+    #[prost(bool, tag = "5")]
+    pub takes_progress: bool,
 }
 /// Answers Hello.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -6256,6 +6284,9 @@ pub struct PeerHello {
     /// Set by an unfounded node whose id is its place in --peers. Any member refuses it as wiped, unless it is a founder.
     #[prost(bool, tag = "15")]
     pub listed: bool,
+    /// Ignored. It makes the greeting longer than a packet, so that a path which loses large packets gives no connection.
+    #[prost(bytes = "bytes", tag = "16")]
+    pub padding: ::prost::bytes::Bytes,
 }
 /// One start of a data directory.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -352,7 +352,8 @@ impl<'a> Execution<'a> {
         let now = Instant::now();
         let until = (now + (sending.answer_max + wait)).min(self.deadline);
         // A node is rightly silent while a consumer waits for messages.
-        let patience = Patience::new(now, until, wait.is_zero() && self.attempt.ends_at_silence());
+        let ends_at_silence = wait.is_zero() && self.attempt.ends_at_silence();
+        let patience = Patience::new(now, until, ends_at_silence).during_transfers(self.deadline);
 
         let row = (sending.shard, sending.epoch);
         let (address, failure) = match self.cluster.link(sending.node, lane) {

@@ -17,7 +17,7 @@ mod task;
 use std::{sync::Arc, time::Duration};
 
 use kv_core::{
-    router::SILENCE_MICROS,
+    router::{ANSWER_MICROS_MIN, SILENCE_MICROS},
     types::{ClusterId, Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::v1;
@@ -35,20 +35,40 @@ pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
 
 /// A node that has sent nothing for so long may be frozen.
 const SILENCE: Duration = Duration::from_micros(SILENCE_MICROS);
+/// The time that a node gets for its answer after a slow transfer.
+const ANSWER_WAIT: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
 
 /// How long a caller waits for its result.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
+    began: Instant,
     until: Instant,
-    /// The time at which the caller first checks whether the node is silent; `until` if it never does.
-    first_check: Instant,
+    /// The limit up to which slow transfers put `until` off.
+    until_max: Instant,
+    ends_at_silence: bool,
 }
 
 impl Patience {
     /// Waits from `now` to `until`. With `ends_at_silence` the wait also ends when the node has sent nothing at all
     /// for half a second of it.
     pub(crate) fn new(now: Instant, until: Instant, ends_at_silence: bool) -> Self {
-        Self { until, first_check: if ends_at_silence { until.min(now + SILENCE) } else { until } }
+        Self { began: now, until, until_max: until, ends_at_silence }
+    }
+
+    /// Waits longer while a slow transfer is under way, up to `until_max`. A second attempt would only queue behind it.
+    pub(crate) fn during_transfers(self, until_max: Instant) -> Self {
+        Self { until_max, ..self }
+    }
+
+    /// The end of the wait unless more comes from the node, and whether that end is due to silence.
+    fn end(self, heard_at: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
+        let mut until = self.until;
+        if let Some(progress_at) = progress_at {
+            until = until.max(progress_at + ANSWER_WAIT).min(self.until_max);
+        }
+
+        let silent_at = heard_at.unwrap_or(self.began).max(self.began) + SILENCE;
+        if self.ends_at_silence && silent_at < until { (silent_at, true) } else { (until, false) }
     }
 }
 
@@ -147,18 +167,16 @@ impl Link {
 
         // Any message of the node shows that it is alive, also one for another caller. So the check for silence is put
         // off for as long as messages come.
-        let mut check_at = patience.first_check;
+        let (mut check_at, _) = patience.end(None, None);
         let is_silent = loop {
             if let Ok(received) = tokio::time::timeout_at(check_at, &mut result).await {
                 return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
             }
-            if check_at == patience.until {
-                break false;
+            let (end, is_silent) = patience.end(self.shared.heard_at(), self.shared.progress_at());
+            if end <= check_at {
+                break is_silent;
             }
-            match self.shared.heard_at().map(|heard_at| heard_at + SILENCE) {
-                Some(silent_at) if silent_at > check_at => check_at = silent_at.min(patience.until),
-                _ => break true,
-            }
+            check_at = end;
         };
 
         // The receiver is closed first, because from then on the link drops the operation instead of sending it. Only
@@ -196,4 +214,22 @@ fn is_sync_write(operation: &v1::op::Operation) -> bool {
         _ => return false,
     };
     durability != i32::from(v1::Durability::Async)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_running_transfer_prolongs_an_attempt_and_never_beyond_the_deadline() {
+        let now = Instant::now();
+        let at = |ms| now + Duration::from_millis(ms);
+        let patience = Patience::new(now, at(1_000), true).during_transfers(at(5_000));
+
+        assert_eq!(patience.end(None, None), (at(500), true));
+        assert_eq!(patience.end(Some(at(900)), None), (at(1_000), false), "the node answers others");
+        assert_eq!(patience.end(Some(at(900)), Some(at(900))), (at(1_400), true), "it freezes in a transfer");
+        assert_eq!(patience.end(Some(at(1_800)), Some(at(900))), (at(1_900), false));
+        assert_eq!(patience.end(Some(at(4_900)), Some(at(4_900))), (at(5_000), false));
+    }
 }

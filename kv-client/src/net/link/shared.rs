@@ -78,6 +78,8 @@ struct State {
     pacing: Pacing,
     /// The time of the node's last message.
     heard_at: Option<Instant>,
+    /// The time at which a slow transfer last made progress, in either direction.
+    progress_at: Option<Instant>,
     /// The waker of the sending side, if it waits.
     sender: Option<Waker>,
     /// Whether the link has been dropped.
@@ -96,6 +98,7 @@ impl Shared {
             outstanding: SlotMap::new(),
             pacing: Pacing::new(flavor),
             heard_at: None,
+            progress_at: None,
             sender: None,
             closed: false,
         };
@@ -139,6 +142,18 @@ impl Shared {
     /// The time of the node's last message, if it has sent any.
     pub(super) fn heard_at(&self) -> Option<Instant> {
         self.lock().heard_at
+    }
+
+    /// The time at which a slow transfer last made progress, if there was one.
+    pub(super) fn progress_at(&self) -> Option<Instant> {
+        self.lock().progress_at
+    }
+
+    /// Records that a further part of a long message has crossed the link.
+    pub(super) fn note_progress(&self) {
+        let mut state = self.lock();
+        state.progress_at = Some(Instant::now());
+        state.heard_at = state.progress_at;
     }
 
     /// Waits until the queue has an operation.

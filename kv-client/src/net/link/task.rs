@@ -1,7 +1,7 @@
 //! The task of a link. It waits until there is something to send, connects, reads results, and starts over when the
 //! stream breaks.
 
-use std::{sync::Arc, time::Duration};
+use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
 
 use kv_core::types::NodeId;
 use kv_proto::{
@@ -9,11 +9,14 @@ use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, OUTSTANDING_MAX},
     v1::{self, batch_response_message::Message, kv_client::KvClient},
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Extensions, Request, Streaming};
 
 use super::{Host, Ordinal, outgoing::Outgoing, shared::Shared};
 use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
+
+/// A message that has been arriving for this time is a slow transfer.
+const SLOW_TRANSFER: Duration = Duration::from_millis(100);
 
 /// The data of a link's task.
 pub(super) struct Task {
@@ -60,7 +63,8 @@ impl Task {
         let channel = self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?;
         let (cluster, map_version) = self.host.known();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
-        let hello = v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true };
+        let hello =
+            v1::Hello { protocol: PROTOCOL, map_version, cluster, takes_map_changes: true, takes_progress: true };
         self.shared.begin(stream);
         let outgoing = Outgoing::new(hello, stream, self.shared.clone());
 
@@ -95,10 +99,14 @@ impl Task {
     /// Reads results until the stream ends, and returns the reason.
     async fn read(&self, mut open: Open<'_>) -> String {
         loop {
-            match open.incoming.message().await {
+            match self.receive(&mut open.incoming).await {
                 Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
                     open.alive_at = Ordinal::newest();
                     self.host.heard(self.node);
+                    // An empty batch says that a long message of this link is still arriving at the node.
+                    if batch.results.is_empty() && batch.map.is_none() {
+                        self.shared.note_progress();
+                    }
                     // The map is taken first, so that callers that are redirected already find the newer one.
                     if let Some(map) = batch.map {
                         self.host.take_map(map);
@@ -110,6 +118,31 @@ impl Task {
                 Err(status) => return describe(&status),
             }
         }
+    }
+
+    /// Waits for the next message, and notes the progress of one that arrives slowly.
+    async fn receive(
+        &self,
+        incoming: &mut Streaming<v1::BatchResponseMessage>,
+    ) -> Result<Option<v1::BatchResponseMessage>, tonic::Status> {
+        let mut message = pin!(incoming.message());
+        let mut was_woken = false;
+        let mut first_part_at = None;
+
+        // tonic shows only whole messages. But only the stream wakes this task, so a wake-up without a message means
+        // that a part of one has come.
+        poll_fn(|context| {
+            let polled = message.as_mut().poll(context);
+            if polled.is_pending()
+                && was_woken
+                && first_part_at.get_or_insert_with(Instant::now).elapsed() >= SLOW_TRANSFER
+            {
+                self.shared.note_progress();
+            }
+            was_woken = true;
+            polled
+        })
+        .await
     }
 }
 

@@ -173,6 +173,7 @@ impl StreamReader {
             map: (map.map().version.0 > hello.map_version || hello.map_version == 0)
                 .then(|| map_to_wire_since(&map, since)),
         });
+        self.sender.set_takes_progress(hello.takes_progress);
 
         // No map may overtake the welcome. A map that another loop has published meanwhile may come twice, but is never missed.
         self.shared.clients.streams.add(&self.sender);

@@ -11,7 +11,7 @@ use std::{
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use super::socket::Socket;
+use super::{socket::Socket, upload::Upload};
 use crate::net::limits::{connection_state::ConnectionState, rate_limit::RateLimiter};
 
 /// Bytes that a connection may read before other tasks run. Otherwise a client that sends without a pause would occupy
@@ -27,6 +27,7 @@ pub(crate) struct Connection {
     turn_bytes: usize,
     /// The first byte, if it was looked at and is not read yet.
     peeked: Option<u8>,
+    upload: Upload,
 }
 
 impl Drop for Connection {
@@ -39,7 +40,7 @@ impl Drop for Connection {
 impl Connection {
     /// Wraps an accepted socket.
     pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
-        Self { socket, state, rate_limiter, turn_bytes: 0, peeked: None }
+        Self { socket, state, rate_limiter, turn_bytes: 0, peeked: None, upload: Upload::default() }
     }
 
     /// Its shared state.
@@ -125,7 +126,11 @@ impl AsyncRead for Connection {
             }
         } else {
             connection.socket.heard(&into.filled()[before..], &connection.state);
-            connection.turn_bytes += into.filled().len() - before;
+            let bytes = into.filled().len() - before;
+            connection.turn_bytes += bytes;
+            if connection.upload.note_read(bytes, connection.state.whole_bytes()) {
+                connection.state.report_progress();
+            }
             if let Some(rate_limiter) = &mut connection.rate_limiter {
                 let passed = rate_limiter.read(&into.filled()[before..]);
                 into.set_filled(before + passed);

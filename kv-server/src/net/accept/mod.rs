@@ -2,7 +2,7 @@
 //!
 //! * [`listener`] accepts it, within the limits of its port.
 //! * [`socket`] does the handshake of TLS.
-//! * [`connection`] reads and writes it, at the allowed rate.
+//! * [`connection`] reads and writes it, at the allowed rate. [`upload`] notices long messages that arrive slowly.
 //! * [`serve`] runs an HTTP/2 server for it. A peer may speak frames instead.
 //! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
 
@@ -12,3 +12,4 @@ pub(crate) mod connection;
 pub(crate) mod listener;
 pub(crate) mod serve;
 pub(crate) mod socket;
+mod upload;

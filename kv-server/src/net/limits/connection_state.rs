@@ -165,6 +165,12 @@ impl ConnectionState {
         queues.push(queue);
     }
 
+    /// Has its batch streams tell the client that a long message is still arriving.
+    pub(crate) fn report_progress(&self) {
+        let queues: Vec<_> = lock(&self.queues).iter().filter_map(Weak::upgrade).collect();
+        queues.iter().for_each(|queue| queue.report_progress());
+    }
+
     /// Counts queued bytes. It closes nothing, since the caller holds the queue's lock: see
     /// [`PortMemory::enforce_limit`].
     pub(crate) fn add_queued(&self, bytes: usize) {

@@ -54,6 +54,9 @@ pub(crate) trait StreamQueue: Send + Sync {
 
     /// Closes the stream because its client does not read. Its queue is dropped, and only the error is sent.
     fn close_unread(&self);
+
+    /// Tells the client that its long message is still arriving, if it has asked for that.
+    fn report_progress(&self) {}
 }
 
 /// Memory that one connection holds.

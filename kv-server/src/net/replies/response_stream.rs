@@ -82,6 +82,11 @@ impl ResponseSender {
         self.takes_map_changes.load(Ordering::Relaxed)
     }
 
+    /// Notes whether the client takes empty batches as signs of progress. Must follow the welcome.
+    pub(crate) fn set_takes_progress(&self, takes: bool) {
+        lock(&self.queue.waiting).takes_progress = takes;
+    }
+
     /// Marks the stream as one of another node.
     pub(crate) fn set_from_node(&self) {
         self.is_from_node.store(true, Ordering::Relaxed);
@@ -205,6 +210,7 @@ struct Waiting {
     bytes: usize,
     /// Takes no more messages.
     has_ended: bool,
+    takes_progress: bool,
     waker: Option<Waker>,
 }
 
@@ -236,6 +242,14 @@ impl Waiting {
 impl StreamQueue for ResponseQueue {
     fn bytes(&self) -> usize {
         lock(&self.waiting).bytes
+    }
+
+    fn report_progress(&self) {
+        let mut waiting = lock(&self.waiting);
+        // Signs do not pile up for a client that does not read.
+        if waiting.takes_progress && waiting.messages.is_empty() {
+            self.send(&mut waiting, Vec::new(), None, 0);
+        }
     }
 
     fn close_unread(&self) {

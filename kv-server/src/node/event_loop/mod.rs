@@ -10,6 +10,8 @@
 mod answers;
 mod busy;
 pub(super) mod description;
+mod distance;
+mod elections;
 mod map_log;
 mod notice_log;
 mod pending_requests;
@@ -34,7 +36,8 @@ use kv_core::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::{
-    answers::Answers, busy::BusyMeter, description::OwnDescription, pending_requests::Pending, readiness::Readiness,
+    answers::Answers, busy::BusyMeter, description::OwnDescription, elections::Elections, pending_requests::Pending,
+    readiness::Readiness,
 };
 use crate::{
     convert::FromPeer,
@@ -127,6 +130,7 @@ pub(crate) struct EventLoop {
     answers: Answers,
     slow_turns: SlowSteps,
     busy: BusyMeter,
+    elections: Elections,
     disk: DiskUse,
     /// Time at the start of the turn, and later of its outputs. Reading the clock once serves all requests of a turn.
     now: Time,
@@ -158,6 +162,7 @@ impl EventLoop {
             answers,
             slow_turns: SlowSteps::new(SLOW_TURN),
             busy: BusyMeter::default(),
+            elections: Elections::default(),
             disk: DiskUse::default(),
             now: clock::now(),
             inputs: Vec::new(),
@@ -186,6 +191,10 @@ impl EventLoop {
         let mut abrupt = std::pin::pin!(shared.stop.abrupt());
         let mut asked = std::pin::pin!(shared.stop.requested());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
+
+        // The first turn tells the level of the stored data, with which a node that holds the level greets. So it comes
+        // before any connection's task runs.
+        self.turn(&mut events);
 
         loop {
             tokio::select! {
@@ -413,6 +422,10 @@ impl EventLoop {
                 Output::StoreUsers(users) => self.shared.security.users.store(users),
                 Output::RequireLevel(level) => self.need_level(level),
                 Output::Notice(notice) => {
+                    let is_connected = |peer| self.shared.peering.starts.is_answering(peer);
+                    if let Some((cause, text)) = self.elections.note(&notice, is_connected) {
+                        self.shared.vitals.disruptions.note(cause, text, self.now);
+                    }
                     notice_log::log_notice(&notice, &self.shared.view, &self.shared.peering, &self.shared.metrics)
                 }
             }
@@ -429,8 +442,16 @@ impl EventLoop {
     }
 
     fn report(&self) -> Report {
+        let status = self.node.as_ref().map(Node::status);
+        let is_distant = match (&self.node, &status) {
+            (Some(node), Some(status)) => distance::is_distant(node, status, &self.shared.peering.contacts),
+            _ => false,
+        };
+
         Report {
-            node: self.node.as_ref().map(Node::status),
+            node: status,
+            is_distant,
+            disruptions: self.shared.vitals.disruptions.causes(self.now),
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
             backups: self.node.as_ref().and_then(Node::backup_notes),
             user_store: self.node.as_ref().and_then(Node::user_store).cloned(),

@@ -26,6 +26,8 @@ use crate::net::{dial::Pings, limits::connection_state::ConnectionState};
 
 /// The first bytes of such a connection. Neither HTTP nor TLS begins with the first of them.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
+/// The reason for which a silent connection ends.
+pub(super) const NO_SIGN_OF_LIFE: &str = "the peer gives no sign of life";
 
 const LENGTH_BYTES: usize = 4;
 /// Least room for a read. Decoded messages share the buffer that they came in, and keep it alive.
@@ -111,7 +113,7 @@ impl FrameReader {
                 _ = self.ticker.tick() => self.silent_ticks += 1,
             }
         }
-        Err(Status::unavailable("the peer gives no sign of life"))
+        Err(Status::unavailable(NO_SIGN_OF_LIFE))
     }
 
     /// The next envelope; `None` at the end of the connection.
@@ -151,6 +153,8 @@ fn broken(error: io::Error) -> Status {
 pub(super) struct Sending<S> {
     stream: S,
     reader: FrameReader,
+    /// The time from the greeting to its answer.
+    pub(super) greeting_time: Duration,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
@@ -160,11 +164,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
         pings: Pings,
         hello: &v1::Envelope,
     ) -> Result<(Self, Option<v1::Envelope>), Status> {
+        let began = Instant::now();
         stream.write_all(PREFACE).await.map_err(broken)?;
         write(&mut stream, &mut Vec::new(), hello).await?;
         let mut reader = FrameReader::new(Patience::of(pings), EMPTY_FRAMES_MAX);
         let answer = reader.next(&mut stream).await?;
-        Ok((Self { stream, reader }, answer))
+        Ok((Self { stream, reader, greeting_time: began.elapsed() }, answer))
     }
 
     /// Sends envelopes until they end, the connection ends, or the callee sends one. Returns that one.
@@ -172,7 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
         self,
         mut envelopes: impl Stream<Item = v1::Envelope> + Unpin,
     ) -> Result<Option<v1::Envelope>, Status> {
-        let Self { stream, mut reader } = self;
+        let Self { stream, mut reader, .. } = self;
         let (mut from, mut to) = tokio::io::split(stream);
         let mut ticker = reader.patience.ticker();
         let mut buffer = Vec::new();

@@ -9,6 +9,7 @@ use std::{
         Mutex,
         atomic::{AtomicBool, Ordering},
     },
+    time::Duration,
 };
 
 use kv_core::types::{NodeId, Time};
@@ -88,6 +89,8 @@ pub(crate) struct PeerContacts {
     /// Refused callers, by the node id that they claim.
     refused: Mutex<BTreeMap<u64, RefusedCaller>>,
     was_called: AtomicBool,
+    /// The quickest answer of each peer to a greeting.
+    greeting_times: Mutex<BTreeMap<NodeId, Duration>>,
 }
 
 impl PeerContacts {
@@ -146,6 +149,22 @@ impl PeerContacts {
         lock(&self.absent).retain(|node, _| peers.contains(node));
         lock(&self.reached).retain(|node| peers.contains(node));
         lock(&self.refused_by).retain(|node, _| peers.contains(node));
+        lock(&self.greeting_times).retain(|node, _| peers.contains(node));
+    }
+
+    /// Notes the time in which a peer has answered a greeting.
+    pub(crate) fn note_greeting_time(&self, peer: NodeId, time: Duration) {
+        lock(&self.greeting_times).entry(peer).and_modify(|least| *least = time.min(*least)).or_insert(time);
+    }
+
+    /// A peer's quickest answer to a greeting since this node's start.
+    pub(crate) fn greeting_time(&self, peer: NodeId) -> Option<Duration> {
+        lock(&self.greeting_times).get(&peer).copied()
+    }
+
+    /// The same for all peers.
+    pub(crate) fn greeting_times(&self) -> BTreeMap<NodeId, Duration> {
+        lock(&self.greeting_times).clone()
     }
 
     /// Logs a peer's refusal that will not pass by itself, once for each reason.

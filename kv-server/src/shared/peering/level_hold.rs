@@ -33,12 +33,15 @@ impl LevelHold {
     }
 
     /// Ends the hold if a peer's refusal shows that the level has risen while this node was away. It would otherwise
-    /// never be let in again. Only the words tell that refusal from others.
-    pub(crate) fn refused(&self, own: NodeId, present: Level, words: &str) {
+    /// never be let in again. Only the words tell that refusal from others. Returns whether it is one.
+    pub(crate) fn refused(&self, own: NodeId, present: Level, words: &str) -> bool {
         let refusal = |needed| check_level(own, present, Level(needed)).err();
-        if (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words) {
+        let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);
+        if has_risen && self.holds() {
+            tracing::warn!("the cluster's level has risen while this node was away, so --hold-level has no effect");
             self.release();
         }
+        has_risen
     }
 
     pub(crate) async fn until_released(&self) {

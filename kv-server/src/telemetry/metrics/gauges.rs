@@ -9,12 +9,16 @@ use kv_core::{
 use prometheus::{Gauge, GaugeVec, IntCounter};
 
 use super::registry::{Registry, take_over};
-use crate::{support::clock, telemetry::status::Report};
+use crate::{
+    support::clock,
+    telemetry::{status::Report, vitals::disruptions::Cause},
+};
 
 type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
-const OF_NODE: [Row<Report>; 21] = [
+const OF_NODE: [Row<Report>; 22] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
+    ("kv_node_distant", "1 if the node is slow only because its zone is far away.", |report| yes(report.is_distant)),
     ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
     ("kv_unread_bytes", "Bytes of responses that clients have not read.", |report| report.unread_bytes as f64),
@@ -130,6 +134,7 @@ pub(super) struct Gauges {
     of_shard: [GaugeVec; OF_SHARD.len()],
     follower_lag: GaugeVec,
     slow: GaugeVec,
+    disruptions: GaugeVec,
     round_trips: GaugeVec,
     log_written_bytes: IntCounter,
     leased_reads: IntCounter,
@@ -149,6 +154,11 @@ impl Gauges {
                 "kv_node_slow",
                 "1 if most of its partners find the node slow for this reason, so that it leads no shard.",
                 &["reason"],
+            ),
+            disruptions: registry.gauges(
+                "kv_recent_disruptions",
+                "Elections after failures, restarts and broken connections in the last 15 minutes.",
+                &["kind", "cause"],
             ),
             round_trips: registry.gauges(
                 "kv_peer_round_trip_seconds",
@@ -172,6 +182,11 @@ impl Gauges {
         for reason in SlowReason::ALL {
             let is_slow = report.node.as_ref().is_some_and(|node| node.slow == Some(reason));
             self.slow.with_label_values(&[reason.name()]).set(yes(is_slow));
+        }
+
+        for cause in Cause::ALL {
+            let count = report.disruptions.iter().filter(|recent| **recent == cause).count();
+            self.disruptions.with_label_values(&[cause.kind().name(), cause.name()]).set(count as f64);
         }
 
         self.of_shard.iter().chain([&self.follower_lag, &self.round_trips]).for_each(GaugeVec::reset);

@@ -1,7 +1,8 @@
 //! The recent past of a node, for the doctor and the page, which have no Prometheus to remember it: rates, the busiest
-//! shards and prefixes, slow operations, and the growth of the data. All of it is in memory, and bounded.
+//! shards and prefixes, slow operations, disruptions, and the growth of the data. All of it is in memory, and bounded.
 
 mod busiest;
+pub(crate) mod disruptions;
 mod growth;
 mod rates;
 
@@ -10,9 +11,14 @@ use std::{collections::VecDeque, sync::Mutex, time::Instant};
 use kv_core::{io::Request, node::ShardStatus, shard_map::ShardMap};
 use kv_proto::v1;
 
-use self::{busiest::Busiest, growth::Growth, rates::Rates};
+use self::{
+    busiest::Busiest,
+    disruptions::{Disruptions, Kind},
+    growth::Growth,
+    rates::Rates,
+};
 use super::metrics::Metrics;
-use crate::support::locks::lock;
+use crate::support::{clock, locks::lock};
 
 /// Slow operations that are kept. A further one replaces the oldest.
 const SLOW_MAX: usize = 20;
@@ -20,6 +26,7 @@ const SLOW_MAX: usize = 20;
 /// The recent past of a node.
 #[derive(Default)]
 pub(crate) struct Vitals {
+    pub(crate) disruptions: Disruptions,
     rates: Mutex<Rates>,
     busiest: Mutex<Busiest>,
     growth: Mutex<Growth>,
@@ -60,6 +67,11 @@ impl Vitals {
         lock(&self.rates).fill(&mut vitals);
         lock(&self.busiest).fill(&mut vitals);
         (vitals.growth_bytes_per_day, vitals.growth_seconds) = lock(&self.growth).per_day().unwrap_or_default();
+
+        let now = clock::now();
+        vitals.elections = self.disruptions.instability(Kind::Election, now);
+        vitals.restarts = self.disruptions.instability(Kind::Restart, now);
+        vitals.broken_connections = self.disruptions.instability(Kind::BrokenConnection, now);
         vitals
     }
 }

@@ -1,0 +1,82 @@
+//! Recognizes the elections that replace a failed leader.
+//!
+//! Before such an election, a follower gives its leader up within that leader's term. In a hand-over the term rises
+//! first, so hand-overs do not count.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    io::Notice,
+    types::{NodeId, ShardId, Term},
+};
+
+use crate::telemetry::vitals::disruptions::Cause;
+
+/// The leader that a replica has followed last.
+struct Followed {
+    leader: NodeId,
+    term: Term,
+    /// Set once the replica has given it up.
+    loss: Option<Cause>,
+}
+
+/// The leaders that this node's replicas follow.
+#[derive(Default)]
+pub(super) struct Elections(BTreeMap<ShardId, Followed>);
+
+impl Elections {
+    /// Takes a notice of the core. If it ends the election after a failure, returns the cause with its text.
+    pub(super) fn note(&mut self, notice: &Notice, is_connected: impl Fn(NodeId) -> bool) -> Option<(Cause, String)> {
+        match *notice {
+            Notice::Role { shard, term, leader: None, .. } => {
+                let followed = self.0.get_mut(&shard).filter(|followed| followed.term == term)?;
+                let cause = if is_connected(followed.leader) { Cause::LeaderSilent } else { Cause::LeaderDisconnected };
+                followed.loss.get_or_insert(cause);
+                None
+            }
+            Notice::Role { shard, term, leader: Some(leader), leads } => {
+                let last = self.0.remove(&shard);
+                if !leads {
+                    self.0.insert(shard, Followed { leader, term, loss: None });
+                }
+
+                let replaced = last.filter(|last| last.term < term)?;
+                let cause = replaced.loss?;
+                let symptom = if cause == Cause::LeaderSilent { "fell silent" } else { "was disconnected" };
+                Some((cause, format!("node {} {symptom}", replaced.leader)))
+            }
+            Notice::ReplicaRemoved { shard, .. } => {
+                self.0.remove(&shard);
+                None
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The elections that a follower counts if it knows these leaders in these terms. Node 2 is disconnected.
+    fn counted(roles: &[(u64, Option<u64>)]) -> Vec<String> {
+        let mut elections = Elections::default();
+        let mut texts = Vec::new();
+        for &(term, leader) in roles {
+            let notice = Notice::Role { shard: ShardId(1), leads: false, term: Term(term), leader: leader.map(NodeId) };
+            texts.extend(elections.note(&notice, |peer| peer != NodeId(2)).map(|(_, text)| text));
+        }
+        texts
+    }
+
+    #[test]
+    fn an_election_names_the_leader_that_failed() {
+        let roles = [(1, Some(2)), (1, None), (2, None), (2, Some(3)), (2, None), (3, Some(2))];
+        assert_eq!(counted(&roles), ["node 2 was disconnected", "node 3 fell silent"]);
+    }
+
+    #[test]
+    fn a_first_election_a_false_alarm_and_a_hand_over_do_not_count() {
+        assert!(counted(&[(0, None), (1, Some(2)), (1, None), (1, Some(2)), (2, None), (2, Some(3))]).is_empty());
+    }
+}

@@ -1,0 +1,128 @@
+//! Remembers when the node's last runs began and how they ended, so that it can report its own restarts.
+//!
+//! The file `runs` is text, with a line for each run: its start in seconds since 1970, a space, and its ending. A run is
+//! recorded as killed until it records something else.
+//!
+//! Only reports depend on the file. So it is not synced, unknown lines are skipped, and no error stops the node.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::{self, Write},
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
+
+use crate::{
+    support::{clock, stop::Ending},
+    telemetry::vitals::disruptions::{Cause, Disruptions, KEPT_MAX},
+};
+
+const KILLED: &str = "killed";
+const STOPPED: &str = "stopped";
+const FAILED: &str = "failed: ";
+/// The message of a failure is cut to this length.
+const MESSAGE_CHARS_MAX: usize = 200;
+
+struct Run {
+    start_seconds: u64,
+    ending: String,
+}
+
+impl Run {
+    fn parse(line: &str) -> Option<Self> {
+        let (start, ending) = line.split_once(' ')?;
+        Some(Self { start_seconds: start.parse().ok()?, ending: ending.to_owned() })
+    }
+
+    /// The cause of the restart that has followed this run.
+    fn cause(&self) -> (Cause, String) {
+        match self.ending.strip_prefix(FAILED) {
+            Some(message) => (Cause::Failed, format!("it ended with an error: {message}")),
+            None if self.ending == STOPPED => (Cause::Stopped, "it was told to stop".to_owned()),
+            None => (Cause::Killed, "it was killed, or its machine went down".to_owned()),
+        }
+    }
+}
+
+/// The last runs on a data directory, with the present one at the end.
+pub(super) struct RunHistory {
+    path: PathBuf,
+    runs: Vec<Run>,
+}
+
+impl RunHistory {
+    /// Records a run that starts at this time, and counts the recent restarts.
+    pub(super) fn begin(directory: &Path, start_seconds: u64, disruptions: &Disruptions) -> Self {
+        let path = directory.join("runs");
+        let text = fs::read_to_string(&path).unwrap_or_default();
+        let mut runs: Vec<_> = text.lines().rev().filter_map(Run::parse).take(KEPT_MAX).collect();
+        runs.reverse();
+        runs.push(Run { start_seconds, ending: KILLED.to_owned() });
+
+        for (ended, next) in runs.iter().zip(&runs[1..]) {
+            // A start in the future had a wrong clock.
+            if let Some(age_seconds) = start_seconds.checked_sub(next.start_seconds) {
+                let (cause, text) = ended.cause();
+                disruptions.note_past(cause, text, age_seconds, clock::now());
+            }
+        }
+
+        let history = Self { path, runs };
+        history.store();
+        history
+    }
+
+    /// Records how the present run has ended.
+    pub(super) fn end(mut self, ending: Option<Ending>) {
+        let present = self.runs.last_mut().expect("the present run was added at its start");
+        present.ending = match ending {
+            None | Some(Ending::Kill) => return,
+            Some(Ending::Shutdown) => STOPPED.to_owned(),
+            Some(Ending::Failed(failure)) => {
+                let message: String = failure.message.chars().take(MESSAGE_CHARS_MAX).collect();
+                format!("{FAILED}{}", message.replace(char::is_control, " "))
+            }
+        };
+        self.store();
+    }
+
+    fn store(&self) {
+        if let Err(error) = self.write() {
+            tracing::info!(%error, "this run is not recorded, so `kv doctor` may miss a restart or its cause");
+        }
+    }
+
+    /// Overwrites the file in place, which usually works on a full disk too.
+    fn write(&self) -> io::Result<()> {
+        let mut text = Vec::new();
+        for run in &self.runs {
+            writeln!(text, "{} {}", run.start_seconds, run.ending)?;
+        }
+
+        let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&self.path)?;
+        file.write_all(&text)?;
+        file.set_len(text.len() as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::stop::{Failure, Trouble};
+
+    #[test]
+    fn each_recent_restart_has_the_ending_of_the_run_before_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("runs");
+        fs::write(&file, "no run\n1 stopped\n").unwrap();
+        let failed = Ending::Failed(Failure::new(Trouble::Disk, "two\nlines"));
+        for (start, ending) in [(2, Ending::Kill), (5_000, failed), (5_001, Ending::Shutdown)] {
+            RunHistory::begin(directory.path(), start, &Disruptions::default()).end(Some(ending));
+        }
+        assert_eq!(fs::read_to_string(file).unwrap(), "1 stopped\n2 killed\n5000 failed: two lines\n5001 stopped\n");
+
+        let disruptions = Disruptions::default();
+        RunHistory::begin(directory.path(), 5_002, &disruptions);
+        assert_eq!(disruptions.causes(clock::now()), [Cause::Killed, Cause::Failed, Cause::Stopped]);
+    }
+}

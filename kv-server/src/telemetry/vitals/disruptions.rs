@@ -1,0 +1,176 @@
+//! Counts recent elections, restarts and broken connections, with their causes.
+//!
+//! The cluster hides each of them, so only their frequency shows that something is wrong.
+
+use std::{collections::BTreeMap, sync::Mutex};
+
+use kv_core::types::Time;
+use kv_proto::v1;
+
+use crate::support::locks::lock;
+
+/// The time for which a disruption counts.
+const WINDOW_SECONDS: u64 = 15 * 60;
+/// The count from which a kind is frequent. A few rolling restarts stay below it. The alert rules have the same number.
+const FREQUENT_COUNT: usize = 4;
+/// Disruptions that are kept of each kind. A further one replaces the oldest.
+pub(crate) const KEPT_MAX: usize = 100;
+/// One fault hits many shards or connections. Disruptions of a kind within this time count as one.
+const SAME_FAULT_MICROS: u64 = 1_500_000;
+
+/// A kind of disruption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Election,
+    Restart,
+    BrokenConnection,
+}
+
+impl Kind {
+    /// Its label in the metrics.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Election => "election",
+            Self::Restart => "restart",
+            Self::BrokenConnection => "broken_connection",
+        }
+    }
+}
+
+/// The cause of a disruption.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cause {
+    LeaderDisconnected,
+    LeaderSilent,
+    Stopped,
+    Failed,
+    Killed,
+    ConnectionClosed,
+    ConnectionSilent,
+}
+
+impl Cause {
+    pub(crate) const ALL: [Self; 7] = [
+        Self::LeaderDisconnected,
+        Self::LeaderSilent,
+        Self::Stopped,
+        Self::Failed,
+        Self::Killed,
+        Self::ConnectionClosed,
+        Self::ConnectionSilent,
+    ];
+
+    pub(crate) fn kind(self) -> Kind {
+        match self {
+            Self::LeaderDisconnected | Self::LeaderSilent => Kind::Election,
+            Self::Stopped | Self::Failed | Self::Killed => Kind::Restart,
+            Self::ConnectionClosed | Self::ConnectionSilent => Kind::BrokenConnection,
+        }
+    }
+
+    /// Its label in the metrics.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::LeaderDisconnected => "disconnected",
+            Self::LeaderSilent | Self::ConnectionSilent => "silent",
+            Self::Stopped => "stopped",
+            Self::Failed => "failed",
+            Self::Killed => "killed",
+            Self::ConnectionClosed => "closed",
+        }
+    }
+}
+
+struct Disruption {
+    cause: Cause,
+    /// The cause for people.
+    text: String,
+    /// The time at which it stops counting. Its own time may be before the clock's zero, after a reboot.
+    expires: Time,
+}
+
+/// The recent disruptions of a node, the oldest first.
+#[derive(Default)]
+pub(crate) struct Disruptions(Mutex<BTreeMap<Kind, Vec<Disruption>>>);
+
+impl Disruptions {
+    /// Counts a disruption that has just happened, unless it belongs to the same fault as the last one.
+    pub(crate) fn note(&self, cause: Cause, text: String, now: Time) {
+        let last_expires = lock(&self.0).get(&cause.kind()).and_then(|kept| kept.last()).map(|last| last.expires);
+        if last_expires.is_none_or(|last| expiry(0, now).micros_since(last) >= SAME_FAULT_MICROS) {
+            self.note_past(cause, text, 0, now);
+        }
+    }
+
+    /// Counts a disruption of this age. It logs a warning when the kind becomes frequent.
+    pub(crate) fn note_past(&self, cause: Cause, text: String, age_seconds: u64, now: Time) {
+        if age_seconds >= WINDOW_SECONDS {
+            return;
+        }
+
+        let mut all = lock(&self.0);
+        let kept = all.entry(cause.kind()).or_default();
+        kept.retain(|earlier| earlier.expires > now);
+        if kept.len() == KEPT_MAX {
+            kept.remove(0);
+        }
+
+        if kept.len() + 1 == FREQUENT_COUNT {
+            tracing::warn!(kind = cause.kind().name(), cause = text, "a disruption keeps recurring; run `kv doctor`");
+        }
+        kept.push(Disruption { cause, text, expires: expiry(age_seconds, now) });
+    }
+
+    /// The cause of each disruption that still counts.
+    pub(crate) fn causes(&self, now: Time) -> Vec<Cause> {
+        lock(&self.0).values().flatten().filter(|kept| kept.expires > now).map(|kept| kept.cause).collect()
+    }
+
+    /// The count and the most frequent cause of a kind, if it is frequent.
+    pub(crate) fn instability(&self, kind: Kind, now: Time) -> Option<v1::Instability> {
+        let all = lock(&self.0);
+        let recent: Vec<_> = all.get(&kind)?.iter().filter(|kept| kept.expires > now).collect();
+        if recent.len() < FREQUENT_COUNT {
+            return None;
+        }
+
+        let usual = recent.iter().max_by_key(|one| recent.iter().filter(|other| other.text == one.text).count())?;
+        Some(v1::Instability { count: recent.len() as u32, window_seconds: WINDOW_SECONDS, cause: usual.text.clone() })
+    }
+}
+
+fn expiry(age_seconds: u64, now: Time) -> Time {
+    now.plus_micros((WINDOW_SECONDS - age_seconds) * 1_000_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn second(number: u64) -> Time {
+        Time(number * 1_000_000)
+    }
+
+    #[test]
+    fn a_kind_is_frequent_with_its_usual_cause_until_the_window_has_passed() {
+        let disruptions = Disruptions::default();
+        for (at, text) in [(0, "first"), (10, "usual"), (20, "usual"), (30, "last")] {
+            assert_eq!(disruptions.instability(Kind::Election, second(at)), None);
+            disruptions.note(Cause::LeaderSilent, text.to_owned(), second(at));
+        }
+
+        assert_eq!(disruptions.instability(Kind::Election, second(WINDOW_SECONDS - 1)).unwrap().cause, "usual");
+        assert_eq!(disruptions.instability(Kind::Restart, second(30)), None);
+        assert_eq!(disruptions.instability(Kind::Election, second(WINDOW_SECONDS)), None);
+    }
+
+    #[test]
+    fn one_fault_counts_once_and_the_count_is_bounded() {
+        let disruptions = Disruptions::default();
+        (0..1_000).for_each(|micros| disruptions.note(Cause::ConnectionClosed, String::new(), Time(micros)));
+        assert_eq!(disruptions.causes(second(1)), [Cause::ConnectionClosed]);
+
+        (0..500).for_each(|at| disruptions.note(Cause::ConnectionClosed, String::new(), second(at)));
+        assert_eq!(disruptions.causes(second(500)).len(), KEPT_MAX);
+    }
+}
