@@ -108,6 +108,38 @@ groups:
         annotations:
           summary: "One of 100 syncs on {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}"
           action: "Find what else writes to that disk, or take a faster one: each write waits for such a sync."
+      - alert: KvNodeSlow
+        expr: kv_node_slow == 1 unless ignoring (reason) kv_node_distant == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is slow and leads no shard; cause: {{ $labels.reason }}"
+          action: "Disk: look for other users of the disk, or a limit of IOPS. Delay: look for a limit on the CPU, or a slow link."
+      # A node in a crash loop misses many scrapes.
+      - alert: KvRestartsFrequent
+        expr: >-
+          last_over_time(kv_recent_disruptions{kind="restart"}[5m]) > 0
+          and ignoring (cause) sum without (cause) (last_over_time(kv_recent_disruptions[5m])) >= 4
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps restarting; cause: {{ $labels.cause }}"
+          action: "Killed: look for a lack of memory in the kernel's log, and at the watchdog. Failed: `kv doctor` shows the error. Stopped: check the liveness probe."
+      - alert: KvElectionsFrequent
+        expr: >-
+          kv_recent_disruptions{kind="election"} > 0
+          and ignoring (cause) sum without (cause) (kv_recent_disruptions) >= 4
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} keeps replacing leaders that are {{ $labels.cause }}"
+          action: "`kv doctor` names the leader. Silent: look for pauses, a lack of CPU, or lost packets. Disconnected: look for crashes."
+      - alert: KvConnectionsBreak
+        expr: >-
+          kv_recent_disruptions{kind="broken_connection"} > 0
+          and ignoring (cause) sum without (cause) (kv_recent_disruptions) >= 4
+        labels: { severity: warning }
+        annotations:
+          summary: "Connections from {{ $labels.instance }} to running peers keep breaking; cause: {{ $labels.cause }}"
+          action: "`kv doctor` names the peer. Closed: look for a proxy that resets connections. Silent: look for a firewall that forgets them, or lost packets."
       - alert: KvWritesSlow
         expr: histogram_quantile(0.99, sum by (job, le) (rate(kv_request_seconds_bucket{method=~"put|delete|put_with_ttl|renew|increment|transact|execute",outcome="ok"}[5m]))) > 0.5
         for: 10m

@@ -153,3 +153,25 @@ tests:
         eval_time: 19m
         exp_samples:
           - { labels: '{alertname="KvDiskFillsUp",instance="a:7301"}', value: 1 }
+  # Node a is slow and unstable. Node b is far away, and has had a few disruptions. Node c is down between two crashes.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_node_slow{job="kv",instance="a:7301",reason="delay"}', values: '1x10' }
+      - { series: 'kv_node_distant{job="kv",instance="a:7301"}', values: '0x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="a:7301",kind="election",cause="silent"}', values: '3x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="a:7301",kind="election",cause="disconnected"}', values: '1x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="a:7301",kind="broken_connection",cause="closed"}', values: '4x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="a:7301",kind="broken_connection",cause="silent"}', values: '0x10' }
+      - { series: 'kv_node_slow{job="kv",instance="b:7301",reason="delay"}', values: '1x10' }
+      - { series: 'kv_node_distant{job="kv",instance="b:7301"}', values: '1x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="b:7301",kind="election",cause="silent"}', values: '3x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="b:7301",kind="restart",cause="stopped"}', values: '3x10' }
+      - { series: 'kv_recent_disruptions{job="kv",instance="c:7301",kind="restart",cause="killed"}', values: '4x6 stale' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname, instance)
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="KvNodeSlow",instance="a:7301"}', value: 1 }
+          - { labels: '{alertname="KvElectionsFrequent",instance="a:7301"}', value: 2 }
+          - { labels: '{alertname="KvConnectionsBreak",instance="a:7301"}', value: 1 }
+          - { labels: '{alertname="KvRestartsFrequent",instance="c:7301"}', value: 1 }

@@ -26,13 +26,13 @@ use crate::{
 };
 
 /// The finding with this id and these words, or else all others.
-async fn look(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
+pub(crate) async fn look(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
     let findings = client.admin().checkup().await.unwrap().findings;
     assert!(findings.is_sorted_by(|one, next| one.severity >= next.severity), "{findings:?}");
     findings.iter().find(|finding| finding.id == id && finding.what.contains(words)).cloned().ok_or(findings)
 }
 
-async fn finds(client: &Client, id: &str, words: &str) -> Finding {
+pub(crate) async fn finds(client: &Client, id: &str, words: &str) -> Finding {
     until(async || look(client, id, words).await).await
 }
 
@@ -99,6 +99,9 @@ async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
     until(async || after_a_write("slow-syncs", " 2").await).await;
     cluster.faults(2).unwrap().stall_log();
     until(async || after_a_write("disk-stalled", "node 2").await).await;
+    let detail = client.detailed_status().await.unwrap();
+    assert_eq!(detail.layout.tolerance.node_failures, 0);
+    assert_eq!(detail.shards_that_need(NodeId(1)).len(), detail.layout.shards.len());
     cluster.faults(2).unwrap().resume_log();
     cluster.faults(3).unwrap().panic_in_lookup();
     until(async || client.delete("absent").await).await;
@@ -124,6 +127,20 @@ async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found()
         look(&client, "hot-shard", "of all operations").await
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_node_that_is_killed_again_and_again_is_found() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    for _ in 0..4 {
+        cluster.kill(1).unwrap();
+        cluster.restart(1).unwrap();
+    }
+    cluster.ready().await.unwrap();
+
+    let client = cluster.client().await.unwrap();
+    finds(&client, "restarts", "node 1: 4 in the last 15 minutes, most often because it was killed").await;
+    until(async || metric(&cluster, 1, r#"kv_recent_disruptions{cause="killed",kind="restart"}"#).await == 4.0).await;
 }
 
 /// A node with 2 MB in the files of one shard. It has just started with 1 MB free beside the default reserve.

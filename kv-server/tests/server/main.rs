@@ -18,6 +18,7 @@ mod http;
 mod members;
 mod memory;
 mod metrics;
+mod networks;
 mod nodes;
 mod recovery;
 mod services;

@@ -71,7 +71,7 @@ fn links(evidence: &Evidence<'_>) -> Option<Finding> {
     let links = &evidence.layout.broken_links;
     let worst = links.iter().max_by_key(|link| link.from.len())?;
     let broken = count(links.iter().map(|link| link.from.len() as u64).sum(), "broken link");
-    let advice = "Check firewalls, and the addresses for peers. `kv node list` shows each link.";
+    let advice = "Check firewalls, the MTU, and the addresses for peers. `kv node list` shows each link.";
     Some(Finding::warning("links", format!("{broken}: {worst}"), advice))
 }
 

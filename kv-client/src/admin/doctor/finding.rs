@@ -64,6 +64,9 @@ impl Finding {
         "leader-busy",
         "indivisible-shard",
         "capacity",
+        "restarts",
+        "broken-connections",
+        "elections",
     ];
 
     pub(super) fn warning(id: &'static str, what: String, advice: impl Into<String>) -> Self {

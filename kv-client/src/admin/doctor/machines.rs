@@ -44,10 +44,16 @@ fn stalled_disks(evidence: &Evidence<'_>) -> Option<Finding> {
 fn slow_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let causes = [
         (SlowReason::Disk, "syncs take", "Look for other users of the disk, a limit of IOPS, or a failing device."),
-        (SlowReason::Delay, "answers take", "Look for a limit on the CPU, a busy machine, or a slow network link."),
+        (
+            SlowReason::Delay,
+            "answers take",
+            "Look for a limit on the CPU, a busy machine, or a slow network link. If the node is far away on purpose, \
+             name its site with `--zone`.",
+        ),
     ];
     let found = causes.into_iter().filter_map(|(reason, symptom, advice)| {
-        let (nodes, ()) = evidence.vitals_with(|vitals| (vitals.slow_reason() == reason).then_some(()))?;
+        let (nodes, ()) =
+            evidence.vitals_with(|vitals| (vitals.slow_reason() == reason && !vitals.is_distant).then_some(()))?;
         Some((format!("{symptom} over three times as long on {nodes} as on other nodes"), advice))
     });
     let (symptoms, advice): (Vec<_>, Vec<_>) = found.unzip();

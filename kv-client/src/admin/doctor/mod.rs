@@ -7,6 +7,7 @@ mod capacity;
 mod evidence;
 mod finding;
 mod machines;
+mod stability;
 mod upkeep;
 
 use std::{
@@ -92,7 +93,7 @@ impl Checkup {
         let detail = detail(cluster, map, told);
         let evidence = Evidence::new(&detail.layout, told);
         let capacity = Capacity::new(&evidence);
-        let checks = [availability::CHECKS, machines::CHECKS, upkeep::CHECKS].concat();
+        let checks = [availability::CHECKS, machines::CHECKS, stability::CHECKS, upkeep::CHECKS].concat();
         let mut findings: Vec<_> =
             checks.iter().filter_map(|check| check(&evidence)).chain(capacity.finding()).collect();
         findings.sort_by_key(|finding| Reverse(finding.severity));

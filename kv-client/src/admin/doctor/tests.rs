@@ -102,6 +102,12 @@ fn nodes_that_are_slow_for_different_reasons_share_one_finding() {
 }
 
 #[test]
+fn a_node_that_is_distant_on_purpose_is_no_finding() {
+    let distant = v1::Vitals { slow_reason: SlowReason::Delay.into(), is_distant: true, ..Default::default() };
+    assert_eq!(found("slow-node", [distant, Default::default(), Default::default()], false), None);
+}
+
+#[test]
 fn no_node_is_slow_unless_it_says_so() {
     assert_eq!(slow_node([SlowReason::Unspecified; 3]), None);
 }
