@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod admin;
+#[cfg(feature = "cli")]
+mod backlogs;
 mod blobs;
 mod calls;
 #[cfg(feature = "cli")]

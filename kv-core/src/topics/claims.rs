@@ -29,6 +29,7 @@ impl Draft<'_> {
         let moment = self.moment;
         let mut change = self.change(name)?;
         self.bury_exhausted(&mut change.group);
+        self.search_parked(change.group.next)?;
 
         // The time is in the token because a cluster that was restored from copied disks gives revisions again.
         let token = xxh3_64_with_seed(&moment.time.0.to_le_bytes(), moment.revision.0).max(1);
@@ -81,7 +82,8 @@ impl Draft<'_> {
     fn choose(&mut self, change: &mut Change<'_>, due: &mut VecDeque<Pending>) -> Planned<Option<(u64, u32)>> {
         let again = |pending: &Pending| (pending.offset, pending.attempts.saturating_add(1));
         let group = &change.group;
-        let new = self.head.stored.from(group.next).next().filter(|_| self.has_place_for_new(group));
+        let may_take_new = self.has_place_for_new(group) && !self.needs_search(group.next);
+        let new = if may_take_new { self.next_listed(group.next) } else { None };
 
         let retry = if self.extra.is_ordered {
             self.next_in_order(group).map(again)
@@ -96,6 +98,7 @@ impl Draft<'_> {
             let evicted = self.evict(change)?;
             due.retain(|pending| pending.offset != evicted);
         }
+        self.move_into_head(offset);
         change.group.next = offset + 1;
         Ok(Some((offset, 1)))
     }
@@ -142,9 +145,10 @@ impl Draft<'_> {
     }
 
     /// About the number of offsets that claims would take now, or declare dead. It is 0 only if they would do neither.
-    pub(super) fn claimable(&self, name: &Name, group: &Group) -> u64 {
+    pub(super) fn claimable(&mut self, name: &Name, group: &Group) -> u64 {
         let now = self.moment.time;
-        let new = self.head.stored.count_from(group.next);
+        // Only claims carry a search on.
+        let new = self.count_listed_from(group.next) + u64::from(self.needs_search(group.next));
         if self.extra.is_ordered {
             return u64::from(self.next_in_order(group).is_some() || (new > 0 && group.pending.is_empty()));
         }
@@ -165,6 +169,9 @@ impl Draft<'_> {
     pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> Planned<usize> {
         let mut change = self.change(name)?;
         for &Settlement { offset, token, verdict } in settlements {
+            if self.settle_placeholder(&mut change.group, token, verdict) {
+                continue;
+            }
             let at = change.group.held(offset, token)?;
             let pending = &mut change.group.pending[at];
             match verdict {
@@ -187,6 +194,9 @@ impl Draft<'_> {
         let mut change = self.change(name)?;
         let mut reasons = Reasons::default();
         for &(offset, token) in deliveries {
+            if self.settle_placeholder(&mut change.group, token, Verdict::Release) {
+                continue;
+            }
             let at = change.group.held(offset, token)?;
             let pause = failure.pause.unwrap_or_else(|| self.extra.tuning.backoff(change.group.pending[at].attempts));
             self.end_attempt(&mut change, at, pause, failure.is_final)?;
@@ -201,6 +211,22 @@ impl Draft<'_> {
         let group = self.end(change, deliveries.len())?;
         self.put_group(name, group);
         Ok(deliveries.len())
+    }
+
+    /// Takes the verdict on a delivery that has begun before a rewind, and returns whether it is such a one. However that
+    /// delivery ends, the group goes on at the place of the rewind.
+    fn settle_placeholder(&self, group: &mut Group, token: u64, verdict: Verdict) -> bool {
+        if !self.extra.is_ordered || !self.moment.lists_retries() {
+            return false;
+        }
+        let found = group.pending.iter_mut().find(|pending| pending.is_placeholder() && pending.token == token);
+        let Some(placeholder) = found else { return false };
+
+        match verdict {
+            Verdict::Extend(time) => placeholder.due = self.moment.after(time),
+            _ => *placeholder = Pending { token: 0, due: LogTime(0), ..*placeholder },
+        }
+        true
     }
 
     /// Ends a delivery that has failed. Its message dies, or comes again after the pause.

@@ -9,15 +9,19 @@
 
 use std::collections::BTreeMap;
 
+use super::listing::Pages;
 use crate::model::{
     level::Level,
     refusal::Refusal,
-    topic::{Extra, Group, Head, NUMBER_MAX, Name, OFFSETS_MAX, Partition, Pin, Record},
+    topic::{Extra, Group, Head, NUMBER_MAX, Name, OFFSETS_MAX, PENDING_MAX, Partition, Pin, Record},
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
 /// The key `clock` lasts at least so long, so that a busy partition seldom writes it.
 const CLOCK_MILLIS_LEAST: u64 = 60_000;
+
+/// A group with more pending deliveries forgets those whose messages are gone. One command can't fill the other places.
+pub const PENDING_CROWDED: usize = PENDING_MAX - 2 * OFFSETS_MAX;
 
 /// Reads the entry of a key.
 pub type Lookup<'a> = &'a mut dyn FnMut(&Key) -> Option<Entry>;
@@ -39,6 +43,11 @@ impl Moment {
     /// Whether the rules of level 4 apply.
     pub(super) fn has_timers(self) -> bool {
         self.level >= Level::TOPIC_TIMERS
+    }
+
+    /// Whether the rules of level 5 apply.
+    pub(super) fn lists_retries(self) -> bool {
+        self.level >= Level::LISTED_RETRIES
     }
 
     pub(super) fn after(self, span: Ttl) -> LogTime {
@@ -72,6 +81,9 @@ pub(super) struct Draft<'a> {
     pub(super) extra: Extra,
     /// As it is stored.
     old_extra: Extra,
+    pub(super) pages: Pages,
+    /// The offsets whose retries it has dropped, until [`Self::free_unpinned`] has looked at them.
+    pub(super) unpinned: Vec<u64>,
     /// The groups and the pins that it has changed.
     groups: Vec<(Name, Group)>,
     pins: BTreeMap<u64, Pin>,
@@ -90,10 +102,20 @@ impl<'a> Draft<'a> {
 
         let stored = moment.has_timers().then(|| lookup(&partition.extra())).flatten();
         let extra = Extra::of_topic(head.topic_id, stored).map_err(|_| Refusal::Damaged)?;
-        Ok(Self::new(partition, head, extra, moment, lookup))
+        let mut draft = Self::new(partition, head, extra, moment, lookup);
+        draft.open_pages()?;
+        Ok(draft)
     }
 
-    pub(super) fn new(partition: &'a Partition, head: Head, extra: Extra, moment: Moment, lookup: Lookup<'a>) -> Self {
+    /// A copy with another extra record, on which a step can be tried for its lookups.
+    pub(super) fn trial(&mut self, extra: Extra) -> Draft<'_> {
+        let mut trial = Draft::new(self.partition, self.head.clone(), extra, self.moment, self.lookup);
+        trial.pages = self.pages.clone();
+        trial.groups = self.groups.clone();
+        trial
+    }
+
+    fn new(partition: &'a Partition, head: Head, extra: Extra, moment: Moment, lookup: Lookup<'a>) -> Self {
         Self {
             partition,
             lookup,
@@ -102,6 +124,8 @@ impl<'a> Draft<'a> {
             is_head_changed: false,
             old_extra: extra.clone(),
             extra,
+            pages: Pages::default(),
+            unpinned: Vec::new(),
             groups: Vec::new(),
             pins: BTreeMap::new(),
             writes: Vec::new(),
@@ -119,7 +143,8 @@ impl<'a> Draft<'a> {
         self.writes.push(PlannedWrite::Put(key, record.to_value(self.head.topic_id), ttl));
     }
 
-    /// A group without its offsets that were dropped. A running delivery stays, so that its consumer can end it.
+    /// A group without its offsets that were dropped. A running delivery stays, so that its consumer can end it,
+    /// unless other messages may need its place.
     ///
     /// The caller gives a changed group back by [`Self::put_group`].
     pub(super) fn group(&mut self, name: &Name) -> Planned<Group> {
@@ -135,6 +160,9 @@ impl<'a> Draft<'a> {
         let mut group = read_group(self.partition, &self.head, name, self.lookup)?;
         let stored = &self.head.stored;
         group.pending.retain(|pending| pending.is_running(self.moment.time) || stored.contains(pending.offset));
+        if self.moment.lists_retries() && !self.extra.is_ordered && group.pending.len() > PENDING_CROWDED {
+            group.pending.retain(|pending| stored.contains(pending.offset));
+        }
         for dropped in group.dead.from(0).filter(|offset| !stored.contains(*offset)).collect::<Vec<_>>() {
             group.dead.remove(dropped);
         }
@@ -145,10 +173,16 @@ impl<'a> Draft<'a> {
         self.groups.push((name.clone(), group));
     }
 
-    /// The groups as they are stored.
+    /// The groups, with the changes that [`Self::put_group`] has brought. Below level 5 they are as they are stored.
     pub(super) fn groups_but(&mut self, own: Option<&Name>) -> Planned<Vec<Group>> {
-        let others = self.head.groups.iter().filter(|name| Some(*name) != own);
-        others.map(|name| read_group(self.partition, &self.head, name, self.lookup)).collect()
+        let mut groups = Vec::new();
+        for name in self.head.groups.iter().filter(|name| Some(*name) != own) {
+            groups.push(match self.groups.iter().find(|(changed, _)| changed == name) {
+                Some((_, group)) if self.moment.lists_retries() => group.clone(),
+                _ => read_group(self.partition, &self.head, name, self.lookup)?,
+            });
+        }
+        Ok(groups)
     }
 
     /// The pin of a message. Most partitions have no retry outside their groups, and so need no lookup.
@@ -166,6 +200,7 @@ impl<'a> Draft<'a> {
 
     /// In a queue: frees those of the offsets that this group has just settled which no other group needs.
     pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> Planned<()> {
+        settled.iter().for_each(|offset| self.note_scattered(*offset));
         if self.head.limits.is_queue && !settled.is_empty() {
             let others = self.groups_but(Some(name))?;
             for offset in settled.iter().filter(|offset| others.iter().all(|other| other.has_settled(**offset))) {
@@ -175,29 +210,37 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Takes a message that all groups have settled out of the head. It is deleted, or parked if a retry waits for it.
-    ///
-    /// Scattered messages would make the head grow without bound. A parked message keeps its key untouched, since the
-    /// positions of subscribers depend on its revision.
+    /// In a queue: frees the messages of dropped retries that no group needs. Returns the number of deleted ones.
+    pub(super) fn free_unpinned(&mut self) -> Planned<usize> {
+        let unpinned = std::mem::take(&mut self.unpinned);
+        if unpinned.is_empty() || !self.head.limits.is_queue || self.head.groups.is_empty() {
+            return Ok(0);
+        }
+
+        // A damaged group must not hold up the timers of an expiry. The sweep after its removal frees the messages.
+        let Ok(groups) = self.groups_but(None) else { return Ok(0) };
+        let before = self.count_listed();
+        for offset in unpinned {
+            if groups.iter().all(|group| group.has_settled(offset)) {
+                self.free(offset)?;
+            }
+        }
+        Ok(before.saturating_sub(self.count_listed()) as usize)
+    }
+
+    /// Deletes a message that all groups have settled, unless a retry waits for it.
     pub(super) fn free(&mut self, offset: u64) -> Planned<()> {
+        self.note_scattered(offset);
         let pin = self.pin(offset)?;
         if pin.retries == 0 {
             self.delete(offset);
-            return Ok(());
-        }
-
-        // A message whose key is gone already leaves the head, but there is nothing to park.
-        let bytes = self.bytes_of(&self.partition.message(offset));
-        if self.forget(offset, bytes)
-            && let Some(bytes) = bytes
-        {
-            self.extra.parked.add(bytes);
-            self.put_pin(offset, Pin { parked_bytes: Some(bytes), ..pin });
+        } else if !self.moment.lists_retries() {
+            self.park(offset, pin);
         }
         Ok(())
     }
 
-    /// Deletes a message that the head names. Its retries will find it gone.
+    /// Deletes a listed message. Its retries will find it gone.
     pub(super) fn delete(&mut self, offset: u64) {
         let key = self.partition.message(offset);
         let bytes = self.bytes_of(&key);
@@ -206,20 +249,21 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn bytes_of(&mut self, key: &Key) -> Option<u64> {
+    pub(super) fn bytes_of(&mut self, key: &Key) -> Option<u64> {
         (self.lookup)(key).map(|entry| entry.value.as_bytes().len() as u64)
     }
 
-    /// Takes a message out of the head, and returns whether it was there. If its key is gone, its bytes are
+    /// Takes a message off the list, and returns whether it was there. If its key is gone, its bytes are
     /// estimated by the average.
     pub(super) fn forget(&mut self, offset: u64, bytes: Option<u64>) -> bool {
-        let head = &mut self.head;
-        if !head.stored.remove(offset) {
+        if !self.unlist(offset) {
             return false;
         }
-        let bytes = bytes.unwrap_or_else(|| head.bytes / (head.stored.count() + 1));
+        let bytes = bytes.unwrap_or_else(|| self.head.bytes / (self.count_listed() + 1));
+
         // An empty partition has 0 bytes, which also clears the error of earlier estimates.
-        head.bytes = head.stored.first().map_or(0, |_| head.bytes.saturating_sub(bytes));
+        let is_empty = self.head.stored.first().is_none() && self.pages.index.pages.is_empty();
+        self.head.bytes = if is_empty { 0 } else { self.head.bytes.saturating_sub(bytes) };
         self.is_head_changed = true;
         true
     }
@@ -241,6 +285,9 @@ impl<'a> Draft<'a> {
 
     /// All its writes, in their order.
     pub(super) fn finish(mut self) -> Planned<Vec<PlannedWrite>> {
+        self.free_unpinned()?;
+        self.write_pages()?;
+
         let groups = std::mem::take(&mut self.groups);
         let mut writes = Vec::with_capacity(groups.len() + self.writes.len() + 1);
 

@@ -6,7 +6,7 @@
 use super::draft::{Draft, Lookup, Moment, Planned, PlannedWrite};
 use crate::model::{
     level::Level,
-    topic::{KeyKind, Partition, Pin, Slot, Timer},
+    topic::{KeyKind, Partition, Slot, Timer},
     types::{Entry, Key, Ttl},
 };
 
@@ -98,7 +98,7 @@ impl Draft<'_> {
         }
         // An older message whose key is gone will never expire, so the head forgets it here. No existing key is
         // deleted.
-        while self.deletions_left > 0 && self.head.stored.first() < lowest && self.drop_oldest(false) {}
+        while lowest.is_some() && self.deletions_left > 0 && self.next_listed(0) < lowest && self.drop_oldest(false) {}
 
         for expired in expired {
             match expired {
@@ -116,12 +116,11 @@ impl Draft<'_> {
     }
 
     fn message_expired(&mut self, offset: u64, bytes: u64) -> Planned<()> {
-        // A message that the head does not name may be parked. Then its pin and the parked amount count it.
+        // A message that is not listed may be parked. Then its pin and the parked amount count it.
         if !self.forget(offset, Some(bytes)) {
-            let pin = self.pin(offset)?;
-            let Some(parked_bytes) = pin.parked_bytes else { return Ok(()) };
-            self.extra.parked.remove(parked_bytes);
-            self.put_pin(offset, Pin { parked_bytes: None, ..pin });
+            if self.take_parked(offset)?.is_none() {
+                return Ok(());
+            }
             self.is_head_changed = true;
         }
         self.head.dropped += 1;

@@ -3,12 +3,15 @@
 //! This is far cheaper than planning each command, and does not depend on which of them run. It may name too many keys.
 //! One that it misses only makes a turn wait for the disk.
 
+use std::collections::BTreeSet;
+
 use super::{
     draft::{Draft, Lookup, Moment},
     retries::{RETRIES_PENDING_MAX, returns_per_command},
 };
 use crate::model::topic::{
-    Amount, Group, KeyKind, Name, OFFSETS_MAX, PENDING_MAX, Partition, Publishing, Slot, Timer, TopicAction, Verdict,
+    Amount, Group, KeyKind, Name, OFFSETS_MAX, PENDING_MAX, Page, Partition, Publishing, Slot, Timer, TopicAction,
+    Verdict,
 };
 
 /// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell
@@ -25,7 +28,7 @@ pub fn prefetch_keys(
     let Ok(draft) = Draft::open(partition, 0, moment, lookup) else { return };
     let may_be_queue = draft.head.limits.is_queue || actions.iter().any(|action| changes_settings(action));
     let mut lookups = Lookups { draft, actions, may_be_queue, offsets: Vec::new(), has_pins: false };
-    lookups.has_pins = lookups.draft.extra.retries > 0;
+    lookups.has_pins = lookups.draft.extra.retries > 0 || !lookups.draft.pages.index.pages.is_empty();
 
     lookups.of_actions();
     if moment.has_timers() {
@@ -33,11 +36,19 @@ pub fn prefetch_keys(
         lookups.of_expired(expired);
     }
     lookups.of_offsets(expired.len());
+    if moment.lists_retries() {
+        lookups.of_pages();
+        lookups.of_search(expired.len());
+    }
     lookups.of_oldest(expired.len());
 }
 
 fn changes_settings(action: &TopicAction) -> bool {
-    matches!(action, TopicAction::RemoveGroup(_) | TopicAction::Configure(_))
+    matches!(action, TopicAction::RemoveGroup(_) | TopicAction::Configure(_) | TopicAction::Skip(..))
+}
+
+fn may_be_full(draft: &Draft<'_>, new: Amount) -> bool {
+    new.count > 0 && !draft.has_room_for(new.plus(draft.extra.aside()))
 }
 
 struct Lookups<'a> {
@@ -156,13 +167,16 @@ impl Lookups<'_> {
 
     /// The messages and pins of [`Self::offsets`], and the groups that decide about them.
     fn of_offsets(&mut self, expired: usize) {
-        let Draft { partition, lookup, head, moment, .. } = &mut self.draft;
+        let Draft { partition, lookup, head, moment, pages, .. } = &mut self.draft;
         let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
         if is_needed {
             for offset in &self.offsets {
                 lookup(&partition.message(*offset));
                 if self.has_pins {
                     lookup(&partition.pin(*offset));
+                }
+                if let Some(number) = pages.index.page_of(*offset) {
+                    lookup(&partition.page(number));
                 }
             }
         }
@@ -171,12 +185,89 @@ impl Lookups<'_> {
         }
     }
 
+    /// The offsets from which the commands may walk through the list for their groups.
+    fn places(&mut self) -> BTreeSet<u64> {
+        let mut places = BTreeSet::new();
+        let mut names = BTreeSet::new();
+        for action in self.actions {
+            match action {
+                TopicAction::Claim { .. } => {}
+                TopicAction::Rewind(_, offset) | TopicAction::Skip(_, offset) => {
+                    places.insert(self.draft.head.next.min(*offset));
+                }
+                // A claim may add the group again.
+                TopicAction::RemoveGroup(_) => _ = places.insert(0),
+                _ => continue,
+            }
+            names.extend(action.group());
+        }
+
+        for name in names {
+            places.insert(self.draft.group(name).map_or(0, |group| group.next));
+        }
+        places
+    }
+
+    /// The index, and the pages through which groups may move.
+    fn of_pages(&mut self) {
+        let partition = self.draft.partition;
+        if self.actions.iter().any(|action| changes_settings(action)) {
+            (self.draft.lookup)(&partition.index());
+        }
+        if self.draft.pages.index.pages.is_empty() {
+            return;
+        }
+
+        let steps = self.offsets.len() + self.actions.iter().map(|action| action.count()).sum::<usize>();
+        for place in self.places() {
+            // All offsets of the first page may lie before the place.
+            let first = Page::number_of(place);
+            let mut passed = 0;
+            for &(number, count) in self.draft.pages.index.pages_from(first) {
+                (self.draft.lookup)(&partition.page(number));
+                passed += if number == first { 0 } else { count };
+                if passed > steps as u64 {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// The pins that a search for parked messages reads, and the oldest messages after it.
+    fn of_search(&mut self, expired: usize) {
+        if !self.draft.needs_search(0) {
+            return;
+        }
+        let may_drop = self.actions.iter().any(|action| matches!(action, TopicAction::Configure(_)))
+            || (self.draft.head.limits.drops_oldest && may_be_full(&self.draft, self.published()));
+        let Some(from) = (if may_drop { Some(0) } else { self.places().first().copied() }) else { return };
+        if !self.draft.needs_search(from) {
+            return;
+        }
+
+        // If a step is refused, the real command will be refused too.
+        let mut draft = self.draft.trial(self.draft.extra.clone());
+        for _ in self.actions {
+            let _ = draft.search_parked(from);
+        }
+        let _ = draft.groups_but(None);
+
+        let offsets = self.offsets.clone();
+        Lookups { draft, actions: self.actions, may_be_queue: true, offsets, has_pins: true }.of_oldest(expired);
+    }
+
+    fn published(&self) -> Amount {
+        let mut new = Amount::default();
+        for message in self.actions.iter().filter_map(|action| action.messages()).flatten() {
+            new.add(message.as_bytes().len() as u64);
+        }
+        new
+    }
+
     /// The oldest messages, which a sweep, a limit or a purge may delete.
     fn of_oldest(&mut self, expired: usize) {
         let actions = self.actions;
-        let published = actions.iter().filter_map(|action| action.messages()).flatten();
-        let mut new = Amount::default();
-        published.for_each(|message| new.add(message.as_bytes().len() as u64));
+        let new = self.published();
         let purged = OFFSETS_MAX * actions.iter().filter(|action| matches!(action, TopicAction::Purge(_))).count();
         let changed = self.offsets.len() + expired;
 
@@ -186,17 +277,21 @@ impl Lookups<'_> {
         for change in [&TopicAction::Sweep].into_iter().chain(actions.iter().copied().filter(|it| changes_settings(it)))
         {
             let _never_refused = draft.change_settings(change);
-            let may_be_full = new.count > 0 && !draft.has_room_for(new.plus(draft.extra.aside()));
+            if let TopicAction::Skip(group, offset) = change {
+                let _ = draft.skip(group, *offset);
+            }
+            let may_be_full = may_be_full(draft, new);
             if !(may_be_full || draft.head.needs_sweep || expired + purged > 0) {
                 continue;
             }
 
             // A new group ends a sweep, so room may be needed with and without one.
-            for sweeps in [false, true].into_iter().filter(|sweeps| !sweeps || draft.head.needs_sweep) {
+            let needs_sweep = draft.head.needs_sweep;
+            for sweeps in [false, true].into_iter().filter(|sweeps| !sweeps || needs_sweep) {
                 let mut extra = draft.extra.clone();
                 extra.retries = extra.retries.max(self.has_pins.into());
                 extra.retired.clear();
-                let mut trial = Draft::new(draft.partition, draft.head.clone(), extra, draft.moment, draft.lookup);
+                let mut trial = draft.trial(extra);
                 trial.deletions_left = OFFSETS_MAX * actions.len() + changed;
 
                 // Only the lookups matter here. If a step is refused, the real command will be refused too.
@@ -210,8 +305,12 @@ impl Lookups<'_> {
                 // Any of these may be the oldest when a command checks that its key is still there. A message that the
                 // entry parks leaves no room, so that smaller ones may have to go for it.
                 let deeper = if may_be_full && self.has_pins { trial.deletions_left } else { 0 };
-                let oldest = trial.head.stored.from(0).take(1 + changed + purged + deeper);
-                oldest.for_each(|offset| drop((trial.lookup)(&trial.partition.message(offset))));
+                let mut next = 0;
+                for _ in 0..1 + changed + purged + deeper {
+                    let Some(offset) = trial.next_listed(next) else { break };
+                    (trial.lookup)(&trial.partition.message(offset));
+                    next = offset + 1;
+                }
             }
         }
     }

@@ -10,7 +10,9 @@ mod availability;
 mod claims;
 mod draft;
 mod expiry;
+mod listing;
 mod lookups;
+mod parking;
 mod publishing;
 mod retries;
 mod rules;
@@ -19,7 +21,7 @@ mod tests;
 
 pub use self::{
     availability::Availability,
-    draft::{Lookup, Moment, PlannedWrite},
+    draft::{Lookup, Moment, PENDING_CROWDED, PlannedWrite},
     expiry::{Expired, after_expiry},
     lookups::prefetch_keys,
     retries::RETRIES_PENDING_MAX,

@@ -68,6 +68,14 @@ impl Draft<'_> {
             return Err(Refusal::NeverFits);
         }
 
+        // The oldest message may be one that level 4 has parked.
+        if self.head.limits.drops_oldest && self.needs_search(0) && !self.has_room_for(new.plus(self.extra.aside())) {
+            self.search_parked(0)?;
+            if self.needs_search(0) {
+                return Err(Refusal::Again);
+            }
+        }
+
         // Delayed and parked messages are never dropped. If they alone are in the way, no other may go in vain.
         let kept = new.plus(self.extra.aside());
         if !self.head.limits.allow(kept.count, kept.bytes) {
@@ -76,7 +84,7 @@ impl Draft<'_> {
         self.make_room(kept)
     }
 
-    /// Drops the oldest messages until these fit beside those that the head names.
+    /// Drops the oldest messages until these fit beside the listed ones.
     pub(super) fn make_room(&mut self, others: Amount) -> Planned<()> {
         while !self.has_room_for(others) {
             if self.deletions_left == 0 {
@@ -90,13 +98,13 @@ impl Draft<'_> {
     }
 
     pub(super) fn has_room_for(&self, others: Amount) -> bool {
-        let all = others.plus(Amount { count: self.head.stored.count(), bytes: self.head.bytes });
+        let all = others.plus(Amount { count: self.count_listed(), bytes: self.head.bytes });
         self.head.limits.allow(all.count, all.bytes)
     }
 
     /// Drops the oldest message, and returns whether it did. Without `may_delete` only if its key is gone already.
     pub(super) fn drop_oldest(&mut self, may_delete: bool) -> bool {
-        let Some(oldest) = self.head.stored.first() else { return false };
+        let Some(oldest) = self.next_listed(0) else { return false };
         if !may_delete && (self.lookup)(&self.partition.message(oldest)).is_some() {
             return false;
         }

@@ -4,14 +4,15 @@
 //! pending ── fails ──► timer ── fires ──► return queue ── a place is free ──► pending
 //! ```
 //!
-//! While a retry is away, its group counts the offset as settled, and a [`Pin`] keeps the message.
+//! While a retry is away, its group counts the offset as settled, and a [`Pin`] keeps the message. From level 5 on
+//! the message stays listed meanwhile, for all other groups and readers.
 //!
 //! Invariant: the retries of a pin, of a group and of the partition are those that have a timer or an entry in a
 //! return queue.
 
 use super::draft::{Draft, Planned, PlannedWrite};
 use crate::model::{
-    topic::{Group, NUMBER_MAX, Name, OFFSETS_MAX, PENDING_MAX, Pending, Pin, Retry, Slot, Timer},
+    topic::{Group, Name, OFFSETS_MAX, PENDING_MAX, Pending, Pin, Retry, Slot, Timer},
     types::LogTime,
 };
 
@@ -151,40 +152,38 @@ impl Draft<'_> {
                 extra.returns.pop();
             }
         }
-        Ok(gone)
+        Ok(gone + self.free_unpinned()?)
     }
 
     /// Ends a retry by giving its message back to the group.
     fn bring_back(&mut self, group: &mut Group, retry: Retry) -> Planned<()> {
         let Retry { offset, attempts, .. } = retry;
-
-        // A parked message returns into the head first, since a group keeps only offsets that the head names.
-        if let Some(bytes) = self.unpin(retry, true)?
-            && offset < self.head.next
-            && !self.head.stored.contains(offset)
-        {
-            self.head.stored.insert(offset);
-            self.head.bytes = self.head.bytes.saturating_add(bytes).min(NUMBER_MAX + 1);
-            self.is_head_changed = true;
-        }
+        self.unpark(offset)?;
+        self.unpin(retry)?;
 
         // After a rewind the group may have the offset again, or have it yet to come.
-        if self.head.stored.contains(offset) && group.has_settled(offset) {
+        if group.has_settled(offset) && self.move_into_head(offset) {
             group.set(Pending { offset, token: 0, due: self.moment.time, attempts });
         }
         Ok(())
     }
 
-    /// Ends a retry that nobody wants. Returns whether its message goes with it.
+    /// Ends a retry that nobody wants. Returns whether it has deleted a parked message, as only level 4 does.
     fn drop_retry(&mut self, retry: Retry) -> Planned<bool> {
-        let was_last = self.unpin(retry, false)?.is_some();
+        if self.moment.lists_retries() {
+            self.unpark(retry.offset)?;
+            self.unpin(retry)?;
+            self.unpinned.push(retry.offset);
+            return Ok(false);
+        }
+
+        let was_last = self.unpin(retry)? == 0 && self.take_parked(retry.offset)?.is_some();
         self.writes.extend(was_last.then(|| PlannedWrite::Delete(self.partition.message(retry.offset))));
         Ok(was_last)
     }
 
-    /// Takes a retry out of the counts. A parked message is unparked if the retry comes back, or was its last one. The
-    /// caller then gets its bytes, and must put it into the head or delete it.
-    fn unpin(&mut self, retry: Retry, comes_back: bool) -> Planned<Option<u64>> {
+    /// Takes a retry out of the counts. Returns the number of retries that its message has left.
+    fn unpin(&mut self, retry: Retry) -> Planned<u64> {
         self.extra.retries = self.extra.retries.saturating_sub(1);
         if let Some(extra) = self.extra.group_with_id(retry.group_id) {
             extra.retries = extra.retries.saturating_sub(1);
@@ -192,9 +191,7 @@ impl Draft<'_> {
 
         let mut pin = self.pin(retry.offset)?;
         pin.retries = pin.retries.saturating_sub(1);
-        let unparked = pin.parked_bytes.take_if(|_| comes_back || pin.retries == 0);
         self.put_pin(retry.offset, pin);
-
-        Ok(unparked.inspect(|bytes| self.extra.parked.remove(*bytes)))
+        Ok(pin.retries)
     }
 }

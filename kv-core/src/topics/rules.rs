@@ -53,6 +53,7 @@ impl Draft<'_> {
             TopicAction::RetryDead(group, offsets) => self.retry_dead(group, offsets).map(done),
             TopicAction::DiscardDead(group, offsets) => self.discard_dead(group, offsets).map(done),
             TopicAction::Rewind(group, offset) => self.rewind(group, *offset).map(done),
+            TopicAction::Skip(group, offset) => self.skip(group, *offset),
             TopicAction::Purge(end) => Ok(done(self.purge(*end))),
             TopicAction::Cancel { end, slots } => self.cancel(*end, slots).map(done),
             TopicAction::RemoveGroup(_) => Ok(done(groups - self.head.groups.len())),
@@ -77,7 +78,7 @@ impl Draft<'_> {
             }
             TopicAction::RemoveGroup(group) if self.head.groups.contains(group) => {
                 self.head.groups.retain(|other| other != group);
-                self.head.needs_sweep = true;
+                self.begin_sweep();
                 self.writes.push(PlannedWrite::Delete(self.partition.group(group)));
                 if self.moment.has_timers() {
                     self.writes.push(PlannedWrite::Delete(self.partition.reasons(group)));
@@ -85,8 +86,11 @@ impl Draft<'_> {
                 }
             }
             TopicAction::Configure(limits) => {
+                // From level 5 on a sweep steps over every waiting retry, so none begins without need.
+                if !self.moment.lists_retries() || (limits.is_queue && !self.head.limits.is_queue) {
+                    self.begin_sweep();
+                }
                 self.head.limits = *limits;
-                self.head.needs_sweep = true;
             }
 
             // The tuning is stored in the extra record, so the head stays as it is.
@@ -101,24 +105,36 @@ impl Draft<'_> {
         Ok(())
     }
 
+    fn begin_sweep(&mut self) {
+        self.head.needs_sweep = true;
+        self.pages.index.swept = 0;
+        self.is_head_changed = true;
+    }
+
     /// Frees messages that all groups had settled before a change of the settings. A queue without groups keeps all.
     pub(super) fn sweep(&mut self) -> Planned<()> {
         if !self.head.needs_sweep {
             return Ok(());
         }
         self.drain_retired()?;
+        self.free_unpinned()?;
 
         let groups = if self.head.limits.is_queue { self.groups_but(None)? } else { Vec::new() };
         let end = groups.iter().map(|group| group.next).min().unwrap_or(0);
-        let delivered = self.head.stored.from(0).take_while(|offset| *offset < end);
-        let settled = delivered.filter(|offset| groups.iter().all(|group| group.has_settled(*offset)));
-        for offset in settled.take(self.deletions_left).collect::<Vec<_>>() {
-            self.free(offset)?;
-            self.deletions_left -= 1;
+        let mut next = self.pages.index.swept;
+        while self.deletions_left > 0
+            && let Some(offset) = self.next_listed(next).filter(|offset| *offset < end)
+        {
+            next = offset + 1;
+            if groups.iter().all(|group| group.has_settled(offset)) {
+                self.free(offset)?;
+                self.deletions_left -= 1;
+            }
         }
 
         // If the sweep has used up its deletions, more may be left, and the next command goes on.
         self.head.needs_sweep = self.deletions_left == 0;
+        self.pages.index.swept = if self.head.needs_sweep && self.moment.lists_retries() { next } else { 0 };
         self.is_head_changed = true;
         Ok(())
     }
@@ -148,11 +164,17 @@ impl Draft<'_> {
 
     /// Returns the number of stored messages that the group will get again.
     ///
-    /// The group's timers stay. The head does not name their parked messages, so nothing else would bring those back.
+    /// The group's timers stay: the rules can't find them, and those of earlier offsets are still needed.
     fn rewind(&mut self, name: &Name, offset: u64) -> Planned<usize> {
         let mut group = self.group(name)?;
         let next = group.next.min(offset);
-        let again = self.head.stored.count_from(next) - self.head.stored.count_from(group.next);
+        self.search_parked(next)?;
+        let again = self.count_listed_from(next).saturating_sub(self.count_listed_from(group.next));
+        let running = group
+            .pending
+            .iter()
+            .copied()
+            .find(|pending| pending.offset >= next && pending.is_running(self.moment.time));
 
         group.next = next;
         group.pending.retain(|pending| pending.offset < next);
@@ -160,8 +182,37 @@ impl Draft<'_> {
             group.dead.remove(dead);
         }
 
+        // An ordered group must get nothing while a consumer still works. A record has no delivery beyond its next offset,
+        // so the first message to come waits in the place of that delivery.
+        if let Some(running) = running
+            && self.extra.is_ordered
+            && self.moment.lists_retries()
+        {
+            let first = self.head.stored.from(next).next().unwrap_or(u64::MAX).min(running.offset);
+            group.set(Pending { offset: first, attempts: 0, ..running });
+            group.next = first + 1;
+        }
+
         self.end_tending(name, group, 0)?;
         Ok(again.try_into().unwrap_or(usize::MAX))
+    }
+
+    /// The result counts the messages that the group will no longer get. In a queue, the next commands sweep them.
+    pub(super) fn skip(&mut self, name: &Name, offset: u64) -> Planned<TopicResult> {
+        let mut group = self.group(name)?;
+        let end = offset.clamp(group.next, self.head.next);
+        let waiting = self.count_listed_from(group.next).saturating_sub(self.count_listed_from(end));
+        group.next = end;
+
+        let before = group.pending.len();
+        group.pending.retain(|pending| pending.offset >= offset || pending.is_running(self.moment.time));
+        let skipped = waiting + (before - group.pending.len()) as u64;
+        self.put_group(name, group);
+
+        if skipped > 0 && self.head.limits.is_queue {
+            self.begin_sweep();
+        }
+        Ok(TopicResult::Done { count: skipped.try_into().unwrap_or(u32::MAX), needs_sweep: self.head.needs_sweep })
     }
 
     /// Ends a command that may have taken messages out of a group's dead ones. `count` is the number of its offsets.
@@ -193,9 +244,13 @@ impl Draft<'_> {
     }
 
     fn purge(&mut self, end: u64) -> usize {
-        let oldest = self.head.stored.from(0).take_while(|offset| *offset < end);
-        let purged: Vec<_> = oldest.take(self.deletions_left).collect();
-        purged.iter().for_each(|offset| self.delete(*offset));
-        purged.len()
+        let mut purged = 0;
+        while purged < self.deletions_left
+            && let Some(oldest) = self.next_listed(0).filter(|offset| *offset < end)
+        {
+            self.delete(oldest);
+            purged += 1;
+        }
+        purged
     }
 }

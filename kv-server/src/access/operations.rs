@@ -201,6 +201,7 @@ fn topic_label(action: &TopicAction) -> &'static str {
         TopicAction::RemoveGroup(_) => "topic_remove_group",
         TopicAction::Configure(_) | TopicAction::Tune(_) => "topic_configure",
         TopicAction::Rewind(..) => "topic_rewind",
+        TopicAction::Skip(..) => "topic_skip",
         TopicAction::Purge(_) | TopicAction::Cancel { .. } => "topic_purge",
         TopicAction::Sweep => "topic_sweep",
         TopicAction::Close => "topic_close",

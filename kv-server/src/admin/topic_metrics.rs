@@ -15,7 +15,7 @@ use kv_core::{
     range::KeyRange,
     scan::{PAGE_BYTES_MAX, PageRequest, Scan},
     shard_map,
-    topic::{Extra, Group, Head, Partition, TOPICS},
+    topic::{Extra, Group, Head, Index, Offsets, Page, Partition, TOPICS},
     types::{Entry, Epoch, Key, RequestId, ShardId},
 };
 use kv_proto::{convert::message_from_value, limits::DEADLINE_DEFAULT, methods::Method};
@@ -131,6 +131,12 @@ impl Replica {
         let stored = &head.stored;
         let limits = head.limits;
 
+        let index = if extra.parked.count > 0 { self.get(partition.index()).await? } else { None };
+        let index = Index::of_topic(head.topic_id, index).ok()?;
+        let first_page = self.page(partition, &head, index.pages.first().map(|(number, _)| *number)).await?;
+        let oldest = stored.first().into_iter().chain(first_page.first()).min();
+        let messages = stored.count() + extra.parked.count;
+
         let mut backlog = 0;
         let mut dead = 0;
         let mut unsettled = Vec::new();
@@ -138,20 +144,25 @@ impl Replica {
             let group = self.get(partition.group(name)).await?.map_or(Ok(Group::default()), Group::decode).ok()?;
             let pending = group.pending.iter().map(|pending| pending.offset).filter(|offset| stored.contains(*offset));
             let retries = extra.group(name).map_or(0, |group| group.retries);
-            backlog = u64::max(backlog, stored.count_from(group.next) + pending.clone().count() as u64 + retries);
+            let page = self.page(partition, &head, index.page_of(group.next)).await?;
+            let waiting = stored.count_from(group.next) + page.count_from(group.next) + index.count_behind(group.next);
+
+            // The timer of a retry outlasts a message that age or a limit drops.
+            backlog = u64::max(backlog, messages.min(waiting + pending.clone().count() as u64 + retries));
             dead += group.dead.from(0).filter(|offset| stored.contains(*offset)).count();
             unsettled.extend(pending.chain(stored.from(group.next)).next());
+            unsettled.extend(page.from(group.next).next());
         }
         // A queue keeps all for its first group.
         if limits.is_queue && head.groups.is_empty() {
-            backlog = stored.count();
-            unsettled = Vec::from_iter(stored.first());
+            backlog = messages;
+            unsettled = Vec::from_iter(oldest);
         }
         let part =
             |used: u64, most: u64| if most == 0 || limits.drops_oldest { 0.0 } else { used as f64 / most as f64 };
         let aside = extra.aside();
         Some(TopicFigures {
-            messages: (stored.count() + extra.parked.count) as f64,
+            messages: messages as f64,
             bytes: (head.bytes + extra.parked.bytes) as f64,
             delayed: extra.delayed.count as f64,
             backlog: backlog as f64,
@@ -160,9 +171,14 @@ impl Replica {
                 part(stored.count() + aside.count, limits.messages_max),
                 part(head.bytes + aside.bytes, limits.bytes_max),
             ),
-            oldest_seconds: self.age_seconds(partition, stored.first()).await.unwrap_or(0.0),
+            oldest_seconds: self.age_seconds(partition, oldest).await.unwrap_or(0.0),
             backlog_seconds: self.age_seconds(partition, unsettled.into_iter().min()).await.unwrap_or(0.0),
         })
+    }
+
+    async fn page(&self, partition: &Partition, head: &Head, number: Option<u64>) -> Option<Offsets> {
+        let Some(number) = number else { return Some(Offsets::default()) };
+        Some(Page::of_topic(head.topic_id, self.get(partition.page(number)).await?).ok()?.0)
     }
 
     async fn age_seconds(&self, partition: &Partition, offset: Option<u64>) -> Option<f64> {

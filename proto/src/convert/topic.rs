@@ -70,6 +70,7 @@ pub(super) fn command_to_wire(command: &TopicCommand) -> v1::TopicCommand {
             dedup_window_ms: tuning.dedup_window.millis(),
         }),
         TopicAction::Rewind(_, offset) => Action::Rewind(*offset),
+        TopicAction::Skip(_, offset) => Action::Skip(*offset),
         TopicAction::Purge(end) => Action::Purge(*end),
         TopicAction::Cancel { end, slots } => {
             let keys = slots.iter().map(|slot| command.partition.slot(*slot).as_bytes().clone());
@@ -124,6 +125,7 @@ pub(super) fn command_from_wire(command: v1::TopicCommand) -> Result<TopicComman
             dedup_window: time("dedup_window_ms", tuning.dedup_window_ms)?,
         }),
         Some(Action::Rewind(offset)) => TopicAction::Rewind(group()?, offset),
+        Some(Action::Skip(offset)) => TopicAction::Skip(group()?, offset),
         Some(Action::Purge(end)) => TopicAction::Purge(end),
         Some(Action::Cancel(cancel)) => {
             let slots = cancel.keys.iter().map(|key| slot_from_wire(&partition, key));

@@ -3367,7 +3367,7 @@ pub struct TopicCommand {
     /// One of these.
     #[prost(
         oneof = "topic_command::Action",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
     )]
     pub action: ::core::option::Option<topic_command::Action>,
 }
@@ -3421,6 +3421,9 @@ pub mod topic_command {
         /// Deletes delayed messages and retries.
         #[prost(message, tag = "17")]
         Cancel(super::TopicCancellation),
+        /// Settles the group's messages below this offset, except dead and running ones, and retries in timers. It needs level 5.
+        #[prost(uint64, tag = "18")]
+        Skip(u64),
     }
 }
 /// A message. Its encoding is the value of its key, and has at most 1 MiB.

@@ -65,6 +65,9 @@ pub enum TopicAction {
     Tune(Tuning),
     /// Lets a group begin again at an earlier offset. From there on it forgets its pending and its dead messages.
     Rewind(Name, u64),
+    /// Settles a group's messages below this offset, except dead ones and those that a consumer has. Its retries in timers
+    /// and in its return queue need a `Cancel`.
+    Skip(Name, u64),
     /// Deletes the oldest stored messages below this offset, at most [`OFFSETS_MAX`].
     Purge(u64),
     /// Deletes delayed messages and retries.
@@ -179,6 +182,7 @@ impl TopicAction {
             | Self::RetryDead(group, _)
             | Self::DiscardDead(group, _)
             | Self::Rewind(group, _)
+            | Self::Skip(group, _)
             | Self::RemoveGroup(group) => Some(group),
             _ => None,
         }
@@ -206,6 +210,7 @@ impl TopicAction {
             Self::Purge(_) => OFFSETS_MAX,
             Self::RemoveGroup(_)
             | Self::Rewind(..)
+            | Self::Skip(..)
             | Self::Configure(_)
             | Self::Tune(_)
             | Self::Sweep
@@ -229,6 +234,7 @@ impl TopicAction {
             | Self::Rewind(..)
             | Self::Purge(_)
             | Self::Cancel { .. } => Level::TOPIC_TIMERS,
+            Self::Skip(..) => Level::LISTED_RETRIES,
             _ => Level::TOPICS,
         }
     }

@@ -47,7 +47,9 @@ impl TopicCommand {
             }
             TopicAction::Configure(limits) => limits.encode(out),
             TopicAction::Tune(tuning) => tuning.encode(out),
-            TopicAction::Rewind(_, offset) | TopicAction::Purge(offset) => put_varint(out, *offset),
+            TopicAction::Rewind(_, offset) | TopicAction::Skip(_, offset) | TopicAction::Purge(offset) => {
+                put_varint(out, *offset)
+            }
             TopicAction::Cancel { end, slots } => {
                 put_varint(out, *end);
                 put_list(out, slots, put_slot);
@@ -84,6 +86,7 @@ impl TopicCommand {
             13 => TopicAction::Rewind(name(reader)?, reader.varint()?),
             14 => TopicAction::Purge(reader.varint()?),
             15 => TopicAction::Cancel { end: reader.varint()?, slots: reader.list(OFFSETS_MAX, slot)? },
+            16 => TopicAction::Skip(name(reader)?, reader.varint()?),
             _ => return Err(CodecError("a known command on a topic")),
         };
 
@@ -109,6 +112,7 @@ fn tag_of(action: &TopicAction) -> u8 {
         TopicAction::Rewind(..) => 13,
         TopicAction::Purge(_) => 14,
         TopicAction::Cancel { .. } => 15,
+        TopicAction::Skip(..) => 16,
     }
 }
 

@@ -164,7 +164,8 @@ pub struct Extra {
     pub counter: u64,
     /// The messages that wait in timers.
     pub delayed: Amount,
-    /// The messages that only retries keep. The head does not name them.
+    /// The stored messages that the head does not name: those in [pages](super::Page), and those that level 4 has parked.
+    /// It has only the bytes of the latter, since the head counts the others.
     pub parked: Amount,
     /// The number of all retries in timers and return queues, also of removed groups.
     pub retries: u64,
@@ -206,6 +207,12 @@ impl Extra {
     pub(crate) fn next_number(&mut self) -> u64 {
         self.counter += 1;
         self.counter - 1
+    }
+
+    /// An upper bound on the timers that the partition has ever had.
+    #[must_use]
+    pub fn timers_ever(&self) -> u64 {
+        self.counter.saturating_sub(self.groups.len() as u64)
     }
 
     /// The messages that count for the limits, although the head does not name them.

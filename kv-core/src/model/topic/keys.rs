@@ -82,6 +82,10 @@ pub enum KeyKind {
     Reasons,
     /// The key that keeps the shard's time running.
     Clock,
+    /// The index of the pages.
+    Index,
+    /// The page of stored offsets with this number.
+    Page(u64),
 }
 
 /// The place in which a delayed message or a retry waits.
@@ -215,6 +219,18 @@ impl Partition {
         self.key(b"f/", &group.0)
     }
 
+    /// The key of the index of its pages.
+    #[must_use]
+    pub fn index(&self) -> Key {
+        self.key(b"index", b"")
+    }
+
+    /// The key of a page of stored offsets.
+    #[must_use]
+    pub fn page(&self, number: u64) -> Key {
+        self.key(b"s/", &digits(number))
+    }
+
     pub(crate) fn id(&self, id: &[u8]) -> Key {
         self.key(b"i/", id)
     }
@@ -234,6 +250,8 @@ fn kind_of(rest: &[u8]) -> Option<KeyKind> {
         HEAD => KeyKind::Head,
         b"extra" => KeyKind::Extra,
         b"clock" => KeyKind::Clock,
+        b"index" => KeyKind::Index,
+        [b's', b'/', number @ ..] => KeyKind::Page(number_of(number)?),
         [b'm', b'/', offset @ ..] => KeyKind::Message(number_of(offset)?),
         [b'p', b'/', offset @ ..] => KeyKind::Pin(number_of(offset)?),
         [b'g', b'/', ..] => KeyKind::Group,

@@ -15,6 +15,8 @@
 //! | `i/ID` | the result of the first publish with a deduplication id, until its window ends | 4 |
 //! | `f/GROUP` | the [`Reasons`] for which messages are dead | 4 |
 //! | `clock` | nothing. Its deadline makes the replicas preserve the shard's time | 4 |
+//! | `s/NUMBER` | a [`Page`] of stored offsets for which the head has no room | 5 |
+//! | `index` | the [`Index`] of those pages | 5 |
 //!
 //! Clients of level 3 read heads, groups and messages, so these keep their formats.
 //!
@@ -24,6 +26,7 @@ mod command;
 mod cursor;
 mod encoding;
 mod extra;
+mod index;
 mod keys;
 mod offsets;
 mod records;
@@ -37,10 +40,11 @@ pub use self::{
     },
     cursor::Cursor,
     extra::{Amount, Extra, GroupExtra, ReturnQueue, Tuning},
+    index::{Index, Page},
     keys::{KeyKind, Name, PARTITIONS_MAX, Partition, Slot, TOPICS},
     offsets::Offsets,
     records::{DEAD_MAX, GROUPS_MAX, Group, Head, Limits, PENDING_MAX, Pending},
     small_records::{Pin, Reasons, Retry, Timer},
     wait::{Awaited, WAIT_MILLIS_MAX, Wait},
 };
-pub(crate) use self::{offsets::NUMBER_MAX, small_records::Record};
+pub(crate) use self::{index::PAGES_MAX, offsets::NUMBER_MAX, small_records::Record};

@@ -40,6 +40,24 @@ impl Offsets {
         self.0.first().map(|range| range.start)
     }
 
+    /// The highest offset.
+    pub(crate) fn last(&self) -> Option<u64> {
+        self.0.last().map(|range| range.end - 1)
+    }
+
+    /// The highest offset below this one that it does not have.
+    pub(crate) fn last_absent_below(&self, end: u64) -> Option<u64> {
+        let offset = end.checked_sub(1)?;
+        match self.0.get(self.place(offset)) {
+            Some(range) if range.start <= offset => range.start.checked_sub(1),
+            _ => Some(offset),
+        }
+    }
+
+    pub(crate) fn range_count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Whether it has this offset.
     #[must_use]
     pub fn contains(&self, offset: u64) -> bool {
@@ -73,6 +91,27 @@ impl Offsets {
             }
         }
         true
+    }
+
+    /// Removes the chosen ranges, and returns them.
+    pub(crate) fn extract(&mut self, is_chosen: impl Fn(&Range<u64>) -> bool) -> Vec<Range<u64>> {
+        let (chosen, kept): (Vec<_>, Vec<_>) = self.0.drain(..).partition(is_chosen);
+        self.0 = kept.into();
+        chosen
+    }
+
+    /// Adds ranges, none of which is empty.
+    pub(crate) fn add_ranges(&mut self, ranges: &[Range<u64>]) {
+        let mut all = [&self.0[..], ranges].concat();
+        all.sort_by_key(|range| range.start);
+
+        self.0.clear();
+        for range in all {
+            match self.0.last_mut() {
+                Some(last) if range.start <= last.end => last.end = last.end.max(range.end),
+                _ => self.0.push(range),
+            }
+        }
     }
 
     /// The first range that ends behind this offset.

@@ -83,7 +83,7 @@ pub struct Head {
     pub dropped: u64,
     /// Whether a queue may store messages that all groups have settled, as after the removal of a group.
     pub needs_sweep: bool,
-    /// The offsets of the stored messages.
+    /// The offsets of the stored messages, except those that [`Extra::parked`](super::Extra::parked) counts.
     pub stored: Offsets,
     /// The groups.
     pub groups: Vec<Name>,
@@ -152,6 +152,12 @@ impl Pending {
     /// Whether a consumer has it, and its visibility time lasts.
     pub(crate) fn is_running(&self, now: LogTime) -> bool {
         self.token != 0 && self.due > now
+    }
+
+    /// Whether it only keeps an ordered partition waiting for a delivery that has begun before a rewind. It has that
+    /// delivery's token and time.
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.token != 0 && self.attempts == 0
     }
 
     /// Whether it is due through no fault of its own: it was released, revived by an operator, or voided by a restore.

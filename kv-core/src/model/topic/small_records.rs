@@ -106,7 +106,7 @@ impl Record for Timer {
 pub struct Pin {
     /// The number of those retries.
     pub retries: u64,
-    /// The bytes of the message, if it is *parked*: its key is there, but the head does not name it.
+    /// The bytes of the message, if it is *parked*: its key is there, but level 4 has taken it off the list.
     pub parked_bytes: Option<u64>,
 }
 

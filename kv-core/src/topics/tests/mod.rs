@@ -1,4 +1,4 @@
-//! The rules on a plain map of keys: here those of level 3, and in [`timers`] those of level 4.
+//! The rules on a plain map of keys: here those of level 3, in [`timers`] those of 4, and in [`listed`] those of 5.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod listed;
 mod timers;
 
 use crate::model::{

@@ -2,23 +2,23 @@
 
 use super::*;
 
-const HOUR: u64 = 3_600;
+pub(super) const HOUR: u64 = 3_600;
 
-fn seconds(seconds: u64) -> Ttl {
+pub(super) fn seconds(seconds: u64) -> Ttl {
     Ttl::clamped(1_000 * seconds)
 }
 
-fn offsets(claimed: &Claimed) -> Vec<u64> {
+pub(super) fn offsets(claimed: &Claimed) -> Vec<u64> {
     claimed.deliveries.iter().map(|(offset, _)| *offset).collect()
 }
 
 impl Shard {
-    fn with_timers(limits: Limits) -> Self {
+    pub(super) fn with_timers(limits: Limits) -> Self {
         Self { level: Level::TOPIC_TIMERS, ..Self::new(limits) }
     }
 
     /// Lets time pass, and expires the keys that are due as a shard does. Also checks that all lookups were prefetched.
-    fn pass(&mut self, seconds: u64) {
+    pub(super) fn pass(&mut self, seconds: u64) {
         self.seconds += seconds;
         let now = 1_000 * self.seconds;
         let mut due: Vec<_> =
@@ -55,13 +55,13 @@ impl Shard {
         }
     }
 
-    fn fail(&mut self, group: &str, claimed: &Claimed, failure: Failure) {
+    pub(super) fn fail(&mut self, group: &str, claimed: &Claimed, failure: Failure) {
         let deliveries = offsets(claimed).into_iter().map(|offset| (offset, claimed.token)).collect();
         self.run(TopicAction::Fail(name(group), deliveries, failure)).unwrap();
     }
 
     /// Publishes so many full batches, and lets a group postpone each by an hour.
-    fn postpone(&mut self, group: &str, batches: usize) {
+    pub(super) fn postpone(&mut self, group: &str, batches: usize) {
         for _ in 0..batches {
             self.append(128, 1).unwrap();
             let claimed = self.claim(group, 128);
@@ -70,7 +70,7 @@ impl Shard {
     }
 
     /// Settles all that a group can claim, and returns the offsets.
-    fn drain(&mut self, group: &str) -> Vec<u64> {
+    pub(super) fn drain(&mut self, group: &str) -> Vec<u64> {
         let mut all = Vec::new();
         loop {
             let claimed = self.claim(group, 100);
@@ -82,12 +82,12 @@ impl Shard {
         }
     }
 
-    fn extra(&self) -> Extra {
+    pub(super) fn extra(&self) -> Extra {
         Extra::of_topic(7, self.entries.get(&partition().extra()).cloned()).unwrap()
     }
 
     /// The number of keys that belong to single messages.
-    fn message_keys(&self) -> usize {
+    pub(super) fn message_keys(&self) -> usize {
         let kinds = self.entries.keys().map(|key| Partition::of_key(key.as_bytes()).unwrap().1);
         kinds.filter(|kind| matches!(kind, KeyKind::Message(_) | KeyKind::Slot(_) | KeyKind::Pin(_))).count()
     }
