@@ -18,12 +18,11 @@ use std::{
 };
 
 use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
-use kv_client::{Client, Consistency, KeyEntry, Keys, admin::backup_calls::Nodes, import::needs_timers, text::shown};
+use kv_client::{Client, Consistency, KeyEntry, Keys, admin::backup_calls::Nodes, import::needed_level, text::shown};
 use kv_core::{
     backup::{Restore, cover_the_ring},
     error::{Error as CoreError, ErrorKind},
     leap::Leap,
-    level::Level,
     ring,
     shard_map::Arc,
     types::{META_SHARD, ShardId},
@@ -324,16 +323,17 @@ async fn note(nodes: &Nodes, shard: ShardId, restore: Restore, floor: u64) -> Re
 
 /// Refuses the timers of topics in a cluster that would let them expire without a trace.
 fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
-    let Some(timer) = batch.iter().find(|entry| needs_timers(&entry.key, &entry.value)) else { return Ok(()) };
+    let needs = batch.iter().filter_map(|entry| Some((needed_level(&entry.key, &entry.value)?, &entry.key)));
+    let Some((needed, key)) = needs.max() else { return Ok(()) };
     let level = nodes.with_map(|map| Some(map.map().members.level))?;
-    if level >= Level::TOPIC_TIMERS {
+    if level >= needed {
         return Ok(());
     }
     Err(Error::Invalid(format!(
         "the key \"{}\" is of a topic that is ordered, or has delayed messages or retries. That needs level {}, and the \
          cluster has level {level}. Finish its upgrade and run the restore again, or give up with `kv restore --cancel`",
-        shown(&timer.key),
-        Level::TOPIC_TIMERS
+        shown(key),
+        needed
     )))
 }
 

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use kv_core::topic::{Name, TOPICS};
 
 pub use self::catalog::{Catalog, Chosen};
-pub use crate::api::topics::import::needs_timers;
+pub use crate::api::topics::import::needed_level;
 use crate::{
     api::{
         client::Client,
@@ -46,7 +46,8 @@ pub fn may_have_parts(prefix: &[u8]) -> bool {
     [TOPICS, BLOBS].map(str::as_bytes).iter().any(|parts| parts.starts_with(prefix) || prefix.starts_with(parts))
 }
 
-/// One import. It keeps some hundred bytes for each blob and each partition of a topic until its end.
+/// One import. It keeps some hundred bytes for each blob and each partition of a topic until its end, and some dozen for
+/// each delayed message.
 #[derive(Debug)]
 pub struct Import {
     client: Client,

@@ -13,7 +13,10 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::{
+    FutureExt,
+    future::{join_all, try_join_all},
+};
 use kv_core::{
     topic::{Awaited, Claimed, Name, TopicAction, TopicResult},
     types::{Ttl, VALUE_BYTES_MAX},
@@ -31,6 +34,10 @@ use super::{
     unexpected_result,
 };
 use crate::model::error::{Outcome, Result};
+
+/// A shard may answer many claims with "nothing yet", while it steps over what is gone. After this many, a call that is
+/// out of time returns empty.
+const EMPTY_CLAIMS_MAX: u64 = 256;
 
 /// The deliveries of one claim that the application has not got yet. If this is dropped, they are released.
 #[derive(Debug)]
@@ -134,7 +141,12 @@ impl Claims {
 
         let mut stop = pin!(stop);
         let mut is_stopped = false;
+        let mut empty_claims = 0;
         loop {
+            if empty_claims >= EMPTY_CLAIMS_MAX && (is_stopped || stop.as_mut().now_or_never().is_some()) {
+                return Ok(Vec::new());
+            }
+
             let number = match self.turns.next_ready() {
                 Some(number) => number,
                 None if is_stopped => return Ok(Vec::new()),
@@ -152,6 +164,7 @@ impl Claims {
             if !deliveries.is_empty() {
                 return Ok(deliveries);
             }
+            empty_claims += 1;
         }
     }
 
@@ -273,9 +286,10 @@ impl Claimer {
             return Ok(true);
         }
 
-        // Retries may be due behind others whose messages are gone.
+        // Retries may be due behind others whose messages are gone. And the head may not name all messages.
         let extra = topic.extra(partition, self.layout.id).await?;
-        Ok(extra.group(&self.name).is_some_and(|group| group.returns.count() > 0))
+        let has_returns = extra.group(&self.name).is_some_and(|group| group.returns.count() > 0);
+        Ok(has_returns || (extra.parked.count > 0 && group.next < head.next))
     }
 
     /// The deliveries, and whether the partition has more.

@@ -2,13 +2,13 @@
 
 use std::{collections::BTreeSet, time::SystemTime};
 
-use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use kv_core::{
     refusal::Refusal,
-    topic::{self, Extra, Head, Name, Partition},
+    topic::{self, Extra, Head, Index, Limits, Name, Offsets, Page, Partition},
 };
 
-use super::{Message, Topic, TopicOptions};
+use super::{HEADS_AT_ONCE, Message, Topic, TopicOptions};
 use crate::model::error::Result;
 
 /// The state of a topic. Its numbers are read one after the other, and not at one moment.
@@ -98,17 +98,33 @@ impl Topic {
     /// `NotFound` without the topic.
     pub async fn describe(&self) -> Result<TopicStatus> {
         let layout = self.read_layout(None).await?;
-        let heads = try_join_all(layout.partitions.iter().map(|partition| self.head(partition, layout.id))).await?;
-        let extras = try_join_all(layout.partitions.iter().map(|partition| self.extra(partition, layout.id))).await?;
+        let reads: Vec<_> =
+            layout.partitions.iter().map(|partition| self.read_partition(partition, layout.id)).collect();
+        let read: Vec<_> = stream::iter(reads).buffered(HEADS_AT_ONCE).try_collect().await?;
 
-        let groups: BTreeSet<_> = heads.iter().flat_map(|head| &head.groups).map(Name::to_string).collect();
-        let options = TopicOptions::of(heads.len() as u32, heads[0].limits, &extras[0], groups.into_iter().collect());
-        let statuses = (0..heads.len()).map(|at| self.status_of(&layout.partitions[at], &heads[at], &extras[at]));
-        Ok(TopicStatus { name: self.name().to_owned(), options, partitions: try_join_all(statuses).await? })
+        let groups: BTreeSet<_> =
+            read.iter().flat_map(|(status, ..)| &status.groups).map(|group| group.name.clone()).collect();
+        let (_, limits, extra) = &read[0];
+        let options = TopicOptions::of(read.len() as u32, *limits, extra, groups.into_iter().collect());
+        let partitions = read.into_iter().map(|(status, ..)| status).collect();
+        Ok(TopicStatus { name: self.name().to_owned(), options, partitions })
     }
 
-    async fn status_of(&self, partition: &Partition, head: &Head, extra: &Extra) -> Result<PartitionStatus> {
-        let first = head.stored.first().unwrap_or(head.next);
+    /// The state of a partition, and the records with its options.
+    async fn read_partition(&self, partition: &Partition, topic_id: u64) -> Result<(PartitionStatus, Limits, Extra)> {
+        let head = self.head(partition, topic_id).await?;
+        let extra = self.extra(partition, topic_id).await?;
+        Ok((self.status_of(partition, &head, &extra).await?, head.limits, extra))
+    }
+
+    pub(super) async fn status_of(&self, partition: &Partition, head: &Head, extra: &Extra) -> Result<PartitionStatus> {
+        let index = if extra.parked.count > 0 { self.read(&partition.index(), None).await? } else { None };
+        let index = Index::of_topic(head.topic_id, index).map_err(|_| self.refused(Refusal::Damaged))?;
+        let groups: Vec<_> =
+            head.groups.iter().map(|name| self.group_status(partition, name, head, extra, &index)).collect();
+
+        let first_page = self.page(partition, head, index.pages.first().map(|(number, _)| *number)).await?;
+        let first = head.stored.first().into_iter().chain(first_page.first()).min().unwrap_or(head.next);
         let oldest = self.read(&partition.message(first), None).await?;
         Ok(PartitionStatus {
             first,
@@ -119,27 +135,46 @@ impl Topic {
             delayed: extra.delayed.count,
             delayed_bytes: extra.delayed.bytes,
             oldest: oldest.and_then(|entry| Message::of(partition, first, &entry).time),
-            groups: self.groups_of(partition, head, extra).await?,
+            groups: try_join_all(groups).await?,
         })
     }
 
-    pub(super) async fn groups_of(
+    async fn group_status(
         &self,
         partition: &Partition,
+        name: &Name,
         head: &Head,
         extra: &Extra,
-    ) -> Result<Vec<GroupStatus>> {
-        let groups = try_join_all(head.groups.iter().map(|name| self.read_group(partition, name))).await?;
-        let status = |(name, group): (&Name, topic::Group)| {
-            let in_record = group.pending.iter().filter(|pending| head.stored.contains(pending.offset)).count() as u64;
-            GroupStatus {
-                name: name.to_string(),
-                waiting: head.stored.count_from(group.next),
-                pending: in_record + extra.group(name).map_or(0, |extra| extra.retries),
-                dead: group.dead.from(0).filter(|offset| head.stored.contains(*offset)).count() as u64,
-            }
-        };
-        Ok(head.groups.iter().zip(groups).map(status).collect())
+        index: &Index,
+    ) -> Result<GroupStatus> {
+        let group = self.read_group(partition, name).await?;
+        let page = self.page(partition, head, index.page_of(group.next)).await?;
+        let mut waiting =
+            head.stored.count_from(group.next) + page.count_from(group.next) + index.count_behind(group.next);
+        if index.searched > Some(group.next) {
+            // The shard is still looking for the messages that level 4 has parked.
+            waiting += extra.parked.count.saturating_sub(index.count());
+        }
+        let dead = group.dead.from(0).filter(|offset| head.stored.contains(*offset)).count() as u64;
+
+        // The timer of a retry outlasts a message that age or a limit drops.
+        let (stored, gone): (Vec<topic::Pending>, Vec<_>) =
+            group.pending.iter().partition(|pending| head.stored.contains(pending.offset));
+        let in_record = stored.len() as u64;
+        let others = (head.stored.count() + extra.parked.count).saturating_sub(waiting + dead + in_record);
+        let mut pending = in_record + extra.group(name).map_or(0, |extra| extra.retries).min(others);
+
+        // An ordered group waits for its consumer even if the message is gone.
+        if extra.is_ordered {
+            pending += gone.iter().filter(|pending| pending.token != 0).count() as u64;
+        }
+        Ok(GroupStatus { name: name.to_string(), waiting, pending, dead })
+    }
+
+    async fn page(&self, partition: &Partition, head: &Head, number: Option<u64>) -> Result<Offsets> {
+        let Some(number) = number else { return Ok(Offsets::default()) };
+        let entry = self.read(&partition.page(number), None).await?;
+        Ok(Page::of_topic(head.topic_id, entry).map_err(|_| self.refused(Refusal::Damaged))?.0)
     }
 
     pub(super) async fn read_group(&self, partition: &Partition, name: &Name) -> Result<topic::Group> {

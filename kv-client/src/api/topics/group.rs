@@ -6,7 +6,9 @@ use futures_util::future::try_join_all;
 use kv_core::{
     level::Level,
     refusal::Refusal,
-    topic::{self, Failure, PARTITIONS_MAX, Partition, Settlement, TopicAction, TopicCommand, Tuning},
+    topic::{
+        self, Failure, Name, PARTITIONS_MAX, Partition, Retry, Settlement, Slot, TopicAction, TopicCommand, Tuning,
+    },
     types::Ttl,
 };
 
@@ -44,6 +46,13 @@ pub enum Verdict {
     Extend(Duration),
     /// As [`Delivery::release`](super::Delivery::release).
     Release,
+}
+
+/// The way in which an operator moves a group.
+#[derive(Clone, Copy)]
+enum Direction {
+    Back,
+    Forward,
 }
 
 /// A consumer's word, as a shard takes it.
@@ -129,34 +138,96 @@ impl Group {
 
     /// Lets the group begin again at an earlier place, and returns the number of messages that it gets again. From there
     /// on it forgets which messages are pending or dead. A queue has only the messages that some group has not settled.
+    /// A rewind never moves a group forward; [`Self::skip`] does.
     ///
     /// # Errors
     /// `NotFound` without the topic or the group; `Invalid` below level 4. After an unknown outcome, call it again.
     pub async fn rewind(&self, start: impl Into<Start>) -> Result<u64> {
-        let start = start.into();
-        let name = name_of(&self.name)?;
-        let position = self.topic.subscribe().from(start).await?.position().clone();
-
-        let mut again = None;
-        for (number, cursor) in (0..).zip(&position.cursors) {
-            let partition = Partition::new(&name_of(self.topic.name())?, number)?;
-            if self.topic.head(&partition, position.topic_id).await?.groups.contains(&name) {
-                let rewind = TopicAction::Rewind(name.clone(), cursor.next);
-                let done = self.topic.run_and_sweep(&partition, position.topic_id, rewind).await;
-                again = Some(again.unwrap_or(0) + done.map_err(|error| unfinished(error, again.is_some()))?);
-            }
-        }
-        again.ok_or_else(|| self.topic.refused(Refusal::NoGroup))
+        self.move_to(start.into(), Direction::Back).await
     }
 
-    /// Removes the group, and returns whether it existed. A queue deletes all that its other groups have settled, and the
-    /// messages of this group's waiting retries beyond the first 128, unless another group had yet to get them when they
-    /// failed. Stop the group's consumers first: their next claim would add it again.
+    /// Settles the group's messages before a place unprocessed, also those that wait for a retry, and returns their number.
+    /// [`Start::Now`] skips the whole backlog. Dead messages stay, as do those that a consumer has.
+    ///
+    /// # Errors
+    /// `NotFound` without the topic or the group; `Invalid` below level 5. After an unknown outcome, call it again.
+    pub async fn skip(&self, to: impl Into<Start>) -> Result<u64> {
+        self.move_to(to.into(), Direction::Forward).await
+    }
+
+    async fn move_to(&self, start: Start, direction: Direction) -> Result<u64> {
+        let name = name_of(&self.name)?;
+        let position = self.topic.subscribe().from(start).await?.position().clone();
+        let topic_id = position.topic_id;
+
+        let mut moved = None;
+        for (number, cursor) in (0..).zip(&position.cursors) {
+            let partition = Partition::new(&name_of(self.topic.name())?, number)?;
+            if self.topic.head(&partition, topic_id).await?.groups.contains(&name) {
+                let done = match direction {
+                    Direction::Back => self.rewind_in(&partition, topic_id, &name, cursor.next).await,
+                    Direction::Forward => self.skip_in(&partition, topic_id, &name, cursor.next).await,
+                };
+                moved = Some(moved.unwrap_or(0) + done.map_err(|error| unfinished(error, moved.is_some()))?);
+            }
+        }
+        moved.ok_or_else(|| self.topic.refused(Refusal::NoGroup))
+    }
+
+    async fn rewind_in(&self, partition: &Partition, topic_id: u64, name: &Name, offset: u64) -> Result<u64> {
+        let before = self.topic.extra(partition, topic_id).await?;
+        let own = before.group(name).filter(|own| own.retries > 0);
+        let cancels = own.is_some() && self.topic.lists_retries(partition).await?;
+        let again = self.topic.run_and_sweep(partition, topic_id, TopicAction::Rewind(name.clone(), offset)).await?;
+
+        // The rewind brings these messages back, so their retries would deliver them twice. Retries that have begun
+        // since are needed.
+        if cancels && let Some(own) = own {
+            let is_replaced = |slot, retry: Retry| {
+                let is_older = match slot {
+                    Slot::Timer { number, .. } => number < before.counter,
+                    Slot::Return { position, .. } => position < own.returns.positions.end,
+                };
+                is_older && retry.group_id == own.returns.group_id && retry.offset >= offset
+            };
+            self.topic
+                .cancel_retries(partition, topic_id, &is_replaced)
+                .await
+                .map_err(|error| unfinished(error, true))?;
+        }
+        Ok(again)
+    }
+
+    async fn skip_in(&self, partition: &Partition, topic_id: u64, name: &Name, offset: u64) -> Result<u64> {
+        let skip = TopicAction::Skip(name.clone(), offset);
+        let mut skipped = self.topic.run_and_sweep(partition, topic_id, skip.clone()).await?;
+
+        let rest = async {
+            let extra = self.topic.extra(partition, topic_id).await?;
+            let Some(own) = extra.group(name) else { return Ok(skipped) };
+            if own.retries > 0 {
+                let is_skipped = |_, retry: Retry| retry.group_id == own.returns.group_id && retry.offset < offset;
+                skipped += self.topic.cancel_retries(partition, topic_id, &is_skipped).await?;
+            }
+
+            // Retries may have come back into the group's record meanwhile.
+            Ok(skipped + self.topic.run_and_sweep(partition, topic_id, skip).await?)
+        };
+        rest.await.map_err(|error| unfinished(error, true))
+    }
+
+    /// Removes the group, and returns whether it existed. A queue deletes all that its other groups have settled. Stop the
+    /// group's consumers first: their next claim would add it again.
+    ///
+    /// Below level 5, a queue also deletes the messages of this group's waiting retries beyond the first 128, unless
+    /// another group had yet to get them when they failed.
     ///
     /// # Errors
     /// `NotFound` without the topic.
     pub async fn remove(&self) -> Result<bool> {
-        Ok(self.topic.run_everywhere(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0)
+        let has_existed = self.topic.run_everywhere(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0;
+        self.topic.cancel_retries_of_removed_groups().await.map_err(|error| unfinished(error, has_existed))?;
+        Ok(has_existed)
     }
 
     /// Below level 4 a cluster keeps no reasons, and each topic has the default backoff.

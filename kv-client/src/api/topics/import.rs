@@ -7,7 +7,7 @@
 //! has left there. Each later write requires that head. So of two imports that overlap, the earlier one writes no more.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -16,13 +16,16 @@ use bytes::Bytes;
 use futures_util::{TryStreamExt, future::try_join_all};
 use kv_core::{
     command::transaction::TRANSACTION_KEYS_MAX,
-    topic::{Extra, Head, KeyKind, Name, PARTITIONS_MAX, Partition, ReturnQueue, Slot, TOPICS, TopicAction},
+    level::Level,
+    topic::{Extra, Head, Index, KeyKind, Name, PARTITIONS_MAX, Partition, ReturnQueue, Slot, TOPICS},
     types::{Entry, Revision, Value},
 };
 use tokio::sync::OnceCell;
 
 use super::{
-    Topic, invalid,
+    Topic,
+    imported_delays::{Delay, even_out},
+    invalid,
     lifecycle::{SETTINGS, parse_settings, partitions_of, unless},
 };
 use crate::{
@@ -65,6 +68,9 @@ pub(crate) struct TopicParts {
     extras: BTreeMap<Partition, Bytes>,
     /// The number of each partition's timers.
     timers: BTreeMap<Partition, u64>,
+    indexes: BTreeMap<Partition, Bytes>,
+    /// The number of each partition's pages.
+    pages: BTreeMap<Partition, usize>,
     pub(crate) keys: u64,
 }
 
@@ -85,6 +91,12 @@ impl TopicParts {
                 *count += 1;
                 *highest = (*offset).max(*highest);
             }
+            TopicKey::OfPartition(partition, KeyKind::Index) => {
+                _ = self.indexes.insert(partition.clone(), value.clone())
+            }
+            TopicKey::OfPartition(partition, KeyKind::Page(_)) => {
+                *self.pages.entry(partition.clone()).or_default() += 1
+            }
             TopicKey::OfPartition(..) => {}
         }
     }
@@ -104,7 +116,9 @@ impl TopicParts {
             let lacks_newest = head.stored.count_from(if count == 0 { 0 } else { highest.saturating_add(1) }) > 0;
             let extra = self.extra(partition).unwrap_or_default();
             let lacks_others = head.limits.age_max.is_none() && count < head.stored.count() + extra.parked.count;
-            if counts_messages && (lacks_newest || lacks_others) {
+            let index = Index::of_topic(id, self.indexes.get(partition).and_then(entry_of)).unwrap_or_default();
+            let lacks_pages = self.pages.get(partition).copied().unwrap_or(0) != index.pages.len();
+            if counts_messages && (lacks_newest || lacks_others || lacks_pages) {
                 return Some(format!("messages of its partition {number}"));
             }
 
@@ -132,14 +146,17 @@ fn decode_head(value: &Bytes) -> Option<Head> {
     Head::decode(entry_of(value)?).ok()
 }
 
-/// Whether an entry needs a cluster at level 4. Below it, timers would vanish, and an ordered topic would lose its order.
-pub fn needs_timers(key: &[u8], value: &Bytes) -> bool {
-    match Partition::of_key(key) {
-        Some((_, KeyKind::Slot(_))) => true,
-        Some((_, KeyKind::Extra)) => entry_of(value)
-            .and_then(|entry| Extra::decode(entry).ok())
-            .is_some_and(|extra| extra.is_ordered || extra.delayed.count + extra.retries > 0),
-        _ => false,
+/// The level that an entry needs, if that is above the level of topics. Below level 4, timers would vanish, and an ordered
+/// topic would lose its order. Below level 5, no group would get the messages that pages list.
+pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
+    match Partition::of_key(key)?.1 {
+        KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
+        KeyKind::Slot(_) => Some(Level::TOPIC_TIMERS),
+        KeyKind::Extra => {
+            let extra = Extra::decode(entry_of(value)?).ok()?;
+            (extra.is_ordered || extra.delayed.count + extra.retries > 0).then_some(Level::TOPIC_TIMERS)
+        }
+        _ => None,
     }
 }
 
@@ -170,8 +187,9 @@ pub(crate) struct TopicImport {
     /// The revision of each claim; `None` if a topic or another import was quicker.
     claims: Mutex<BTreeMap<Partition, Arc<OnceCell<Option<Revision>>>>>,
     parts: Mutex<TopicParts>,
-    /// The partitions whose shards are known to have level 4.
-    with_timers: Mutex<BTreeSet<Partition>>,
+    /// The level that the shard of each partition is known to have.
+    levels: Mutex<BTreeMap<Partition, Level>>,
+    delays: Mutex<BTreeMap<Partition, Vec<Delay>>>,
 }
 
 impl TopicImport {
@@ -184,7 +202,8 @@ impl TopicImport {
             is_free: OnceCell::new(),
             claims: Mutex::default(),
             parts: Mutex::default(),
-            with_timers: Mutex::default(),
+            levels: Mutex::default(),
+            delays: Mutex::default(),
         }
     }
 
@@ -202,16 +221,23 @@ impl TopicImport {
     }
 
     /// Writes a key, or keeps it for [`Self::finish`].
-    pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, ttl: Option<Duration>) -> Result<()> {
+    pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, mut ttl: Option<Duration>) -> Result<()> {
         lock(&self.parts).note(&role, &value);
-        let partition = match role {
+        let (partition, kind) = match role {
             TopicKey::Settings | TopicKey::OfPartition(_, KeyKind::Head) => return Ok(()),
-            TopicKey::OfPartition(partition, _) => partition,
+            TopicKey::OfPartition(partition, kind) => (partition, kind),
         };
-        if needs_timers(key, &value) {
-            self.check_level(&partition).await?;
+        if let Some(level) = needed_level(key, &value) {
+            self.check_level(&partition, level).await?;
         }
         let Some(claim) = self.own_claim(&partition).await? else { return Ok(()) };
+
+        if let (KeyKind::Slot(slot), Some(left), Some(entry)) = (kind, ttl, entry_of(&value))
+            && let Some(delay) = Delay::of(slot, entry, left)
+        {
+            ttl = Some(delay.held());
+            lock(&self.delays).entry(partition.clone()).or_default().push(delay);
+        }
 
         // If the claim is gone, the last transaction fails too.
         let guarded = Transaction::new().require(partition.head().as_bytes(), claim);
@@ -222,20 +248,19 @@ impl TopicImport {
         self.commit(put).await.map(drop)
     }
 
-    /// Sends a command that only a shard at level 4 takes. It names no topic, so it changes nothing.
-    async fn check_level(&self, partition: &Partition) -> Result<()> {
-        if lock(&self.with_timers).contains(partition) {
+    async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
+        if lock(&self.levels).get(partition) >= Some(&level) {
             return Ok(());
         }
-        match self.topic.run(partition, fastrand::u64(1..), TopicAction::Purge(0)).await {
+        match self.topic.check_level(partition, level).await {
             Err(error) if error.kind() == ErrorKind::Invalid => Err(invalid(format!(
                 "the topic {} is ordered, or has delayed messages or retries: {}",
                 self.name,
                 error.message()
             ))),
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => {
-                lock(&self.with_timers).insert(partition.clone());
+            Err(error) => Err(error),
+            Ok(()) => {
+                lock(&self.levels).insert(partition.clone(), level);
                 Ok(())
             }
         }
@@ -246,7 +271,10 @@ impl TopicImport {
         let parts = lock(&self.parts).clone();
         let end = match parts.lack(&self.name, self.counts_messages) {
             Some(lack) => TopicEnd::Lacks(lack),
-            None if self.create(&parts).await? => return Ok(TopicEnd::Written(parts.keys)),
+            None if self.create(&parts).await? => {
+                self.start_delays().await?;
+                return Ok(TopicEnd::Written(parts.keys));
+            }
             None if self.is_stored(&parts).await? => TopicEnd::Same,
             None => TopicEnd::Exists,
         };
@@ -258,6 +286,18 @@ impl TopicImport {
             }
         }
         Ok(end)
+    }
+
+    async fn start_delays(&self) -> Result<()> {
+        let delays = std::mem::take(&mut *lock(&self.delays));
+        for (partition, mut delays) in delays {
+            // Only a backup has all timers of a partition at one moment.
+            if self.counts_messages {
+                even_out(&mut delays);
+            }
+            self.topic.start_delays(&partition, delays).await?;
+        }
+        Ok(())
     }
 
     async fn create(&self, parts: &TopicParts) -> Result<bool> {

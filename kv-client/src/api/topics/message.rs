@@ -47,9 +47,13 @@ impl Message {
 
     pub(super) fn of(home: &Partition, offset: u64, entry: &Entry) -> Self {
         let stored = message_from_value(entry.value.as_bytes());
-        let time =
-            (1..TIME_MILLIS_END).contains(&stored.time_ms).then(|| UNIX_EPOCH + Duration::from_millis(stored.time_ms));
+        let time = date_of(stored.time_ms);
         let key = Some(stored.key).filter(|key| !key.is_empty());
         Self { partition: home.name().1, home: home.clone(), offset, key, value: stored.value, time, reason: None }
     }
+}
+
+/// The time of a message; `None` if it has none that can be printed.
+pub(super) fn date_of(time_ms: u64) -> Option<SystemTime> {
+    (1..TIME_MILLIS_END).contains(&time_ms).then(|| UNIX_EPOCH + Duration::from_millis(time_ms))
 }

@@ -26,11 +26,14 @@
 mod claims;
 mod consumer;
 mod dead;
+mod delayed;
 mod delivery;
 mod describe;
 mod group;
 #[cfg(any(feature = "backup", feature = "cli"))]
 pub(crate) mod import;
+#[cfg(any(feature = "backup", feature = "cli"))]
+mod imported_delays;
 #[cfg(feature = "json")]
 mod json;
 mod lifecycle;
@@ -40,6 +43,7 @@ mod position;
 mod publish;
 mod purge;
 mod refusals;
+mod retries;
 mod subscriber;
 mod transactions;
 mod turns;
@@ -61,6 +65,7 @@ pub use self::{
     claims::Claims,
     consumer::{Consume, Consumer, VISIBILITY_DEFAULT},
     dead::DeadMessages,
+    delayed::{DelayedMessage, DelayedMessages},
     delivery::{Delivery, Nack},
     describe::{GroupStatus, PartitionStatus, TopicStatus},
     group::{DeliveryId, Group, Verdict},
@@ -84,6 +89,8 @@ use crate::model::{
 pub const BATCH_MAX: usize = kv_core::topic::OFFSETS_MAX;
 /// Messages that one reader has under way. Each may have 1 MiB.
 const READS_AT_ONCE: usize = 32;
+/// Partitions whose heads one call holds at once. A forged head takes up to 8 MiB in memory.
+const HEADS_AT_ONCE: usize = 4;
 
 /// A topic; made by [`Client::topic`]. Keep it or clone it: it remembers the number of partitions.
 #[derive(Clone, Debug)]

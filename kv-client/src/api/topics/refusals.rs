@@ -28,7 +28,7 @@ impl Topic {
         let head = self.head(&command.partition, command.topic_id).await.ok()?;
         let extra = self.extra(&command.partition, command.topic_id).await.ok()?;
         let groups = if head.limits.is_queue {
-            self.groups_of(&command.partition, &head, &extra).await.ok()?
+            self.status_of(&command.partition, &head, &extra).await.ok()?.groups
         } else {
             Vec::new()
         };

@@ -7,6 +7,7 @@
 use std::{
     collections::VecDeque,
     fmt,
+    ops::Range,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -15,19 +16,24 @@ use std::{
 
 use futures_util::{
     Stream, StreamExt, TryStreamExt,
-    future::{try_join, try_join_all},
+    future::try_join,
     stream::{self, BoxStream},
 };
-use kv_core::topic::{Awaited, Cursor, Head};
+use kv_core::topic::{Awaited, Cursor, Extra, Head, Partition};
+use kv_proto::convert::message_from_value;
 
 use super::{
-    BATCH_MAX, Message, Position, READS_AT_ONCE, Start, Topic, invalid,
+    BATCH_MAX, HEADS_AT_ONCE, Message, Position, READS_AT_ONCE, Start, Topic, invalid,
     lifecycle::Layout,
+    message::date_of,
     turns::{BatchReader, Turns},
 };
 use crate::{
-    api::operations::Call,
-    model::error::{Error, ErrorKind, Result},
+    api::operations::{Call, scan::Scan},
+    model::{
+        error::{Error, ErrorKind, Result},
+        types::Consistency,
+    },
 };
 
 /// A batch has about so many bytes by the average of the partition, and ends at twice as many.
@@ -47,8 +53,6 @@ pub enum Received {
     /// The next message of its partition.
     Message(Message),
     /// The next messages of a partition are gone: age or a limit has dropped them, or all groups of a queue have settled them.
-    ///
-    /// A subscriber of a queue may also get this for a message that waits for a retry.
     Dropped {
         /// The partition.
         partition: u32,
@@ -87,22 +91,15 @@ impl Subscribe {
             Start::Oldest | Start::Now | Start::Offset(_) | Start::Time(_) => vec![Cursor::default(); count],
         };
         let mut reads = Reads { topic, layout, cursors, turns: Turns::default() };
-        let heads = try_join_all((0..count).map(|number| reads.checked_head(number))).await?;
-        let end = heads.iter().map(|head| head.next).max().unwrap_or(0);
+        let starts: Vec<_> = (0..count).map(|number| reads.start_in(number, &self.start)).collect();
+        let starts: Vec<_> = stream::iter(starts).buffered(HEADS_AT_ONCE).try_collect().await?;
+        let end = starts.iter().map(|(_, end)| *end).max().unwrap_or(0);
         if matches!(self.start, Start::Offset(offset) if offset > end) {
             return Err(invalid(format!("no partition has reached that offset; the highest next one is {end}")));
         }
 
-        for (number, head) in heads.iter().enumerate() {
-            let next = match self.start {
-                Start::Oldest | Start::At(_) => None,
-                Start::Now => Some(head.next),
-                Start::Offset(offset) => Some(offset.min(head.next)),
-                Start::Time(time) => Some(reads.first_since(number, head, time).await?),
-            };
-            if let Some(next) = next {
-                reads.cursors[number] = reads.cursor_before(number, next).await?;
-            }
+        for (number, (cursor, _)) in starts.into_iter().enumerate() {
+            reads.cursors[number] = cursor;
             reads.turns.again(number);
         }
 
@@ -125,6 +122,13 @@ struct Reads {
     layout: Arc<Layout>,
     cursors: Vec<Cursor>,
     turns: Turns,
+}
+
+/// The next stored offsets of a partition.
+struct Stored {
+    offsets: Vec<u64>,
+    /// The number of all messages that the head does not name, if that was read.
+    outside_head: u64,
 }
 
 /// An item, with the cursor behind it.
@@ -150,6 +154,18 @@ impl BatchReader for Reads {
 }
 
 impl Reads {
+    /// The place of a start in one partition, and the offset at which that partition ends.
+    async fn start_in(&self, number: usize, start: &Start) -> Result<(Cursor, u64)> {
+        let head = self.checked_head(number).await?;
+        let next = match *start {
+            Start::Oldest | Start::At(_) => return Ok((self.cursors[number], head.next)),
+            Start::Now => head.next,
+            Start::Offset(offset) => offset.min(head.next),
+            Start::Time(time) => self.first_since(&self.layout.partitions[number], &head, time).await?,
+        };
+        Ok((self.cursor_before(number, next).await?, head.next))
+    }
+
     /// The place before an offset.
     async fn cursor_before(&self, number: usize, next: u64) -> Result<Cursor> {
         let Some(last) = next.checked_sub(1) else { return Ok(Cursor::default()) };
@@ -157,10 +173,35 @@ impl Reads {
         Ok(message.map_or(Cursor { next, last_hash: 0 }, |message| Cursor::behind(last, &message)))
     }
 
-    /// The first stored offset whose message is not older than this time, by a binary search. A message that is gone by
-    /// now, or has no time, counts as older.
-    async fn first_since(&self, number: usize, head: &Head, time: SystemTime) -> Result<u64> {
-        let partition = &self.layout.partitions[number];
+    /// The first stored offset whose message is not older than this time.
+    async fn first_since(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {
+        let mut first = self.bisect(partition, head, time).await?;
+        let timers = self.topic.extra(partition, self.layout.id).await?.timers_ever();
+        if timers == 0 || first == 0 {
+            return Ok(first);
+        }
+
+        // A delayed message that came late, as after an outage, is dated before the messages that precede it. Only an
+        // older message without a delay proves that all before it are older too. Nothing marks a message as delayed, but
+        // among more messages than there were timers, one is not.
+        let mut earlier = self.scan(partition, 0..first).reverse().stream();
+        let mut older = 0;
+        while older <= timers
+            && let Some(entry) = earlier.try_next().await?
+        {
+            let Some((_, offset)) = Partition::of_message(&entry.key) else { continue };
+            if date_of(message_from_value(&entry.value).time_ms) < Some(time) {
+                older += 1;
+            } else {
+                first = offset;
+            }
+        }
+        Ok(first)
+    }
+
+    /// The same if the head names all messages, and their times ascend. A message that is gone by now, or has no time,
+    /// counts as older.
+    async fn bisect(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {
         let mut open = 0..head.next;
         while !open.is_empty() {
             let middle = open.start.midpoint(open.end);
@@ -179,6 +220,32 @@ impl Reads {
         Ok(head.stored.from(open.start).next().unwrap_or(head.next))
     }
 
+    fn scan(&self, partition: &Partition, offsets: Range<u64>) -> Scan {
+        let [from, to] = [offsets.start, offsets.end].map(|offset| partition.message(offset));
+        self.topic.client().scan(from.as_bytes()..to.as_bytes()).consistency(Consistency::Linearizable)
+    }
+
+    /// The first `count` stored offsets from `next` on, or all if there are fewer.
+    async fn stored_from(&self, partition: &Partition, head: &Head, next: u64, count: usize) -> Result<Stored> {
+        let named: Vec<_> = head.stored.from(next).take(count).collect();
+        let has_gap = !named.iter().copied().eq((next..head.next).take(count));
+        let extra = if has_gap { self.topic.extra(partition, self.layout.id).await? } else { Extra::default() };
+        if extra.timers_ever() == 0 {
+            return Ok(Stored { offsets: named, outside_head: 0 });
+        }
+
+        // The gaps may hold messages that wait for retries. Their offsets move between the head and other records while
+        // those are read, but their keys stay.
+        let mut entries = self.scan(partition, next..head.next).keys_only().stream();
+        let mut offsets = Vec::new();
+        while offsets.len() < count
+            && let Some(entry) = entries.try_next().await?
+        {
+            offsets.extend(Partition::of_message(&entry.key).map(|(_, offset)| offset));
+        }
+        Ok(Stored { offsets, outside_head: extra.parked.count })
+    }
+
     /// The next items of a partition, and the offset at which it ends.
     async fn batch(&self, number: usize) -> Result<(Vec<Item>, u64)> {
         let topic = &self.topic;
@@ -186,9 +253,11 @@ impl Reads {
         let mut next = self.cursors[number].next;
         let head = topic.head(partition, self.layout.id).await?;
 
-        // The size of an average message decides how many fit into a batch.
-        let count = (BATCH_BYTES / (head.bytes / head.stored.count().max(1)).max(1)).clamp(1, BATCH_MAX as u64);
-        let offsets: Vec<_> = head.stored.from(next).take(count as usize).collect();
+        // The size of an average message decides how many fit into a batch. One more offset shows where the next begins.
+        let stored = self.stored_from(partition, &head, next, BATCH_MAX + 1).await?;
+        let average = head.bytes / (head.stored.count() + stored.outside_head).max(1);
+        let count = (BATCH_BYTES / average.max(1)).clamp(1, BATCH_MAX as u64);
+        let offsets: Vec<_> = stored.offsets.iter().copied().take(count as usize).collect();
         let read =
             |offset| async move { Ok::<_, Error>((offset, topic.read(&partition.message(offset), None).await?)) };
         let mut entries = stream::iter(offsets).map(read).buffered(READS_AT_ONCE);
@@ -214,7 +283,7 @@ impl Reads {
         }
         drop(entries);
 
-        items.extend(dropped(next, head.stored.from(unread).next().unwrap_or(head.next)));
+        items.extend(dropped(next, stored.offsets.into_iter().find(|offset| *offset >= unread).unwrap_or(head.next)));
         Ok((items, self.checked_head(number).await?.next))
     }
 

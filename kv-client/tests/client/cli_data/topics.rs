@@ -268,6 +268,24 @@ fn messages_are_delayed_deduplicated_rewound_and_purged() {
 }
 
 #[test]
+fn an_operator_skips_a_backlog_and_lists_the_delayed_messages() {
+    let cluster = with_topic("--queue");
+    cluster.run(&words("publish t"), b"a\nb\nc\n").ok();
+    cluster.run(&words("publish t --delay 1h"), b"late\nlater\n").ok();
+
+    cluster.kv("topic rewind t --group g --to now --yes").fails(2, "kv topic skip t --group g");
+    cluster.kv("topic skip t --group g").fails(2, "--yes");
+    cluster.kv("topic skip t --group h --yes").fails(3, "no such group");
+    assert_eq!(cluster.ok("topic skip t --group g --to offset:1 --yes"), "1\n");
+    assert_eq!(cluster.ok("topic skip t --group g --yes"), "2\n");
+    assert_eq!(progress(&cluster), [0, 0, 0]);
+
+    assert_eq!(cluster.ok("topic delayed t"), "late\nlater\n");
+    let first = json(cluster.ok("topic delayed t -o json").lines().next().unwrap());
+    assert!((1..=3_600_000).contains(&first["due_in_ms"].as_u64().unwrap()), "{first}");
+}
+
+#[test]
 fn single_dead_messages_are_tended_and_show_their_reasons() {
     let cluster = with_topic("--queue --max-attempts 1");
     cluster.run(&words("publish t"), b"a\nb\n").ok();

@@ -18,7 +18,7 @@ use kv_client::{
     topics::{BATCH_MAX, Delivery, Topic, Verdict},
 };
 
-use super::data::WAIT;
+use super::data::{WAIT, until_newest_level};
 
 /// The messages of each of these queues. Each has failed once for the group `workers`.
 const RETRIES: usize = 140;
@@ -123,10 +123,8 @@ async fn take(queue: &Topic, group: &str, count: usize, attempt: u32) -> Vec<(u6
 /// The short delays end, and the long one goes on.
 async fn check_delays(client: &Client) {
     let mails = client.topic("mails");
-    let mut texts = Vec::from_iter(take(&mails, "workers", 3, 1).await.into_iter().map(|(_, text)| text));
-    // A restore into a serving cluster may reorder messages with the same deadline.
-    texts.sort();
-    assert_eq!(texts, ["first reminder", "second reminder", "welcome"]);
+    let texts = Vec::from_iter(take(&mails, "workers", 3, 1).await.into_iter().map(|(_, text)| text));
+    assert_eq!(texts, ["welcome", "first reminder", "second reminder"]);
 
     let status = mails.describe().await.unwrap();
     assert_eq!(status.messages(), 0);
@@ -145,6 +143,10 @@ async fn check_postponed(client: &Client, origin: Origin) {
         let job = job("postponed", offset);
         assert!(entries.iter().any(|entry| holds(entry, &job)), "{job} is gone");
     }
+
+    // A group that is added now gets the parked messages too.
+    until_newest_level(client).await;
+    take_jobs(&postponed, "successors", 1).await;
 
     let first_to_wait = match origin {
         Origin::Directories => 0,

@@ -12,7 +12,7 @@ use serde_json::json;
 use super::{
     confirm,
     dead::{self, Chosen, Fate, Groups},
-    report,
+    delayed, report,
 };
 use crate::output::{Format, Output, exit::Exit};
 
@@ -61,6 +61,11 @@ pub(crate) enum TopicCommand {
         #[arg(short, long)]
         yes: bool,
     },
+    /// List the delayed messages that are not due yet
+    Delayed {
+        /// The topic
+        topic: String,
+    },
     /// List the messages that have used up their attempts, with the reasons
     Dead(Groups),
     /// Give dead messages new attempts
@@ -95,7 +100,21 @@ pub(crate) enum TopicCommand {
         #[arg(short, long)]
         yes: bool,
     },
-    /// Remove a group, after its consumers have ended; a queue deletes the messages that only it has kept, and most of its waiting retries
+    /// Let a group skip its backlog, with its waiting retries; dead messages and running jobs stay
+    Skip {
+        /// The topic
+        topic: String,
+        /// The group
+        #[arg(long)]
+        group: String,
+        /// now, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
+        #[arg(long, value_name = "POSITION", default_value = "now")]
+        to: Start,
+        /// Do not ask
+        #[arg(short, long)]
+        yes: bool,
+    },
+    /// Remove a group, after its consumers have ended; a queue deletes the messages that only it has kept
     RemoveGroup {
         /// The topic
         topic: String,
@@ -142,6 +161,7 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
             report(client.topic(topic).purge().await?, "message", "purged", output)
         }
 
+        TopicCommand::Delayed { topic } => delayed::list(client.topic(topic), output).await,
         TopicCommand::Dead(groups) => dead::list(client, groups, output).await,
         TopicCommand::Retry(chosen) => dead::change(client, chosen, Fate::Retry, output).await,
         TopicCommand::Discard { chosen, yes } => {
@@ -151,9 +171,10 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
         TopicCommand::AddGroup { topic, group } => {
             report(client.topic(topic).group(group).add().await?.into(), "group", "added", output)
         }
-        TopicCommand::Rewind { topic, group, to, yes } => {
-            confirm(yes, &format!("Let the group {group} have messages again that it has had?"))?;
-            report(client.topic(topic).group(group).rewind(to).await?, "message", "rewound", output)
+        TopicCommand::Rewind { topic, group, to, yes } => rewind(client.topic(topic), &group, to, yes, output).await,
+        TopicCommand::Skip { topic, group, to, yes } => {
+            confirm(yes, &format!("Let the group {group} skip messages that it has not processed?"))?;
+            report(client.topic(topic).group(group).skip(to).await?, "message", "skipped", output)
         }
         TopicCommand::RemoveGroup { topic, group, yes } => {
             confirm(yes, &format!("Remove the group {group} with its progress?"))?;
@@ -163,6 +184,21 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
             report(1, "group", "removed", output)
         }
     }
+}
+
+async fn rewind(topic: Topic, group: &str, to: Start, yes: bool, output: &Output) -> Result<(), Exit> {
+    let advice =
+        format!("a rewind only goes back. To skip a backlog, run `kv topic skip {} --group {group}`", topic.name());
+    if to == Start::Now {
+        return Err(Exit::Usage(format!("nothing was changed: {advice}")));
+    }
+    confirm(yes, &format!("Let the group {group} have messages again that it has had?"))?;
+
+    let again = topic.group(group).rewind(to).await?;
+    if again == 0 {
+        eprintln!("kv: the group has had no stored message from there on, and {advice}.");
+    }
+    report(again, "message", "rewound", output)
 }
 
 async fn create(client: &Client, wanted: &Create, if_absent: bool, output: &Output) -> Result<(), Exit> {

@@ -2,6 +2,7 @@
 
 pub(crate) mod consume;
 mod dead;
+mod delayed;
 pub(crate) mod manage;
 pub(crate) mod publish;
 pub(crate) mod subscribe;

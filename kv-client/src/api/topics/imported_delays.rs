@@ -1,0 +1,123 @@
+//! Keeps the order of delayed messages through an import.
+//!
+//! A delay runs from the write of its timer, and an import writes many keys at once, in any order. So it first writes
+//! each timer with an hour added. Once the topic exists, it writes the timers again with their true delays, the shortest
+//! first. If the import is cut short in between, the remaining messages come late, but none is lost.
+
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use kv_core::{
+    command::transaction::TRANSACTION_KEYS_MAX,
+    topic::{Partition, Slot, Timer},
+    types::{Entry, Ttl, VALUE_BYTES_MAX},
+};
+use kv_proto::convert::message_from_value;
+
+use super::Topic;
+use crate::{
+    api::operations::transaction::Transaction,
+    model::error::{Error, ErrorKind, Outcome, Result},
+};
+
+/// The time that is added to a delay until the import ends.
+const HOLD_MILLIS: u64 = 3_600_000;
+/// The time that an export may take between the reads of two neighbouring timers.
+const READ_GAP_MAX: Duration = Duration::from_secs(10);
+/// Most tries to write a batch of timers that a purge or their expiry is changing. Then the import fails.
+const TRIES_MAX: u32 = 16;
+
+/// A delayed message whose timer an import has written.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Delay {
+    slot: Slot,
+    left: Duration,
+    /// When it is due by its publisher's clock.
+    time_ms: u64,
+    bytes: usize,
+}
+
+impl Delay {
+    /// `None` if the entry is no delayed message.
+    pub(super) fn of(slot: Slot, entry: Entry, left: Duration) -> Option<Self> {
+        let (_, Timer::Message(message)) = Timer::decode(entry).ok()? else { return None };
+        let time_ms = message_from_value(message.as_bytes()).time_ms;
+        Some(Self { slot, left, time_ms, bytes: message.as_bytes().len() })
+    }
+
+    /// The time to live for the first write of its timer.
+    pub(super) fn held(&self) -> Duration {
+        let millis = u64::try_from(self.left.as_millis()).unwrap_or(u64::MAX);
+        Duration::from_millis(Ttl::clamped(millis.saturating_add(HOLD_MILLIS)).millis())
+    }
+}
+
+/// An export reads timers one page after the other, so of two with the same deadline the later one has less time left.
+/// This lets no message overtake one that is dated before it for that reason.
+pub(super) fn even_out(delays: &mut [Delay]) {
+    delays.sort_unstable_by_key(|delay| (delay.time_ms, delay.slot));
+    let mut last_read = Duration::ZERO;
+    let mut last_set = Duration::ZERO;
+    for delay in delays {
+        let read = delay.left;
+        if last_read.saturating_sub(read) <= READ_GAP_MAX {
+            delay.left = read.max(last_set);
+        }
+        last_read = read;
+        last_set = delay.left;
+    }
+}
+
+impl Topic {
+    /// Lets the delays of a partition run from now on.
+    pub(super) async fn start_delays(&self, partition: &Partition, mut delays: Vec<Delay>) -> Result<()> {
+        delays.sort_unstable_by_key(|delay| (delay.left, delay.slot));
+
+        let mut rest = &delays[..];
+        while !rest.is_empty() {
+            let mut bytes = 0;
+            let fitting = rest.iter().take(TRANSACTION_KEYS_MAX).take_while(|delay| {
+                bytes += delay.bytes;
+                bytes <= VALUE_BYTES_MAX
+            });
+            let (batch, later) = rest.split_at(fitting.count().max(1));
+            self.start_batch(partition, batch).await.map_err(|error| self.delays_are_late(&error))?;
+            rest = later;
+        }
+        Ok(())
+    }
+
+    async fn start_batch(&self, partition: &Partition, batch: &[Delay]) -> Result<()> {
+        let keys: Vec<_> = batch.iter().map(|delay| partition.slot(delay.slot)).collect();
+        let mut tries = 1;
+        loop {
+            let reads: Vec<_> = keys.iter().map(|key| self.read(key, None)).collect();
+            let entries = try_join_all(reads).await?;
+            if entries.iter().all(Option::is_none) {
+                return Ok(());
+            }
+
+            // A timer that has fired or was purged must not come back.
+            let mut writes = Transaction::new();
+            for ((key, entry), delay) in keys.iter().zip(entries).zip(batch) {
+                let Some(Entry { revision, value }) = entry else { continue };
+                writes = writes.require(key.as_bytes(), revision);
+                writes = writes.put_with_ttl(key.as_bytes(), value.as_bytes().clone(), delay.left);
+            }
+            match self.client().transact(writes).await {
+                Err(error) if error.kind() == ErrorKind::Conflict && tries < TRIES_MAX => tries += 1,
+                result => return result.map(drop),
+            }
+        }
+    }
+
+    fn delays_are_late(&self, error: &Error) -> Error {
+        let message = format!(
+            "{}. The topic {} is written, but its delayed messages may come up to an hour late; to avoid that, delete the \
+             topic and write it again",
+            error.message(),
+            self.name()
+        );
+        Error::not_applied(error.kind(), message).with_outcome(Outcome::Unknown)
+    }
+}

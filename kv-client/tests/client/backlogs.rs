@@ -1,0 +1,180 @@
+//! Backlogs of retries and delayed messages, as readers, new groups, operators and imports meet them.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use kv_client::{
+    Client,
+    import::{Import, ImportOptions},
+    testing::MemoryKv,
+    topics::{Delivery, Message, Received, Start, Subscriber, Topic, TopicOptions, Verdict},
+};
+use kv_core::level::Level;
+use kv_proto::{convert::message_to_value, v1::TopicMessage};
+use kv_server::testing::{TestCluster, until};
+
+const HOUR: Duration = Duration::from_secs(3_600);
+/// The limit of every wait. Only a test that fails comes near it.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+async fn create(client: &Client, name: &str, options: TopicOptions) -> Topic {
+    client.topic(name).create(options).await.unwrap();
+    client.topic(name)
+}
+
+async fn depth(topic: &Topic) -> u64 {
+    topic.describe().await.unwrap().messages()
+}
+
+async fn received(subscriber: &mut Subscriber) -> Received {
+    tokio::time::timeout(PATIENCE, subscriber.next()).await.unwrap().unwrap().unwrap()
+}
+
+async fn message(subscriber: &mut Subscriber) -> Message {
+    let Received::Message(message) = received(subscriber).await else { panic!("messages were dropped") };
+    message
+}
+
+/// A queue whose group `old` has done every other message, and postponed the rest. Returns their offsets.
+async fn scattered(client: &Client, name: &str) -> (Topic, Vec<u64>) {
+    let topic = create(client, name, TopicOptions::queue()).await;
+    for _ in 0..10 {
+        topic.publish_batch(["job"; 100]).await.unwrap();
+        let jobs = topic.consume("old").visibility(HOUR).batch(100).claim(PATIENCE).await.unwrap();
+        for (first, verdict) in [(0, Verdict::RetryAfter(HOUR)), (1, Verdict::Done)] {
+            topic.group("old").settle(jobs[first..].iter().step_by(2).map(Delivery::id), verdict).await.unwrap();
+        }
+    }
+    (topic, (0..1_000).step_by(2).collect())
+}
+
+/// Acknowledges all that a group can claim now, and returns the offsets.
+async fn drain(topic: &Topic, group: &str) -> Vec<u64> {
+    let mut offsets = Vec::new();
+    loop {
+        let jobs = topic.consume(group).visibility(HOUR).batch(128).claim(Duration::ZERO).await.unwrap();
+        if jobs.is_empty() {
+            return offsets;
+        }
+        offsets.extend(jobs.iter().map(|job| job.offset));
+        topic.group(group).settle(jobs.iter().map(Delivery::id), Verdict::Done).await.unwrap();
+    }
+}
+
+/// The offsets that a subscriber gets of a scattered queue.
+async fn subscribed(topic: &Topic) -> Vec<u64> {
+    let mut subscriber = topic.subscribe().from(Start::Oldest).await.unwrap();
+    let mut offsets = Vec::new();
+    let mut dropped = 0;
+    while offsets.len() as u64 + dropped < 1_000 {
+        match received(&mut subscriber).await {
+            Received::Message(message) => offsets.push(message.offset),
+            Received::Dropped { count, .. } => dropped += count,
+        }
+    }
+    offsets
+}
+
+async fn replace_the_group(topic: &Topic, waiting: &[u64]) {
+    topic.group("new").add().await.unwrap();
+    assert_eq!(topic.describe().await.unwrap().groups()[0].waiting, 500);
+    assert_eq!(subscribed(topic).await, waiting);
+
+    topic.group("old").remove().await.unwrap();
+    assert_eq!(drain(topic, "new").await, waiting);
+    assert_eq!(depth(topic).await, 0);
+}
+
+#[tokio::test]
+async fn retried_messages_reach_a_subscriber_and_a_new_group() {
+    let (topic, waiting) = scattered(&MemoryKv::new().client(), "jobs").await;
+    replace_the_group(&topic, &waiting).await;
+}
+
+#[tokio::test]
+async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
+    let mut cluster = TestCluster::start_with(1, None, |config| {
+        config.settings.raise_ticks = 20;
+        config.settings.level = Level::TOPIC_TIMERS;
+    })
+    .await
+    .unwrap();
+    let client = cluster.client().await.unwrap();
+    until(async || client.admin().layout().await.is_ok_and(|layout| layout.level == Level::TOPIC_TIMERS.0)).await;
+    let (topic, waiting) = scattered(&client, "jobs").await;
+    assert_eq!(subscribed(&topic).await, waiting);
+    assert!(topic.group("old").skip(Start::Now).await.is_err());
+
+    // Level 4 would lose the messages that the pages of level 5 list.
+    let newer = MemoryKv::new().client();
+    scattered(&newer, "paged").await;
+    let page = newer.scan_prefix("topics/paged/{paged/0}s/").await.unwrap().remove(0);
+    let error = Import::new(&client, ImportOptions::default()).put(page.key, page.value, None).await.unwrap_err();
+    assert!(error.to_string().contains("level 5"), "{error}");
+
+    cluster.kill(1).unwrap();
+    cluster.configure(1, |config| config.settings.level = Level::NEWEST).unwrap();
+    cluster.restart(1).unwrap();
+    until(async || topic.group("old").skip(Start::Oldest).await.is_ok()).await;
+    replace_the_group(&topic, &waiting).await;
+}
+
+#[tokio::test]
+async fn a_skip_and_a_rewind_end_the_retries_that_they_pass() {
+    let (topic, waiting) = scattered(&MemoryKv::new().client(), "jobs").await;
+    assert_eq!(topic.group("old").skip(Start::Offset(waiting[200])).await.unwrap(), 200);
+    assert_eq!(topic.describe().await.unwrap().partitions[0].first, waiting[200]);
+
+    assert_eq!(topic.group("old").rewind(Start::Offset(waiting[300])).await.unwrap(), 200);
+    assert_eq!(drain(&topic, "old").await, waiting[300..]);
+    assert_eq!(depth(&topic).await, 100);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_start_by_time_misses_nothing_before_delayed_messages_that_came_late() {
+    let client = MemoryKv::new().client();
+    let topic = create(&client, "log", TopicOptions::default()).await;
+    topic.publish_batch(["late"; 6]).delay(HOUR).await.unwrap();
+    topic.publish_batch(["prompt"; 3]).await.unwrap();
+    tokio::time::sleep(2 * HOUR).await;
+    assert_eq!(depth(&topic).await, 9);
+
+    // These are the dates after an outage from 15 to 30.
+    for (offset, time_ms) in [10, 30, 40, 20, 20, 20, 20, 20, 20].into_iter().enumerate() {
+        let value = message_to_value(&TopicMessage { time_ms, ..TopicMessage::default() }).unwrap();
+        client.put(format!("topics/log/{{log/0}}m/{offset:020}"), value.as_bytes().clone()).await.unwrap();
+    }
+    for (time_ms, offset) in [(10, 0), (20, 1), (30, 1), (40, 2)] {
+        let start = Start::Time(UNIX_EPOCH + Duration::from_millis(time_ms));
+        assert_eq!(message(&mut topic.subscribe().from(start).await.unwrap()).await.offset, offset);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_import_in_any_order_keeps_the_order_of_delayed_messages() {
+    for is_backup in [true, false] {
+        let client = MemoryKv::new().client();
+        let topic = create(&client, "mails", TopicOptions::default()).await;
+        for (numbers, delay) in [(200..300, HOUR), (0..100, HOUR / 60), (100..200, HOUR / 60)] {
+            topic.publish_batch(numbers.map(|number| number.to_string())).delay(delay).await.unwrap();
+        }
+        let entries = client.scan_prefix("topics/").await.unwrap();
+        topic.delete().await.unwrap();
+
+        let import = Import::new(&client, ImportOptions { has_whole_partitions: is_backup, ..Default::default() });
+        for (at, entry) in entries.into_iter().enumerate().rev() {
+            // An export reads its later keys later.
+            let passed = Duration::from_millis(if is_backup { 0 } else { at as u64 });
+            import.put(entry.key, entry.value, entry.ttl.map(|ttl| ttl - passed)).await.unwrap();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        import.finish().await.unwrap();
+
+        tokio::time::sleep(HOUR / 2).await;
+        assert_eq!(depth(&topic).await, 200);
+        tokio::time::sleep(HOUR / 2).await;
+        let mut subscriber = topic.subscribe().from(Start::Oldest).await.unwrap();
+        for number in 0..300 {
+            assert_eq!(message(&mut subscriber).await.value, number.to_string());
+        }
+    }
+}
