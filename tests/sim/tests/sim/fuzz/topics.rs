@@ -12,9 +12,9 @@ use kv_core::{
     },
     level::Level,
     topic::{
-        Awaited, Expired, Extra, Failure, Group, Head, KeyKind, Limits, Moment, Name, OFFSETS_MAX, Partition, Pin,
-        Plan, PlannedWrite, Publishing, Reasons, Settlement, Slot, Timer, TopicAction, TopicCommand, TopicResult,
-        Tuning, Verdict, after_expiry,
+        Awaited, Expired, Extra, Failure, Group, Head, Index, KeyKind, Limits, Moment, Name, OFFSETS_MAX, Page,
+        Partition, Pin, Plan, PlannedWrite, Publishing, Reasons, Settlement, Slot, Timer, TopicAction, TopicCommand,
+        TopicResult, Tuning, Verdict, after_expiry,
     },
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
@@ -42,7 +42,7 @@ fn entry(bytes: &[u8]) -> Entry {
 }
 
 /// One command of each kind. The first three leave messages that are settled, dead, pending and new.
-fn commands(token: u64) -> [TopicCommand; 16] {
+fn commands(token: u64) -> [TopicCommand; 17] {
     let time = Ttl::from_millis(300).unwrap();
     let verdicts = (0..).zip([Verdict::Release, Verdict::Done, Verdict::RetryAfter(time), Verdict::Extend(time)]);
     let limits = Limits { messages_max: 2, bytes_max: 900, age_max: Some(time), is_queue: true, ..Limits::default() };
@@ -66,6 +66,7 @@ fn commands(token: u64) -> [TopicCommand; 16] {
         TopicAction::Fail(name("g"), vec![(3, token)], Failure::default().because("no luck")),
         TopicAction::Tune(Tuning::default()),
         TopicAction::Rewind(name("g"), 1),
+        TopicAction::Skip(name("g"), 200),
         TopicAction::Purge(4),
         TopicAction::Cancel {
             end: 300,
@@ -102,6 +103,8 @@ fn decode(key: &Key, record: Entry) -> Result<(), CodecError> {
         KeyKind::Extra => Extra::decode(record).map(drop),
         KeyKind::Slot(_) => Timer::decode(record).map(drop),
         KeyKind::Pin(_) => Pin::decode(record).map(drop),
+        KeyKind::Index => Index::of_topic(0, Some(record)).map(drop),
+        KeyKind::Page(_) => Page::of_topic(0, Some(record)).map(drop),
         KeyKind::Reasons => Reasons::decode(record).map(drop),
         KeyKind::Message(_) | KeyKind::Id | KeyKind::Clock => Ok(()),
     }
@@ -187,7 +190,7 @@ fn topic_records() {
     });
 }
 
-/// A queue with a record of each kind of level 4, and the token of a delivery.
+/// A queue with a record of each kind of levels 4 and 5, and the token of a delivery.
 fn queue_with_timers() -> (Entries, u64) {
     let head = Head { limits: Limits { is_queue: true, ..Limits::default() }, ..Head::default() };
     let mut entries = Entries::from([(partition().head().clone(), entry(&head.encode()))]);
@@ -224,10 +227,17 @@ fn queue_with_timers() -> (Entries, u64) {
     let writes = expire(&entries, std::slice::from_ref(&timer));
     entries.remove(&timer);
     write(&mut entries, writes);
+
+    // A page that lists the offset 128. The head names it too, as only a forged one can.
+    let mut extra = Extra::decode(entries[&partition().extra()].clone()).unwrap();
+    extra.parked.count = 1;
+    entries.insert(partition().extra(), entry(&extra.encode()));
+    entries.insert(partition().index(), entry(&[&b"\xffTN1"[..], &[0; 8], &[0, 0, 1, 0, 1]].concat()));
+    entries.insert(partition().page(0), entry(&[&b"\xffTS1"[..], &[0; 8], &[1, 128, 1, 0]].concat()));
     (entries, token)
 }
 
-/// A record of level 4. The first byte chooses its key.
+/// A record of level 4 or 5. The first byte chooses its key.
 #[test]
 fn topic_timers() {
     let (queue, token) = queue_with_timers();
@@ -235,7 +245,7 @@ fn topic_timers() {
     let kind_of = |key: &Key| Partition::of_key(key.as_bytes()).unwrap().1;
     let keys: Vec<_> =
         queue.keys().filter(|key| !matches!(kind_of(key), KeyKind::Message(_) | KeyKind::Group)).cloned().collect();
-    assert_eq!(keys.len(), 10, "{keys:?}");
+    assert_eq!(keys.len(), 12, "{keys:?}");
 
     let seeds = (0..).zip(&keys).map(|(mode, key)| with_mode(mode, queue[key].value.as_bytes())).collect();
     Target { name: "topic_timers", runs: 4_000, bytes_max: 4 * 1024, seeds }.run(|input| {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kv_core::{
-    topic::{Extra, Group, Head, KeyKind, Name, Partition, Pin, Timer},
+    topic::{Extra, Group, Head, KeyKind, Name, Page, Partition, Pin, Timer},
     types::{Entry, Key, Value},
 };
 
@@ -21,6 +21,7 @@ struct Found<'a> {
     messages: BTreeMap<u64, &'a Value>,
     extra: Extra,
     parked: Vec<u64>,
+    pages: Vec<&'a Entry>,
     timers: Vec<Timer>,
 }
 
@@ -47,7 +48,8 @@ pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
                     .parked
                     .extend(Pin::decode(entry.clone()).ok().and_then(|(_, pin)| pin.parked_bytes).map(|_| offset));
             }
-            KeyKind::Id | KeyKind::Reasons | KeyKind::Clock => {}
+            KeyKind::Page(_) => found.pages.push(entry),
+            KeyKind::Index | KeyKind::Id | KeyKind::Reasons | KeyKind::Clock => {}
         }
     }
 
@@ -69,7 +71,13 @@ impl Found<'_> {
         };
         let listed = || self.messages.iter().filter(|(offset, _)| !self.parked.contains(offset));
 
-        head.stored.from(0).eq(listed().map(|(offset, _)| *offset))
+        let mut named: Vec<_> = head.stored.from(0).collect();
+        for &page in &self.pages {
+            named.extend(Page::of_topic(head.topic_id, Some(page.clone())).unwrap_or_default().0.from(0));
+        }
+        named.sort_unstable();
+
+        named.into_iter().eq(listed().map(|(offset, _)| *offset))
             && head.bytes == size_of_all(listed().map(|(_, message)| *message)).1
             && self.groups.iter().all(fits)
             && self.messages.len() as u64 == head.stored.count() + self.extra.parked.count
@@ -86,11 +94,10 @@ impl Found<'_> {
 
         let delayed = head.next..head.next + self.extra.delayed.count;
         let unsettled =
-            head.stored.from(0).filter(|offset| !group.has_settled(*offset) && !group.dead.contains(*offset));
+            self.messages.keys().copied().filter(|offset| !group.has_settled(*offset) && !group.dead.contains(*offset));
         Owed {
             once: unsettled.chain(delayed).collect(),
             retried: retried.filter(|offset| self.messages.contains_key(offset)).collect(),
-            parked: self.parked.iter().copied().filter(|offset| *offset >= group.next).collect(),
         }
     }
 }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    topic::{Claimed, DEAD_MAX, Failure, Group, PENDING_MAX, Settlement, Tuning, Verdict},
+    topic::{Claimed, DEAD_MAX, Failure, Group, PENDING_CROWDED, PENDING_MAX, Settlement, Tuning, Verdict},
     types::{LogTime, Ttl},
 };
 
-use super::{FAIR, IN_ORDER, Judged, KEPT, NO_LATE_ACK, ONE_CONSUMER, Times, demand};
+use super::{FAIR, IN_ORDER, Judged, KEPT, NO_LATE_ACK, ONE_CONSUMER, REACHES_ALL, Times, demand};
 
 /// The messages that a group has been given.
 #[derive(Debug, Default)]
@@ -16,18 +16,20 @@ pub(super) struct Deliveries {
     next: u64,
     /// By their offsets. The group has settled those below `next` that are not here.
     states: BTreeMap<u64, State>,
-    is_turn_of_new: bool,
+    pub(super) is_turn_of_new: bool,
     /// The offsets that had a timer at a rewind. Each may come once more than its state says.
     rewound: BTreeSet<u64>,
 }
 
-/// The options of a partition, and the offsets that its head names.
+/// The options of a partition, and the offsets that its groups must get.
 #[derive(Clone, Copy)]
 pub(super) struct Rules<'a> {
     pub(super) listed: &'a BTreeSet<u64>,
     pub(super) attempts_max: u32,
     pub(super) tuning: Tuning,
     pub(super) is_ordered: bool,
+    /// Whether a claim gets no new message for now.
+    pub(super) is_searching: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -154,13 +156,20 @@ impl Deliveries {
         (self.states.values().filter(|state| matches!(state, State::Dead)).count() as u64) < DEAD_MAX
     }
 
-    /// Forgets the messages that are gone, unless a consumer has them.
+    /// Forgets the messages that are gone, unless a consumer has them and places are plenty.
     pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &Times<'_>) {
         self.states.retain(|offset, state| match state {
             State::Open(open) if open.is_running(times) => true,
             State::Aside(_) => true,
             State::Open(_) | State::Dead => rules.listed.contains(offset),
         });
+        if times.lists_retries && !rules.is_ordered && self.open().count() > PENDING_CROWDED {
+            self.states.retain(|offset, state| !matches!(state, State::Open(_)) || rules.listed.contains(offset));
+        }
+    }
+
+    pub(super) fn gets_new(&self, claimed: &Claimed) -> bool {
+        claimed.deliveries.iter().any(|(offset, _)| *offset >= self.next)
     }
 
     /// Demands that a claim has got the messages that were next, and as many as it could.
@@ -190,6 +199,8 @@ impl Deliveries {
                     format!("two deliveries of {offset} have one token")
                 })?;
             }
+            let passed = rules.listed.range(self.next..).next().filter(|first| times.lists_retries && **first < offset);
+            demand(passed.is_none(), REACHES_ALL, || format!("a claim of {offset} passes over {passed:?}"))?;
             self.judge_choice((offset, attempts), rules, times)?;
 
             if offset >= self.next {
@@ -236,7 +247,12 @@ impl Deliveries {
             (self.open().find(is_due), pending < PENDING_MAX)
         };
 
-        let new = rules.listed.range(self.next..).next().filter(|_| has_place).map(|offset| (*offset, 1));
+        let new = rules
+            .listed
+            .range(self.next..)
+            .next()
+            .filter(|_| has_place && !rules.is_searching)
+            .map(|offset| (*offset, 1));
         let compete = times.has_timers && new.is_some() && retry.is_some_and(|(_, open)| open.due() > LogTime(0));
         Choice { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
     }
@@ -260,8 +276,23 @@ impl Deliveries {
         }
     }
 
+    /// Takes a verdict on a delivery that a rewind of an ordered group has overtaken, and returns whether it is one.
+    fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &Times<'_>) -> bool {
+        let found = self.open().find(|(_, open)| open.attempts == 0 && open.token == Some(token));
+        let Some((offset, &open)) = found else { return false };
+        let open = match verdict {
+            Verdict::Extend(time) => Open { hidden: Hidden::new(time, times), ..open },
+            _ => Open::default(),
+        };
+        self.states.insert(offset, State::Open(open));
+        true
+    }
+
     pub(super) fn settle(&mut self, settlement: &Settlement, rules: Rules<'_>, times: &Times<'_>) -> Judged {
         let Settlement { offset, token, verdict } = *settlement;
+        if self.settle_overtaken(token, verdict, times) {
+            return Ok(());
+        }
         let open = self.held(offset, token)?;
         match verdict {
             Verdict::Done => self.states.remove(&offset),
@@ -286,6 +317,9 @@ impl Deliveries {
         rules: Rules<'_>,
         times: &Times<'_>,
     ) -> Judged {
+        if self.settle_overtaken(token, Verdict::Release, times) {
+            return Ok(());
+        }
         let open = self.held(offset, token)?;
         let Tuning { backoff_min, backoff_max, .. } = rules.tuning;
         let backoff = (1..open.attempts).fold(backoff_min.millis(), |pause, _| backoff_max.millis().min(2 * pause));
@@ -309,13 +343,36 @@ impl Deliveries {
         }
     }
 
-    pub(super) fn rewind(&mut self, offset: u64) {
+    pub(super) fn rewind(&mut self, offset: u64, rules: Rules<'_>, times: &Times<'_>) {
+        let running =
+            self.open().find(|(at, open)| *at >= offset && open.is_running(times)).map(|(at, open)| (at, *open));
         self.next = self.next.min(offset);
         let later = self.states.split_off(&self.next).into_iter();
         for (offset, state) in later.filter(|(_, state)| matches!(state, State::Aside(_))) {
             self.states.insert(offset, state);
             self.rewound.insert(offset);
         }
+
+        // In an ordered group, the first message to come waits for the end of a delivery that runs.
+        if let Some((at, open)) = running
+            && rules.is_ordered
+            && times.lists_retries
+        {
+            let first = rules.listed.range(offset..at).next().copied().unwrap_or(at);
+            self.states.insert(first, State::Open(Open { attempts: 0, ..open }));
+            self.next = first + 1;
+        }
+    }
+
+    /// Retries in timers stay. One from before a rewind may have ended unseen, so it is no longer owed.
+    pub(super) fn skip(&mut self, end: u64, times: &Times<'_>) {
+        self.states.retain(|offset, state| match state {
+            _ if *offset >= end => true,
+            State::Open(open) => open.is_running(times),
+            State::Aside(_) => *offset < self.next,
+            State::Dead => true,
+        });
+        self.next = self.next.max(end);
     }
 
     /// An operator has deleted a retry.
@@ -340,7 +397,10 @@ impl Deliveries {
             self.open().filter(|(offset, _)| !in_record.contains_key(offset)).map(|(at, open)| (at, *open)).collect();
         for (offset, open) in left {
             let may_leave = !stored.contains(&offset) || (times.has_timers && !rules.is_ordered);
-            demand(may_leave && !open.is_running(times), KEPT, || format!("the group forgets {offset}: {open:?}"))?;
+            let is_void = times.lists_retries && !rules.is_ordered && !stored.contains(&offset);
+            demand(is_void || (may_leave && !open.is_running(times)), KEPT, || {
+                format!("the group forgets {offset}: {open:?}")
+            })?;
             self.states.insert(offset, State::Aside(open));
         }
         self.states.retain(|offset, state| !matches!(state, State::Aside(_)) || stored.contains(offset));

@@ -12,7 +12,7 @@ use kv_core::{
 };
 
 use super::{
-    COUNTED, IN_ORDER, Judged, KEPT, NO_GAP, ON_TIME, OWN_LEVEL, STORED_ONCE, TIME_RUNS, Times,
+    COUNTED, IN_ORDER, Judged, KEPT, NO_GAP, ON_TIME, OWN_LEVEL, REACHES_ALL, STORED_ONCE, TIME_RUNS, Times,
     deliveries::{Deliveries, Hidden, Rules},
     demand,
     records::Records,
@@ -28,6 +28,9 @@ pub struct Ledger {
     /// Whether a head was written, and whether a step has run since.
     pub(super) exists: bool,
     has_begun: bool,
+    /// Whether the last step ran at level 5, and whether messages of level 4 were still parked before it.
+    lists_retries: bool,
+    may_search: bool,
     limits: Limits,
     tuning: Tuning,
     is_ordered: bool,
@@ -81,10 +84,15 @@ impl Ledger {
     /// A stored message that a group has neither settled nor given up as dead.
     #[must_use]
     pub fn owed_to(&self, group: &Name) -> Option<u64> {
-        let Some(group) = self.groups.get(group) else { return self.listed.first().copied() };
+        let Some(group) = self.groups.get(group) else { return self.reachable().first().copied() };
         let is_new_or_open =
-            |offset| self.listed.contains(&offset) && !group.has_settled(offset) && !group.is_dead(offset);
+            |offset| self.reachable().contains(&offset) && !group.has_settled(offset) && !group.is_dead(offset);
         self.stored.iter().copied().find(|offset| group.is_aside(*offset) || is_new_or_open(*offset))
+    }
+
+    /// The messages that a new group must get.
+    fn reachable(&self) -> &BTreeSet<u64> {
+        if self.lists_retries { &self.stored } else { &self.listed }
     }
 
     /// The stored messages that are dead for a group.
@@ -98,12 +106,13 @@ impl Ledger {
     /// A subscriber moves on between two offsets. It has got the last message before `to`, if any, and no other.
     ///
     /// # Errors
-    /// If that is another message, or it has passed over one that is stored and was never parked.
+    /// If that is another message, or it has passed over one that is stored and was always in the head. Only kv-client
+    /// scans for the others.
     pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> Judged {
         let passed = from..to - u64::from(last.is_some());
         let is_right = (from..=self.next()).contains(&passed.end)
             && last.is_none_or(|last| self.published.get(passed.end as usize) == Some(last))
-            && self.stored.range(passed).all(|offset| self.records.ever_parked.contains(offset));
+            && self.stored.range(passed).all(|offset| self.records.ever_outside_head.contains(offset));
         demand(is_right, IN_ORDER, || {
             format!("a subscriber goes from {from} to {to} with {last:?}, of {:?}", self.stored)
         })
@@ -134,6 +143,8 @@ impl Ledger {
             self.tuning = self.records.first_tuning.unwrap_or_default();
         }
         self.last_micros = times.ran_micros;
+        self.lists_retries = times.lists_retries;
+        self.may_search = times.lists_retries && self.stored.len() > self.listed.len();
         std::mem::take(&mut self.records.expired_ids).iter().for_each(|id| _ = self.ids.remove(id));
 
         for (key, ttl) in &step.timed {
@@ -145,9 +156,12 @@ impl Ledger {
             ttl.into_iter().for_each(|ttl| times.expiry.timed(key.clone(), ttl, times.called_micros));
         }
 
-        let kinds = step.writes.iter().filter_map(|(key, _)| Some(Partition::of_key(key.as_bytes())?.1));
-        let mut newer = kinds.filter(|kind| !matches!(kind, KeyKind::Head | KeyKind::Message(_) | KeyKind::Group));
-        let too_new = newer.next().filter(|_| !times.has_timers);
+        let mut kinds = step.writes.iter().filter_map(|(key, _)| Some(Partition::of_key(key.as_bytes())?.1));
+        let too_new = kinds.find(|kind| match kind {
+            KeyKind::Head | KeyKind::Message(_) | KeyKind::Group => false,
+            KeyKind::Index | KeyKind::Page(_) => !times.lists_retries,
+            _ => !times.has_timers,
+        });
         demand(too_new.is_none(), OWN_LEVEL, || format!("it writes a key of {too_new:?}"))
     }
 
@@ -157,6 +171,10 @@ impl Ledger {
         let is_duplicate = matches!(run.result, Ok(TopicResult::Published(Publication { is_duplicate: true, .. })));
         let new = action.messages().filter(|_| !is_duplicate).unwrap_or_default();
 
+        // A command sweeps before it acts, so the messages that a rewind deletes are judged by the state before it.
+        if matches!(action, TopicAction::Rewind(..)) {
+            std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, None, &[]))?;
+        }
         match &run.result {
             Ok(result) => self.done(action, result, times)?,
             Err(refusal) => self.refused(action, *refusal, new)?,
@@ -177,7 +195,7 @@ impl Ledger {
         if let (Some(name), Ok(TopicResult::Claimed(claimed))) = (action.group(), &run.result) {
             let can_claim = self.groups[name].can_claim(self.rules(times), times);
             let has_returns = self.records.extra.group(name).is_some_and(|group| group.returns.count() > 0);
-            let is_right = claimed.has_more == can_claim || (claimed.has_more && has_returns);
+            let is_right = claimed.has_more == can_claim || (claimed.has_more && (has_returns || self.may_search));
             demand(is_right, IN_ORDER, || format!("whether another claim gets something is {can_claim}"))?;
         }
         Ok(())
@@ -201,7 +219,13 @@ impl Ledger {
 
     fn rules(&self, times: &Times<'_>) -> Rules<'_> {
         let is_ordered = self.is_ordered && times.has_timers;
-        Rules { listed: &self.listed, attempts_max: self.limits.attempts_max, tuning: self.tuning, is_ordered }
+        Rules {
+            listed: self.reachable(),
+            is_searching: false,
+            attempts_max: self.limits.attempts_max,
+            tuning: self.tuning,
+            is_ordered,
+        }
     }
 
     /// Changes the deliveries of a group.
@@ -228,10 +252,22 @@ impl Ledger {
             (TopicAction::RemoveGroup(name), _) => drop(self.groups.remove(name)),
             (TopicAction::Cancel { end, slots }, _) => self.cancel(*end, slots),
 
-            (TopicAction::Claim { group, count, visibility }, TopicResult::Claimed(claimed)) => {
-                self.groups.entry(group.clone()).or_default();
-                self.with_group(group, times, |group, ledger| {
-                    group.claimed(claimed, *count, *visibility, ledger.rules(times), times)
+            (TopicAction::Claim { group: name, count, visibility }, TopicResult::Claimed(claimed)) => {
+                self.groups.entry(name.clone()).or_default();
+                self.with_group(name, times, |group, ledger| {
+                    // While a shard searches for parked messages it may hold new ones back, but never pass over one.
+                    let is_searching = ledger.may_search && !group.gets_new(claimed);
+                    group.claimed(
+                        claimed,
+                        *count,
+                        *visibility,
+                        Rules { is_searching, ..ledger.rules(times) },
+                        times,
+                    )?;
+                    if is_searching {
+                        group.is_turn_of_new = ledger.records.extra.group(name).is_some_and(|own| own.is_turn_of_new);
+                    }
+                    Ok(())
                 })?;
             }
             (TopicAction::Ack(name, settlements), _) => self.with_group(name, times, |group, ledger| {
@@ -248,8 +284,12 @@ impl Ledger {
                     Ok(())
                 })?;
             }
-            (TopicAction::Rewind(name, offset), _) => self.with_group(name, times, |group, _| {
-                group.rewind(*offset);
+            (TopicAction::Rewind(name, offset), _) => self.with_group(name, times, |group, ledger| {
+                group.rewind(*offset, ledger.rules(times), times);
+                Ok(())
+            })?,
+            (TopicAction::Skip(name, offset), _) => self.with_group(name, times, |group, ledger| {
+                group.skip(ledger.next().min(*offset), times);
                 Ok(())
             })?,
 
@@ -279,8 +319,9 @@ impl Ledger {
         let is_repeated =
             matches!(action, TopicAction::Publish(Publishing { id: Some(id), .. }) if self.ids.contains_key(&id[..]));
 
-        // A sweep of the refused command would have parked more, so those may be in the way too.
-        let kept = self.stored.iter().filter(|offset| !self.listed.contains(offset) || self.head.needs_sweep);
+        // At level 4 a sweep of the refused command would have parked more, so those may be in the way too.
+        let may_park = self.head.needs_sweep && !self.lists_retries;
+        let kept = self.stored.iter().filter(|offset| !self.reachable().contains(offset) || may_park);
         let kept =
             kept.map(|offset| &self.published[*offset as usize]).chain(self.delayed.iter().map(|(message, _)| message));
         let has_reason = match (refusal, action) {
@@ -357,7 +398,7 @@ impl Ledger {
         let parked: Vec<_> = listed
             .iter()
             .copied()
-            .filter(|offset| !head.stored.contains(*offset) && !deleted.contains(offset))
+            .filter(|offset| !head.stored.contains(*offset) && !records.is_paged(*offset) && !deleted.contains(offset))
             .collect();
         for offset in parked {
             listed.remove(&offset);
@@ -368,11 +409,12 @@ impl Ledger {
     /// A message is deleted by an expiry, or by a command that brings these new ones.
     fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> Judged {
         let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
-        let is_abandoned = !self.listed.contains(&offset) && !self.groups.values().any(|group| group.is_aside(offset));
+        let is_abandoned =
+            !self.reachable().contains(&offset) && !self.groups.values().any(|group| group.is_aside(offset));
 
         if !(self.is_spent(offset) && !self.records.is_pinned(offset) || is_purged || is_abandoned) {
             let makes_room = self.limits.drops_oldest && !new.is_empty() && !self.has_room(new);
-            demand(makes_room && self.listed.first() == Some(&offset), KEPT, || format!("{offset} is deleted"))?;
+            demand(makes_room && self.reachable().first() == Some(&offset), KEPT, || format!("{offset} is deleted"))?;
             self.dropped += 1;
         }
         self.stored.remove(&offset);
@@ -405,17 +447,19 @@ impl Ledger {
         demand(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
         self.records.emptied.clear();
 
-        // A parked message that the head names again has a retry that came back.
+        // A parked message that is listed again was found by a search, or its retry has ended.
         self.listed.extend(self.stored.iter().filter(|offset| self.head.stored.contains(**offset)));
+        self.listed.extend(self.records.paged().filter(|offset| self.stored.contains(offset)));
         for (name, record) in std::mem::take(&mut self.records.groups) {
             let mut group = self.groups.remove(&name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))?;
             group.written(&record, &self.stored, self.rules(times), times)?;
             self.groups.insert(name, group);
         }
         for offset in std::mem::take(&mut self.records.newly_parked) {
+            demand(!times.lists_retries, REACHES_ALL, || format!("{offset} is stored, but no longer listed"))?;
             let is_free = self.limits.is_queue && self.groups.values().all(|group| group.can_do_without(offset));
             demand(is_free && self.records.is_pinned(offset), KEPT, || format!("the head no longer names {offset}"))?;
-            self.records.ever_parked.insert(offset);
+            self.records.ever_outside_head.insert(offset);
         }
 
         self.judge_head()?;
@@ -426,12 +470,16 @@ impl Ledger {
         let head = &self.head;
         demand(head.next == self.next(), NO_GAP, || format!("{head:?} follows {} messages", self.next()))?;
         let counts = (size_of_all(self.messages(&self.listed)).1, self.dropped, self.limits);
+        let mut named: Vec<_> = head.stored.from(0).chain(self.records.paged()).collect();
+        named.sort();
         let is_true = (head.bytes, head.dropped, head.limits) == counts
-            && head.stored.from(0).eq(self.listed.iter().copied())
+            && named.iter().eq(&self.listed)
             && BTreeSet::from_iter(&head.groups).into_iter().eq(self.groups.keys());
         demand(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
 
-        let spent = self.listed.iter().find(|offset| self.is_spent(**offset));
+        // After a rewind or the removal of a group, a retry that nobody needs may keep its message until it ends.
+        let is_kept = |offset| self.lists_retries && self.records.is_pinned(offset);
+        let spent = self.listed.iter().find(|offset| self.is_spent(**offset) && !is_kept(**offset));
         demand(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
     }
 

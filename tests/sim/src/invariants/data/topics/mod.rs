@@ -57,6 +57,8 @@ pub const ONE_CONSUMER: &str = "one consumer has a message within its visibility
 pub const NO_LATE_ACK: &str = "only the holder of a delivery settles it";
 /// Each group settles each stored message or has it as dead, and each subscriber reads it.
 pub const DELIVERED: &str = "in quiet, every message reaches each group and subscriber";
+/// From level 5 on, no message leaves the partition's list while it is stored, and no claim passes over one.
+pub const REACHES_ALL: &str = "every message that a topic counts reaches every reader and every group";
 /// Head, groups and messages of a partition fit together.
 pub const BACKED_UP: &str = "a backup has whole partitions";
 /// Its old deliveries are void, and each group gets the messages that it had not settled.
@@ -82,6 +84,8 @@ struct Times<'a> {
     shard: LogTime,
     /// Whether the shard has level 4.
     has_timers: bool,
+    /// Whether it has level 5.
+    lists_retries: bool,
     called_micros: u64,
     ran_micros: u64,
     /// The rate of the fastest clock.
@@ -92,7 +96,8 @@ struct Times<'a> {
 impl<'a> Times<'a> {
     fn of(step: &TopicStep, called_micros: u64, ran_micros: u64, rate_ppm: u64, expiry: &'a mut Expiry) -> Self {
         let has_timers = step.moment.level >= Level::TOPIC_TIMERS;
-        Self { shard: step.moment.time, has_timers, called_micros, ran_micros, rate_ppm, expiry }
+        let lists_retries = step.moment.level >= Level::LISTED_RETRIES;
+        Self { shard: step.moment.time, has_timers, lists_retries, called_micros, ran_micros, rate_ppm, expiry }
     }
 }
 
@@ -129,7 +134,7 @@ impl TopicJudge {
                 demand(ledger.exists, COUNTED, || format!("{change:?} has no head"))?;
                 ledger.changed(offset, change);
             }
-            _ => ledger.records.changed(kind, rest, change)?,
+            _ => ledger.records.changed(ledger.head.topic_id, kind, rest, change)?,
         }
         Ok(())
     }

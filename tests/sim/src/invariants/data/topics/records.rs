@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    topic::{Amount, Extra, Group, KeyKind, Name, Pin, Retry, Slot, Timer, Tuning},
+    topic::{Amount, Extra, Group, Index, KeyKind, Name, Offsets, Page, Pin, Retry, Slot, Timer, Tuning},
     types::{Entry, Value},
     watch::{Event, EventKind},
 };
@@ -17,10 +17,13 @@ pub(super) struct Records {
     pub(super) extra: Extra,
     pub(super) slots: BTreeMap<Slot, Timer>,
     pins: BTreeMap<u64, Pin>,
+    index: Index,
+    pages: BTreeMap<u64, Offsets>,
     pub(super) has_clock: bool,
     /// The options with which the partition was created, if it has any.
     pub(super) first_tuning: Option<Tuning>,
-    pub(super) ever_parked: BTreeSet<u64>,
+    /// The offsets that the head has not named at some time, although they were stored.
+    pub(super) ever_outside_head: BTreeSet<u64>,
     /// The changes of the step that is judged next: the groups that it has written, the slots that a command has
     /// emptied, the deduplication ids that have expired, and the messages that it has parked.
     pub(super) newly_parked: Vec<u64>,
@@ -31,7 +34,7 @@ pub(super) struct Records {
 
 impl Records {
     /// A key has changed. `rest` is all that follows the prefix of its partition.
-    pub(super) fn changed(&mut self, kind: KeyKind, rest: &[u8], change: &Event) -> Judged {
+    pub(super) fn changed(&mut self, topic_id: u64, kind: KeyKind, rest: &[u8], change: &Event) -> Judged {
         let entry = Entry { revision: change.revision, value: change.value.clone() };
         let is_put = change.kind == EventKind::Put;
         let unreadable = |error| (COUNTED, format!("{change:?}: {error}"));
@@ -48,6 +51,13 @@ impl Records {
             }
             KeyKind::Pin(offset) if is_put => _ = self.pins.insert(offset, Pin::decode(entry).map_err(unreadable)?.1),
             KeyKind::Pin(offset) => _ = self.pins.remove(&offset),
+            KeyKind::Index => self.index = Index::of_topic(topic_id, is_put.then_some(entry)).map_err(unreadable)?,
+            KeyKind::Page(number) if is_put => {
+                let Page(offsets) = Page::of_topic(topic_id, Some(entry)).map_err(unreadable)?;
+                self.ever_outside_head.extend(offsets.from(0));
+                self.pages.insert(number, offsets);
+            }
+            KeyKind::Page(number) => drop(self.pages.remove(&number)),
             KeyKind::Clock => self.has_clock = is_put,
             KeyKind::Id if !is_put => self.expired_ids.push(rest["i/".len()..].to_vec()),
             KeyKind::Group if is_put => {
@@ -57,6 +67,15 @@ impl Records {
             _ => {}
         }
         Ok(())
+    }
+
+    /// The offsets in all pages.
+    pub(super) fn paged(&self) -> impl Iterator<Item = u64> {
+        self.pages.values().flat_map(|page| page.from(0))
+    }
+
+    pub(super) fn is_paged(&self, offset: u64) -> bool {
+        self.pages.get(&Page::number_of(offset)).is_some_and(|page| page.contains(offset))
     }
 
     pub(super) fn is_pinned(&self, offset: u64) -> bool {
@@ -86,13 +105,17 @@ impl Records {
         self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
     }
 
-    /// Demands that all counts are those of the keys. These messages are there, and the head does not name them.
+    /// Demands that all counts are those of the keys. These messages are there, and not listed.
     pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> Judged {
         let extra = &self.extra;
         let amount = |(count, bytes)| Amount { count, bytes };
         let delayed = amount(size_of_all(self.delayed()));
         demand(extra.delayed == delayed, COUNTED, || format!("{extra:?} has timers for {delayed:?}"))?;
-        let is_counted = extra.parked == amount(size_of_all(parked.values().copied()));
+
+        let pages: Vec<_> = self.pages.iter().map(|(number, page)| (*number, page.count())).collect();
+        demand(self.index.pages == pages, COUNTED, || format!("{:?} should have {pages:?}", self.index))?;
+        let (count, bytes) = size_of_all(parked.values().copied());
+        let is_counted = extra.parked == amount((count + self.index.count(), bytes));
         demand(is_counted, COUNTED, || format!("{extra:?} has parked {:?}", parked.keys()))?;
 
         let mut pins = BTreeMap::<_, Pin>::new();

@@ -22,8 +22,6 @@ pub(super) struct Owed {
     pub(super) once: BTreeSet<u64>,
     /// Those of its timers and its return queue. After a rewind they may come twice, and they may have no attempt left.
     pub(super) retried: BTreeSet<u64>,
-    /// Those that it gets only if the retry of another group brings them back in time.
-    pub(super) parked: BTreeSet<u64>,
 }
 
 pub(super) struct Restored<'a> {
@@ -69,7 +67,7 @@ impl<'a> Restored<'a> {
         {
             for (offset, _) in claimed.deliveries {
                 let is_there = self.entries.contains_key(&self.partition.message(offset));
-                let is_first = got.insert(offset) && (owed.once.contains(&offset) || owed.parked.contains(&offset));
+                let is_first = got.insert(offset) && owed.once.contains(&offset);
                 let is_right = is_there
                     && (is_first || owed.retried.contains(&offset))
                     && self.run(ack(offset, claimed.token)).is_ok();

@@ -157,7 +157,8 @@ fn a_gap_in_offsets_is_refused() {
 #[test]
 fn a_claim_or_a_subscriber_that_passes_a_message_is_refused() {
     assert_eq!(Story::new().forge(claim("a"), delivers(0, 1)), Ok(()));
-    assert_eq!(Story::new().forge(claim("a"), delivers(1, 1)), Err(IN_ORDER));
+    assert_eq!(Story::new().forge(claim("a"), delivers(1, 1)), Err(REACHES_ALL));
+    assert_eq!(Story { level: Level::TOPIC_TIMERS, ..Story::new() }.forge(claim("a"), delivers(1, 1)), Err(IN_ORDER));
     let story = Story::new();
     assert_eq!(story.ledger().received(0, 1, Some(&value("x"))), Ok(()));
     for (from, to, last) in [(0, 2, Some("y")), (0, 1, Some("y")), (1, 1, Some("x")), (0, 1, None), (2, 3, None)] {
@@ -288,4 +289,27 @@ fn a_key_of_level_4_is_refused_at_level_3() {
     let mut story = Story { level: Level::TOPICS, ..Story::new() };
     story.claim("a");
     assert_eq!(story.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
+}
+
+/// The rules of level 4 park the message of the 129th retry. A shard at level 5 must not.
+#[test]
+fn a_stored_message_that_leaves_the_list_is_found() {
+    let postpone_by_rules_of = |level| {
+        let mut story = Story::new();
+        story.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() }))?;
+        story.run(TopicAction::RemoveGroup(name("b")))?;
+
+        for offset in 0..129 {
+            story.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()]))?;
+            let verdict = Verdict::RetryAfter(Ttl::clamped(1_000));
+            let action = TopicAction::Ack(name("a"), vec![Settlement { offset, token: story.claim("a"), verdict }]);
+
+            let command = TopicCommand { partition: partition(), topic_id: 0, action: action.clone() };
+            let planned = command.plan(Moment { level, ..story.moment() }, &mut |key| story.entries.get(key).cloned());
+            story.forge(action, |plan| *plan = planned)?;
+        }
+        Ok(())
+    };
+    assert_eq!(postpone_by_rules_of(Level::LISTED_RETRIES), Ok(()));
+    assert_eq!(postpone_by_rules_of(Level::TOPIC_TIMERS), Err(REACHES_ALL));
 }

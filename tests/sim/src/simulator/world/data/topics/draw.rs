@@ -37,6 +37,8 @@ pub(super) enum Style {
     Patient,
     /// It gets large batches, and most attempts fail or are abandoned. So retries wait in timers.
     Stormy,
+    /// A stormy queue in which every other message keeps failing. So its head needs pages.
+    Scattered,
 }
 
 impl Style {
@@ -46,6 +48,7 @@ impl Style {
             0 => Self::Ordered,
             1 => Self::Patient,
             2..6 if can_storm => Self::Stormy,
+            6 | 7 if can_storm => Self::Scattered,
             _ => Self::Plain,
         }
     }
@@ -55,7 +58,7 @@ impl Style {
         match self {
             Self::Ordered => 60,
             Self::Plain | Self::Patient => 900,
-            Self::Stormy => 1_400,
+            Self::Stormy | Self::Scattered => 1_400,
         }
     }
 }
@@ -70,6 +73,8 @@ pub(super) struct Draw<'a> {
     pub(super) style: Style,
     /// Whether the call may need level 4.
     pub(super) uses_timers: bool,
+    /// Whether it may need level 5.
+    pub(super) may_skip: bool,
     /// The number of the call. The judges need calls that differ, so most have it somewhere.
     pub(super) number: u64,
     pub(super) plan: Data,
@@ -91,7 +96,7 @@ impl Draw<'_> {
 
     /// Whether this call is one of the many in a stormy partition that are large, or fail.
     fn is_storming(&mut self) -> bool {
-        self.style == Style::Stormy && !self.is_draining && self.rng.u32(..5) > 0
+        matches!(self.style, Style::Stormy | Style::Scattered) && !self.is_draining && self.rng.u32(..5) > 0
     }
 
     fn is_spread(&mut self) -> bool {
@@ -162,6 +167,10 @@ impl Draw<'_> {
     }
 
     fn limits(&mut self) -> Limits {
+        if self.style == Style::Scattered {
+            let messages_max = [0, 500][self.rng.usize(..2)];
+            return Limits { messages_max, drops_oldest: true, is_queue: true, ..Limits::default() };
+        }
         if self.is_storming() {
             return Limits {
                 messages_max: [0, 0, 300, 1_200][self.rng.usize(..4)],
@@ -237,6 +246,12 @@ impl Draw<'_> {
 
     /// Settles some deliveries. It keeps those that it extends, now and then one that it has settled, and may forget the rest.
     pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
+        if self.style == Style::Scattered && !self.is_draining {
+            let verdicts = [Verdict::RetryAfter(Ttl::clamped(TIME_MILLIS_MAX)), Verdict::Done];
+            let settle = |(offset, token)| Settlement { offset, token, verdict: verdicts[offset as usize % 2] };
+            return self.with_writes(TopicAction::Ack(group.clone(), held.drain(..).map(settle).collect()));
+        }
+
         let is_storming = self.is_storming();
         if is_storming && self.rng.bool() {
             // The consumer crashes with all its deliveries but one.
@@ -277,11 +292,12 @@ impl Draw<'_> {
         self.command(TopicAction::Fail(group.clone(), deliveries, failure.because(&format!("r{}", self.number))))
     }
 
-    /// An operator's command of level 4.
+    /// An operator's command of level 4 or 5.
     fn tend(&mut self, group: Name) -> TopicAction {
         let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
         match self.rng.u32(..6) {
             0 => TopicAction::Tune(self.tuning()),
+            2 if self.may_skip && self.rng.bool() => TopicAction::Skip(group, offset),
             1..3 => TopicAction::Rewind(group, offset),
             3 => TopicAction::Purge(offset),
             _ => {

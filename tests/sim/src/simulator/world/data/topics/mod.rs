@@ -123,6 +123,7 @@ impl World {
             groups: *groups,
             style: *style,
             uses_timers: has_timers || is_early,
+            may_skip: self.observer.level(META_SHARD) >= Some(Level::LISTED_RETRIES),
             number: self.data.last,
             plan: self.plan.data,
             may_grow: self.plan.slice_records_max >= SLICE_RECORDS_MAX,
@@ -221,6 +222,7 @@ impl World {
     fn count_topic_writes(&mut self, step: &TopicStep, appended: Option<&'static str>) {
         let words = step.writes.iter().filter_map(|(key, _)| match Partition::of_key(key.as_bytes())?.1 {
             KeyKind::Message(_) => appended,
+            KeyKind::Page(_) => Some("paged"),
             KeyKind::Pin(_) => Some("pinned"),
             KeyKind::Slot(Slot::Return { .. }) => Some("returned"),
             _ => None,
@@ -271,6 +273,7 @@ fn kind_of(run: &TopicRun) -> &'static str {
         (TopicAction::Ack(..), Ok(_)) => "acknowledged",
         (TopicAction::Fail(..), Ok(_)) => "failed",
         (TopicAction::Rewind(..), Ok(_)) => "rewound",
+        (TopicAction::Skip(..), Ok(_)) => "skipped",
         (TopicAction::Purge(_) | TopicAction::Cancel { .. }, Ok(TopicResult::Done { count: 1.., .. })) => "purged",
         (TopicAction::RetryDead(..) | TopicAction::DiscardDead(..), Ok(TopicResult::Done { count: 1.., .. })) => "dead",
         (_, Ok(_)) => "operated",
