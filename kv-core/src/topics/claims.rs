@@ -29,6 +29,7 @@ impl Draft<'_> {
         let moment = self.moment;
         let mut change = self.change(name)?;
         self.bury_exhausted(&mut change.group);
+        self.end_expired_placeholder(&mut change);
         self.search_parked(change.group.next)?;
 
         // The time is in the token because a cluster that was restored from copied disks gives revisions again.
@@ -169,7 +170,7 @@ impl Draft<'_> {
     pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> Planned<usize> {
         let mut change = self.change(name)?;
         for &Settlement { offset, token, verdict } in settlements {
-            if self.settle_placeholder(&mut change.group, token, verdict) {
+            if self.settle_placeholder(&mut change, token, verdict) {
                 continue;
             }
             let at = change.group.held(offset, token)?;
@@ -194,7 +195,7 @@ impl Draft<'_> {
         let mut change = self.change(name)?;
         let mut reasons = Reasons::default();
         for &(offset, token) in deliveries {
-            if self.settle_placeholder(&mut change.group, token, Verdict::Release) {
+            if self.settle_placeholder(&mut change, token, Verdict::Release) {
                 continue;
             }
             let at = change.group.held(offset, token)?;
@@ -215,18 +216,35 @@ impl Draft<'_> {
 
     /// Takes the verdict on a delivery that has begun before a rewind, and returns whether it is such a one. However that
     /// delivery ends, the group goes on at the place of the rewind.
-    fn settle_placeholder(&self, group: &mut Group, token: u64, verdict: Verdict) -> bool {
-        if !self.extra.is_ordered || !self.moment.lists_retries() {
+    fn settle_placeholder(&self, change: &mut Change<'_>, token: u64, verdict: Verdict) -> bool {
+        let group = &mut change.group;
+        let Some(at) = self.find_placeholder(group).filter(|at| group.pending[*at].token == token) else {
             return false;
-        }
-        let found = group.pending.iter_mut().find(|pending| pending.is_placeholder() && pending.token == token);
-        let Some(placeholder) = found else { return false };
+        };
 
+        let offset = group.pending[at].offset;
         match verdict {
-            Verdict::Extend(time) => placeholder.due = self.moment.after(time),
-            _ => *placeholder = Pending { token: 0, due: LogTime(0), ..*placeholder },
+            Verdict::Extend(time) => group.pending[at].due = self.moment.after(time),
+            // Only a skip takes the group further while a placeholder waits.
+            _ if group.next > offset + 1 => change.settled.push(group.pending.remove(at).offset),
+            _ => group.pending[at] = Pending { offset, token: 0, due: LogTime(0), attempts: 0 },
         }
         true
+    }
+
+    fn end_expired_placeholder(&self, change: &mut Change<'_>) {
+        let Some(at) = self.find_placeholder(&change.group) else { return };
+        let placeholder = change.group.pending[at];
+        if !placeholder.is_running(self.moment.time) {
+            self.settle_placeholder(change, placeholder.token, Verdict::Release);
+        }
+    }
+
+    fn find_placeholder(&self, group: &Group) -> Option<usize> {
+        if !self.extra.is_ordered || !self.moment.lists_retries() {
+            return None;
+        }
+        group.pending.iter().position(Pending::is_placeholder)
     }
 
     /// Ends a delivery that has failed. Its message dies, or comes again after the pause.

@@ -121,6 +121,14 @@ impl Lookups<'_> {
             let slots = self.draft.extra.group(name).map(|extra| extra.returns.slots());
             slots.into_iter().flatten().take(cancelled + taken.sum::<usize>()).for_each(|slot| self.of_slot(slot));
 
+            // The end of a rewind's placeholder may settle a message that no command names.
+            if self.draft.extra.is_ordered
+                && self.may_be_queue
+                && let Ok(group) = self.draft.group(name)
+            {
+                let placeholder = group.pending.iter().find(|pending| pending.is_placeholder());
+                self.offsets.extend(placeholder.map(|pending| pending.offset));
+            }
             if own.clone().any(|action| matches!(action, TopicAction::Claim { .. })) {
                 self.of_evicted(name, own.map(|action| action.count()).sum());
             }

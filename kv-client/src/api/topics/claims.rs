@@ -23,7 +23,7 @@ use kv_core::{
 };
 use tokio::{
     runtime,
-    time::{Instant, sleep_until},
+    time::{Instant, sleep, sleep_until},
 };
 
 use super::{
@@ -38,6 +38,10 @@ use crate::model::error::{Outcome, Result};
 /// A shard may answer many claims with "nothing yet", while it steps over what is gone. After this many, a call that is
 /// out of time returns empty.
 const EMPTY_CLAIMS_MAX: u64 = 256;
+
+/// After this many such answers in a row, a consumer pauses before each claim. A damaged record can cause them for ever.
+const UNPAUSED_CLAIMS_MAX: u64 = 16_384;
+const CLAIM_PAUSE: Duration = Duration::from_millis(10);
 
 /// The deliveries of one claim that the application has not got yet. If this is dropped, they are released.
 #[derive(Debug)]
@@ -101,6 +105,8 @@ pub struct Claims {
     count: usize,
     /// The partition of the claim under way. It stays here if the caller drops that claim.
     claiming: Option<usize>,
+    /// The claims in a row that have got nothing, although their partition had more.
+    futile_claims: u64,
 }
 
 impl BatchReader for Claims {
@@ -181,7 +187,7 @@ impl Claims {
             usual_bytes: AtomicUsize::new(0),
         });
 
-        let mut claims = Self { claimer, turns: Turns::default(), count: batch, claiming: None };
+        let mut claims = Self { claimer, turns: Turns::default(), count: batch, claiming: None, futile_claims: 0 };
         claims.look().await?;
         Ok(claims)
     }
@@ -204,10 +210,15 @@ impl Claims {
     pub(super) async fn claim_in(&mut self, number: usize, count: usize) -> Result<Batch> {
         self.count = count;
         self.claiming = Some(number);
+        if self.futile_claims >= UNPAUSED_CLAIMS_MAX {
+            sleep(CLAIM_PAUSE).await;
+        }
 
         // In a task, since a write that nobody polls would hold up the later ones of its session. If the caller is gone
         // by its end, the task drops the batch.
         let claimed = tokio::spawn(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
+        let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
+        self.futile_claims = if is_futile { self.futile_claims + 1 } else { 0 };
 
         // After a failure it waits too, so that a shard without a leader does not hold up the other partitions.
         self.claiming = None;

@@ -150,7 +150,7 @@ fn decode_head(value: &Bytes) -> Option<Head> {
 /// topic would lose its order. Below level 5, no group would get the messages that pages list.
 pub fn needed_level(key: &[u8], value: &Bytes) -> Option<Level> {
     match Partition::of_key(key)?.1 {
-        KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
+        KeyKind::Index | KeyKind::Page(_) => Some(Level::LISTED_RETRIES),
         KeyKind::Slot(_) => Some(Level::TOPIC_TIMERS),
         KeyKind::Extra => {
             let extra = Extra::decode(entry_of(value)?).ok()?;

@@ -14,7 +14,7 @@ use crate::model::{
 /// The number of consecutive offsets that one page covers.
 const PAGE_OFFSETS: u64 = 8_192;
 /// Most pages of a partition, since each command reads their index. Further offsets stay in the head.
-pub(crate) const PAGES_MAX: usize = 32_768;
+pub(crate) const PAGES_MAX: usize = 8_192;
 
 /// The pages of a partition, and the progress of work that takes several commands. Most partitions have no index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -197,7 +197,7 @@ fn a_rewound_ordered_group_waits_for_its_running_job() {
         |shard, running| shard.fail("g", running, Failure { is_final: true, ..Failure::default() }),
         |shard, _| shard.pass(1),
     ];
-    for end in endings {
+    for (end, skipped) in endings.into_iter().flat_map(|end| [(end, 0), (end, 3)]) {
         let mut shard = Shard::listing(Limits { attempts_max: 1, ..Limits::default() });
         let extra = Extra { topic_id: 7, is_ordered: true, ..Extra::default() };
         shard.put(partition().extra(), Value::new(extra.encode()).unwrap());
@@ -211,7 +211,8 @@ fn a_rewound_ordered_group_waits_for_its_running_job() {
             shard.pass(HOUR - 1);
             assert_eq!(offsets(&shard.claim("g", 1)), []);
         }
+        shard.tend(TopicAction::Skip(name("g"), skipped));
         end(&mut shard, &running);
-        assert_eq!(shard.drain("g"), [0, 1, 2, 3]);
+        assert_eq!(shard.drain("g"), Vec::from_iter(skipped..4));
     }
 }

@@ -181,6 +181,14 @@ impl Deliveries {
         rules: Rules<'_>,
         times: &Times<'_>,
     ) -> Judged {
+        let expired = self
+            .open()
+            .filter(|(_, open)| open.attempts == 0 && open.hidden.is_over(times))
+            .find_map(|(_, open)| open.token);
+        if let Some(token) = expired {
+            self.settle_overtaken(token, Verdict::Release, times);
+        }
+
         let is_spared = |open: &Open| times.has_timers && open.due() == LogTime(0);
         let dying =
             self.open().filter(|(_, open)| open.hidden.is_over(times) && open.is_last(rules) && !is_spared(open));
@@ -280,11 +288,14 @@ impl Deliveries {
     fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &Times<'_>) -> bool {
         let found = self.open().find(|(_, open)| open.attempts == 0 && open.token == Some(token));
         let Some((offset, &open)) = found else { return false };
-        let open = match verdict {
-            Verdict::Extend(time) => Open { hidden: Hidden::new(time, times), ..open },
-            _ => Open::default(),
+        match verdict {
+            Verdict::Extend(time) => {
+                self.states.insert(offset, State::Open(Open { hidden: Hidden::new(time, times), ..open }))
+            }
+            // The group has skipped the message since.
+            _ if self.next > offset + 1 => self.states.remove(&offset),
+            _ => self.states.insert(offset, State::Open(Open::default())),
         };
-        self.states.insert(offset, State::Open(open));
         true
     }
 

@@ -48,7 +48,7 @@ impl Style {
             0 => Self::Ordered,
             1 => Self::Patient,
             2..6 if can_storm => Self::Stormy,
-            6 | 7 if can_storm => Self::Scattered,
+            6 if can_storm => Self::Scattered,
             _ => Self::Plain,
         }
     }
@@ -57,8 +57,8 @@ impl Style {
     pub(super) fn published_max(self) -> u64 {
         match self {
             Self::Ordered => 60,
-            Self::Plain | Self::Patient => 900,
-            Self::Stormy | Self::Scattered => 1_400,
+            Self::Plain | Self::Patient | Self::Scattered => 900,
+            Self::Stormy => 1_400,
         }
     }
 }
