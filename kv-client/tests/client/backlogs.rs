@@ -102,7 +102,8 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     until(async || client.admin().layout().await.is_ok_and(|layout| layout.level == Level::TOPIC_TIMERS.0)).await;
     let (topic, waiting) = scattered(&client, "jobs").await;
     assert_eq!(subscribed(&topic).await, waiting);
-    assert!(topic.group("old").skip(Start::Now).await.is_err());
+    assert_eq!(topic.group("old").rewind(Start::Now).await.unwrap(), 0, "a rewind waits for no level");
+    client.admin().hold_upgrade().await.unwrap();
 
     // Level 4 would lose the messages that the pages of level 5 list.
     let newer = MemoryKv::new().client();
@@ -111,11 +112,12 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     let error = Import::new(&client, ImportOptions::default()).put(page.key, page.value, None).await.unwrap_err();
     assert!(error.to_string().contains("level 5"), "{error}");
 
+    client.admin().finish_upgrade().await.unwrap();
     cluster.kill(1).unwrap();
     cluster.configure(1, |config| config.settings.level = Level::NEWEST).unwrap();
     cluster.restart(1).unwrap();
     until(async || topic.group("old").skip(Start::Oldest).await.is_ok()).await;
-    replace_the_group(&topic, &waiting).await;
+    replace_the_group(&cluster.client().await.unwrap().topic("jobs"), &waiting).await;
 }
 
 #[tokio::test]

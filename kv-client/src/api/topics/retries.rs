@@ -63,8 +63,12 @@ impl Topic {
         Ok(cancelled)
     }
 
-    /// Whether the partition's shard has level 5.
+    /// Whether the partition's shard is known to have level 5.
     pub(super) async fn lists_retries(&self, partition: &Partition) -> Result<bool> {
+        // In the middle of an upgrade, the check would wait for the level until its deadline.
+        if self.client().backend.level().await? < Level::LISTED_RETRIES {
+            return Ok(false);
+        }
         Ok(unless(ErrorKind::Invalid, self.check_level(partition, Level::LISTED_RETRIES).await)?.is_some())
     }
 

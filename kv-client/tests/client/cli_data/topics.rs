@@ -269,7 +269,7 @@ fn messages_are_delayed_deduplicated_rewound_and_purged() {
 
 #[test]
 fn an_operator_skips_a_backlog_and_lists_the_delayed_messages() {
-    let cluster = with_topic("--queue");
+    let cluster = with_topic("--queue --group g");
     cluster.run(&words("publish t"), b"a\nb\nc\n").ok();
     cluster.run(&words("publish t --delay 1h"), b"late\nlater\n").ok();
 
