@@ -76,6 +76,8 @@ impl Watched {
         let is_listed = event.kind == EventKind::Exists;
         let place = all.iter().rposition(|Version { change, .. }| match is_listed {
             true => *change == Event { kind: EventKind::Put, place: change.place, ..event.clone() },
+            // A plain put under a group's key is told with its value. Only the forger makes such puts.
+            false if event.key.as_bytes().starts_with(b"topics/forged/") && change == event => true,
             false if group_of(&event.key).is_some() => *event == Event { value: Value::default(), ..change.clone() },
             false => change == event,
         });

@@ -90,7 +90,7 @@ impl Plan {
             members: level older second third fourth upgrades back_percent joins hosted moves stands splits own_splits users settings has_zones zone_nodes kept;
             clients: one_endpoint old_map pushes answer_micros_max held_micros_max prompt_percent churn_percent;
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent
-                partitions publish_millis;
+                partitions publish_millis forge_millis;
             backups: operators pause_micros_max delay_micros_max lopsided_percent;
             names: often trees_go_back;
             storage: compression_percent small_blocks_percent merge_room_percent random_values_percent prompt_reports;
@@ -128,6 +128,7 @@ impl Plan {
         plan.members.level = Level::FIRST.0;
         plan.members.second = 0;
         plan.data.spread_percent = 0;
+        plan.data.forge_millis = 0;
         for line in text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty()) {
             plan.set(line)?;
         }

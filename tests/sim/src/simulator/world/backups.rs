@@ -280,7 +280,8 @@ impl World {
         for shard in &shards {
             reader.entries(store, shard, |found| entries.push((found.key, found.entry))).map_err(unreadable)?;
         }
-        topics::judge_backup(&entries)?;
+        let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
+        topics::judge_backup(&genuine)?;
         self.data.backups.judge(self.data.spread.versions(), backup.began, entries)
     }
 

@@ -24,6 +24,8 @@ pub struct Data {
     pub partitions: u32,
     /// The average pause of each of its publishers, in milliseconds. The times of its consumers follow from this.
     pub publish_millis: u64,
+    /// The average pause of a user who forges the records of another topic, in milliseconds; 0 if there is none.
+    pub forge_millis: u64,
 }
 
 impl Default for Data {
@@ -38,6 +40,7 @@ impl Default for Data {
             spread_percent: 0,
             partitions: 0,
             publish_millis: 1_000,
+            forge_millis: 0,
         }
     }
 }
@@ -57,8 +60,17 @@ impl Plan {
             ..Data::default()
         };
         self.data.partitions = [0, 0, 1, 2][self.stream("topics").usize(..4)];
+        self.draw_forger();
         self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
+    }
+
+    /// A quarter of the runs with a topic also have a forger.
+    pub(super) fn draw_forger(&mut self) {
+        let mut rng = self.stream("forger");
+        if self.data.partitions > 0 && rng.u32(..4) == 0 {
+            self.data.forge_millis = [50, 300][rng.usize(..2)];
+        }
     }
 
     /// A run with altered states has no transactions over shards. The simulator hides the answers of such a replica from

@@ -19,6 +19,7 @@ impl Plan {
             publish_millis: [100, 400][rng.usize(..2)],
             ..self.data
         };
+        self.draw_forger();
 
         // The level rises from 3 or 4 while the topic is in use.
         if rng.u32(..3) == 0 {

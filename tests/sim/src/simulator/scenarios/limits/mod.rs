@@ -7,6 +7,7 @@ mod deletes;
 mod expiry;
 mod scans;
 mod steps;
+mod timers;
 mod transactions;
 mod watches;
 
@@ -40,6 +41,9 @@ const SCENARIOS: &[Scenario] = &[
     ("keys are deleted from a full disk", deletes::one_small_disk, deletes::full_disk),
     ("keys are deleted from a full disk with a chosen reserve", deletes::chosen_reserve, deletes::full_disk),
     ("a bulk load leaves raw deltas", deletes::always_compressed, deletes::bulk_load),
+    ("readers lock keys beside due timers", timers::lasting_locks, timers::readers_lock_a_partition),
+    ("delayed messages come due on a full disk", timers::small_disk, timers::due_messages_fill_the_disk),
+    ("forged timers come due", usual, timers::forged_timers),
 ];
 
 /// So many seeds in a row play each scenario once.

@@ -83,7 +83,7 @@ fn send(world: &mut World, node: usize, order: [(ShardId, usize); 2], writes: bo
 }
 
 /// A hash tag of each shard.
-fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str> {
+pub(super) fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str> {
     let tags = [SHARD, OTHER_SHARD].map(|shard| {
         let arc = world.machines[0].shard_status(shard)?.arc?;
         Some((shard, (0..100).find(|tag| arc.contains(ring::position(key(*tag, 0).as_bytes())))?))

@@ -7,6 +7,7 @@
 //! *Never produced*: a transaction near its bounds, more changes than one answer holds, a watch that runs through a recovery.
 
 mod calls;
+pub(crate) mod forger;
 mod scans;
 mod spread;
 mod topics;
@@ -28,7 +29,7 @@ use kv_core::{
     watch::{Ask, EventKind},
 };
 
-use self::{scans::Scanning, topics::TopicUsers, watches::Watching};
+use self::{forger::is_forged, scans::Scanning, topics::TopicUsers, watches::Watching};
 use super::{Event, World, chance, clients::record};
 use crate::{
     invariants::{
@@ -65,6 +66,8 @@ pub(crate) enum DataEvent {
     Ask(RequestId, Box<Ask>),
     /// A user of the topic makes its next call.
     Topic(usize),
+    /// The forger makes its next call.
+    Forge,
 }
 
 /// The operations under way, and the judges.
@@ -81,7 +84,7 @@ pub(crate) struct DataClients {
     /// The changes as the shards have applied them, which watches tell.
     pub(crate) versions: Versions,
     pub(crate) topics: TopicUsers,
-    topic_judge: TopicJudge,
+    pub(crate) topic_judge: TopicJudge,
     atomic: Atomic,
     pub(crate) spread: Spread,
     pub(crate) backups: BackupJudge,
@@ -135,6 +138,10 @@ impl DataClients {
         self.expiry.jumped(micros);
     }
 
+    fn may_begin_call(&self) -> bool {
+        self.calls_open + self.scans.len() < OPEN_MAX + self.topics.open() / 2
+    }
+
     fn key_in(&mut self, tag: usize) -> Key {
         key(tag, self.rng.usize(..KEYS.1))
     }
@@ -164,6 +171,9 @@ impl World {
             self.schedule_data_work();
             (0..self.plan.data.watches).for_each(|_| self.draw_watch());
             self.wake_topic_users();
+            if self.plan.data.forge_millis > 0 {
+                self.queue.push(self.now, Event::Data(DataEvent::Forge));
+            }
         }
     }
 
@@ -175,11 +185,12 @@ impl World {
     pub(crate) fn data_event(&mut self, event: DataEvent) {
         match event {
             _ if self.data.is_after_loss => {}
-            DataEvent::Work if self.closing => {}
+            DataEvent::Work | DataEvent::Forge if self.closing => {}
+            DataEvent::Forge => self.forge(),
             DataEvent::Work => {
                 self.schedule_data_work();
                 self.take_effects();
-                if self.data.calls_open + self.data.scans.len() < OPEN_MAX + self.data.topics.open() / 2 {
+                if self.data.may_begin_call() {
                     let client = self.data.rng.usize(..self.clients.len());
                     self.data.last += 1;
                     if self.data.rng.u32(..4) == 0 { self.begin_scan(client) } else { self.begin_call(client) }
@@ -230,11 +241,15 @@ impl World {
                 Effect::OnTopic(run) if std::mem::take(&mut is_spread) => {
                     self.data.backups.also_wrote(&run.step.writes)
                 }
-                Effect::Changed(change) | Effect::Freed(_, Some(change)) => self.judge_topic_change(change),
+                Effect::Changed(change) | Effect::Freed(_, Some(change)) if !is_forged(&change.key) => {
+                    self.judge_topic_change(change)
+                }
                 _ => {}
             }
 
             match effect {
+                Effect::OnTopic(run) if is_forged(run.command.partition.head()) => self.note_forged_step(&run.step),
+                Effect::ExpiredInTopic(partition, step) if is_forged(partition.head()) => self.note_forged_step(&step),
                 Effect::OnTopic(run) => self.judge_topic_run(&run, at.micros, rate_ppm),
                 Effect::ExpiredInTopic(partition, step) => {
                     self.judge_topic_expiry(&partition, &step, at.micros, rate_ppm)
@@ -281,6 +296,15 @@ impl World {
         }
     }
 
+    /// Fails the run if one of these keys is still there long after its deadline. No fault may have delayed it.
+    pub(crate) fn judge_lateness(&mut self, is_judged: impl Fn(&Key) -> bool) {
+        self.take_effects();
+        let exists = |key: &Key| self.data.versions.of(key).last().is_some_and(|version| version.exists());
+        if let Err(what) = self.data.expiry.none_is_late(self.now, |key| is_judged(key) && exists(key)) {
+            self.fail(expiry::LATENESS, what);
+        }
+    }
+
     /// In the quiet phase: all keys with deadlines go, all watches hear of every change, and no scan has kept a table.
     pub(crate) fn end_data(&mut self) {
         if self.plan.data.operations_per_second == 0 {
@@ -290,6 +314,7 @@ impl World {
         self.end_topics();
         let limit = self.now + self.plan.quiet_micros_max;
         self.end_transactions(limit);
+        self.end_forgery();
 
         let limit = self.now + self.plan.quiet_micros_max;
         let waits =

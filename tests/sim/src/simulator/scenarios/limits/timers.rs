@@ -1,0 +1,213 @@
+//! The timers of topics harm neither their node nor the expiry of other keys.
+
+use kv_core::{
+    command::{Action, Lifetime, Mutation, Transaction},
+    io::Operation,
+    level::Level,
+    ring,
+    topic::{Head, Name, Partition, Publishing, Slot, TopicAction, TopicCommand},
+    types::{Key, RequestId, ShardId, Ttl, Value},
+};
+
+use super::{
+    deletes::one_small_disk,
+    steps::{leader, until_answered, write},
+    transactions::tags,
+};
+use crate::simulator::{
+    plan::Plan,
+    scenarios::changes::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value},
+    world::{
+        World,
+        data::{
+            forger::{forged_partition, timer_record},
+            key,
+        },
+    },
+};
+
+const MIB: u64 = 1024 * 1024;
+
+fn ttl(micros: u64) -> Ttl {
+    Ttl::from_millis(micros / 1_000).expect("the times are short")
+}
+
+/// Stops the ordinary clients, and creates a partition in [`SHARD`].
+fn create_partition(stage: &mut Stage) -> Result<Partition, &'static str> {
+    stage.until("the shard has level 5", |world| world.observer.level(SHARD) >= Some(Level::FAIR_EXPIRY))?;
+    stage.world.closing = true;
+
+    let arc = stage.world.observer.header(SHARD).and_then(|header| header.arc).ok_or("the shard has an arc")?;
+    let topic = Name::new("t").expect("it is a name");
+    let partition = (0..)
+        .map_while(|number| Partition::new(&topic, number).ok())
+        .find(|partition| arc.contains(ring::position(partition.head().as_bytes())))
+        .ok_or("the shard has a partition")?;
+
+    let head = Head { topic_id: 7, ..Head::default() };
+    write(stage, partition.head().clone(), Action::Put(Value::new(head.encode()).expect("the head is short")))?;
+    Ok(partition)
+}
+
+/// Sends a command once, without a client that would retry it.
+fn send(stage: &mut Stage, partition: &Partition, action: TopicAction) -> Result<RequestId, &'static str> {
+    let leader = leader(stage)?;
+    let command = TopicCommand { partition: partition.clone(), topic_id: 0, action };
+    stage.world.data.topic_judge.called(&command, stage.world.now);
+
+    let transaction = Transaction { topic: Some(Box::new(command)), ..Transaction::default() };
+    Ok(stage.world.ask_for_answer(leader, SHARD, Operation::Transact(Box::new(transaction))))
+}
+
+/// Sends delayed messages, and returns whether they are stored a tenth of a second later.
+fn publish(stage: &mut Stage, partition: &Partition, messages: Vec<Value>, delay_micros: u64) -> bool {
+    let action = TopicAction::Publish(Publishing { messages, delay: Some(ttl(delay_micros)), id: None });
+    let Ok(request) = send(stage, partition, action) else { return false };
+    stage.pass(SECOND / 10);
+    matches!(stage.world.take_answer(request), Some(Ok(_)))
+}
+
+fn small_messages(world: &mut World) -> Vec<Value> {
+    world.data.last += 1;
+    (0..100).map(|number| world.data.value(number)).collect()
+}
+
+/// With slow syncs, few transactions are enough for locks that overlap.
+pub(crate) fn lasting_locks(plan: &mut Plan) {
+    plan.shards = 2;
+    plan.costs.sync_micros_min = 10_000;
+    plan.costs.sync_micros_max = 15_000;
+}
+
+/// Transactions that only read keep locks on ever new keys of a partition. Its timers must fire, a later key of
+/// the shard must expire, and a publish must get through.
+pub(crate) fn readers_lock_a_partition(stage: &mut Stage) -> Reached {
+    let partition = create_partition(stage)?;
+    let mut rng = stage.world.plan.stream("readers");
+    let [(_, own_tag), other] = tags(stage.world)?;
+
+    let due = stage.world.now + SECOND;
+    for _ in 0..rng.usize(3..8) {
+        let messages = small_messages(stage.world);
+        publish(stage, &partition, messages, due - stage.world.now);
+    }
+    write(stage, key(own_tag, 0), Action::PutWithTtl(Value::default(), ttl(SECOND)))?;
+
+    let readers = rng.usize(10..16);
+    read_for(stage.world, &partition, other, readers, 3 * SECOND)?;
+    stage.world.judge_lateness(|_| true);
+
+    let messages = small_messages(stage.world);
+    let request = send(stage, &partition, TopicAction::Append(messages))?;
+    read_for(stage.world, &partition, other, readers, SECOND)?;
+    if !matches!(stage.world.take_answer(request), Some(Ok(_))) {
+        stage.world.fail("readers give way to publishers", "a publish has waited for a second".to_owned());
+    }
+    Ok(())
+}
+
+/// Keeps so many transactions under way, which read a key of their primary shard and one of the partition.
+fn read_for(
+    world: &mut World,
+    partition: &Partition,
+    (primary, tag): (ShardId, usize),
+    readers: usize,
+    micros: u64,
+) -> Reached {
+    let end = world.now + micros;
+    let mut open: Vec<Option<(RequestId, Transaction)>> = vec![None; readers];
+    while world.now < end && world.failure.is_none() {
+        for call in &mut open {
+            if let Some((request, transaction)) = call
+                && let Some(result) = world.take_answer(*request)
+            {
+                world.take_effects();
+                world.spread_answered(transaction, &result);
+                *call = None;
+            }
+
+            if call.is_none() {
+                let mut transaction = world.unique_transaction(partition);
+                transaction.reads.insert(0, key(tag, 0));
+                assert!(world.data.spread.called(&transaction, world.observer.own_moment()), "no two are alike");
+                world.data.calls_open += 1;
+
+                let node = world.leader_of(primary).ok_or("the shards keep their leaders")?;
+                let request = world.ask_for_answer(node, primary, Operation::Transact(Box::new(transaction.clone())));
+                *call = Some((request, transaction));
+            }
+
+            // Readers that ran in step would all free their locks at once.
+            world.run_until(world.now + SECOND / 250);
+        }
+    }
+    Ok(())
+}
+
+/// Half of the seeds have a chosen reserve.
+pub(crate) fn small_disk(plan: &mut Plan) {
+    one_small_disk(plan);
+    if plan.stream("reserve").bool() {
+        plan.storage.merge_room_percent = 0;
+    }
+}
+
+/// Delayed messages fill the disk, and come due together. The node must keep the room for deletes, and a later key must
+/// expire. With a larger disk, all messages must arrive.
+pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
+    let partition = create_partition(stage)?;
+    let mut rng = stage.world.plan.stream("large values");
+    stage.world.machines[0].disk.set_bytes_max(Some(rng.u64(14..20) * MIB));
+
+    // More timers than one expiry takes stand between the large ones and the key.
+    let due = stage.world.now + 40 * SECOND;
+    for _ in 0..6 {
+        let messages = small_messages(stage.world);
+        publish(stage, &partition, messages, due + SECOND - stage.world.now);
+    }
+    let lease = key(0, 0);
+    write(stage, lease.clone(), Action::PutWithTtl(Value::default(), ttl(due + 2 * SECOND - stage.world.now)))?;
+
+    let mut refusals = 0;
+    while refusals < 20 {
+        let left_micros = due.saturating_sub(stage.world.now);
+        (left_micros > SECOND && stage.world.failure.is_none()).then_some(()).ok_or("the disk is full in time")?;
+        let message = large_value(&mut rng, LARGE_VALUE_BYTES);
+        refusals = if publish(stage, &partition, vec![message], left_micros) { 0 } else { refusals + 1 };
+    }
+
+    // Under a chosen reserve, a merge may fill the disk for a moment, until it gives up.
+    stage.world.run_until(due);
+    let is_spent =
+        |world: &World| world.machines[0].disk.bytes_free() < Some(world.plan.settings.disk_reserve_bytes / 2);
+    let keeps_merge_room = stage.world.plan.storage.merge_room_percent > 0;
+    if stage.within(5 * SECOND, |world| keeps_merge_room && is_spent(world))
+        || !stage.within(SECOND, |world| !is_spent(world))
+    {
+        stage.world.fail("due messages leave room for deletes", "half of the reserve is gone".to_owned());
+    }
+    stage.world.judge_lateness(|key| *key == lease);
+
+    stage.world.machines[0].disk.set_bytes_max(None);
+    stage.pass(5 * SECOND);
+    stage.world.judge_lateness(|_| true);
+    Ok(())
+}
+
+/// Large values are put under the keys of timers that claim to be empty. They must expire as other keys do.
+pub(crate) fn forged_timers(stage: &mut Stage) -> Reached {
+    create_partition(stage)?;
+    let record = Value::new(timer_record(&[0; 1_000])).expect("the record is short");
+    let keys: Vec<Key> = (0..32).map(|number| forged_partition().slot(Slot::Timer { number, bytes: 0 })).collect();
+
+    let put = Some((record, Lifetime::For(ttl(SECOND))));
+    let mutations = keys.into_iter().map(|key| Mutation { key, put: put.clone() }).collect();
+    stage.world.call(0, Operation::Transact(Box::new(Transaction { mutations, ..Transaction::default() })));
+    until_answered(stage)?;
+
+    stage.pass(3 * SECOND);
+    if let Some(key) = stage.world.observer.key_with_deadline() {
+        stage.world.fail("an expiry writes no more than its keys say", format!("{key:?} was written again"));
+    }
+    Ok(())
+}

@@ -1,0 +1,223 @@
+//! A user who writes arbitrary records below `topics/forged/`, locks them, and sends commands that read them.
+//!
+//! Such a topic promises nothing, so the judges of topics don't see it. All other judges do: replicas agree, no node
+//! panics, keys expire, and the other topic keeps its promises. Only the judge of waits for the disk is off in these
+//! runs, because a replica can't prefetch the keys that a put in the same entry names.
+//!
+//! *Never produced*: records of more than a few hundred bytes.
+
+use fastrand::Rng;
+use kv_core::{
+    command::{Action, Condition, Lifetime, Mutation, Transaction, Write},
+    io::Operation,
+    level::Level,
+    range::KeyRange,
+    topic::{
+        Amount, Extra, GroupExtra, Head, Limits, Name, Partition, Publishing, ReturnQueue, Slot, TopicAction,
+        TopicCommand,
+    },
+    types::{Durability, Key, META_SHARD, Ttl, Value},
+};
+
+use super::{DataEvent, KEYS, key};
+use crate::{
+    invariants::facts::TopicStep,
+    simulator::world::{Event, World},
+};
+
+const PREFIX: &[u8] = b"topics/forged/";
+const TOPIC_ID: u64 = 7;
+/// Timers without a head start again for ever, so the forger deletes its keys in the end: so many in one call.
+const DELETES_AT_ONCE: usize = 16;
+
+/// Whether a key belongs to the forger's topic.
+pub(crate) fn is_forged(key: &Key) -> bool {
+    key.as_bytes().starts_with(PREFIX)
+}
+
+pub(crate) fn forged_partition() -> Partition {
+    Partition::new(&Name::new("forged").expect("it is a name"), 0).expect("each topic has this partition")
+}
+
+/// The record of a timer with a delayed message.
+pub(crate) fn timer_record(message: &[u8]) -> Vec<u8> {
+    [b"\xffTT1", &TOPIC_ID.to_le_bytes()[..], &[1], message].concat()
+}
+
+fn group() -> Name {
+    Name::new("g").expect("it is a name")
+}
+
+/// Mostly a small number, so that records refer to each other.
+fn number(rng: &mut Rng) -> u64 {
+    if rng.u32(..8) == 0 { (1 << 62) - rng.u64(..3) } else { rng.u64(..4) }
+}
+
+fn ttl(rng: &mut Rng) -> Ttl {
+    Ttl::from_millis(rng.u64(1..2_000)).expect("the time is short")
+}
+
+fn limits(rng: &mut Rng) -> Limits {
+    Limits {
+        messages_max: rng.u64(1..20),
+        age_max: rng.bool().then(|| ttl(rng)),
+        drops_oldest: rng.bool(),
+        is_queue: rng.bool(),
+        ..Limits::default()
+    }
+}
+
+fn slot(rng: &mut Rng) -> Slot {
+    match rng.u32(..4) {
+        0 => Slot::Return { group_id: number(rng), position: number(rng) },
+        _ => Slot::Timer { number: number(rng), bytes: number(rng) },
+    }
+}
+
+fn head(rng: &mut Rng) -> Head {
+    Head {
+        topic_id: if rng.u32(..8) == 0 { 0 } else { TOPIC_ID },
+        limits: limits(rng),
+        next: number(rng),
+        bytes: number(rng),
+        needs_sweep: rng.bool(),
+        groups: vec![group(); rng.usize(..3)],
+        ..Head::default()
+    }
+}
+
+fn extra(rng: &mut Rng) -> Extra {
+    let [returns, retired] = [(); 2].map(|()| ReturnQueue { group_id: number(rng), positions: 0..number(rng) });
+    let [delayed, parked] = [(); 2].map(|()| Amount { count: number(rng), bytes: number(rng) });
+    Extra {
+        topic_id: TOPIC_ID,
+        is_ordered: rng.bool(),
+        counter: number(rng),
+        delayed,
+        parked,
+        retries: number(rng),
+        groups: vec![GroupExtra { name: group(), is_turn_of_new: rng.bool(), retries: number(rng), returns }],
+        retired: vec![retired; rng.usize(..2)],
+        ..Extra::default()
+    }
+}
+
+/// A key of the partition, with a value that mostly decodes.
+fn record(rng: &mut Rng, partition: &Partition) -> (Key, Value) {
+    let id = &TOPIC_ID.to_le_bytes()[..];
+    let numbers = [(); 3].map(|()| rng.u8(..4));
+    let (key, mut record) = match rng.u32(..10) {
+        0 | 1 => (partition.head().clone(), head(rng).encode()),
+        2 => (partition.extra(), extra(rng).encode()),
+        3 => (partition.slot(slot(rng)), timer_record(&numbers[rng.usize(..3)..])),
+        4 => (partition.slot(slot(rng)), timer_record(&[0; 200])),
+        5 | 6 => (partition.slot(slot(rng)), [b"\xffTT1", id, &[2], &numbers].concat()),
+        7 => (partition.pin(number(rng)), [b"\xffTP1", id, &numbers[..2]].concat()),
+        8 => (partition.group(&group()), [b"\xffTG1", &numbers[..2], &[0]].concat()),
+        _ => (partition.message(number(rng)), numbers.to_vec()),
+    };
+    if rng.u32(..10) == 0 {
+        record.truncate(rng.usize(..record.len()));
+    }
+    (key, Value::new(record).expect("the record is short"))
+}
+
+fn action(rng: &mut Rng, message: Value) -> TopicAction {
+    match rng.u32(..10) {
+        0 | 1 => TopicAction::Append(vec![message]),
+        2 => TopicAction::Publish(Publishing { messages: vec![message], delay: Some(ttl(rng)), id: None }),
+        3 | 4 => TopicAction::Claim { group: group(), count: rng.u32(..4), visibility: ttl(rng) },
+        5 => TopicAction::RemoveGroup(group()),
+        6 => TopicAction::Configure(limits(rng)),
+        7 => TopicAction::Rewind(group(), number(rng)),
+        8 => TopicAction::Purge(number(rng)),
+        _ => TopicAction::Cancel { end: number(rng), slots: vec![slot(rng)] },
+    }
+}
+
+impl World {
+    /// Makes the forger's next call, and schedules another.
+    pub(super) fn forge(&mut self) {
+        let after = self.data.rng.u64(1..=2_000 * self.plan.data.forge_millis);
+        self.queue.push(self.now + after, Event::Data(DataEvent::Forge));
+        if self.observer.level(META_SHARD) < Some(Level::TOPIC_TIMERS) || !self.data.may_begin_call() {
+            return;
+        }
+
+        let partition = forged_partition();
+        let mut transaction = self.unique_transaction(&partition);
+        let message = self.data.value(0);
+        let rng = &mut self.data.rng;
+        let client = rng.usize(..self.clients.len());
+        let (forged, value) = record(rng, &partition);
+
+        // A transaction that only reads has its primary shard at this key, and so locks the partition's keys.
+        if rng.u32(..100) < self.plan.data.spread_percent {
+            transaction.reads.insert(0, key(rng.usize(..KEYS.0), 0));
+        }
+
+        match rng.u32(..10) {
+            0 => {
+                // The judges know a plain put by its value, so no two may have the same.
+                let value = Value::new(timer_record(message.as_bytes())).expect("the record is short");
+                let action = Action::PutWithTtl(value, ttl(rng));
+                let condition = Condition::Always;
+                let write = Write { key: forged, action, condition, return_previous: false, session: None };
+                self.call(client, Operation::Write { write, durability: Some(Durability::Sync) });
+                return;
+            }
+            1..=5 => {
+                let lifetime = if rng.bool() { Lifetime::For(ttl(rng)) } else { Lifetime::Kept };
+                let put = (rng.u32(..6) > 0).then_some((value, lifetime));
+                transaction.mutations.push(Mutation { key: forged, put });
+            }
+            6 => transaction.reads.push(forged),
+            _ => {
+                // Only a publish may come with other keys.
+                let action = action(rng, message);
+                if action.messages().is_none() {
+                    transaction.reads.clear();
+                }
+                transaction.topic = Some(Box::new(TopicCommand { partition, topic_id: 0, action }));
+            }
+        }
+        self.transact(client, transaction);
+    }
+
+    /// A transaction that differs from all others, because it reads a new key in this partition.
+    pub(crate) fn unique_transaction(&mut self, partition: &Partition) -> Transaction {
+        self.data.last += 1;
+        let key = [partition.prefix(), self.data.last.to_string().as_bytes()].concat();
+        Transaction { reads: vec![Key::new(key).expect("the key is short")], ..Transaction::default() }
+    }
+
+    /// No ledger tells the judge of expiry about the deadlines that the rules set in the forger's topic.
+    pub(super) fn note_forged_step(&mut self, step: &TopicStep) {
+        *self.counts.operations.entry(("topic", "forged")).or_default() += 1;
+        for (key, ttl) in &step.timed {
+            self.data.expiry.timed(key.clone(), *ttl, 0);
+        }
+    }
+
+    /// In the quiet phase: the forger deletes its keys.
+    pub(super) fn end_forgery(&mut self) {
+        let limit = self.now + self.plan.quiet_micros_max;
+        let range = KeyRange::prefix(PREFIX);
+        while self.plan.data.forge_millis > 0 && self.failure.is_none() && self.now < limit {
+            self.take_effects();
+            let mut transaction = self.unique_transaction(&forged_partition());
+            for (key, versions) in self.data.versions.within(&range) {
+                if versions.last().is_some_and(|version| version.exists()) {
+                    transaction.mutations.push(Mutation { key: key.clone(), put: None });
+                }
+            }
+            if transaction.mutations.is_empty() {
+                return;
+            }
+
+            transaction.mutations.truncate(DELETES_AT_ONCE);
+            self.transact(0, transaction);
+            self.run_until(self.now + 1_000_000);
+        }
+    }
+}
