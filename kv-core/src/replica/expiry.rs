@@ -2,6 +2,8 @@
 //!
 //! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest
 //! first. A full expiry is followed by the next as soon as it is applied, unless the node refuses deletes.
+//!
+//! A delayed message is written a second time when it is due. So it waits while the leader's disk has no room for it.
 
 use super::{consensus::Consensus, machine::Machine, requests::Requests};
 use crate::{
@@ -9,9 +11,8 @@ use crate::{
         command::Command,
         types::{Key, LogTime},
     },
-    state::{EXPIRY_KEYS_MAX, ShardState, Tree},
+    state::{Due, EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::StoreError,
-    topics::Expired,
     turn::{
         Context,
         fetch::{Purpose, SPAN_MISSES_MAX},
@@ -21,8 +22,8 @@ use crate::{
 /// An expiry ends with the timer at which its delayed messages reach so many bytes, since one entry may append them all.
 const APPENDED_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// An expiry also ends with the key at which its keys reach so many bytes.
-const DUE_KEY_BYTES_MAX: usize = 512 * 1024;
+/// The expiries of all shards together append at most this share of the bound on memtables.
+const APPENDED_TABLES_PERCENT: u64 = 25;
 
 /// The search for due keys, from one expiry to the next.
 #[derive(Default)]
@@ -31,8 +32,8 @@ pub(super) struct Search {
     misses: u8,
     /// Whether the last expiry was full, so that the next search does not wait for a tick.
     pub(super) is_urgent: bool,
-    /// The last row of that expiry.
-    last_row: Option<(LogTime, Key)>,
+    /// The rows of the last expiry.
+    last_rows: Vec<(LogTime, Key)>,
 }
 
 /// Queues the expiry of the keys that are due, if this replica is the one to decide that.
@@ -53,12 +54,12 @@ pub(super) fn queue_due(
     search.is_urgent = false;
 
     let keeps_time = keeps_time(consensus, machine);
-    let mut due = Vec::new();
+    let mut due = Due::default();
 
     // A restore pauses expiry, but the time is still noted below.
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
         let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_shard();
-        match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, cx))? {
+        match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, appended_bytes_max(cx), cx))? {
             Ok(found) => (due, search.misses) = (found, 0),
             Err(miss) => {
                 point!(ExpiryWaitedForAFetch);
@@ -71,41 +72,36 @@ pub(super) fn queue_due(
     }
 
     let Some(state) = machine.state() else { return Ok(()) };
-    let has_found_many = due.len() >= EXPIRY_KEYS_MAX;
+    let now = machine.time(cx);
+    cx.pressure.disk.take_for_timers(due.appended_bytes);
 
-    // A transaction may have committed a write to a locked key, so the key expires only after its lock is gone.
-    requests.spare_locked(&mut due, state);
-    let length = fitting_length(&due);
-    let is_full = has_found_many || length < due.len();
-    due.truncate(length);
+    // A row that the last expiry has left in place may have met a lock that no search has seen.
+    let repeated = due.rows.iter().take_while(|row| Some(*row) <= search.last_rows.last());
+    due.locked.extend(repeated.filter(|row| search.last_rows.binary_search(row).is_ok()).cloned());
+    requests.reserve_overdue(&due, now);
 
-    // An expiry that leaves its rows in place must not be repeated without a pause.
-    let last_row = due.last().filter(|_| is_full).cloned();
-    search.is_urgent = last_row.is_some() && last_row != search.last_row;
-    search.last_row = last_row;
+    // An expiry that leaves all its rows in place must not be repeated without a pause.
+    search.is_urgent = due.is_full && due.rows != search.last_rows;
 
     // An entry is applied at once and reads the value of each key, so a large expiry becomes several.
-    for keys in due.chunks(EXPIRY_KEYS_MAX) {
+    for keys in due.rows.chunks(EXPIRY_KEYS_MAX) {
         requests.queue_expiry(Command::Expire(keys.to_vec()));
     }
 
     // An expiry without keys only notes the time.
-    if due.is_empty() && keeps_time && state.is_note_due(machine.time(cx)) {
-        requests.queue_expiry(Command::Expire(due));
+    if due.rows.is_empty() && keeps_time && state.is_note_due(now) {
+        requests.queue_expiry(Command::Expire(Vec::new()));
     }
+    search.last_rows = due.rows;
     Ok(())
 }
 
-/// The number of these keys that one expiry can take.
-fn fitting_length(due: &[(LogTime, Key)]) -> usize {
-    let mut key_bytes = 0;
-    let mut appended_bytes = 0_u64;
-    let last = due.iter().position(|(_, key)| {
-        key_bytes += key.as_bytes().len();
-        appended_bytes = appended_bytes.saturating_add(Expired::appended_bytes(key));
-        key_bytes >= DUE_KEY_BYTES_MAX || appended_bytes >= APPENDED_BYTES_MAX
-    });
-    last.map_or(due.len(), |last| last + 1)
+/// The bytes of delayed messages at which an expiry ends. All shards of the node may have one under way, also those
+/// that other nodes lead. So each gets an equal part of the room.
+fn appended_bytes_max(cx: &Context<'_>) -> u64 {
+    let memory_bytes = cx.settings.tables_bytes_max as u64 / 100 * APPENDED_TABLES_PERCENT;
+    let room_bytes = cx.pressure.disk.bytes_for_timers().min(memory_bytes);
+    room_bytes.div_ceil(cx.budget.replicas() as u64).min(APPENDED_BYTES_MAX)
 }
 
 /// Whether the replica must write the time to its log before its node stops. An only voter hands nothing over, so it

@@ -1,12 +1,12 @@
 //! Applies entries to a shard's state. Nothing else changes the state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::{
     ShardState,
-    entries::{deadlines::Deadlines, writer::Writer},
+    entries::{computed::is_oversized_timer, deadlines::Deadlines, writer::Writer},
     memtable::tables::Tree,
     record::{codec::handed_key, token_state},
     sessions::{LastApplied, Remembered, encode_session},
@@ -20,7 +20,6 @@ use crate::{
         leap::Leap,
         level::Level,
         shard_map::{DroppedChild, Split},
-        topic::Partition,
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
     },
     storage::disk::StoreError,
@@ -67,6 +66,7 @@ impl ShardState {
     ) -> Result<(), StoreError> {
         self.advance(index, term);
         self.computed.clear();
+        self.head_bytes = 0;
         let level_before = self.header.level;
         let time_before = self.header.time;
 
@@ -180,7 +180,9 @@ impl ShardState {
         is_closed: bool,
     ) -> Result<CommandOutcome, StoreError> {
         let is_own = transaction.keys().all(|key| self.header.owns(key));
-        let is_locked = self.locks.blocking(transaction).is_some();
+        // The leader proposes a locked command again, so a later entry takes one for which this entry has no room.
+        let is_locked = self.locks.blocking(transaction).is_some()
+            || (transaction.topic.is_some() && !self.writer(tree).may_read_head());
         self.once(at, transaction.session, Access { is_own, is_closed, is_locked }, |state| {
             state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
         })
@@ -236,17 +238,32 @@ impl ShardState {
     fn expire(&mut self, tree: &Tree<'_>, due: &[(LogTime, Key)]) -> Result<CommandOutcome, StoreError> {
         let mut revisions = Vec::with_capacity(due.len());
         let mut of_topics = BTreeMap::<_, Vec<_>>::new();
+        let mut opened = BTreeSet::new();
         for (deadline, key) in due {
             // The leader chose these keys from an earlier state. A split, a restore or a lock may have come in between.
             let of_topic = Expired::concerns(key, self.header.level);
-            let stays = *deadline > self.header.time
+            let partition = of_topic.as_ref().map(|(partition, _)| partition);
+            let mut stays = *deadline > self.header.time
                 || !self.header.owns(key)
                 || self.header.pauses_expiry()
-                || self.is_held_by_a_lock(key, of_topic.as_ref().map(|(partition, _)| partition));
+                || self.locks.defer_expiry(key, partition, self.header.level);
+
+            if !stays
+                && let Some(partition) = partition
+                && !opened.contains(partition)
+            {
+                if self.writer(tree).charge_head(partition)? {
+                    opened.insert(partition.clone());
+                } else {
+                    stays = true;
+                }
+            }
 
             let gone = if stays { None } else { self.writer(tree).expire(key, *deadline)? };
             revisions.push(gone.as_ref().map_or(Revision(0), |(revision, _)| *revision));
-            if let Some(((partition, kind), (_, entry))) = of_topic.zip(gone) {
+            if let Some(((partition, kind), (_, entry))) = of_topic.zip(gone)
+                && !is_oversized_timer(kind, &entry, self.header.level)
+            {
                 of_topics.entry(partition).or_default().push(Expired::of(kind, entry));
             }
         }
@@ -254,16 +271,6 @@ impl ShardState {
         // Topics react only after all keys are gone, once for each partition.
         self.writer(tree).note_expired(of_topics)?;
         Ok(CommandOutcome::Expired(revisions))
-    }
-
-    /// A transaction may rely on a key that it has locked, or on one that the expiry would write in its partition. The
-    /// row of the deadline stays, so the key is due again afterwards.
-    fn is_held_by_a_lock(&self, key: &Key, partition: Option<&Partition>) -> bool {
-        match partition {
-            Some(partition) if self.header.level >= Level::TOPIC_TIMERS => self.locks.in_partition(partition).is_some(),
-            Some(partition) if self.locks.of(partition.head()).is_some() => true,
-            _ => self.locks.of(key).is_some(),
-        }
     }
 
     fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {
@@ -370,8 +377,12 @@ impl ShardState {
 
     #[inline]
     fn participant<'a>(&'a mut self, tree: &'a Tree<'a>) -> Participant<'a> {
-        let Self { header, memtables, deadlines, read_bytes, computed, sessions, locks, .. } = self;
-        Participant { writer: Writer { header, memtables, tree, deadlines, read_bytes, computed }, sessions, locks }
+        let Self { header, memtables, deadlines, read_bytes, head_bytes, computed, sessions, locks, .. } = self;
+        Participant {
+            writer: Writer { header, memtables, tree, deadlines, read_bytes, head_bytes, computed },
+            sessions,
+            locks,
+        }
     }
 
     #[inline]

@@ -34,7 +34,7 @@ pub mod transactions;
 
 use bytes::Bytes;
 
-pub(crate) use self::entries::deadlines::EXPIRY_KEYS_MAX;
+pub(crate) use self::entries::due::{Due, EXPIRY_KEYS_MAX};
 use self::{
     entries::deadlines::Deadlines,
     memtable::{FrozenMemtable, tables::Memtables},
@@ -66,6 +66,8 @@ pub struct ShardState {
     changed: bool,
     /// Bytes of values that commands have read, until they are taken. It is in no digest.
     read_bytes: usize,
+    /// Bytes of the heads of partitions that the present entry has read.
+    head_bytes: usize,
     /// The changes that the last entry has computed, until they are taken.
     computed: Vec<Change>,
 }
@@ -112,6 +114,7 @@ impl ShardState {
             deadlines,
             changed: false,
             read_bytes: 0,
+            head_bytes: 0,
             computed: Vec::new(),
         })
     }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     ShardState,
+    entries::due::{Due, Search},
     entries::{pages, writer},
     memtable::tables::Tree,
     meta::silence::Silence,
@@ -22,6 +23,7 @@ use crate::{
         policy::Policy,
         range::KeyRange,
         shard_map::{Arc, NodeDescription, ShardMap},
+        topic::Partition,
         transaction::Transaction,
         types::{Entry, Epoch, Key, LogIndex, LogTime, NodeId, Position, Revision, SessionId, ShardId, Term, Token},
         users::UserStore,
@@ -186,8 +188,9 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails.
-    pub fn due(&mut self, tree: &Tree<'_>, now: LogTime) -> Result<Vec<(LogTime, Key)>, StoreError> {
-        self.deadlines.due(&self.header, &mut self.memtables, tree, now)
+    pub(crate) fn due(&mut self, tree: &Tree<'_>, now: LogTime, appended_bytes_max: u64) -> Result<Due, StoreError> {
+        let Self { header, memtables, locks, deadlines, .. } = self;
+        deadlines.due(&mut Search { header, memtables, tree, locks, now, appended_bytes_max })
     }
 
     /// Orders the memtables further, until the budget of bytes is used up. Returns whether [`Self::page`] may be
@@ -222,6 +225,11 @@ impl ShardState {
     #[must_use]
     pub fn lock_of(&self, key: &Key) -> Option<&KeyLock> {
         self.locks.of(key)
+    }
+
+    /// A lock on any key of a partition.
+    pub(crate) fn lock_in(&self, partition: &Partition) -> Option<&KeyLock> {
+        self.locks.in_partition(partition)
     }
 
     /// A lock for which a transaction in one shard has to wait.

@@ -6,12 +6,18 @@
 //! If the operator has switched that off, puts leave the merge only room that belongs to the log. Puts could never
 //! count on that room, and a full node shrinks its log for the merge.
 
+use std::cell::Cell;
+
 use super::settings::Settings;
 use crate::storage::log::record::LogReport;
 
 /// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
 /// refused when the reserve is reached, so that a store that has filled its disk can still be emptied.
 const RESERVE_PARTS_FOR_DELETES: u64 = 2;
+
+/// Delayed messages that are due may use this share of the reserve. If they ended with the puts, a disk full of them
+/// would give consumers nothing to delete, and merges nothing to free.
+const TIMER_RESERVE_PERCENT: u64 = 25;
 
 /// The content of memtables goes to the disk twice for a while: to a delta, and to the file into which that is merged.
 const MEMTABLE_COPIES: u64 = 2;
@@ -52,6 +58,8 @@ pub(crate) struct DiskRoom {
     unused_log_bytes: Option<u64>,
     /// Whether puts leave those bytes free. They do under a chosen reserve, once the disk has had that room.
     keeps_unused_log_bytes: bool,
+    /// The bytes of delayed messages that leaders may append until the next report; `None` before the first.
+    timer_bytes: Cell<Option<u64>>,
 }
 
 impl DiskRoom {
@@ -69,6 +77,17 @@ impl DiskRoom {
     pub(crate) fn bytes_for_puts(&self, settings: &Settings) -> u64 {
         let left_bytes = settings.disk_reserve_bytes.saturating_add(self.kept_bytes(settings));
         if self.is_full() { 0 } else { self.free_bytes().saturating_sub(left_bytes) }
+    }
+
+    /// The bytes of delayed messages that may still be appended.
+    pub(crate) fn bytes_for_timers(&self) -> u64 {
+        self.timer_bytes.get().unwrap_or(u64::MAX)
+    }
+
+    /// Counts the delayed messages of an expiry. No network slows them down, so they could fill the disk between two
+    /// reports.
+    pub(crate) fn take_for_timers(&self, bytes: u64) {
+        self.timer_bytes.set(self.timer_bytes.get().map(|left| left.saturating_sub(bytes)));
     }
 
     /// The bytes that puts leave for a merge.
@@ -135,6 +154,10 @@ impl DiskRoom {
         if self.merge_reserve == MergeReserve::Off && self.needed_log_bytes(settings).is_some_and(has_room_for) {
             self.keeps_unused_log_bytes = true;
         }
+
+        let lent_to_timers = settings.disk_reserve_bytes / 100 * TIMER_RESERVE_PERCENT;
+        let spare_bytes = free_bytes.saturating_sub(reserve_bytes - lent_to_timers);
+        self.timer_bytes.set(Some(spare_bytes.saturating_sub(self.kept_bytes(settings)) / MEMTABLE_COPIES));
 
         self.room = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
             Room::Spent

@@ -170,3 +170,35 @@ fn all_timers_that_are_due_fire_in_one_tick_and_wake_a_consumer() {
     stage.cluster.run_ticks(4);
     assert_eq!((stage.head().next, stage.woken([wait])), (2_572, [true]));
 }
+
+#[test]
+fn due_messages_take_only_the_room_that_the_disk_has_reported() {
+    let mut stage =
+        Stage::new(1, Limits::default(), Settings { disk_reserve_bytes: 12_000_000, ..Settings::default() });
+    (0..10).for_each(|_| stage.run(delayed(1, 100_000)));
+
+    // Three quarters of the reserve and two copies of the memtable leave room for two copies of a few messages.
+    stage.cluster.give(stage.node, Input::DiskFree { bytes: 12_000_000 });
+    stage.cluster.run_ticks(40);
+    let appended = stage.head().next;
+    assert!((1..=5).contains(&appended), "{appended}");
+
+    stage.cluster.give(stage.node, Input::DiskFree { bytes: 1 << 30 });
+    stage.cluster.run_ticks(2);
+    assert_eq!(stage.head().next, 10);
+}
+
+#[test]
+fn commands_on_a_huge_head_are_all_answered() {
+    let mut stage = Stage::new(1, Limits::default(), Settings::default());
+    stage.ask(put(
+        Write { key: stage.partition.head().clone(), ..write("-", &"h".repeat(1_000_000)) },
+        Durability::Sync,
+    ));
+
+    let topic = Some(Box::new(TopicCommand { partition: stage.partition.clone(), topic_id: 0, action: append(1) }));
+    let operation = Operation::Transact(Box::new(Transaction { topic, ..Transaction::default() }));
+    let requests = [(); 20].map(|()| stage.cluster.ask(stage.node, stage.shard, operation.clone()));
+    stage.cluster.run_ticks(4);
+    assert!(requests.iter().all(|request| stage.cluster.hooks.replies[request].is_ok()));
+}

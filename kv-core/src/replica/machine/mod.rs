@@ -42,8 +42,8 @@ use self::{
 };
 use super::consensus::Consensus;
 use crate::{
-    model::types::{Digest, Key, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
-    state::{ShardState, Tree, record::StateHeader},
+    model::types::{Digest, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
+    state::{Due, ShardState, Tree, record::StateHeader},
     storage::{disk::StoreError, log::record::Install},
     turn::{Context, message::TimeReport},
 };
@@ -253,10 +253,15 @@ impl Machine {
     }
 
     /// The first keys that are due now.
-    pub(crate) fn due(&mut self, tree: &Tree<'_>, cx: &Context<'_>) -> Result<Vec<(LogTime, Key)>, StoreError> {
+    pub(crate) fn due(
+        &mut self,
+        tree: &Tree<'_>,
+        appended_bytes_max: u64,
+        cx: &Context<'_>,
+    ) -> Result<Due, StoreError> {
         let now = self.time(cx);
-        let Phase::Live(state) = &mut self.phase else { return Ok(Vec::new()) };
-        state.due(tree, now)
+        let Phase::Live(state) = &mut self.phase else { return Ok(Due::default()) };
+        state.due(tree, now, appended_bytes_max)
     }
 
     /// Whether the replica waits for the estimates of others, and must write no time meanwhile.

@@ -1,5 +1,8 @@
 //! The writes that a shard computes: those of increments in transactions, and of commands on topics. No entry has their
 //! keys or values, so the state keeps them for the history until the entry is applied.
+//!
+//! Anybody who may publish can put any record below `topics/`. From level 5 on, no such record lets a small entry write
+//! or hold much.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +14,47 @@ use crate::{
             two_phase::{Change, Granted},
         },
         counter,
+        level::Level,
         refusal::Refusal,
-        topic::{Partition, TopicResult},
-        types::{Revision, Value},
+        topic::{DELAYED_BYTES_MAX, KeyKind, Partition, Slot, TopicResult},
+        types::{Entry, Revision, VALUE_BYTES_MAX, Value},
     },
     storage::disk::StoreError,
     topics::{Expired, Lookup, PlannedWrite, after_expiry},
 };
 
+/// Each command or expiry may write its partition's head again, and a forged head has up to 1 MiB. So an entry that has
+/// read this many bytes of heads leaves its other work on topics to later entries.
+const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
+
 /// The result of the command on a topic, and the revision of each increment.
 type Computed = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 
+/// Whether a timer is larger than its key says, and so is forged. The leader has bounded the expiry by the keys, so
+/// such a timer expires as an ordinary key: its value is neither kept nor written again.
+pub(crate) fn is_oversized_timer(kind: KeyKind, entry: &Entry, level: Level) -> bool {
+    let KeyKind::Slot(Slot::Timer { bytes, .. }) = kind else { return false };
+    let message_bytes = entry.value.as_bytes().len().saturating_sub(VALUE_BYTES_MAX - DELAYED_BYTES_MAX);
+    level >= Level::FAIR_EXPIRY && message_bytes as u64 > bytes
+}
+
 impl Writer<'_> {
+    /// Whether the entry may work on a further partition, or run a further command on one.
+    pub(crate) fn may_read_head(&self) -> bool {
+        *self.head_bytes < HEAD_BYTES_MAX || self.header.level < Level::FAIR_EXPIRY
+    }
+
+    /// Counts the head of a partition whose keys are about to expire. Returns false if they have to stay.
+    pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
+        if !self.may_read_head() {
+            return Ok(false);
+        }
+        if let Some(head) = self.read(partition.head())? {
+            *self.head_bytes += head.entry.value.as_bytes().len();
+        }
+        Ok(true)
+    }
+
     /// Does a transaction's command on a topic and its increments of own keys, or refuses all of them.
     #[inline(never)]
     pub(super) fn compute(&mut self, transaction: &Transaction, granted: &[Granted]) -> Result<Computed, StoreError> {
@@ -44,7 +76,19 @@ impl Writer<'_> {
         let mut result = None;
         if let Some(command) = &transaction.topic {
             let moment = self.header.moment();
-            let plan = self.look(|lookup| command.plan(moment, lookup))?;
+            let mut head_bytes = 0;
+            let plan = self.look(|lookup| {
+                command.plan(moment, &mut |key| {
+                    let entry = lookup(key)?;
+                    if key == command.partition.head() {
+                        head_bytes = entry.value.as_bytes().len();
+                    }
+                    Some(entry)
+                })
+            })?;
+            *self.head_bytes += head_bytes;
+            *self.read_bytes += head_bytes;
+
             // The writes are done before the result is looked at, because the refusal `Again` has writes too.
             plan.writes.into_iter().try_for_each(|write| self.write_planned(write))?;
             match plan.result {

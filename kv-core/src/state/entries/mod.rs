@@ -2,7 +2,8 @@
 //!
 //! Nothing here looks at sessions or locks: `state/apply.rs` decides whether a command may run.
 
-mod computed;
+pub(super) mod computed;
 pub(super) mod deadlines;
+pub(super) mod due;
 pub(super) mod pages;
 pub(super) mod writer;

@@ -30,6 +30,8 @@ pub(crate) struct Writer<'a> {
     pub(crate) deadlines: &'a mut Deadlines,
     /// Bytes of values that commands have read.
     pub(crate) read_bytes: &'a mut usize,
+    /// Bytes of the heads of partitions that the entry has read so far.
+    pub(crate) head_bytes: &'a mut usize,
     /// The [computed](super::computed) changes of the entry so far.
     pub(crate) computed: &'a mut Vec<Change>,
 }

@@ -12,6 +12,7 @@ mod replicas;
 mod restores;
 mod session_bounds;
 mod steps;
+mod timers;
 
 use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 

@@ -19,6 +19,7 @@ use crate::{
             Lifetime, Transaction,
             two_phase::{LockId, Owner},
         },
+        level::Level,
         range::KeyRange,
         ring,
         topic::Partition,
@@ -191,6 +192,16 @@ impl Locks {
         let prefix = partition.prefix();
         let (key, lock) = self.by_key.range::<[u8], _>((Bound::Included(prefix), Bound::Unbounded)).next()?;
         key.starts_with(prefix).then_some(lock)
+    }
+
+    /// Whether a key must not expire yet. A transaction may rely on a key that it has locked, or on one that the expiry
+    /// would write in its partition. The row of the deadline stays, so the key is due again afterwards.
+    pub(crate) fn defer_expiry(&self, key: &Key, partition: Option<&Partition>, level: Level) -> bool {
+        match partition {
+            Some(partition) if level >= Level::TOPIC_TIMERS => self.in_partition(partition).is_some(),
+            Some(partition) if self.of(partition.head()).is_some() => true,
+            _ => self.of(key).is_some(),
+        }
     }
 
     /// Whether a lock is held.

@@ -156,6 +156,7 @@ impl Participant<'_> {
         let Decide { stamp, transaction, bytes, granted } = decide;
         // An outcome in the session stands, whether an earlier `Decide` or a `Resolve` has left it.
         let is_full = match self.sessions.answer(*stamp, at) {
+            None if transaction.topic.is_some() && !self.writer.may_read_head() => true,
             None => self.locks.list().len() >= LISTED_MAX,
             // A write would be refused, but other shards hold locks that wait for a decision. So the transaction is
             // aborted.

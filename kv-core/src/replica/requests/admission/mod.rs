@@ -22,7 +22,7 @@ use crate::{
         consensus::Consensus,
         machine::{Machine, Phase},
     },
-    state::{ShardState, Tree},
+    state::{Due, Tree},
     storage::disk::StoreError,
     turn::{
         Context, ShardPressure, WriteKind,
@@ -261,9 +261,9 @@ impl Requests {
         !self.is_expiring() && self.check_room(WriteKind::Essential, consensus, machine, cx).is_ok()
     }
 
-    /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
-    pub(crate) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
-        self.blocked.spare_locked(due, state);
+    /// Keeps new transactions away from the keys whose expiry has met a lock.
+    pub(crate) fn reserve_overdue(&mut self, due: &Due, now: LogTime) {
+        self.blocked.overdue.update(due, now);
     }
 
     /// Queues an expiry, whatever else waits.

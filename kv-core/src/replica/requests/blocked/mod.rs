@@ -5,16 +5,20 @@
 //! the read began, and the entry was current until then. So no stream of transactions keeps a read waiting.
 //!
 //! A write that meets a lock when it is applied does nothing, and is proposed again when the lock is gone. Until then
-//! the leader gives that key to no other transaction. Nor does it give one that is due to expire. Transactions that
+//! the leader gives that key to no other transaction. Nor does it give one that is [`overdue`]. Transactions that
 //! only read give way to writers on [`contested`] keys.
 //!
 //! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
 
 mod contested;
+mod overdue;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use self::contested::Contested;
+use self::{
+    contested::Contested,
+    overdue::{Overdue, head_beside},
+};
 use super::{
     proposals::{Queued, Waiting},
     reads::{Read, Target},
@@ -26,7 +30,7 @@ use crate::{
             two_phase::{Decision, LockId, NotDone, Prepare, Step, StepAnswer},
         },
         error::{Error, RETRY_SOON_MS},
-        types::{Key, LogIndex, LogTime, Revision, Time},
+        types::{Key, LogIndex, Revision, Time},
     },
     replica::machine::Machine,
     state::{
@@ -50,8 +54,7 @@ pub(super) struct Blocked {
     count: usize,
     /// Bytes of the writes.
     bytes: usize,
-    /// Keys that are due, and whose expiry has met a lock.
-    overdue: BTreeSet<Key>,
+    pub(super) overdue: Overdue,
     contested: Contested,
 }
 
@@ -155,7 +158,11 @@ impl Blocked {
     /// The refusal of a `Prepare` that must leave a key to others: to writers if it only reads, or to a command or an
     /// expiry that has waited longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
-        let reserved = |key: &Key| Some((self.contested.reserved_micros(key, steady)?, key.clone()));
+        let reserved = |key: &Key| {
+            let of_partition = head_beside(key).and_then(|head| self.contested.reserved_micros(&head, steady));
+            Some((self.contested.reserved_micros(key, steady).max(of_partition)?, key.clone()))
+        };
+
         // Readers leave a reserved key to the writers. The answer names the longest reservation, so that one pause of
         // the coordinator covers all.
         if prepare.is_read_only
@@ -169,7 +176,7 @@ impl Blocked {
         let is_wanted = |key: &Key| {
             let waiters = state.lock_of(key).and_then(|lock| self.waiting.get(&lock.id()));
             let waiting = waiters.map_or(&[][..], |waiters| &waiters.writes);
-            if self.overdue.contains(key) || waiting.iter().any(|queued| writes(&queued.command)) {
+            if self.overdue.reserves(key) || waiting.iter().any(|queued| writes(&queued.command)) {
                 return true;
             }
 
@@ -213,6 +220,13 @@ impl Blocked {
         // A lock that keeps its key unchanged belongs to a transaction that only reads that key.
         for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
             self.contested.held_up(key, steady);
+        }
+
+        // A command on a topic waits for any lock in its partition. The head stands for all those keys.
+        if let Some(command) = command.on_topic()
+            && state.lock_in(&command.partition).is_some_and(|lock| lock.intent == Intent::Keep)
+        {
+            self.contested.held_up(command.partition.head(), steady);
         }
     }
 
@@ -274,20 +288,6 @@ impl Blocked {
     /// Puts a read back that was taken out.
     pub(super) fn wait_again(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
         self.at(lock, state).reads.push(read);
-    }
-
-    /// Takes the locked keys out of all that are due. They go to no other transaction while they stay due.
-    pub(super) fn spare_locked(&mut self, due: &mut Vec<(LogTime, Key)>, state: &ShardState) {
-        let before = std::mem::take(&mut self.overdue);
-        due.retain(|(_, key)| {
-            let is_locked = state.lock_of(key).is_some();
-            // A key stays on the list after its lock is gone, or the next transaction could lock it before the expiry
-            // is applied.
-            if is_locked || before.contains(key) {
-                self.overdue.insert(key.clone());
-            }
-            !is_locked
-        });
     }
 
     /// Whether requests wait for locks that are gone.

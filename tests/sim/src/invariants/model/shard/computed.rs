@@ -1,4 +1,6 @@
 //! Increments in transactions, commands on topics, and expiries in topics in the model.
+//!
+//! *Left out*: the bound on the bytes of heads that one entry reads. No simulated head comes near it.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +9,7 @@ use kv_core::{
     counter,
     level::Level,
     refusal::Refusal,
-    topic::{Expired, Moment, Partition, PlannedWrite, TopicCommand, TopicResult, after_expiry},
+    topic::{Expired, KeyKind, Moment, Partition, PlannedWrite, Slot, TopicCommand, TopicResult, after_expiry},
     types::{Entry, Key, LogTime, Revision, Value},
     watch::EventKind,
 };
@@ -69,7 +71,9 @@ impl Shard {
             let entry = self.entry(key);
 
             let revision = if is_held || is_paused { Revision(0) } else { self.expire(*deadline, key) };
-            if let Some(((partition, kind), entry)) = of_topic.zip(entry).filter(|_| revision > Revision(0)) {
+            if let Some(((partition, kind), entry)) = of_topic.zip(entry).filter(|_| revision > Revision(0))
+                && !self.is_forged_timer(kind, &entry)
+            {
                 expired.entry(partition).or_default().push(Expired::of(kind, entry));
             }
             revisions.push(revision);
@@ -81,6 +85,11 @@ impl Shard {
             self.effects.push(Effect::ExpiredInTopic(partition, Box::new(step)));
         }
         revisions
+    }
+
+    fn is_forged_timer(&self, kind: KeyKind, entry: &Entry) -> bool {
+        let KeyKind::Slot(Slot::Timer { bytes, .. }) = kind else { return false };
+        self.level() >= Level::FAIR_EXPIRY && entry.value.as_bytes().len() as u64 > bytes.saturating_add(64)
     }
 
     fn holds_expiries_of(&self, partition: &Partition) -> bool {
