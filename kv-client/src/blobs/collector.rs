@@ -20,7 +20,7 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Result},
         keys::Keys,
-        types::{Durability, Revision},
+        types::{Durability, KeyEntry, Revision},
     },
 };
 
@@ -51,11 +51,13 @@ impl Bucket {
     ///
     /// # Errors
     /// As [`Client::delete`](crate::Client::delete). Whatever the outcome, it is safe to collect again.
+    /// `Invalid` names a key of the bucket that has a foreign value.
     pub fn collect_garbage<'a>(&self) -> Collect<'a> {
         Collect {
             bucket: self.clone(),
             is_deep: false,
             is_disk_full: false,
+            foreign: None,
             pieces_max: u64::MAX,
             on_progress: Box::new(drop),
             done: Collected::default(),
@@ -79,12 +81,12 @@ impl Bucket {
                 entries.extend(self.scan(all.to(&own)).limit(more).await?);
             }
             for entry in entries {
-                collect.advance(self.registration_of(&entry)?).await?;
+                collect.visit(&entry).await?;
             }
-            Result::Ok(())
+            collect.foreign.map_or(Ok(()), Err)
         };
         if let Err(error) = collected.await {
-            tracing::warn!(%error, "the blob is written, but the garbage of its bucket stays for now");
+            tracing::warn!(%error, "the blob is written, but some garbage of its bucket stays for now");
         }
     }
 }
@@ -99,6 +101,8 @@ pub struct Collect<'a> {
     is_deep: bool,
     /// A mark was refused. No further one is tried, since each refusal takes a whole deadline.
     is_disk_full: bool,
+    /// The error for the first record that it could not read. It is returned when the other garbage is gone.
+    foreign: Option<Error>,
     pieces_max: u64,
     on_progress: OnProgress<'a>,
     done: Collected,
@@ -131,13 +135,18 @@ impl<'a> Collect<'a> {
         let mut orphans = Vec::new();
         let mut entries = self.bucket.scan(Keys::prefix(self.bucket.registration_key(""))).stream();
         while let Some(entry) = entries.try_next().await? {
-            let registration = self.bucket.registration_of(&entry)?;
-            if self.is_deep && registration.stage == Stage::Orphan {
-                orphans.push(registration);
-            } else {
-                unowned.remove(&registration.upload);
-                self.advance(registration).await?;
+            if self.is_deep
+                && let Ok(orphan @ Registration { stage: Stage::Orphan, .. }) = self.bucket.registration_of(&entry)
+            {
+                orphans.push(orphan);
+                continue;
             }
+
+            // A registration that can't be read may be that of a newer client, so it keeps its pieces too.
+            if let Ok(upload) = self.bucket.upload_of(&entry.key) {
+                unowned.remove(&upload);
+            }
+            self.visit(&entry).await?;
         }
 
         let mut blobs = self.bucket.list("");
@@ -157,7 +166,22 @@ impl<'a> Collect<'a> {
         for upload in unowned {
             self.give_up_unowned(upload).await?;
         }
-        Ok(self.done)
+        self.foreign.map_or(Ok(self.done), Err)
+    }
+
+    /// Advances a registration. If it or its blob's manifest is foreign, the collection goes on with the others.
+    async fn visit(&mut self, entry: &KeyEntry) -> Result<()> {
+        let advanced = match self.bucket.registration_of(entry) {
+            Ok(registration) => self.advance(registration).await,
+            Err(error) => Err(error),
+        };
+        match advanced {
+            Err(error) if error.kind() == ErrorKind::Invalid => {
+                self.foreign.get_or_insert(error);
+                Ok(())
+            }
+            other => other,
+        }
     }
 
     /// Begins the grace of pieces that nothing names, or deletes them if they get none.

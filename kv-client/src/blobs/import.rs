@@ -17,7 +17,7 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::OnceCell;
 
 use super::{
-    BLOBS, Blob, Bucket, PIECE_BYTES, PIECES_AT_ONCE, is_bucket_name, is_conflict,
+    BLOBS, Blob, Bucket, PIECE_BYTES, PIECES_AT_ONCE, is_blob_name, is_bucket_name, is_conflict,
     layout::{UploadId, decode_manifest},
 };
 use crate::{
@@ -46,10 +46,12 @@ impl BlobKey {
     pub(crate) fn of<'a>(key: &'a [u8], value: &Bytes) -> Option<(&'a str, Self)> {
         let (bucket, rest) = str::from_utf8(key.strip_prefix(BLOBS.as_bytes())?).ok()?.split_once('/')?;
         let role = match rest.split_once('/').filter(|_| is_bucket_name(bucket))? {
-            ("o", name) if !name.is_empty() => Self::Manifest(decode_manifest(name, value.clone(), Revision(0))?),
+            ("o", name) if is_blob_name(name) => Self::Manifest(decode_manifest(name, value.clone(), Revision(0))?),
             ("c", piece) => {
-                let (upload, number) = piece.split_once('/')?;
-                Self::Piece(UploadId::parse(upload)?, number.parse().ok()?)
+                let (upload, digits) = piece.split_once('/')?;
+                // A key that ends in `01` or `+1` must not replace the piece 1.
+                let number = digits.parse().ok().filter(|number: &u64| number.to_string() == digits)?;
+                Self::Piece(UploadId::parse(upload)?, number)
             }
             ("u", upload) => Self::Registration(UploadId::parse(upload)?),
             ("t", upload) => Self::Timer(UploadId::parse(upload)?),
@@ -211,5 +213,22 @@ impl BucketImport {
             Err(error) if is_conflict(&error) => Ok(false),
             written => written.map(|_| true),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_no_client_writes_have_no_role() {
+        let manifest = Bytes::from([&[1][..], &[0; 64]].concat());
+        let has_role = |rest: String| BlobKey::of(format!("blobs/b/{rest}").as_bytes(), &manifest).is_some();
+
+        let names = [1_024, 1_025].map(|length| format!("o/{}", "n".repeat(length)));
+        assert_eq!(names.map(has_role), [true, false]);
+
+        let pieces = ["1", "01", "+1"].map(|number| format!("c/{}/{number}", UploadId(0)));
+        assert_eq!(pieces.map(has_role), [true, false, false]);
     }
 }

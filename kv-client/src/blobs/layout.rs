@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use kv_core::codec::{Reader, put_u64, put_u128};
 
-use super::{BLOBS, Blob, Bucket};
+use super::{BLOBS, Blob, Bucket, is_blob_name};
 use crate::{
     api::operations::{get::Get, scan::Scan, transaction::Transaction},
     model::{
@@ -128,7 +128,8 @@ impl Bucket {
             let [VERSION, stage, name @ ..] = &entry.value[..] else { return None };
             let stage =
                 [Stage::Writing, Stage::Garbage, Stage::Orphan].into_iter().find(|known| *known as u8 == *stage)?;
-            Some(Registration { upload, stage, name: str::from_utf8(name).ok()?.to_owned(), revision: entry.revision })
+            let name = str::from_utf8(name).ok().filter(|name| stage == Stage::Orphan || is_blob_name(name))?;
+            Some(Registration { upload, stage, name: name.to_owned(), revision: entry.revision })
         };
         decode().filter(|_| entry.key == self.registration_key(upload)).ok_or_else(|| foreign(&entry.key))
     }

@@ -128,7 +128,7 @@ impl Bucket {
     pub async fn head(&self, name: impl AsRef<str>) -> Result<Option<Blob>> {
         let name = name.as_ref();
         self.check()?;
-        if name.is_empty() || name.len() > NAME_BYTES_MAX {
+        if !is_blob_name(name) {
             return Err(invalid(format!("the blob's name has {} bytes; give it 1 to {NAME_BYTES_MAX}", name.len())));
         }
         let key = self.manifest_key(name);
@@ -228,6 +228,10 @@ impl Bucket {
 
 /// A callback that gets the amount done so far.
 type OnProgress<'a> = Box<dyn FnMut(u64) + Send + 'a>;
+
+fn is_blob_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len())
+}
 
 fn is_bucket_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);

@@ -2,7 +2,7 @@
 //!
 //! A copy reads and writes all bytes, because each piece belongs to one blob.
 
-use std::{fmt, iter};
+use std::{fmt, iter, ops::Range};
 
 use futures_util::{
     StreamExt, TryStreamExt,
@@ -26,6 +26,9 @@ use crate::model::{
 const DELETES_AT_ONCE: usize = 16;
 /// A listing with a delimiter reads so many blobs of one directory. Then a new scan leaps behind the directory.
 const PASSED_MAX: usize = 1_000;
+/// A get of more bytes first reads [`SAMPLES`] random pieces.
+const TRUSTED_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const SAMPLES: usize = 4;
 
 impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -55,6 +58,10 @@ impl ObjectStore for Bucket {
         let meta = meta(download.blob())?;
         options.check_preconditions(&meta)?;
         let range = options.range.map_or(Ok(0..meta.size), |range| range.as_range(meta.size)).map_err(generic)?;
+        if !options.head {
+            self.check_size(download.blob(), &range).await.map_err(failed(path))?;
+        }
+
         let payload = GetResultPayload::Stream(download.range(range.clone()).map_err(failed(path)).boxed());
         Ok(GetResult { payload, meta, range, attributes: Attributes::new(), extensions: Extensions::new() })
     }
@@ -126,6 +133,18 @@ impl Bucket {
         // Callers ask for the root to learn whether it is a file.
         let download = if path.as_ref().is_empty() { None } else { self.get(path).await.map_err(failed(path))? };
         download.ok_or_else(|| Error::NotFound { path: path.to_string(), source: "the blob is absent".into() })
+    }
+
+    /// `GetResult::bytes` allocates the whole range at once, so a manifest with a forged size would abort the process.
+    /// Such a blob lacks nearly all of its pieces.
+    async fn check_size(&self, blob: &Blob, range: &Range<u64>) -> error::Result<()> {
+        if range.end - range.start > TRUSTED_BYTES_MAX {
+            for _ in 0..SAMPLES {
+                let at = fastrand::u64(range.clone());
+                Download::new(self.clone(), blob.clone()).range(at..=at).bytes().await?;
+            }
+        }
+        Ok(())
     }
 
     fn objects(&self, prefix: Option<&Path>, first: &str) -> BoxStream<'static, Result<ObjectMeta>> {

@@ -1,5 +1,6 @@
 //! Blobs on a store in memory, with a paused clock. `cli_data/blobs.rs` runs them on real nodes.
 
+mod forged;
 mod full_disk;
 mod interruptions;
 #[cfg(feature = "object-store")]
