@@ -15,5 +15,6 @@ mod cli_variables;
 mod data_failures;
 mod dependencies;
 mod fake;
+mod forged_topics;
 mod newcomer;
 mod routing;

@@ -43,6 +43,7 @@ mod position;
 mod publish;
 mod purge;
 mod refusals;
+mod repeats;
 mod retries;
 mod subscriber;
 mod transactions;
@@ -164,6 +165,7 @@ impl Topic {
     /// Runs an action until the queue has deleted all messages that it frees. Returns the number of its changes.
     async fn run_and_sweep(&self, partition: &Partition, topic_id: u64, mut action: TopicAction) -> Result<u64> {
         let mut changes = 0;
+        let mut repeats = repeats::Repeats::default();
         loop {
             let has_begun = action == TopicAction::Sweep;
             let result = self.run(partition, topic_id, action).await.map_err(|error| unfinished(error, has_begun))?;
@@ -174,6 +176,7 @@ impl Topic {
             if !needs_sweep {
                 return Ok(changes);
             }
+            repeats.count(self, partition).await?;
             action = TopicAction::Sweep;
         }
     }

@@ -3,7 +3,7 @@
 use futures_util::{TryStreamExt, future::join_all};
 use kv_core::topic::{KeyKind, Partition, Slot, TopicAction, TopicResult};
 
-use super::{BATCH_MAX, Topic, unexpected_result, unfinished};
+use super::{BATCH_MAX, Topic, repeats::Repeats, unexpected_result, unfinished};
 use crate::model::error::Result;
 
 impl Topic {
@@ -75,7 +75,10 @@ impl Purge<'_> {
     }
 
     async fn delete_stored(&mut self) -> Result<()> {
-        while self.send(TopicAction::Purge(self.end)).await? {}
+        let mut repeats = Repeats::default();
+        while self.send(TopicAction::Purge(self.end)).await? {
+            repeats.count(self.topic, self.partition).await?;
+        }
         Ok(())
     }
 
