@@ -26,6 +26,9 @@ use crate::{
     topics::{Expired, prefetch_keys},
 };
 
+/// A trial leaves out a partition with a larger head. Decoding forged heads would cost more than waiting for the disk.
+const TRIAL_HEAD_BYTES_MAX: usize = 64 * 1024;
+
 impl ShardState {
     /// Calls `note` with the key of each record that these commands may read from the tree. Returns whether those records
     /// may name further ones.
@@ -78,7 +81,13 @@ impl ShardState {
                 note(entry_key(key));
                 None
             });
-            Some(decode_record(record?).ok()?.entry)
+            let entry = decode_record(record?).ok()?.entry;
+            if entry.value.as_bytes().len() > TRIAL_HEAD_BYTES_MAX
+                && Partition::of_head(key.as_bytes().clone()).is_some()
+            {
+                return None;
+            }
+            Some(entry)
         };
         for (partition, (actions, expired)) in &partitions {
             prefetch_keys(partition, actions, expired, moment, &mut lookup);

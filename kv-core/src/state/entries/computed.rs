@@ -17,7 +17,7 @@ use crate::{
         level::Level,
         refusal::Refusal,
         topic::{DELAYED_BYTES_MAX, KeyKind, Partition, Slot, TopicResult},
-        types::{Entry, Revision, VALUE_BYTES_MAX, Value},
+        types::{Entry, Key, Revision, VALUE_BYTES_MAX, Value},
     },
     storage::disk::StoreError,
     topics::{Expired, Lookup, PlannedWrite, after_expiry},
@@ -26,6 +26,8 @@ use crate::{
 /// Each command or expiry may write its partition's head again, and a forged head has up to 1 MiB. So an entry that has
 /// read this many bytes of heads leaves its other work on topics to later entries.
 const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// A record up to this size is harmless even if each key of an entry has one.
+const SMALL_RECORD_BYTES: usize = 4 * 1024;
 
 /// The result of the command on a topic, and the revision of each increment.
 type Computed = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
@@ -38,6 +40,13 @@ pub(crate) fn is_oversized_timer(kind: KeyKind, entry: &Entry, level: Level) -> 
     level >= Level::FAIR_EXPIRY && message_bytes as u64 > bytes
 }
 
+/// Whether commands rewrite this record as they do a head, so that it counts for the same bound. Messages and timers
+/// are bounded by their entry, and a head counts when it is read.
+fn extends_a_head(key: &Key) -> bool {
+    let Some((_, kind)) = Partition::of_key(key.as_bytes()) else { return false };
+    !matches!(kind, KeyKind::Head | KeyKind::Message(_) | KeyKind::Slot(_))
+}
+
 impl Writer<'_> {
     /// Whether the entry may work on a further partition, or run a further command on one.
     pub(crate) fn may_read_head(&self) -> bool {
@@ -46,12 +55,13 @@ impl Writer<'_> {
 
     /// Counts the head of a partition whose keys are about to expire. Returns false if they have to stay.
     pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
-        if !self.may_read_head() {
+        let bytes = self.read(partition.head())?.map_or(0, |head| head.entry.value.as_bytes().len());
+
+        // A forger must not be able to delay or reorder the timers of other topics.
+        if bytes > SMALL_RECORD_BYTES && !self.may_read_head() {
             return Ok(false);
         }
-        if let Some(head) = self.read(partition.head())? {
-            *self.head_bytes += head.entry.value.as_bytes().len();
-        }
+        *self.head_bytes += bytes;
         Ok(true)
     }
 
@@ -121,6 +131,11 @@ impl Writer<'_> {
     fn write_planned(&mut self, write: PlannedWrite) -> Result<(), StoreError> {
         let (revision, key, value) = match write {
             PlannedWrite::Put(key, value, ttl) => {
+                let bytes = value.as_bytes().len();
+                if bytes > SMALL_RECORD_BYTES && extends_a_head(&key) {
+                    *self.head_bytes += bytes;
+                    *self.read_bytes += bytes;
+                }
                 (self.put(&key, None, &value, ttl.map(|ttl| self.deadline_after(ttl))), key, Some(value))
             }
             PlannedWrite::PutGroup(key, record) => {

@@ -72,7 +72,11 @@ fn an_entry_works_on_few_huge_heads() {
             set(&mut replica, partition(number).head().clone(), head.clone(), 60_000);
             set(&mut replica, partition(number).message(0), Vec::new(), 1);
         }
-        assert_eq!([(); 3].map(|()| expire(&mut replica, 0).len()), [8, deferred, 0]);
+
+        // The last partition has a small head, and never waits for the others.
+        set(&mut replica, partition(8).head().clone(), Head::default().encode(), 60_000);
+        set(&mut replica, partition(8).message(0), Vec::new(), 1);
+        assert_eq!([(); 3].map(|()| expire(&mut replica, 0).len()), [9, deferred, 0]);
 
         let topic = Some(Box::new(TopicCommand { partition: partition(0), topic_id: 0, action: TopicAction::Sweep }));
         let sweep = Command::Transact(Box::new(Transaction { topic, ..Transaction::default() }));
