@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     contact::Contact,
     frames::NO_SIGN_OF_LIFE,
-    greeting::{greet, padded_hello},
+    greeting::{LARGE_PACKETS_LOST, greet, padded_hello},
     link::{Greeted, Link},
     queue::LaneQueue,
     refusals::{self, Refusals},
@@ -155,6 +155,9 @@ impl LaneTask {
         if self.lane == Lane::Main {
             let missed = Unreached { node: self.to, address: address.to_owned(), reason };
             self.shared.peering.contacts.miss(&missed, addresses, self.shared.view.may_be_off(self.to), clock::now());
+        } else if reason == LARGE_PACKETS_LOST {
+            // A leader that has stepped down sends nothing long any more, so the main connection would never notice.
+            self.shared.peering.contacts.recheck(self.to).notify_waiters();
         }
     }
 
@@ -318,8 +321,10 @@ impl LaneTask {
             }
         };
 
+        let recheck = self.shared.peering.contacts.recheck(self.to);
         let reason = tokio::select! {
             reason = link.send(envelopes) => return Broken::Lost(reason),
+            () = recheck.notified(), if self.lane == Lane::Main => return Broken::Lost(LARGE_PACKETS_LOST.to_owned()),
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
             () = self.shared.peering.until_too_old(level) => self.too_old(level),

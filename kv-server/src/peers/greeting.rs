@@ -24,6 +24,9 @@ const SHORT_GREETING_WAIT: Duration = Duration::from_secs(1);
 /// The time that the long greeting still gets once the short one is answered. A busy peer answers both together.
 const LONG_GREETING_WAIT: Duration = Duration::from_secs(2);
 
+/// The reason for which a greeting fails if only short ones are answered.
+pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large ones are lost; check the MTU of the path";
+
 /// Greets a peer by gRPC. The error says so if only short greetings are answered. The caller limits the time.
 pub(super) async fn greet(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> Greeted {
     let pings = if lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
@@ -33,15 +36,14 @@ pub(super) async fn greet(shared: &Shared, address: &str, to: NodeId, lane: Lane
         Box::pin(Link::by_grpc(&shared.dialer, address, pings, || search_hello(shared, to))).await.is_ok()
     };
 
-    // Only the main connection's reason is reported.
     tokio::select! {
         biased;
         greeted = &mut long => return greeted,
-        true = short, if lane == Lane::Main => {}
+        true = short, if lane != Lane::Snapshot => {}
     }
     match timeout(LONG_GREETING_WAIT, long).await {
         Ok(Ok(greeted)) => Ok(greeted),
-        _ => Err("small packets arrive, but large ones are lost; check the MTU of the path".to_owned()),
+        _ => Err(LARGE_PACKETS_LOST.to_owned()),
     }
 }
 

@@ -6,13 +6,14 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Mutex,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use kv_core::types::{NodeId, Time};
+use tokio::sync::Notify;
 
 use crate::support::locks::lock;
 
@@ -91,9 +92,15 @@ pub(crate) struct PeerContacts {
     was_called: AtomicBool,
     /// The quickest answer of each peer to a greeting.
     greeting_times: Mutex<BTreeMap<NodeId, Duration>>,
+    rechecks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
 }
 
 impl PeerContacts {
+    /// The signal on which the main connection to a peer is made anew, so that its greeting tests the path.
+    pub(crate) fn recheck(&self, peer: NodeId) -> Arc<Notify> {
+        Arc::clone(lock(&self.rechecks).entry(peer).or_default())
+    }
+
     /// Notes that the main connection to a peer is up.
     pub(crate) fn reach(&self, peer: NodeId, address: &str) {
         lock(&self.refused_by).remove(&peer);
@@ -147,6 +154,7 @@ impl PeerContacts {
     /// Forgets the nodes that are no peers any more.
     pub(crate) fn retain(&self, peers: &BTreeSet<NodeId>) {
         lock(&self.absent).retain(|node, _| peers.contains(node));
+        lock(&self.rechecks).retain(|node, _| peers.contains(node));
         lock(&self.reached).retain(|node| peers.contains(node));
         lock(&self.refused_by).retain(|node, _| peers.contains(node));
         lock(&self.greeting_times).retain(|node, _| peers.contains(node));
