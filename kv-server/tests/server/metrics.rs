@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use kv_client::NodeId;
 use kv_proto::v1::{self, kv_client::KvClient};
-use kv_server::{Config, testing::TestCluster};
+use kv_server::{
+    Config,
+    testing::{TestCluster, until},
+};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
@@ -76,6 +79,8 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
     };
     let cluster = TestCluster::start_with(3, None, with_leases).await.unwrap();
     let client = cluster.client().await.unwrap();
+    // On a busy machine a node may count as slow, and would hand over too.
+    until(async || client.admin().set("slow-ms", "0").await).await;
 
     for node in cluster.nodes() {
         let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;
