@@ -1,10 +1,22 @@
-//! Tells whether a cluster has yet to place its preferred leaders.
+//! Tells whether a cluster has yet to raise its level, and to place its preferred leaders.
 
 use kv_core::{cluster_settings::Setting, level::Level};
 
-use super::layout::Layout;
+use super::layout::{Layout, Node};
 
 impl Layout {
+    /// Whether all nodes run this client's version, and nothing keeps the cluster from rising to its level.
+    #[must_use]
+    pub fn is_level_rising(&self) -> bool {
+        let is_upgraded =
+            |node: &Node| node.report.as_ref().is_ok_and(|report| report.version == env!("CARGO_PKG_VERSION"));
+        self.level < Level::NEWEST.0
+            && !self.is_level_held
+            && self.broken_links.is_empty()
+            && self.can_all_nodes_place_leaders()
+            && self.nodes.iter().all(is_upgraded)
+    }
+
     /// Whether the planner may still change preferred leaders, or will once the cluster has reached the level for that.
     /// False if a hold, an older node, a silent node or a broken link keeps the level down.
     #[must_use]
@@ -45,7 +57,8 @@ mod tests {
     fn status() -> v1::StatusResponse {
         let leaders = v1::SettingStatus { name: "leaders".to_owned(), value: "spread".to_owned(), is_set: false };
         let meta = v1::ShardStatus { term: 1, leader: 1, ..Default::default() };
-        v1::StatusResponse { settings: vec![leaders], shards: vec![meta], ..Default::default() }
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        v1::StatusResponse { version, settings: vec![leaders], shards: vec![meta], ..Default::default() }
     }
 
     /// The layout of two nodes at a level. Node 1 gives this answer, or none.
@@ -98,6 +111,20 @@ mod tests {
             let first = v1::StatusResponse { outlook, ..status() };
             let is_placing = layout(Level::LEADER_PLACEMENT, Some(first)).is_placing_leaders();
             assert_eq!(is_placing, expected, "{is_reordering:?}");
+        }
+    }
+
+    #[test]
+    fn the_level_rises_once_all_nodes_run_this_version() {
+        assert!(layout(Level::FOURTH, Some(status())).is_level_rising());
+        assert!(!layout(Level::NEWEST, Some(status())).is_level_rising());
+
+        for (obstacle, first) in [
+            ("a hold", Some(v1::StatusResponse { holds_level: true, ..status() })),
+            ("an older build", Some(v1::StatusResponse { version: "0.1.3".to_owned(), ..status() })),
+            ("a silent node", None),
+        ] {
+            assert!(!layout(Level::FOURTH, first).is_level_rising(), "{obstacle}");
         }
     }
 

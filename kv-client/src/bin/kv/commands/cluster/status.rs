@@ -157,6 +157,9 @@ fn unsettled(layout: &Layout) -> Option<String> {
         return Some([layout.sentences(), notes(layout)].concat().join("; "));
     }
 
+    if layout.is_level_rising() {
+        return Some(format!("the cluster is about to rise to level {}", Level::NEWEST));
+    }
     if layout.is_placing_leaders() {
         let needed = Level::LEADER_PLACEMENT;
         return Some(if layout.level < needed.0 {
