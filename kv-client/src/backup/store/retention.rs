@@ -34,7 +34,7 @@ impl Retention {
     }
 }
 
-/// What the rules know of a backup.
+/// The facts by which the rules judge a backup.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
     pub(super) time: SystemTime,
