@@ -20,6 +20,9 @@ use crate::{
     },
 };
 
+/// The keys of the topic whose records a user forges.
+pub(crate) const FORGED_PREFIX: &[u8] = b"topics/forged/";
+
 /// Fetched lookups that are kept. The oldest gives way.
 const FETCHED_MAX: usize = 64;
 
@@ -112,7 +115,9 @@ impl StateStore for ColdStore {
     }
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.cache.borrow_mut().waits += 1;
+        // A put can name keys that a command of the same entry reads, and no replica can prefetch these.
+        let is_forged = key.get(1..).is_some_and(|name| name.starts_with(FORGED_PREFIX));
+        self.cache.borrow_mut().waits += usize::from(!is_forged);
         self.store.get(tree, key)
     }
 

@@ -72,8 +72,7 @@ impl World {
         let count = inputs.len();
         let refused = late.len() as u64 * self.plan.refuse_micros;
         let panicked = process.turn(local, &mut inputs, &mut outputs).err();
-        // A forged record can name keys that no replica could prefetch.
-        let waited = if self.plan.data.forge_millis == 0 { process.store.end_turn() } else { Ok(()) };
+        let waited = process.store.end_turn();
         inputs.clear();
         self.inputs = inputs;
 

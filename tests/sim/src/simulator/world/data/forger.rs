@@ -1,8 +1,8 @@
 //! A user who writes arbitrary records below `topics/forged/`, locks them, and sends commands that read them.
 //!
 //! Such a topic promises nothing, so the judges of topics don't see it. All other judges do: replicas agree, no node
-//! panics, keys expire, and the other topic keeps its promises. Only the judge of waits for the disk is off in these
-//! runs, because a replica can't prefetch the keys that a put in the same entry names.
+//! panics, keys expire, and the other topic keeps its promises. A turn may wait for the disk only for the keys of
+//! the forged topic.
 //!
 //! *Never produced*: records of more than a few hundred bytes.
 
@@ -22,17 +22,16 @@ use kv_core::{
 use super::{DataEvent, KEYS, key};
 use crate::{
     invariants::facts::TopicStep,
-    simulator::world::{Event, World},
+    simulator::world::{Event, World, cluster::cold_store::FORGED_PREFIX},
 };
 
-const PREFIX: &[u8] = b"topics/forged/";
 const TOPIC_ID: u64 = 7;
 /// Timers without a head start again for ever, so the forger deletes its keys in the end: so many in one call.
 const DELETES_AT_ONCE: usize = 16;
 
 /// Whether a key belongs to the forger's topic.
 pub(crate) fn is_forged(key: &Key) -> bool {
-    key.as_bytes().starts_with(PREFIX)
+    key.as_bytes().starts_with(FORGED_PREFIX)
 }
 
 pub(crate) fn forged_partition() -> Partition {
@@ -106,7 +105,7 @@ fn extra(rng: &mut Rng) -> Extra {
 fn record(rng: &mut Rng, partition: &Partition) -> (Key, Value) {
     let id = &TOPIC_ID.to_le_bytes()[..];
     let numbers = [(); 3].map(|()| rng.u8(..4));
-    let (key, mut record) = match rng.u32(..10) {
+    let (key, mut record) = match rng.u32(..12) {
         0 | 1 => (partition.head().clone(), head(rng).encode()),
         2 => (partition.extra(), extra(rng).encode()),
         3 => (partition.slot(slot(rng)), timer_record(&numbers[rng.usize(..3)..])),
@@ -114,6 +113,8 @@ fn record(rng: &mut Rng, partition: &Partition) -> (Key, Value) {
         5 | 6 => (partition.slot(slot(rng)), [b"\xffTT1", id, &[2], &numbers].concat()),
         7 => (partition.pin(number(rng)), [b"\xffTP1", id, &numbers[..2]].concat()),
         8 => (partition.group(&group()), [b"\xffTG1", &numbers[..2], &[0]].concat()),
+        9 => (partition.index(), [b"\xffTN1", id, &numbers[..2], &[1, 0, numbers[2]]].concat()),
+        10 => (partition.page(0), [b"\xffTS1", id, &[1], &numbers[..2]].concat()),
         _ => (partition.message(number(rng)), numbers.to_vec()),
     };
     if rng.u32(..10) == 0 {
@@ -123,7 +124,7 @@ fn record(rng: &mut Rng, partition: &Partition) -> (Key, Value) {
 }
 
 fn action(rng: &mut Rng, message: Value) -> TopicAction {
-    match rng.u32(..10) {
+    match rng.u32(..12) {
         0 | 1 => TopicAction::Append(vec![message]),
         2 => TopicAction::Publish(Publishing { messages: vec![message], delay: Some(ttl(rng)), id: None }),
         3 | 4 => TopicAction::Claim { group: group(), count: rng.u32(..4), visibility: ttl(rng) },
@@ -131,6 +132,8 @@ fn action(rng: &mut Rng, message: Value) -> TopicAction {
         6 => TopicAction::Configure(limits(rng)),
         7 => TopicAction::Rewind(group(), number(rng)),
         8 => TopicAction::Purge(number(rng)),
+        9 => TopicAction::Skip(group(), number(rng)),
+        10 => TopicAction::Sweep,
         _ => TopicAction::Cancel { end: number(rng), slots: vec![slot(rng)] },
     }
 }
@@ -202,7 +205,7 @@ impl World {
     /// In the quiet phase: the forger deletes its keys.
     pub(super) fn end_forgery(&mut self) {
         let limit = self.now + self.plan.quiet_micros_max;
-        let range = KeyRange::prefix(PREFIX);
+        let range = KeyRange::prefix(FORGED_PREFIX);
         while self.plan.data.forge_millis > 0 && self.failure.is_none() && self.now < limit {
             self.take_effects();
             let mut transaction = self.unique_transaction(&forged_partition());
