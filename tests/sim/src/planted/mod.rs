@@ -43,7 +43,7 @@ const BUGS: &str = "tests/sim/bugs";
 const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The values of `search`. All but the first are options of `sim`.
-pub const SEARCHES: [&str; 11] = [
+pub const SEARCHES: [&str; 12] = [
     "seeds",
     "overload",
     "changes",
@@ -55,6 +55,7 @@ pub const SEARCHES: [&str; 11] = [
     "backups",
     "topics",
     "pauses",
+    "troubles",
 ];
 
 /// A bug, as its file describes it.

@@ -23,7 +23,7 @@ use clap::Parser;
 use kv_sim::simulator::{
     plan::{Options, Plan},
     report::{Report, points_reached::Reach, trace::Trace},
-    scenarios::{changes, limits, pauses},
+    scenarios::{changes, limits, pauses, troubles},
 };
 
 use self::{
@@ -132,6 +132,10 @@ struct Arguments {
     /// in turn.
     #[arg(long)]
     pauses: bool,
+    /// Judges that shards commit and keys expire while troubles last, with all features in use; the seeds take the
+    /// scenarios in turn.
+    #[arg(long)]
+    troubles: bool,
     /// With `--networks`: the first network.
     #[arg(long, default_value_t = 0)]
     from: usize,
@@ -181,6 +185,9 @@ fn main() -> ExitCode {
     }
     if arguments.pauses {
         return scenarios::play_all(&arguments, "--pauses", pauses::run);
+    }
+    if arguments.troubles {
+        return scenarios::play_all(&arguments, "--troubles", troubles::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);

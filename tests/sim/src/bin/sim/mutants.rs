@@ -14,7 +14,7 @@ use std::{
 
 use kv_sim::{
     planted::{self, Bug, SEARCHES, VARIABLE},
-    simulator::scenarios::{changes, limits, pauses},
+    simulator::scenarios::{changes, limits, pauses, troubles},
 };
 
 use super::out::say;
@@ -154,6 +154,7 @@ impl Variant {
             ("changes", None) => command.args(["--runs", &(CONTROL_RUNS * changes::SEEDS_FOR_ALL).to_string()]),
             ("limits", None) => command.args(["--runs", &(CONTROL_RUNS * limits::SEEDS_FOR_ALL).to_string()]),
             ("pauses", None) => command.args(["--runs", &(CONTROL_RUNS * pauses::SEEDS_FOR_ALL).to_string()]),
+            ("troubles", None) => command.args(["--runs", &(CONTROL_RUNS * troubles::SEEDS_FOR_ALL).to_string()]),
             (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
         };
         let output = command.stderr(Stdio::inherit()).output().ok()?;

@@ -1,8 +1,5 @@
 //! No key goes early (ours): between the call that gives a key its time to live and the key's expiry, at least that time
 //! passes on the fastest clock of the run. A clock that jumps forward may add one step of a node's steady clock.
-//!
-//! Expiry is late by a bounded time (ours): whatever clients do, a key goes within two seconds of its deadline. Faults
-//! stop a shard's time, so only runs without them are judged.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +10,6 @@ use kv_core::{
 
 /// The name of the property.
 pub const NAME: &str = "no key goes early";
-/// The name of the second property.
-pub const LATENESS: &str = "expiry is late by a bounded time";
-const LATE_MICROS_MAX: u64 = 2_000_000;
 
 /// The times to live of all keys.
 #[derive(Debug, Default)]
@@ -42,20 +36,6 @@ impl Expiry {
     pub fn passed_at_most(&self, since: u64, micros: u64, rate_ppm: u64) -> u64 {
         let jumps = self.jumps.iter().filter(|jump| **jump >= since).count() as u64;
         ((micros - since) * rate_ppm).div_ceil(1_000_000) + jumps * STEADY_STEP_MICROS_MAX
-    }
-
-    /// Judges the keys that still wait for their deadlines at this time.
-    ///
-    /// # Errors
-    /// If one is too late.
-    pub fn none_is_late(&self, micros: u64, waits: impl Fn(&Key) -> bool) -> Result<(), String> {
-        for (key, (called, ttl)) in &self.timed {
-            let late_micros = micros.saturating_sub(called + 1_000 * ttl.millis());
-            if late_micros > LATE_MICROS_MAX && waits(key) {
-                return Err(format!("{key:?} is still there {late_micros} us after its deadline"));
-            }
-        }
-        Ok(())
     }
 
     /// A key has expired. No clock runs faster than `rate_ppm` millionths of true time.

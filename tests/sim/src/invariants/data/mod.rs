@@ -3,6 +3,7 @@
 pub mod atomic;
 pub mod backup;
 pub mod expiry;
+pub mod lateness;
 pub mod scan;
 pub mod spread;
 pub mod topics;

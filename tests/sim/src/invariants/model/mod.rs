@@ -33,13 +33,24 @@ use kv_core::{
     shard_map::{Arc, ShardMap, ShardRow},
     state::{record::StateHeader, sessions::SessionBounds},
     topic::Partition,
-    types::{Digest, Key, LogIndex, META_SHARD, ShardId, Term, Ttl},
+    types::{Digest, Key, LogIndex, LogTime, META_SHARD, ShardId, Term, Ttl},
     watch::Event,
 };
 use kv_judge::{consistency::Violation, history::Moment};
 
 use self::{meta::Meta, shard::Shard};
 use super::facts::{AppliedCommand, Fact, Place, TopicRun, TopicStep};
+
+/// A deadline that its shard has not expired yet.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline<'a> {
+    /// Its key.
+    pub key: &'a Key,
+    /// Its time on the shard's clock.
+    pub at: LogTime,
+    /// The last time in the shard's log.
+    pub shard_time: LogTime,
+}
 
 /// The index of the first state of a founded shard.
 const FOUNDED: LogIndex = LogIndex(1);
@@ -256,6 +267,18 @@ impl Model {
             State::Users(users) => users.key_with_deadline(),
             State::Meta(_) => None,
         })
+    }
+
+    /// All deadlines that no shard has expired yet.
+    #[must_use]
+    pub fn deadlines(&self) -> Vec<Deadline<'_>> {
+        let mut deadlines = Vec::new();
+        for past in self.shards.values() {
+            if let State::Users(users) = &past.state {
+                deadlines.extend(users.deadlines());
+            }
+        }
+        deadlines
     }
 
     /// Describes a lock that is held or listed.

@@ -12,3 +12,4 @@ pub mod overload;
 pub mod pauses;
 pub mod recovery;
 pub mod restores;
+pub mod troubles;

@@ -238,7 +238,7 @@ impl World {
     }
 
     /// Each node's view of a shard, for the message of a failure.
-    fn looks_of(&self, shard: ShardId) -> String {
+    pub(crate) fn looks_of(&self, shard: ShardId) -> String {
         let mut out = String::new();
         for (node, machine) in self.machines.iter().enumerate() {
             match machine.shard_status(shard) {

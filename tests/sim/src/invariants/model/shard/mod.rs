@@ -102,6 +102,11 @@ impl Shard {
         timed.chain(self.rows.iter().map(|(_, key)| key)).find(|key| self.owns(key))
     }
 
+    pub(super) fn deadlines(&self) -> impl Iterator<Item = super::Deadline<'_>> {
+        let own = self.rows.iter().filter(|(_, key)| self.owns(key));
+        own.map(|(at, key)| super::Deadline { key, at: *at, shard_time: self.header.time })
+    }
+
     fn owns(&self, key: &Key) -> bool {
         self.has(ring::position(key.as_bytes()))
     }

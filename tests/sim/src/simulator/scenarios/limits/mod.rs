@@ -7,7 +7,7 @@ mod deletes;
 mod expiry;
 mod scans;
 mod steps;
-mod timers;
+pub(super) mod timers;
 mod transactions;
 mod watches;
 

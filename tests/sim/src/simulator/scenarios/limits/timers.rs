@@ -14,6 +14,7 @@ use super::{
     steps::{leader, until_answered, write},
     transactions::tags,
 };
+use crate::invariants::data::lateness::LATE_MICROS_MAX;
 use crate::simulator::{
     plan::Plan,
     scenarios::changes::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value},
@@ -32,10 +33,9 @@ fn ttl(micros: u64) -> Ttl {
     Ttl::from_millis(micros / 1_000).expect("the times are short")
 }
 
-/// Stops the ordinary clients, and creates a partition in [`SHARD`].
-fn create_partition(stage: &mut Stage) -> Result<Partition, &'static str> {
+/// Creates a partition in [`SHARD`].
+pub(crate) fn create_partition(stage: &mut Stage) -> Result<Partition, &'static str> {
     stage.until("the shard has level 5", |world| world.observer.level(SHARD) >= Some(Level::FAIR_EXPIRY))?;
-    stage.world.closing = true;
 
     let arc = stage.world.observer.header(SHARD).and_then(|header| header.arc).ok_or("the shard has an arc")?;
     let topic = Name::new("t").expect("it is a name");
@@ -60,7 +60,7 @@ fn send(stage: &mut Stage, partition: &Partition, action: TopicAction) -> Result
 }
 
 /// Sends delayed messages, and returns whether they are stored a tenth of a second later.
-fn publish(stage: &mut Stage, partition: &Partition, messages: Vec<Value>, delay_micros: u64) -> bool {
+pub(crate) fn publish(stage: &mut Stage, partition: &Partition, messages: Vec<Value>, delay_micros: u64) -> bool {
     let action = TopicAction::Publish(Publishing { messages, delay: Some(ttl(delay_micros)), id: None });
     let Ok(request) = send(stage, partition, action) else { return false };
     stage.pass(SECOND / 10);
@@ -82,6 +82,7 @@ pub(crate) fn lasting_locks(plan: &mut Plan) {
 /// Transactions that only read keep locks on ever new keys of a partition. Its timers must fire, a later key of
 /// the shard must expire, and a publish must get through.
 pub(crate) fn readers_lock_a_partition(stage: &mut Stage) -> Reached {
+    stage.world.closing = true;
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("readers");
     let [(_, own_tag), other] = tags(stage.world)?;
@@ -92,10 +93,11 @@ pub(crate) fn readers_lock_a_partition(stage: &mut Stage) -> Reached {
         publish(stage, &partition, messages, due - stage.world.now);
     }
     write(stage, key(own_tag, 0), Action::PutWithTtl(Value::default(), ttl(SECOND)))?;
+    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
 
     let readers = rng.usize(10..16);
     read_for(stage.world, &partition, other, readers, 3 * SECOND)?;
-    stage.world.judge_lateness(|_| true);
+    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
 
     let messages = small_messages(stage.world);
     let request = send(stage, &partition, TopicAction::Append(messages))?;
@@ -155,6 +157,7 @@ pub(crate) fn small_disk(plan: &mut Plan) {
 /// Delayed messages fill the disk, and come due together. The node must keep the room for deletes, and a later key must
 /// expire. With a larger disk, all messages must arrive.
 pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
+    stage.world.closing = true;
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("large values");
     stage.world.machines[0].disk.set_bytes_max(Some(rng.u64(14..20) * MIB));
@@ -167,6 +170,7 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
     }
     let lease = key(0, 0);
     write(stage, lease.clone(), Action::PutWithTtl(Value::default(), ttl(due + 2 * SECOND - stage.world.now)))?;
+    stage.world.judge_lateness(LATE_MICROS_MAX, |key| *key == lease);
 
     let mut refusals = 0;
     while refusals < 20 {
@@ -186,16 +190,18 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
     {
         stage.world.fail("due messages leave room for deletes", "half of the reserve is gone".to_owned());
     }
-    stage.world.judge_lateness(|key| *key == lease);
+    stage.world.judge_lateness(LATE_MICROS_MAX, |key| *key == lease);
 
     stage.world.machines[0].disk.set_bytes_max(None);
+    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
     stage.pass(5 * SECOND);
-    stage.world.judge_lateness(|_| true);
+    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
     Ok(())
 }
 
 /// Large values are put under the keys of timers that claim to be empty. They must expire as other keys do.
 pub(crate) fn forged_timers(stage: &mut Stage) -> Reached {
+    stage.world.closing = true;
     create_partition(stage)?;
     let record = Value::new(timer_record(&[0; 1_000])).expect("the record is short");
     let keys: Vec<Key> = (0..32).map(|number| forged_partition().slot(Slot::Timer { number, bytes: 0 })).collect();

@@ -37,6 +37,7 @@ use crate::{
             atomic::{self, Atomic},
             backup::BackupJudge,
             expiry::{self, Expiry},
+            lateness::{self, Lateness},
             spread::Spread,
             topics::TopicJudge,
             watch,
@@ -91,6 +92,7 @@ pub(crate) struct DataClients {
     /// The number of transactions over shards that callers have heard to be committed.
     pub(crate) commits: u64,
     expiry: Expiry,
+    lateness: Lateness,
     /// The tables that nodes have frozen, as long as something holds them.
     tables: Vec<Weak<Memtable>>,
     /// Committed entries were lost, so only the model judges.
@@ -116,6 +118,7 @@ impl DataClients {
             backups: BackupJudge::default(),
             commits: 0,
             expiry: Expiry::default(),
+            lateness: Lateness::default(),
             tables: Vec::new(),
             is_after_loss: false,
             keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::KEPT_DEADLINES,
@@ -296,12 +299,13 @@ impl World {
         }
     }
 
-    /// Fails the run if one of these keys is still there long after its deadline. No fault may have delayed it.
-    pub(crate) fn judge_lateness(&mut self, is_judged: impl Fn(&Key) -> bool) {
-        self.take_effects();
-        let exists = |key: &Key| self.data.versions.of(key).last().is_some_and(|version| version.exists());
-        if let Err(what) = self.data.expiry.none_is_late(self.now, |key| is_judged(key) && exists(key)) {
-            self.fail(expiry::LATENESS, what);
+    /// Fails the run if one of these keys is still there so long after its deadline. It takes an earlier call to learn
+    /// when a key is due.
+    pub(crate) fn judge_lateness(&mut self, late_micros_max: u64, is_judged: impl Fn(&Key) -> bool) {
+        let mut deadlines = self.observer.deadlines();
+        deadlines.retain(|deadline| is_judged(deadline.key));
+        if let Err(what) = self.data.lateness.look(self.now, &deadlines, late_micros_max) {
+            self.fail(lateness::NAME, what);
         }
     }
 

@@ -102,6 +102,17 @@ impl World {
         }
     }
 
+    /// Resets a connection, and makes a new one at once. The shell reports no loss of the peer then.
+    pub(crate) fn renew_connection(&mut self, node: usize, other: usize) {
+        let starts = (self.machines[node].start, self.machines[other].start);
+        let is_connected = self.membership.contacts.of(node, other).is_some_and(|contact| contact.starts == starts);
+        if is_connected && self.machines[other].process.is_some() {
+            let peer = NodeId(other as u64 + 1);
+            self.give(node, Input::Undelivered { to: peer, shard: None });
+            self.give(node, Input::Contact { peer, level: Some(self.machines[other].build) });
+        }
+    }
+
     /// Ends all connections to a node, and all of its own.
     pub(crate) fn reset_connections_of(&mut self, node: usize) {
         for (from, to) in self.peer_links_of(node) {

@@ -211,6 +211,12 @@ impl Observer {
         self.checkers.model().key_with_deadline()
     }
 
+    /// All deadlines that no shard has expired yet.
+    #[must_use]
+    pub fn deadlines(&self) -> Vec<crate::invariants::model::Deadline<'_>> {
+        self.checkers.model().deadlines()
+    }
+
     /// Describes a lock that is held or listed.
     #[must_use]
     pub fn left_of_a_transaction(&self) -> Option<String> {

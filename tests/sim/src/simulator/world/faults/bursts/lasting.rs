@@ -35,7 +35,7 @@ impl World {
     }
 
     /// Puts the nodes into sites, where they stay until the next such burst or the quiet phase.
-    pub(super) fn draw_sites(&mut self) {
+    pub(crate) fn draw_sites(&mut self) {
         let rng = &mut self.bursts.rng;
         let sites: Vec<u64> = (0..rng.usize(2..=3)).map(|_| rng.u64(..50_000)).collect();
         let positions = self.machines.iter().map(|_| sites[rng.usize(..sites.len())]).collect();

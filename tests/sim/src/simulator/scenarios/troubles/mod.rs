@@ -1,0 +1,104 @@
+//! Bounds on stalls and on late expiry while all features are in use.
+//!
+//! An ordinary run may leave a shard without a majority, so it can demand progress only after its faults. In these runs
+//! a healthy majority always remains, and [`progress`] judges them all the time. Clients use transactions, watches,
+//! topics and backups, a user forges records, shards split, and nodes join and drain. All checks of an ordinary run
+//! judge them too.
+
+mod full_disks;
+mod one_node;
+mod progress;
+
+use self::progress::Progress;
+use super::changes::{
+    Played,
+    stage::{Reached, SECOND, Stage},
+};
+use crate::{
+    invariants::data::lateness::LATE_MICROS_MAX,
+    simulator::{
+        plan::{Backups, Data, Members, Options, Plan, Storage, Workload},
+        report::trace::Trace,
+        world::World,
+    },
+};
+
+/// A scenario: its name, its changes of the plan, and its course.
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+
+const SCENARIOS: &[Scenario] = &[
+    ("one node has one trouble after the other", changing_members, |stage| one_node::troubles(stage, 1)),
+    ("one node has two troubles at a time", changing_members, |stage| one_node::troubles(stage, 2)),
+    ("busy clients meet keys that are due", busy_clients, no_faults),
+    ("delayed messages come due while some disks are nearly full", full_disks::small_log, full_disks::due_messages),
+];
+
+/// So many seeds in a row play each scenario once.
+pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
+
+/// Plays the scenario of a seed, and judges the run.
+#[must_use]
+pub fn run(seed: u64, trace: Trace) -> Played {
+    let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
+    let mut plan = all_features(seed);
+    adjust(&mut plan);
+
+    let mut world = World::new(plan, trace);
+    let mut stage = Stage::new(&mut world);
+    let missed = stage.begin().and_then(|()| play(&mut stage)).err();
+    Played { name, failure: world.end().0.failure, missed }
+}
+
+/// A plan without faults, and with the timeouts of production.
+fn all_features(seed: u64) -> Plan {
+    let mut plan = Plan::draw(seed, Options { light: true, sim_secs: Some(60) });
+    let mut rng = plan.stream("all features");
+
+    plan.shards = rng.u64(2..=4);
+    plan.storage = Storage::MIXED;
+    plan.settings.checkpoint_ticks = [100, 400][rng.usize(..2)];
+    plan.settings.kept_bytes_max = [16 << 10, 16 << 20][rng.usize(..2)];
+    plan.settings.disk_reserve_bytes = 2 << 20;
+    plan.draw_leases();
+    plan.draw_cold_reads();
+
+    plan.workload = Workload { value_bytes_max: 2_000, async_percent: 20, old_reads_percent: 20, ..plan.workload };
+    plan.data = Data {
+        operations_per_second: 10,
+        watches: 1,
+        ttl_millis_max: 3_000,
+        spread_percent: 50,
+        partitions: 1,
+        forge_millis: 300,
+        ..Data::default()
+    };
+    plan.backups =
+        Backups { operators: 1, pause_micros_max: 20 * SECOND, delay_micros_max: 30_000, lopsided_percent: 0 };
+    plan
+}
+
+/// Only the planner moves replicas. An operator might leave a shard so few that it needs every one.
+fn changing_members(plan: &mut Plan) {
+    let mut rng = plan.stream("changing members");
+    plan.nodes = [3, 3, 4, 5][rng.usize(..4)];
+    plan.replication = if plan.nodes == 5 && rng.bool() { 5 } else { 3 };
+    plan.members = Members {
+        joins: rng.u64(..2),
+        splits: rng.u64(..3),
+        stands: [0.0, 2.0][rng.usize(..2)],
+        settings: [0.0, 6.0][rng.usize(..2)],
+        has_zones: true,
+        ..Members::default()
+    };
+}
+
+fn busy_clients(plan: &mut Plan) {
+    plan.faults_micros = 15 * SECOND;
+    plan.data = Data { operations_per_second: 60, publish_millis: 200, forge_millis: 50, ..plan.data };
+}
+
+fn no_faults(stage: &mut Stage) -> Reached {
+    let micros = stage.world.plan.faults_micros;
+    Progress::new(LATE_MICROS_MAX).watch(stage.world, micros);
+    Ok(())
+}

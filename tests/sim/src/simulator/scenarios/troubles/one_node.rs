@@ -1,0 +1,161 @@
+//! One node has troubles that last longer than a shard may stall. The others are healthy, but may be far apart.
+
+use fastrand::Rng;
+
+use super::progress::{LOOK_MICROS, Progress, STALL_MICROS_MAX};
+use crate::{
+    invariants::data::lateness::LATE_MICROS_MAX,
+    simulator::{
+        scenarios::changes::stage::{Reached, SECOND, Stage},
+        world::{World, faults::bursts::slowness::Slow},
+    },
+};
+
+#[derive(Clone, Copy, Debug)]
+enum Trouble {
+    /// Its links lose long messages.
+    LongLoss,
+    /// Its links lose all messages.
+    Cut,
+    /// Its connections are reset again and again.
+    Resets,
+    CrashLoop,
+    PowerCut,
+    Frozen,
+    HungDisk,
+    FullDisk,
+    Slow,
+}
+
+impl Trouble {
+    const ALL: [Self; 9] = [
+        Self::LongLoss,
+        Self::Cut,
+        Self::Resets,
+        Self::CrashLoop,
+        Self::PowerCut,
+        Self::Frozen,
+        Self::HungDisk,
+        Self::FullDisk,
+        Self::Slow,
+    ];
+}
+
+/// The node with the troubles.
+struct Victim {
+    node: usize,
+    rng: Rng,
+}
+
+/// Gives one node so many troubles at a time.
+pub(super) fn troubles(stage: &mut Stage, at_once: usize) -> Reached {
+    let world = &mut *stage.world;
+    let mut rng = world.plan.stream("troubles");
+    let mut victim = Victim { node: rng.usize(..world.plan.nodes as usize), rng: rng.fork() };
+    let mut progress = Progress::new(STALL_MICROS_MAX + LATE_MICROS_MAX);
+
+    while world.now < world.plan.faults_micros && world.failure.is_none() {
+        if rng.bool() {
+            world.draw_sites();
+        }
+        progress.watch(world, rng.u64(SECOND..3 * SECOND));
+        victim.take_leaderships(world);
+        progress.watch(world, rng.u64(..2 * SECOND));
+
+        let end = world.now + rng.u64(15 * SECOND..25 * SECOND);
+        let troubles = rng.choose_multiple(Trouble::ALL, at_once);
+        for trouble in &troubles {
+            victim.begin(world, *trouble, end);
+        }
+        while world.now < end && world.failure.is_none() {
+            for trouble in &troubles {
+                victim.repeat(world, *trouble);
+            }
+            progress.watch(world, LOOK_MICROS);
+        }
+        victim.heal(world);
+    }
+    Ok(())
+}
+
+impl Victim {
+    /// An operator makes it the leader of most shards. After its first trouble it would seldom lead otherwise.
+    fn take_leaderships(&mut self, world: &mut World) {
+        for shard in world.shards() {
+            if let Some(leader) = world.leader_of(shard)
+                && self.rng.u32(..4) > 0
+            {
+                world.ask_for_transfer(leader, shard, world.machines[self.node].id());
+            }
+        }
+    }
+
+    /// All its links, those of one direction, or any of them.
+    fn draw_links(&mut self, world: &mut World) -> Vec<(usize, usize)> {
+        let mut links = world.peer_links_of(self.node);
+        match self.rng.u32(..4) {
+            0 => links.retain(|(from, _)| *from == self.node),
+            1 => links.retain(|(_, to)| *to == self.node),
+            2 => links.retain(|_| self.rng.bool()),
+            _ => {}
+        }
+        world.trace.tell(world.now, || format!("TROUBLE on the links {links:?}, from 0"));
+        links
+    }
+
+    fn begin(&mut self, world: &mut World, trouble: Trouble, end: u64) {
+        let node = self.node;
+        world.trace.tell(world.now, || format!("TROUBLE {trouble:?} of n{} until {end}", node + 1));
+
+        match trouble {
+            Trouble::LongLoss => {
+                let links = self.draw_links(world);
+                world.network.limit_length(&links, 1_400);
+            }
+            Trouble::Cut => {
+                let links = self.draw_links(world);
+                world.network.cut_all(&links);
+            }
+            Trouble::PowerCut => {
+                world.stop(node, true, "crashed");
+                world.schedule_start(node, end - world.now);
+            }
+            Trouble::Frozen => world.machines[node].paused_until = end,
+            Trouble::HungDisk => world.machines[node].stalled_until = end,
+            Trouble::FullDisk => {
+                let free_bytes = self.rng.u64(..world.plan.settings.disk_reserve_bytes);
+                world.machines[node].bound_free_bytes(Some(free_bytes));
+            }
+            Trouble::Slow => world.set_slow(node, Slow::ALL[self.rng.usize(..Slow::ALL.len())], true),
+            Trouble::Resets | Trouble::CrashLoop => {}
+        }
+    }
+
+    /// Between two looks of the judge: the troubles that strike again and again.
+    fn repeat(&mut self, world: &mut World, trouble: Trouble) {
+        match trouble {
+            Trouble::Resets => {
+                for (from, to) in world.peer_links_of(self.node) {
+                    match self.rng.u32(..4) {
+                        0 => world.reset_connection(from, to),
+                        1 => world.renew_connection(from, to),
+                        _ => {}
+                    }
+                }
+            }
+            Trouble::CrashLoop if world.machines[self.node].runs() && self.rng.u32(..6) == 0 => {
+                world.stop(self.node, false, "killed");
+                world.schedule_start(self.node, self.rng.u64(..SECOND));
+            }
+            _ => {}
+        }
+    }
+
+    fn heal(&self, world: &mut World) {
+        world.network.heal();
+        world.machines[self.node].bound_free_bytes(None);
+        for how in Slow::ALL {
+            world.set_slow(self.node, how, false);
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Judges that shards commit, and that keys expire, while a trouble lasts.
+//!
+//! A shard may get no write of a client for long. So the judge opens a session in each shard now and then, which takes
+//! a commit, and which a node accepts as long as it has room for deletes.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    io::Operation,
+    node::Role,
+    topic::Expired,
+    types::{META_SHARD, RequestId, ShardId, UserId},
+};
+
+use crate::simulator::{scenarios::changes::stage::SECOND, world::World};
+
+const COMMITS: &str = "a shard whose healthy majority can talk commits again within 10 s";
+pub(super) const STALL_MICROS_MAX: u64 = 10 * SECOND;
+pub(super) const LOOK_MICROS: u64 = SECOND / 2;
+
+pub(super) struct Progress {
+    late_micros_max: u64,
+    /// Whether delayed messages may wait for room on a disk.
+    pub(super) lacks_room: bool,
+    /// When each shard last answered a probe, or was first seen.
+    committed_at: BTreeMap<ShardId, u64>,
+    probes: Vec<(ShardId, RequestId)>,
+}
+
+impl Progress {
+    pub(super) fn new(late_micros_max: u64) -> Self {
+        Self { late_micros_max, lacks_room: false, committed_at: BTreeMap::new(), probes: Vec::new() }
+    }
+
+    /// Lets time pass, and fails the run if a shard stalls or a key is late.
+    pub(super) fn watch(&mut self, world: &mut World, micros: u64) {
+        let end = world.now + micros;
+        while world.now < end && world.failure.is_none() {
+            self.send_probes(world);
+            world.run_until(end.min(world.now + LOOK_MICROS));
+
+            self.judge_commits(world);
+            world.judge_lateness(self.late_micros_max, |key| !self.lacks_room || Expired::appended_bytes(key) == 0);
+        }
+    }
+
+    fn send_probes(&mut self, world: &mut World) {
+        for shard in world.shards().into_iter().filter(|shard| *shard != META_SHARD) {
+            self.committed_at.entry(shard).or_insert(world.now);
+
+            // A deposed leader may not know of its successor.
+            for node in 0..world.machines.len() {
+                if world.machines[node].shard_status(shard).is_some_and(|status| status.role == Role::Leader) {
+                    let request = world.ask_for_answer(node, shard, Operation::OpenSession(UserId::NOBODY, None));
+                    self.probes.push((shard, request));
+                }
+            }
+        }
+    }
+
+    fn judge_commits(&mut self, world: &mut World) {
+        self.probes.retain(|(shard, request)| {
+            let answer = world.take_answer(*request);
+            if let Some(Ok(_)) = answer {
+                self.committed_at.insert(*shard, world.now);
+            }
+            answer.is_none()
+        });
+
+        for (shard, at) in &self.committed_at {
+            if world.now > at + STALL_MICROS_MAX {
+                world.fail(COMMITS, format!("shard {shard} last committed at {at}; {}", world.looks_of(*shard)));
+            }
+        }
+    }
+}
