@@ -148,7 +148,10 @@ impl Node {
                 coordinator.step_answered(from, number, *result, &mut shards, &mut cx);
             }
 
-            PeerMessage::Ping(ping) => self.pings.pinged(from, ping, &mut surroundings.lend(outputs)),
+            PeerMessage::Ping(ping) => {
+                surroundings.health.room.note_grant(from, ping.timer_bytes);
+                self.pings.pinged(from, ping, &mut surroundings.lend(outputs));
+            }
             PeerMessage::Pong(pong) => self.pings.answered(from, pong, surroundings.clock.steady()),
 
             PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &surroundings.map, outputs),

@@ -3,13 +3,14 @@
 //! One expiry is under way at a time, and nothing that clients send holds it up. Past its size keys go late, the oldest
 //! first. A full expiry is followed by the next as soon as it is applied, unless the node refuses deletes.
 //!
-//! A delayed message is written a second time when it is due. So it waits while the leader's disk has no room for it.
+//! A delayed message is written a second time when it is due. So it waits while the leader, or a majority of the
+//! replicas, has no room for it.
 
 use super::{consensus::Consensus, machine::Machine, requests::Requests};
 use crate::{
     model::{
         command::Command,
-        types::{Key, LogTime},
+        types::{Key, LogTime, NodeId},
     },
     state::{Due, EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::StoreError,
@@ -59,7 +60,8 @@ pub(super) fn queue_due(
     // A restore pauses expiry, but the time is still noted below.
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
         let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_shard();
-        match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, appended_bytes_max(cx), cx))? {
+        let bytes_max = appended_bytes_max(consensus, cx);
+        match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, bytes_max, cx))? {
             Ok(found) => (due, search.misses) = (found, 0),
             Err(miss) => {
                 point!(ExpiryWaitedForAFetch);
@@ -73,7 +75,10 @@ pub(super) fn queue_due(
 
     let Some(state) = machine.state() else { return Ok(()) };
     let now = machine.time(cx);
-    cx.pressure.disk.take_for_timers(due.appended_bytes);
+    if due.appended_bytes > 0 {
+        cx.pressure.disk.take_for_timers(due.appended_bytes);
+        voting_nodes(consensus).for_each(|node| cx.health.room.take(node, due.appended_bytes));
+    }
 
     // A row that the last expiry has left in place may have met a lock that no search has seen.
     let repeated = due.rows.iter().take_while(|row| Some(*row) <= search.last_rows.last());
@@ -98,10 +103,21 @@ pub(super) fn queue_due(
 
 /// The bytes of delayed messages at which an expiry ends. All shards of the node may have one under way, also those
 /// that other nodes lead. So each gets an equal part of the room.
-fn appended_bytes_max(cx: &Context<'_>) -> u64 {
+fn appended_bytes_max(consensus: &Consensus, cx: &Context<'_>) -> u64 {
+    let peers = &cx.health.room;
+    let has_room = |replica| consensus.node_of(replica).is_none_or(|node| !peers.is_full(node));
+    if !consensus.configuration().is_majority(has_room) {
+        return 0;
+    }
+
+    let granted_bytes = voting_nodes(consensus).map(|node| peers.bytes(node)).min().unwrap_or(u64::MAX);
     let memory_bytes = cx.settings.tables_bytes_max as u64 / 100 * APPENDED_TABLES_PERCENT;
-    let room_bytes = cx.pressure.disk.bytes_for_timers().min(memory_bytes);
+    let room_bytes = cx.pressure.disk.bytes_for_timers().min(granted_bytes).min(memory_bytes);
     room_bytes.div_ceil(cx.budget.replicas() as u64).min(APPENDED_BYTES_MAX)
+}
+
+fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {
+    consensus.configuration().all_voters().filter_map(|replica| consensus.node_of(replica))
 }
 
 /// Whether the replica must write the time to its log before its node stops. An only voter hands nothing over, so it

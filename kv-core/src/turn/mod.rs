@@ -21,6 +21,7 @@ pub mod message;
 mod message_refusal;
 mod outbox;
 mod peer_health;
+mod peer_room;
 mod pressure;
 pub(crate) mod rounds;
 pub mod settings;

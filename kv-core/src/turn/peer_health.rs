@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{crash_loop::CrashLoop, settings::Settings};
+use super::{crash_loop::CrashLoop, peer_room::PeerRoom, settings::Settings};
 use crate::model::types::NodeId;
 
 /// The peers that a node has lost, and those that are unfit to lead.
@@ -24,6 +24,7 @@ pub(crate) struct PeerHealth {
     crash_loops: BTreeMap<NodeId, CrashLoop>,
     /// The hash of the zone whose nodes should lead.
     pub(crate) leader_zone: Option<u64>,
+    pub(crate) room: PeerRoom,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,6 +87,7 @@ impl PeerHealth {
     pub(crate) fn tick(&mut self, settings: &Settings) -> Vec<NodeId> {
         let election_ticks = settings.election_ticks;
         self.last_heard = None;
+        self.room.tick(election_ticks);
 
         // The time in which a peer is down proves nothing about it.
         self.crash_loops.retain(|peer, crash_loop| {

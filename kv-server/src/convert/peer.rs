@@ -105,9 +105,12 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
-        PeerMessage::Ping(Ping { sent, verdict, is_unfit }) => {
-            Body::Ping(v1::Ping { sent_micros: sent.0, verdict: slow_reason_to_wire(verdict).into(), is_unfit })
-        }
+        PeerMessage::Ping(Ping { sent, verdict, is_unfit, timer_bytes }) => Body::Ping(v1::Ping {
+            sent_micros: sent.0,
+            verdict: slow_reason_to_wire(verdict).into(),
+            is_unfit,
+            timer_bytes,
+        }),
         PeerMessage::Pong(Pong { sent, sync_micros }) => Body::Pong(v1::Pong { sent_micros: sent.0, sync_micros }),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
@@ -250,7 +253,12 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::Ping(ping) => {
             let verdict =
                 SlowReason::ALL.into_iter().find(|reason| slow_reason_to_wire(Some(*reason)) == ping.verdict());
-            PeerMessage::Ping(Ping { sent: Time(ping.sent_micros), verdict, is_unfit: ping.is_unfit })
+            PeerMessage::Ping(Ping {
+                sent: Time(ping.sent_micros),
+                verdict,
+                is_unfit: ping.is_unfit,
+                timer_bytes: ping.timer_bytes,
+            })
         }
         Body::Pong(pong) => PeerMessage::Pong(Pong { sent: Time(pong.sent_micros), sync_micros: pong.sync_micros }),
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),

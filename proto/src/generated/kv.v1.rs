@@ -6486,6 +6486,9 @@ pub struct Ping {
     /// Whether the sender should not lead.
     #[prost(bool, tag = "3")]
     pub is_unfit: bool,
+    /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
+    #[prost(uint64, optional, tag = "4")]
+    pub timer_bytes: ::core::option::Option<u64>,
 }
 /// Answers a Ping.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

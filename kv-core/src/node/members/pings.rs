@@ -257,6 +257,10 @@ impl Pings {
         let round_trips = self.medians(Partner::round_trip_micros);
         let is_unfit = cx.pressure.is_troubled() || self.slowness.reason().is_some();
 
+        // Each partner may lead a shard of this node, and so may the node itself.
+        let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
+        let timer_bytes = (cx.settings.level >= Level::FAIR_EXPIRY).then_some(share_bytes);
+
         for (node, partner) in self.partners.iter_mut().filter(|(node, _)| peers.hears(**node)) {
             let verdict = match margin_micros {
                 0 => None,
@@ -265,7 +269,7 @@ impl Pings {
                 _ => None,
             };
             partner.awaits_answer = true;
-            cx.send(*node, PeerMessage::Ping(Ping { sent: cx.steady, verdict, is_unfit }));
+            cx.send(*node, PeerMessage::Ping(Ping { sent: cx.steady, verdict, is_unfit, timer_bytes }));
         }
     }
 

@@ -38,7 +38,7 @@ fn extreme_times_and_verdicts_of_one_partner_make_no_other_node_slow() {
         (Time(0), u64::MAX, SlowReason::Delay, true),
         (Time(0), 0, SlowReason::Disk, true),
     ] {
-        let ping = Ping { sent, verdict: Some(reason), is_unfit };
+        let ping = Ping { sent, verdict: Some(reason), is_unfit, timer_bytes: Some(sync_micros) };
         let pong = Pong { sent, sync_micros };
         for _ in 0..LYING_TICKS {
             tick_with_lies(&mut cluster, ping, pong);

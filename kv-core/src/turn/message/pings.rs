@@ -42,6 +42,8 @@ pub struct Ping {
     pub verdict: Option<SlowReason>,
     /// Whether the sender should not lead.
     pub is_unfit: bool,
+    /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
+    pub timer_bytes: Option<u64>,
 }
 
 /// Answers a [`Ping`].
