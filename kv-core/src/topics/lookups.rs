@@ -25,6 +25,10 @@ pub fn prefetch_keys(
 ) {
     // The entry may create the head. And if both keys have to be fetched, they are fetched together.
     moment.has_timers().then(|| lookup(&partition.extra()));
+    if moment.lists_retries() && !expired.is_empty() {
+        lookup(&partition.index());
+    }
+
     let Ok(draft) = Draft::open(partition, 0, moment, lookup) else { return };
     let may_be_queue = draft.head.limits.is_queue || actions.iter().any(|action| changes_settings(action));
     let mut lookups = Lookups { draft, actions, may_be_queue, offsets: Vec::new(), has_pins: false };

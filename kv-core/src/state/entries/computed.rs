@@ -53,9 +53,17 @@ impl Writer<'_> {
         *self.head_bytes < HEAD_BYTES_MAX || self.header.level < Level::FAIR_EXPIRY
     }
 
-    /// Counts the head of a partition whose keys are about to expire. Returns false if they have to stay.
+    /// Counts the head of a partition whose keys are about to expire, and the records that are rewritten with it.
+    /// Returns false if the keys have to stay.
     pub(crate) fn charge_head(&mut self, partition: &Partition) -> Result<bool, StoreError> {
-        let bytes = self.read(partition.head())?.map_or(0, |head| head.entry.value.as_bytes().len());
+        if self.header.level < Level::FAIR_EXPIRY {
+            return Ok(true);
+        }
+
+        let mut bytes = 0;
+        for key in [partition.head(), &partition.extra(), &partition.index()] {
+            bytes += self.read(key)?.map_or(0, |record| record.entry.value.as_bytes().len());
+        }
 
         // A forger must not be able to delay or reorder the timers of other topics.
         if bytes > SMALL_RECORD_BYTES && !self.may_read_head() {

@@ -84,3 +84,16 @@ fn an_entry_works_on_few_huge_heads() {
         assert_eq!(outcomes.iter().filter(|outcome| **outcome == CommandOutcome::Locked).count(), deferred);
     }
 }
+
+#[test]
+fn an_expiry_works_on_few_partitions_with_a_huge_record_beside_a_small_head() {
+    for key_of in [Partition::extra, Partition::index] {
+        let mut replica = at_level(Level::FAIR_EXPIRY);
+        for number in 0..8 {
+            set(&mut replica, partition(number).head().clone(), Head::default().encode(), 60_000);
+            set(&mut replica, key_of(&partition(number)), vec![0; 1_000_000], 60_000);
+            set(&mut replica, partition(number).message(0), Vec::new(), 1);
+        }
+        assert_eq!([(); 3].map(|()| expire(&mut replica, 0).len()), [8, 3, 0]);
+    }
+}
