@@ -132,10 +132,16 @@ impl Node {
         self.replicas.history_bytes()
     }
 
-    /// The failures that the cluster can bear, with the nodes that this one hears.
+    /// The failures that the cluster can bear, with the nodes that this one hears, and whose disks answer.
     #[must_use]
     pub fn tolerance(&self) -> Tolerance {
-        Tolerance::new(self.map(), self.setting_sync.replication(), |_, node| self.peers.hears(node))
+        let Surroundings { pressure, settings, .. } = &self.surroundings;
+        let is_stalled = |node| {
+            if node == self.id() { pressure.is_log_stalled() } else { self.pings.has_stalled_log(node, settings) }
+        };
+        Tolerance::new(self.map(), self.setting_sync.replication(), |_, node| {
+            self.peers.hears(node) && !is_stalled(node)
+        })
     }
 
     /// The changes that the cluster is about to make by itself; `None` unless this node leads a cluster that can

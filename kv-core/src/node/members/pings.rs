@@ -24,6 +24,7 @@ use crate::{
     turn::{
         Context,
         message::{PeerMessage, Ping, Pong, SlowReason},
+        settings::Settings,
     },
 };
 
@@ -112,6 +113,12 @@ impl Pings {
     pub(crate) fn unfit_partners(&self) -> Vec<NodeId> {
         let unfit = self.partners.iter().filter(|(_, partner)| partner.told.is_some_and(|(ping, _)| ping.is_unfit));
         unfit.map(|(node, _)| *node).collect()
+    }
+
+    /// Whether a partner's last answer told of a sync that takes an election timeout.
+    pub(crate) fn has_stalled_log(&self, peer: NodeId, settings: &Settings) -> bool {
+        let last = self.partners.get(&peer).and_then(|partner| partner.samples.back());
+        last.is_some_and(|sample| sample.sync_micros >= settings.election_ticks.saturating_mul(settings.tick_micros))
     }
 
     /// Notes the share of a core that the node's loop used in the last second.

@@ -54,3 +54,18 @@ fn extreme_times_and_verdicts_of_one_partner_make_no_other_node_slow() {
         }
     }
 }
+
+#[test]
+fn a_partner_that_tells_of_a_hung_disk_is_no_spare() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    cluster.raise_level();
+    cluster.delay(|_, message| matches!(message, PeerMessage::Pong(_)));
+    let ping = Ping { sent: Time(0), verdict: None, is_unfit: false, timer_bytes: None };
+
+    for (sync_micros, node_failures) in [(1_000, 1), (5_000_000, 0), (1_000, 1)] {
+        for _ in 0..6 {
+            tick_with_lies(&mut cluster, ping, Pong { sent: Time(0), sync_micros });
+        }
+        assert_eq!(cluster.nodes[&NodeId(1)].tolerance().node_failures, node_failures, "{sync_micros} us");
+    }
+}
