@@ -136,5 +136,6 @@ async fn keep(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
             }
         }
     }
+    tracing::warn!(lock = shown(&claim.name), "a lock is lost, and another may hold it now");
     claim.end();
 }
