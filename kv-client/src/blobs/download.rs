@@ -35,11 +35,13 @@ pub struct Download {
     reads: VecDeque<JoinHandle<Result<Bytes>>>,
     /// `None` for a part of the blob.
     digest: Option<digest::Context>,
+    /// The error that has ended the stream.
+    failure: Option<Error>,
 }
 
 impl Download {
     pub(super) fn new(bucket: Bucket, blob: Blob) -> Self {
-        Self { bucket, left: 0..0, blob, reads: VecDeque::new(), digest: None }.range(..)
+        Self { bucket, left: 0..0, blob, reads: VecDeque::new(), digest: None, failure: None }.range(..)
     }
 
     /// The blob's description.
@@ -61,12 +63,13 @@ impl Download {
             Bound::Unbounded => u64::MAX,
         };
         self.stop();
+        self.failure = None;
         self.left = start..end.min(self.blob.size);
         self.digest = (self.left == (0..self.blob.size)).then(|| digest::Context::new(&digest::SHA256));
         self
     }
 
-    /// The number of bytes that are still to come.
+    /// The number of bytes that are not given out yet, also after an error.
     #[must_use]
     pub fn remaining(&self) -> u64 {
         self.left.end.saturating_sub(self.left.start)
@@ -80,31 +83,32 @@ impl Download {
     /// Collects all chunks in memory.
     ///
     /// # Errors
-    /// Those of the stream.
+    /// Those of the stream, also one that an earlier read has returned.
     pub async fn bytes(mut self) -> Result<Bytes> {
         let mut all = Vec::new();
         while let Some(chunk) = self.next().await {
             all.extend_from_slice(&chunk?);
         }
-        Ok(all.into())
+        self.failure.take().map_or(Ok(all.into()), Err)
     }
 
     /// Gives out the wanted part of the next piece.
     fn take(&mut self, piece: &Bytes) -> Result<Bytes> {
         let skipped = self.left.start % PIECE;
         let length = (PIECE - skipped).min(self.remaining());
-        self.left.start += length;
+        let is_last = length == self.remaining();
         if let Some(digest) = &mut self.digest {
             digest.update(piece);
-            if self.left.is_empty() && digest.clone().finish().as_ref() != self.blob.sha256 {
+            if is_last && digest.clone().finish().as_ref() != self.blob.sha256 {
                 return Err(damaged(&self.blob, "its SHA-256 differs"));
             }
         }
+
+        self.left.start += length;
         Ok(piece.slice(skipped as usize..(skipped + length) as usize))
     }
 
     fn stop(&mut self) {
-        self.left = 0..0;
         self.reads.drain(..).for_each(|read| read.abort());
     }
 }
@@ -114,7 +118,7 @@ impl Stream for Download {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        if this.left.is_empty() {
+        if this.left.is_empty() || this.failure.is_some() {
             return Poll::Ready(None);
         }
         let numbers = this.left.start / PIECE..this.left.end.div_ceil(PIECE);
@@ -125,7 +129,13 @@ impl Stream for Download {
             Err(Error::not_applied(ErrorKind::Internal, format!("the read of a piece: {error}")))
         });
         this.reads.pop_front();
-        Poll::Ready(Some(piece.and_then(|piece| this.take(&piece)).inspect_err(|_| this.stop())))
+
+        let chunk = piece.and_then(|piece| this.take(&piece));
+        if let Err(error) = &chunk {
+            this.failure = Some(error.clone());
+            this.stop();
+        }
+        Poll::Ready(Some(chunk))
     }
 }
 
@@ -162,4 +172,23 @@ async fn read(bucket: Bucket, blob: Blob, number: u64) -> Result<Bytes> {
 fn damaged(blob: &Blob, cause: &str) -> Error {
     let name = shown(blob.name.as_bytes());
     Error::not_applied(ErrorKind::Corrupt, format!("the blob {name} is damaged: {cause}; write or restore it again"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{Failure, MemoryKv};
+
+    #[tokio::test]
+    async fn a_download_that_has_failed_never_seems_complete() {
+        let store = MemoryKv::new();
+        let bucket = store.client().blobs("films");
+        bucket.put("a", "whole").await.unwrap();
+        let mut download = bucket.get("a").await.unwrap().unwrap();
+
+        store.fail(Failure::new(ErrorKind::Denied).gets());
+        download.next().await.unwrap().unwrap_err();
+        assert_eq!(download.remaining(), 5);
+        assert_eq!(download.bytes().await.unwrap_err().kind(), ErrorKind::Denied);
+    }
 }

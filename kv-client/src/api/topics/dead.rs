@@ -152,7 +152,7 @@ impl Group {
     }
 }
 
-/// The dead messages of a group, as a [`Stream`]; made by [`Group::dead`].
+/// The dead messages of a group, as a [`Stream`]; made by [`Group::dead`]. An error takes the place of one message.
 #[must_use = "nothing is read until the stream is"]
 pub struct DeadMessages(BoxStream<'static, Result<Message>>);
 

@@ -65,6 +65,8 @@ impl Topic {
 }
 
 /// The delayed messages of a topic, as a [`Stream`]; made by [`Topic::delayed`].
+///
+/// An error takes the place of the rest of one partition.
 #[must_use = "nothing is read until the stream is"]
 pub struct DelayedMessages(BoxStream<'static, Result<DelayedMessage>>);
 

@@ -70,7 +70,7 @@ pub(crate) async fn follow(
         let goes_on = !news.as_ref().is_err_and(ends_the_watch);
         Some((news, goes_on.then_some(follower)))
     });
-    Ok((token, feed.boxed()))
+    Ok((token, feed.fuse().boxed()))
 }
 
 fn ends_the_watch(error: &Error) -> bool {
