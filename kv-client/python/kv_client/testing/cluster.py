@@ -96,7 +96,9 @@ def _find_server() -> str:
     folders = [os.path.dirname(sys.executable), sysconfig.get_path("scripts"), os.environ.get("PATH", os.defpath)]
     if found := shutil.which("kv-server", path=os.pathsep.join(folders)):
         return found
-    raise FileNotFoundError("kv-server is missing; install the package kv-server, or set KV_SERVER to the program")
+    raise FileNotFoundError(
+        "kv-server is missing; run `cargo install --locked --path kv-server` in kv's repository, or set KV_SERVER"
+    )
 
 
 def _end(process: subprocess.Popen[str], owner: int) -> None:

@@ -15,9 +15,9 @@ def test_the_blocking_classes_are_up_to_date():
     assert {path: path.read_text() for path in folder.glob("*.py")} == sources, "run generate.py"
 
 
-def test_the_extra_for_the_server_names_this_version():
+def test_the_extra_for_the_server_names_a_version_that_pypi_refuses():
     project = tomllib.loads((REPOSITORY / "kv-client/python/pyproject.toml").read_text())["project"]
-    assert project["optional-dependencies"]["server"] == [f"kv-server=={kv_client.__version__}"]
+    assert project["optional-dependencies"]["server"] == [f"kv-server=={kv_client.__version__}+kv"]
 
 
 def test_all_public_classes_and_methods_have_docstrings():
