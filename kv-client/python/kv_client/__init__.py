@@ -23,6 +23,7 @@ from kv_client._sync import (
     Election,
     Group,
     Guard,
+    Job,
     Lock,
     Stream,
     Subscriber,
@@ -31,8 +32,20 @@ from kv_client._sync import (
     Upload,
     Watch,
     WatchedMap,
+    Worker,
 )
-from kv_client.arguments import Tls, TopicOptions
+from kv_client.arguments import (
+    ANY_REVISION,
+    Condition,
+    Consistency,
+    Data,
+    Durability,
+    Start,
+    Time,
+    Tls,
+    TopicLimits,
+    TopicOptions,
+)
 from kv_client.errors import (
     Conflict,
     Corrupt,
@@ -52,10 +65,12 @@ from kv_client.errors import (
     Unsupported,
     WrongCluster,
 )
+from kv_client.events import Event
 from kv_client.results import (
     Blob,
     Collected,
     Committed,
+    DelayedMessage,
     Dropped,
     Entry,
     GroupStatus,
@@ -66,6 +81,7 @@ from kv_client.results import (
     Receipt,
     TopicStatus,
     Totals,
+    Worked,
 )
 from kv_client.steps import Transaction
 
@@ -82,21 +98,28 @@ else:
 
 
 __all__ = [
+    "ANY_REVISION",
     "Blob",
     "Bucket",
     "Client",
     "Collected",
     "Committed",
+    "Condition",
     "Conflict",
+    "Consistency",
     "Consumer",
     "Corrupt",
+    "Data",
+    "DelayedMessage",
     "Delivery",
     "Denied",
     "DiskFull",
     "Download",
     "Dropped",
+    "Durability",
     "Election",
     "Entry",
+    "Event",
     "Full",
     "Group",
     "GroupStatus",
@@ -104,6 +127,7 @@ __all__ = [
     "HistoryLost",
     "Internal",
     "Invalid",
+    "Job",
     "KeyEntry",
     "KvError",
     "Lock",
@@ -115,11 +139,14 @@ __all__ = [
     "Published",
     "Receipt",
     "SessionExpired",
+    "Start",
     "Stream",
     "Subscriber",
+    "Time",
     "Timeout",
     "Tls",
     "Topic",
+    "TopicLimits",
     "TopicOptions",
     "TopicStatus",
     "Totals",
@@ -130,6 +157,8 @@ __all__ = [
     "Upload",
     "Watch",
     "WatchedMap",
+    "Worked",
+    "Worker",
     "WrongCluster",
     "__version__",
     "events",

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import inspect
 import weakref
-from collections.abc import AsyncIterable, AsyncIterator
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
+from typing import Any, Protocol, TypeAlias, TypeVar, cast
 
 from kv_client import _blocking, _native
 from kv_client._waiter import Waiter
@@ -14,7 +15,14 @@ from kv_client.arguments import Data
 
 T = TypeVar("T")
 
-Source: TypeAlias = _blocking.Source | AsyncIterable[Data]
+RUNS_COROUTINES = True
+
+
+class AsyncFile(Protocol):
+    def read(self, size: int, /) -> Awaitable[Data]: ...
+
+
+Source: TypeAlias = _blocking.Source | AsyncIterable[Data] | AsyncFile
 """The content of a blob."""
 
 
@@ -70,19 +78,62 @@ async def run(call: _native.Call[T]) -> T:
         del future
 
 
+async def give_way() -> None:
+    """Lets the other tasks and the timers of the loop run."""
+    await asyncio.sleep(0)
+
+
+async def completed(result: object) -> Any:
+    """The result of one of the application's functions, which may or may not be async."""
+    return await result if inspect.isawaitable(result) else result
+
+
 def caller() -> object:
     """Tells concurrent callers apart."""
     return asyncio.current_task()
 
 
 async def chunks_of(source: Source) -> AsyncIterator[Data]:
-    """The chunks of a blob's source. A file is read on a thread, so that a slow disk does not stall the loop."""
-    if isinstance(source, AsyncIterable):
+    """The chunks of a blob's source. A blocking file is read on a thread, so that it does not stall the loop."""
+    if isinstance(source, AsyncIterable) and not _is_async_file(source):
         async for chunk in source:
             yield chunk
     elif hasattr(source, "read"):
-        while (chunk := await asyncio.to_thread(source.read, _blocking.READ_BYTES)) not in (b"", ""):
+        while (chunk := await _read(source.read)) not in (b"", ""):
             yield chunk
     else:
-        for chunk in _blocking.chunks_of(source):
+        for chunk in _blocking.chunks_of(cast(_blocking.Source, source)):
             yield chunk
+
+
+def _is_async_file(source: object) -> bool:
+    # Such a file may also be an iterable of lines, and a line of binary data can have any length.
+    read = getattr(source, "read", None)
+    return inspect.iscoroutinefunction(read) and bool(inspect.signature(read).parameters)
+
+
+async def _read(read: Callable[[int], object]) -> Any:
+    if inspect.iscoroutinefunction(read):
+        return await read(_blocking.READ_BYTES)
+    return await completed(await asyncio.to_thread(read, _blocking.READ_BYTES))
+
+
+class Pool:
+    """Runs the handlers of a worker, each as a task."""
+
+    def __init__(self, _size: int) -> None:
+        self._tasks: set[asyncio.Future[None]] = set()
+
+    def start(self, work: Callable[[], Awaitable[None]]) -> Callable[[], object]:
+        """Returns the function that cancels the work."""
+        task = asyncio.ensure_future(work())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+        # A task that is cancelled before its first step could not report its end.
+        return lambda: task.get_loop().call_soon(task.cancel)
+
+    def close(self) -> None:
+        """Cancels the tasks that are left."""
+        for task in self._tasks:
+            task.cancel()

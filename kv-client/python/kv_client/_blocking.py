@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-import atexit
+import contextvars
 import os
+import queue
 import socket
 import sys
 import threading
-from collections.abc import Iterable, Iterator
-from typing import IO, TypeAlias, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Mapping, Set
+from typing import IO, Any, TypeAlias, TypeVar
 
 from kv_client import _native
 from kv_client._waiter import Waiter
 from kv_client.arguments import Data
-from kv_client.errors import KvError
 
 T = TypeVar("T")
 
 Source: TypeAlias = Data | IO[bytes] | Iterable[Data]
 """The content of a blob."""
+
+RUNS_COROUTINES = False
 
 READ_BYTES = 512 * 1024
 
@@ -29,17 +31,12 @@ _idle: list[Waiter] = []
 
 def run(call: _native.Call[T]) -> T:
     """Waits for the result of a call. If the wait is interrupted, the call is cancelled."""
-    uses_pool = _may_use_pool()
-    waiter = _borrow() if uses_pool else Waiter(blocks=True)
-    try:
-        waiter.calls.start(call)
-        [(_, has_succeeded, result)] = waiter.take()
-    except BaseException:
-        waiter.close()
-        raise
+    if _uses_gevent():
+        from kv_client import _gevent
 
-    if uses_pool and len(_idle) < _IDLE_MAX:
-        _idle.append(waiter)
+        has_succeeded, result = _gevent.run(call)
+    else:
+        has_succeeded, result = _run_on_own_waiter(call)
 
     try:
         if has_succeeded:
@@ -50,8 +47,22 @@ def run(call: _native.Call[T]) -> T:
         del result
 
 
+def _uses_gevent() -> bool:
+    return socket.socket.__module__.startswith("gevent.")
+
+
+def _run_on_own_waiter(call: _native.Call[Any]) -> tuple[bool, Any]:
+    uses_pool = _may_use_pool()
+    waiter = _borrow() if uses_pool else Waiter(blocks=True)
+    ended = waiter.run(call)
+
+    if uses_pool and len(_idle) < _IDLE_MAX:
+        _idle.append(waiter)
+    return ended
+
+
 def _may_use_pool() -> bool:
-    # A socket of gevent serves only the thread that has made it, so there the pool is that of the first thread.
+    # A socket of eventlet serves only the thread that has made it, so there the pool is that of the first thread.
     return socket.socket.__module__ == "socket" or threading.get_native_id() == os.getpid()
 
 
@@ -62,9 +73,20 @@ def _borrow() -> Waiter:
         except IndexError:
             return Waiter(blocks=True)
 
-        # A socket from before gevent's patches would block all greenlets.
+        # A socket from before eventlet's patches would block all greenlets.
         if type(waiter.socket) is socket.socket and not waiter.calls.is_inherited:
             return waiter
+
+
+def give_way() -> None:
+    """Lets other greenlets run. Threads need no help for that."""
+    if _uses_gevent():
+        sys.modules["gevent"].sleep(0)
+
+
+def completed(result: object) -> object:
+    """The result of one of the application's functions."""
+    return result
 
 
 def caller() -> object:
@@ -80,23 +102,37 @@ def chunks_of(source: Source) -> Iterator[Data]:
         # A file that has no data yet returns `None`, which must not pass for its end.
         while (chunk := source.read(READ_BYTES)) not in (b"", ""):
             yield chunk
+    elif isinstance(source, Mapping | Set):
+        raise TypeError(f"a blob is bytes, a file or chunks in order, not a {type(source).__name__}; encode it first")
     else:
         yield from source
 
 
-@atexit.register
-def _release_all() -> None:
-    error = getattr(sys, "last_value", None)
-    call = _native.release_all(has_failed=isinstance(error, Exception))
-    if call is None:
-        return
+class Pool:
+    """Runs the handlers of a worker, on up to `size` threads. They are daemons, so one that hangs holds up no exit."""
 
-    # This ends the waits of daemon threads with an error. They were about to end anyway, so they do it quietly.
-    report = threading.excepthook
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._threads = 0
+        # The worker has at most `size` jobs. `None` ends a thread.
+        self._work: queue.Queue[Callable[[], None] | None] = queue.Queue()
 
-    def report_others(arguments: threading.ExceptHookArgs) -> None:
-        if not isinstance(arguments.exc_value, KvError):
-            report(arguments)
+    def start(self, work: Callable[[], None]) -> Callable[[], object]:
+        """Returns the function that cancels the work, which for a thread does nothing."""
+        if self._threads < min(self._size, self._work.unfinished_tasks + 1):
+            threading.Thread(target=self._serve, name="kv-worker", daemon=True).start()
+            self._threads += 1
 
-    threading.excepthook = report_others
-    run(call)
+        context = contextvars.copy_context()
+        self._work.put(lambda: context.run(work))
+        return lambda: None
+
+    def close(self) -> None:
+        """Lets each thread end after its work."""
+        for _ in range(self._threads):
+            self._work.put(None)
+
+    def _serve(self) -> None:
+        for work in iter(self._work.get, None):
+            work()
+            self._work.task_done()

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import enum
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Literal, TypeAlias, TypedDict, TypeVar
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Final, Literal, TypeAlias, TypedDict, TypeVar
 
+from kv_client._report import warn
 from kv_client.errors import Invalid
 
 T = TypeVar("T")
@@ -26,6 +29,31 @@ Durability: TypeAlias = Literal["sync", "async"]
 
 Start: TypeAlias = str | int | datetime
 """A place in a topic: `"start"`, `"now"`, a subscriber's `position`, an offset, or a time with its zone."""
+
+
+class AnyRevision(enum.Enum):
+    """The type of `ANY_REVISION`."""
+
+    ANY_REVISION = enum.auto()
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+ANY_REVISION: Final = AnyRevision.ANY_REVISION
+"""The default of `if_revision`: the write has no condition."""
+
+Condition: TypeAlias = int | AnyRevision
+"""The revision that a write requires, or 0 for an absent key."""
+
+
+class PutOptions(TypedDict, total=False):
+    """The options of a put that have no bearing on the type of its receipt."""
+
+    ttl: Time | None
+    keep_ttl: bool
+    return_previous: bool
+    timeout: Time | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +115,40 @@ def listed(items: Iterable[T]) -> list[T]:
     if isinstance(items, Data):
         raise TypeError(f"give several items, as in a list, and not one {type(items).__name__}")
     return list(items)
+
+
+def pairs_of(items: Iterable[tuple[T, T]]) -> list[tuple[T, T]]:
+    """Pairs of a key and a value. A text of two letters, or a dict of two keys, would pass for one."""
+    pairs = []
+    for pair in listed(items):
+        if not isinstance(pair, tuple) and isinstance(pair, Data | Mapping | Set):
+            raise TypeError(f"an item is a pair, not a {type(pair).__name__}; give {{key: value}} or [(key, value)]")
+        key, value = pair
+        pairs.append((key, value))
+    return pairs
+
+
+def check_has_run(result: object, argument: object) -> None:
+    """Refuses the result of a function that has put off the work on its argument."""
+    if isinstance(result, CoroutineType):
+        result.close()
+        raise TypeError("the function has returned a coroutine, which nobody would run; await it, with kv_client.aio")
+
+    # A generator over the function's finished results is harmless.
+    if isinstance(result, GeneratorType | AsyncGeneratorType):
+        frame = result.gi_frame if isinstance(result, GeneratorType) else result.ag_frame
+        if frame and any(variable is argument for variable in frame.f_locals.values()):
+            raise TypeError("the function has returned a generator, which nobody would run; use a loop without `yield`")
+
+
+def native_condition(if_revision: Condition | None) -> int | None:
+    """A condition as the native module takes it."""
+    if if_revision is None:
+        warn(
+            "if_revision=None writes without a condition. An async write has no revision, so make that one sync. "
+            "Give 0 to require an absent key, or kv_client.ANY_REVISION for no condition"
+        )
+    return None if if_revision is ANY_REVISION else if_revision
 
 
 def native_start(start: Start) -> str | int | tuple[float]:

@@ -25,7 +25,7 @@ class KvError(Exception):
     retry_after: float | None = None
     """The seconds to wait before another try, if the node has said so."""
     current: int | None = None
-    """With `Conflict`: the key's revision, or `None` if the key is absent."""
+    """With `Conflict`: the key's revision, or `None` if the key is absent. Retry with `current or 0`."""
     key: bytes | None = None
     """With `Conflict`: the key of a transaction's requirement, or the name of a lock."""
     _current_entry: tuple[bytes, int] | None = None

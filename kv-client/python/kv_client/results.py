@@ -5,10 +5,18 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
 
 from kv_client.arguments import Durability, TopicOptions
 from kv_client.errors import HistoryLost, Invalid
+
+if TYPE_CHECKING:
+    import typing_extensions
+
+    # Only checkers of types know that module, and `typing` has no defaults before Python 3.13.
+    _Revision = typing_extensions.TypeVar("_Revision", bound=int | None, covariant=True, default=int | Any)
+else:
+    _Revision = TypeVar("_Revision", covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +64,10 @@ class KeyEntry(Entry):
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
-    """The result of a write."""
+class Receipt(Generic[_Revision]):
+    """The result of a write. It is a `Receipt[int]` if the call shows that the write is sync."""
 
-    revision: int | None
+    revision: _Revision
     """The revision of the write: 0 for the delete of an absent key, and `None` for an async write."""
     durability: Durability
     _token: tuple[int, int, int] | None = field(repr=False)
@@ -127,6 +135,28 @@ class Message(_HasValue):
     """When it was published, or a delayed one was due, by the publisher's clock."""
     reason: str | None
     """Of a dead message: why its last attempt has failed."""
+
+
+@dataclass(frozen=True, slots=True)
+class DelayedMessage(_HasValue):
+    """A message that is not due yet, and so has no offset."""
+
+    key: bytes | None
+    partition: int
+    due_in: float
+    """The seconds that are left of its delay."""
+
+
+@dataclass(frozen=True, slots=True)
+class Worked:
+    """The numbers of a worker's jobs, by their ends."""
+
+    done: int
+    failed: int
+    released: int
+    """Those that were given back at the stop."""
+    lost: int
+    """Those that the group has taken back, or whose result may not have reached it."""
 
 
 @dataclass(frozen=True, slots=True)

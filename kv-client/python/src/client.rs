@@ -12,7 +12,8 @@ use crate::{
     arguments::{Consistency, Durability, Key, Text, Time, Unsigned, With},
     connection::Connection,
     errors::{Error, Result},
-    runtime::{Owned, Runtime, locked},
+    poison::locked,
+    runtime::{Owned, Runtime},
     stream::within,
     waiter::Call,
 };
@@ -39,6 +40,10 @@ enum State {
 impl Client {
     pub(crate) fn in_memory(store: Owned<MemoryKv>) -> Self {
         Self { store: Store::Memory(store), state: Mutex::new(State::Unused) }
+    }
+
+    pub(crate) fn is_in_memory(&self) -> bool {
+        matches!(self.store, Store::Memory(_))
     }
 
     /// The connection of this process.
@@ -108,7 +113,7 @@ impl Client {
     /// Finds the cluster. A store in memory has none.
     fn connect(&self, timeout: Option<Time>) -> Result<Call> {
         let client = self.get()?;
-        let has_cluster = matches!(self.store, Store::Cluster(_));
+        let has_cluster = !self.is_in_memory();
         Ok(Call::done(async move {
             if has_cluster {
                 let late = || Error::new(ErrorKind::Unavailable, "no node has answered in time; check the addresses");

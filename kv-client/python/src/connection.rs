@@ -16,7 +16,8 @@ use tokio::{sync::watch, time::timeout};
 
 use crate::{
     errors::{Error, Result},
-    runtime::{Cause, Owned, Runtime, locked},
+    poison::locked,
+    runtime::{Cause, Owned, Runtime},
     waiter::Call,
 };
 
@@ -83,11 +84,11 @@ impl Connection {
 /// Releases the locks and deliveries of all clients, at the end of the interpreter. Plain calls still work afterwards,
 /// for exit handlers that run later. `None` if this process has made no call.
 #[pyfunction]
-pub(crate) fn release_all(has_failed: bool) -> Option<Call> {
+pub(crate) fn release_all(has_failed: Option<bool>) -> Option<Call> {
     let connections = locked(&Runtime::running()?.connections).clone();
     Some(Call::done(async move {
         for closing in &connections {
-            closing.send_replace(Some(cause_of(has_failed)));
+            closing.send_replace(Some(has_failed.map_or(Cause::ProgramEnded, cause_of)));
         }
         let released = join_all(connections.iter().map(|closing| closing.closed()));
         let _or_they_expire = timeout(EXIT_WAIT, released).await;
@@ -144,6 +145,11 @@ impl Stop {
             _ = self.cut.wait_for(|is_cut| *is_cut) => Cause::Owner,
             Some(cause) = closing => cause,
         }
+    }
+
+    /// Waits only for the close of the client, for a task that outlives its object.
+    pub(crate) async fn client_closed(&mut self) -> Option<Cause> {
+        self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause)
     }
 }
 

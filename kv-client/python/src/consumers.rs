@@ -1,29 +1,21 @@
-//! Groups, their consumers, and deliveries, which the runtime keeps even while Python holds the GIL.
+//! Groups and their consumers.
 //!
 //! Invariant: a delivery that never reaches the application is given back, so it loses no attempt.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{FutureExt, TryStreamExt};
-use kv_client::{
-    ErrorKind,
-    topics::{self, Claims, DeliveryId, Group, Nack, Verdict},
-};
+use kv_client::topics::{self, Claims, DeliveryId, Group, Verdict};
 use pyo3::{prelude::*, types::PyList};
-use tokio::{sync::Mutex, time::timeout};
+use tokio::sync::Mutex;
 
 use crate::{
     arguments::{Text, Time, Unsigned, With, items_of},
     client::Client,
     connection::{Connection, Lifeline, Stop},
+    deliveries::{Delivery, Failure, nack_of, verdict_of},
     errors::{Error, Result},
-    results::{Message, message},
+    results::message,
     runtime::{Cause, Owned},
     stream::{Item, Stream, within},
     topics::start_of,
@@ -54,6 +46,13 @@ pub(crate) fn rewind(client: &Client, names: Names, start: &Bound<'_, PyAny>) ->
     let start = start_of(start)?;
     let group = group_of(client, names)?;
     Ok(Call::new(async move { Ok(group.rewind(start).await?) }))
+}
+
+#[pyfunction]
+pub(crate) fn skip(client: &Client, names: Names, to: &Bound<'_, PyAny>) -> PyResult<Call> {
+    let to = start_of(to)?;
+    let group = group_of(client, names)?;
+    Ok(Call::new(async move { Ok(group.skip(to).await?) }))
 }
 
 #[pyfunction]
@@ -117,23 +116,6 @@ fn texts(ids: Vec<DeliveryId>) -> Vec<String> {
     ids.iter().map(DeliveryId::to_string).collect()
 }
 
-fn verdict_of(name: &str, time: Time) -> Result<Verdict> {
-    match name {
-        "ack" => Ok(Verdict::Done),
-        "release" => Ok(Verdict::Release),
-        "retry_after" => Ok(Verdict::RetryAfter(time.0)),
-        "extend" => Ok(Verdict::Extend(time.0)),
-        _ => Err(Error::invalid("there is no such verdict")),
-    }
-}
-
-/// The reason, the pause before the next attempt, and whether the message is dead at once.
-type Failure = (Text, Option<Time>, bool);
-
-fn nack_of((reason, pause, is_dead): Failure) -> Nack {
-    Nack::new(reason.0).with(pause, |nack, pause| nack.retry_after(pause.0)).when(is_dead, Nack::dead)
-}
-
 #[pyfunction]
 pub(crate) fn consume(
     client: &Client,
@@ -164,7 +146,8 @@ pub(crate) fn consume(
             *ending.lock().await = None;
         });
 
-        let claimer = Claimer { connection: Arc::clone(&connection), group, claims, hold: hold.0 };
+        let claimer =
+            Claimer { connection: Arc::clone(&connection), group, claims, visibility: visibility.0, hold: hold.0 };
         Ok(Consumer(connection.own((claimer, lifeline))))
     }))
 }
@@ -178,6 +161,7 @@ struct Claimer {
     group: Group,
     /// `None` once the consumer is closed.
     claims: Arc<Mutex<Option<Claims>>>,
+    visibility: Duration,
     hold: Duration,
 }
 
@@ -211,7 +195,8 @@ impl Claimer {
         let deliveries = self.claim_unless_stopped(count, wait, &mut stops).await?;
 
         let Some(cause) = either(&mut stops).now_or_never() else {
-            return Ok(deliveries.into_iter().map(|delivery| self.keep(delivery)).collect());
+            let keep = |delivery| Delivery::kept(&self.connection, delivery, self.visibility, self.hold);
+            return Ok(deliveries.into_iter().map(keep).collect());
         };
         let ids: Vec<_> = deliveries.iter().map(topics::Delivery::id).collect();
         let _or_after_their_visibility_time = self.group.settle(ids, Verdict::Release).await;
@@ -239,29 +224,6 @@ impl Claimer {
             _ => claims.claim_unless(count, end).await?,
         })
     }
-
-    /// Starts the task that extends a delivery.
-    fn keep(&self, delivery: topics::Delivery) -> Delivery {
-        let held = Arc::new(Held { delivery, is_handed_out: AtomicBool::new(false) });
-        let lifeline = self.connection.lifeline();
-
-        let kept = Arc::clone(&held);
-        let mut stop = lifeline.stop();
-        let hold = self.hold;
-        self.connection.spawn(async move {
-            let cause = tokio::select! {
-                biased;
-                cause = stop.wait() => cause,
-                _ = timeout(hold, kept.delivery.keep()) => return,
-            };
-            // One that the application has dropped, or has failed on, counts as an attempt. Otherwise a message that
-            // crashes its consumers would never die.
-            if cause == Cause::ClientClosed || !kept.is_handed_out.load(Ordering::Relaxed) {
-                let _or_after_its_visibility_time = kept.delivery.release().await;
-            }
-        });
-        Delivery(self.connection.own((held, lifeline)))
-    }
 }
 
 /// Waits for the first of two stops.
@@ -270,76 +232,5 @@ async fn either([one, other]: &mut [Stop; 2]) -> Cause {
         biased;
         cause = one.wait() => cause,
         cause = other.wait() => cause,
-    }
-}
-
-#[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Delivery(Owned<(Arc<Held>, Lifeline)>);
-
-struct Held {
-    delivery: topics::Delivery,
-    is_handed_out: AtomicBool,
-}
-
-impl Delivery {
-    pub(crate) fn get(&self) -> Result<&topics::Delivery> {
-        Ok(&self.0.get()?.0.delivery)
-    }
-
-    /// A call that ends the delivery. After any other error than `Conflict` it is still kept, so the caller can try again.
-    fn end<Ending>(&self, end: impl FnOnce(topics::Delivery) -> Ending) -> Result<Call>
-    where
-        Ending: Future<Output = kv_client::Result<()>> + Send + 'static,
-    {
-        let (held, lifeline) = self.0.get()?;
-        let lifeline = lifeline.clone();
-        let ending = end(held.delivery.clone());
-        Ok(Call::done(async move {
-            let ended = ending.await;
-            if ended.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Conflict) {
-                lifeline.cut();
-            }
-            Ok(ended?)
-        }))
-    }
-}
-
-#[pymethods]
-impl Delivery {
-    /// Marks it as the application's, and returns its message, attempts and id.
-    fn hand_out(&self) -> Result<(Message, u32, String)> {
-        let (held, _) = self.0.get()?;
-        held.is_handed_out.store(true, Ordering::Relaxed);
-        Ok((message((*held.delivery).clone()), held.delivery.attempts, held.delivery.id().to_string()))
-    }
-
-    /// Whether the runtime still extends it.
-    #[getter]
-    fn is_kept(&self) -> Result<bool> {
-        Ok(!self.0.get()?.1.is_over())
-    }
-
-    /// Ends the runtime's extensions, which would undo one that the application has chosen.
-    fn let_go(&self) {
-        if let Ok((_, lifeline)) = self.0.get() {
-            lifeline.cut();
-        }
-    }
-
-    fn settle(&self, verdict: &str, time: Time) -> Result<Call> {
-        match verdict_of(verdict, time)? {
-            Verdict::Done => self.end(async |delivery| delivery.ack().await),
-            Verdict::RetryAfter(pause) => self.end(async move |delivery| delivery.retry_after(pause).await),
-            Verdict::Extend(time) => {
-                self.let_go();
-                let delivery = self.get()?.clone();
-                Ok(Call::done(async move { Ok(delivery.extend(time).await?) }))
-            }
-            _ => self.end(async |delivery| delivery.release().await),
-        }
-    }
-
-    fn fail(&self, failure: Failure) -> Result<Call> {
-        self.end(async |delivery| delivery.fail(nack_of(failure)).await)
     }
 }

@@ -69,7 +69,8 @@ impl Error {
 
 impl From<kv_client::Error> for Error {
     fn from(error: kv_client::Error) -> Self {
-        let message = error.message().to_owned();
+        // This option has another name in Python.
+        let message = error.message().replace("`bytes_max`", "`max_bytes`");
         Self { kind: error.kind(), outcome: error.outcome(), message, cause: Some(Box::new(error)) }
     }
 }

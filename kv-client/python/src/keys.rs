@@ -80,7 +80,7 @@ pub(crate) fn put(
         .when(keep_ttl, |put| put.keep_ttl())
         .with(condition(if_absent, if_revision)?, Change::if_revision)
         .when(return_previous, Change::return_previous);
-    Ok(write(bytes, with_options(put, durability, timeout)))
+    Ok(write(client, bytes, put, durability, timeout))
 }
 
 #[pyfunction]
@@ -97,7 +97,7 @@ pub(crate) fn delete(
         .delete(&key.0)
         .with(if_revision.map(Unsigned::revision), Change::if_revision)
         .when(return_previous, Change::return_previous);
-    Ok(write(key.0.len(), with_options(delete, durability, timeout)))
+    Ok(write(client, key.0.len(), delete, durability, timeout))
 }
 
 /// Without a time to live the key becomes permanent.
@@ -227,8 +227,25 @@ fn with_options<What>(change: Change<What>, durability: Option<Durability>, time
         .with(timeout, |change, timeout| change.deadline(timeout.0))
 }
 
-fn write<What: 'static>(bytes: usize, change: Change<What>) -> Call {
-    Call::with_bytes(bytes, async { Ok(receipt(change.await?)) })
+fn write<What: 'static>(
+    client: &Client,
+    bytes: usize,
+    change: Change<What>,
+    durability: Option<Durability>,
+    timeout: Option<Time>,
+) -> Call {
+    // The store in memory commits every write at once. A test must still get the receipt that a cluster would give.
+    let feigns_async = client.is_in_memory() && matches!(durability, Some(Durability(kv_client::Durability::Async)));
+    let change = with_options(change, durability, timeout);
+
+    Call::with_bytes(bytes, async move {
+        let mut written = change.await?;
+        if feigns_async {
+            written.revision = None;
+            written.durability = kv_client::Durability::Async;
+        }
+        Ok(receipt(written))
+    })
 }
 
 /// Revision, durability, token, and the previous entry or the reason for its absence.

@@ -12,8 +12,10 @@
 
 // Each module imports only those before it.
 mod errors;
+mod poison;
 
 mod arguments;
+mod log;
 
 mod results;
 
@@ -26,6 +28,7 @@ mod connection;
 mod stream;
 
 mod client;
+mod deliveries;
 
 mod blobs;
 mod consumers;
@@ -36,6 +39,7 @@ mod testing;
 mod topics;
 
 mod transactions;
+mod worker;
 
 #[pyo3::pymodule(gil_used = true)]
 mod _native {
@@ -44,17 +48,20 @@ mod _native {
         blobs::{Upload, collect_garbage, delete_blob, get_blob, head_blob, list_blobs},
         client::Client,
         connection::release_all,
-        consumers::{Consumer, Delivery, add_group, consume, dead, fail, remove_group, rewind, settle, tend_dead},
+        consumers::{Consumer, add_group, consume, dead, fail, remove_group, rewind, settle, skip, tend_dead},
+        deliveries::{Custody, Delivery},
         keys::{delete, delete_many, get, get_many, increment, put, put_many, renew, ttl, wait_durable},
         locks::{Guard, lock, observe},
         ranges::{WatchedMap, count, delete_prefix, scan, watch, watched_map},
         stream::Stream,
         testing::MemoryKv,
         topics::{
-            configure_topic, create_topic, delete_topic, describe_topic, publish, purge_topic, subscribe, topics,
+            configure_topic, create_topic, delayed, delete_topic, describe_topic, publish, purge_topic, subscribe,
+            topics,
         },
         transactions::{Interactive, Step, transact},
-        waiter::{Call, Waiter, sleep},
+        waiter::{Call, Waiter, sleep, take_warnings},
+        worker::{Attempt, Worker, work},
     };
 
     #[pymodule_export]

@@ -182,8 +182,10 @@ impl WatchedMap {
         self.peek(|map| map.snapshot().len())
     }
 
-    fn keys(&self) -> Result<Vec<Data>> {
-        Ok(self.peek(|map| map.snapshot())?.keys().cloned().map(Data).collect())
+    /// Whether it belongs to the parent of a fork.
+    #[getter]
+    fn is_inherited(&self) -> bool {
+        self.0.get().is_err()
     }
 
     fn items(&self) -> Result<Vec<(Data, Entry)>> {

@@ -8,7 +8,7 @@ use std::{
     future::pending,
     process,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicUsize, Ordering},
     },
     thread,
@@ -24,7 +24,16 @@ use tokio::{
 use crate::{
     arguments::ARGUMENT_BYTES_MAX,
     errors::{Error, Result},
+    log::Log,
+    poison::locked,
 };
+
+// Cargo drops the flags of pyproject.toml if it finds others. kv-client/Cargo.toml says why a wheel needs this one.
+#[allow(unexpected_cfgs, reason = "only the build of a wheel sets it")]
+const _: () = assert!(
+    option_env!("KV_BUILDS_WHEEL").is_none() || cfg!(kv_without_signals),
+    "your Rust flags replace those of this package; add `--cfg kv_without_signals` to RUSTFLAGS, or wherever you set them"
+);
 
 /// Most calls that a process has under way. A further one raises `Overloaded`.
 const CALLS_MAX: usize = 65_536;
@@ -40,12 +49,15 @@ pub(crate) enum Cause {
     ClientClosed,
     /// An exception has ended the client's `with` block, or the program.
     ProgramFailed,
+    /// The program ends, and Python does not tell with which status.
+    ProgramEnded,
 }
 
 /// It lasts as long as its process.
 pub(crate) struct Runtime {
     process_id: u32,
     pub(crate) handle: Handle,
+    pub(crate) log: &'static Log,
     calls: AtomicUsize,
     argument_bytes: AtomicUsize,
     /// The signals by which an exit closes each connection.
@@ -64,12 +76,14 @@ impl Runtime {
             return Ok(runtime);
         }
 
-        let handle = start_thread().map_err(|error| {
+        let log = Log::start();
+        let handle = start_thread(log).map_err(|error| {
             Error::new(ErrorKind::Overloaded, format!("the client's thread can't start: {error}; check `ulimit -a`"))
         })?;
         let runtime = Box::leak(Box::new(Self {
             process_id: process::id(),
             handle,
+            log,
             calls: AtomicUsize::new(0),
             argument_bytes: AtomicUsize::new(0),
             connections: Mutex::default(),
@@ -97,13 +111,16 @@ impl Runtime {
 }
 
 /// Only a runtime with one thread paces writers, which fills their messages.
-fn start_thread() -> std::io::Result<Handle> {
+fn start_thread(log: &'static Log) -> std::io::Result<Handle> {
     let runtime = Builder::new_current_thread().enable_all().build()?;
     let handle = runtime.handle().clone();
 
     // The thread inherits this mask. A signal that it took would interrupt no wait of Python.
     let mask = SigSet::all().thread_swap_mask(SigmaskHow::SIG_BLOCK)?;
-    let spawned = thread::Builder::new().name("kv-client".to_owned()).spawn(move || runtime.block_on(pending::<()>()));
+    let spawned = thread::Builder::new().name("kv-client".to_owned()).spawn(move || {
+        log.attach();
+        runtime.block_on(pending::<()>());
+    });
     mask.thread_set_mask()?;
 
     spawned.map(|_| handle)
@@ -151,9 +168,4 @@ impl<T> Drop for Owned<T> {
             std::mem::forget(self.value.take());
         }
     }
-}
-
-/// No mutex of this crate guards a state that a panic could leave half changed.
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

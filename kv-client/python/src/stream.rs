@@ -167,14 +167,19 @@ impl Stream {
         }))
     }
 
-    /// Ends the stream, and drops the items that were not taken.
-    fn close(&self) {
+    /// Ends the stream, and drops the items that were not taken. Only for an endless stream is that a regular end.
+    fn close(&self, is_endless: bool) {
         let Ok(reading) = self.0.get() else { return };
-        reading.lifeline.cut();
         reading.buffer.send_modify(|buffer| {
+            if is_endless {
+                buffer.end = Some(Ok(()));
+            } else if buffer.end.is_none() || !buffer.items.is_empty() {
+                let message = "the stream was closed before its end; read it inside its `with` block, or open it again";
+                buffer.end = Some(Err(Error::invalid(message)));
+            }
             buffer.items.clear();
-            buffer.end = Some(Ok(()));
         });
+        reading.lifeline.cut();
     }
 }
 

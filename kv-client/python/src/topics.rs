@@ -2,7 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::stream;
+use futures_util::{TryStreamExt, stream};
 use kv_client::topics::{GroupStatus, PartitionStatus, Received, Start, Subscriber, TopicOptions, WhenFull};
 use pyo3::{
     exceptions::PyTypeError,
@@ -14,7 +14,7 @@ use crate::{
     arguments::{Key, Text, Time, Unsigned, Value, With, items_of},
     client::Client,
     errors::{Error, Result},
-    results::{message, published, timestamp},
+    results::{Data, message, published, timestamp},
     stream::{Item, Stream},
     waiter::Call,
 };
@@ -104,6 +104,19 @@ pub(crate) fn subscribe(client: &Client, name: Text, start: &Bound<'_, PyAny>) -
         let subscriber = subscribe.await?;
         let position = Box::new(subscriber.position().clone());
         Ok(Stream::start(&connection, Some(position), stream::unfold(subscriber, next_received)))
+    }))
+}
+
+/// An item has value, key, partition, and the seconds until it is due.
+#[pyfunction]
+pub(crate) fn delayed(client: &Client, name: Text) -> Result<Call> {
+    let connection = client.connection()?;
+    Ok(Call::new(async move {
+        let messages = connection.topic(name.0).delayed().await?.map_ok(|found| {
+            let bytes = found.value.len();
+            Item::new(bytes, (Data(found.value), found.key.map(Data), found.partition, found.due_in.as_secs_f64()))
+        });
+        Ok(Stream::until_error(&connection, messages))
     }))
 }
 

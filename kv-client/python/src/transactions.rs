@@ -10,11 +10,12 @@ use tokio::sync::{mpsc, oneshot};
 use crate::{
     arguments::{Key, Signed, Text, Time, Unsigned, Value, With, check_one_ttl},
     client::Client,
-    consumers::Delivery,
+    deliveries::Delivery,
     errors::{Error, Result},
     locks::Guard,
+    poison::locked,
     results::{entry, published},
-    runtime::{Owned, locked},
+    runtime::Owned,
     waiter::Call,
 };
 

@@ -16,8 +16,10 @@ use tokio::task::AbortHandle;
 use crate::{
     arguments::Time,
     errors::{Error, Result},
+    log::Listener,
+    poison::locked,
     results::Reply,
-    runtime::{Owned, Runtime, locked},
+    runtime::{Owned, Runtime},
 };
 
 type Ended = Result<Box<dyn Reply>>;
@@ -55,7 +57,13 @@ pub(crate) fn sleep(time: Time) -> Call {
     })
 }
 
-/// Runs calls, and collects their results. Its socket is readable while it has some.
+/// The client's warnings since the last call of this function.
+#[pyfunction]
+pub(crate) fn take_warnings() -> Vec<String> {
+    Runtime::running().map(|runtime| runtime.log.take()).unwrap_or_default()
+}
+
+/// Runs calls, and collects their results. Its socket is readable while it has some, and after a warning.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Waiter(Owned<Arc<Inbox>>);
 
@@ -84,6 +92,7 @@ impl Waiter {
         })?;
 
         let inbox = Arc::new(Inbox { calls: Mutex::default(), bell });
+        runtime.log.listen(Arc::<Inbox>::downgrade(&inbox));
         Ok((Self(Owned::new(runtime, inbox)), reader.into_raw_fd()))
     }
 
@@ -155,9 +164,19 @@ impl Inbox {
         calls.ended.push((number, ended));
         drop(calls);
 
-        // A full socket is readable already, and a closed one has nobody who waits.
         if is_first {
-            let _unneeded = (&self.bell).write(&[1]);
+            self.ring();
         }
+    }
+
+    fn ring(&self) {
+        // A full socket is readable already, and a closed one has nobody who waits.
+        let _unneeded = (&self.bell).write(&[1]);
+    }
+}
+
+impl Listener for Inbox {
+    fn wake(&self) {
+        self.ring();
     }
 }

@@ -31,6 +31,21 @@ def test_the_readme(examples):
     assert run_script(script, "") == "hello\n"
 
 
+def test_the_types_take_the_page_of_the_client_and_refuse_a_missing_revision(examples, tmp_path):
+    # With `--strict`, a comment that has no error to ignore is an error.
+    mistakes = """
+kv.put("a", "b", if_revision=kv.put("a", "b").revision)  # type: ignore[arg-type]
+kv.delete("a", if_revision=kv_client.Conflict().current)  # type: ignore[arg-type]
+exported: tuple[kv_client.Data, kv_client.Time, kv_client.Event]
+"""
+    pytest.importorskip("mypy")
+    page = tmp_path / "page.py"
+    page.write_text("\n".join([*examples("python.md"), mistakes]))
+    command = [sys.executable, "-m", "mypy", page]
+    ran = subprocess.run(command, cwd=REPOSITORY / "kv-client/python", capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stdout
+
+
 def test_the_page_of_the_client(examples, tmp_path):
     # pytest runs the examples when it imports them, and then the tests among them.
     (tmp_path / "test_page.py").write_text("\n".join(examples("python.md")))

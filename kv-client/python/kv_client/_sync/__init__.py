@@ -8,6 +8,7 @@ from kv_client._sync.locks import Election, Guard, Lock
 from kv_client._sync.streams import Stream, Subscriber, Watch, WatchedMap
 from kv_client._sync.topics import Topic
 from kv_client._sync.transactions import Txn
+from kv_client._sync.workers import Job, Worker
 
 __all__ = [
     "Bucket",
@@ -18,6 +19,7 @@ __all__ = [
     "Election",
     "Group",
     "Guard",
+    "Job",
     "Lock",
     "Stream",
     "Subscriber",
@@ -26,4 +28,5 @@ __all__ = [
     "Upload",
     "Watch",
     "WatchedMap",
+    "Worker",
 ]

@@ -7,9 +7,10 @@ from typing import Self
 
 from kv_client import _native
 from kv_client._blocking import Source, chunks_of, run
+from kv_client._report import warn
 from kv_client._sync.streams import Stream
-from kv_client.arguments import Data, Time
-from kv_client.errors import Invalid
+from kv_client.arguments import ANY_REVISION, Condition, Data, Time, native_condition
+from kv_client.errors import Invalid, KvError
 from kv_client.results import Blob, Collected, blob_of
 
 # Smaller writes are joined, and larger ones divided.
@@ -27,8 +28,15 @@ class Download(Stream[bytes]):
         self.blob = blob
 
     def readall(self) -> bytes:
-        """All bytes that are left."""
-        return b"".join([chunk for chunk in self])
+        """All bytes that are left. If it is interrupted, it closes the download, since its chunks are gone."""
+        try:
+            return b"".join([chunk for chunk in self])
+        except KvError:
+            # Each further read raises it again.
+            raise
+        except BaseException:
+            self.close()
+            raise
 
 
 class Upload:
@@ -78,8 +86,11 @@ class Upload:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        is_forgotten = error_type is None and not self._is_ended
         self.abort()
+        if is_forgotten:
+            warn("the upload has stored nothing, since its block ended without commit(); call commit() or abort()")
 
 
 class Bucket:
@@ -90,7 +101,9 @@ class Bucket:
         self._bucket = (name, grace)
         self.name = name
 
-    def put(self, name: str, source: Source, *, if_absent: bool = False, if_revision: int | None = None) -> Blob:
+    def put(
+        self, name: str, source: Source, *, if_absent: bool = False, if_revision: Condition = ANY_REVISION
+    ) -> Blob:
         """Writes a blob from bytes, a binary file or an iterable of chunks, in bounded memory.
 
         Readers see the old blob until the new one is whole. If the source raises an error, the old one stays.
@@ -100,9 +113,10 @@ class Bucket:
                 upload.write(chunk)
             return upload.commit()
 
-    def upload(self, name: str, *, if_absent: bool = False, if_revision: int | None = None) -> Upload:
+    def upload(self, name: str, *, if_absent: bool = False, if_revision: Condition = ANY_REVISION) -> Upload:
         """Begins a blob whose bytes the caller writes bit by bit."""
-        return Upload(_native.Upload(self._client, self._bucket, name, if_absent=if_absent, if_revision=if_revision))
+        revision = native_condition(if_revision)
+        return Upload(_native.Upload(self._client, self._bucket, name, if_absent=if_absent, if_revision=revision))
 
     def get(self, name: str, *, start: int = 0, end: int | None = None) -> Download | None:
         """Opens a blob, or its bytes from `start` to before `end`. Returns `None` if it is absent."""
@@ -118,9 +132,9 @@ class Bucket:
         """The blobs whose names begin with a prefix, in byte order."""
         return Stream(_native.list_blobs(self._client, self._bucket, prefix), blob_of)
 
-    def delete(self, name: str, *, if_revision: int | None = None) -> bool:
+    def delete(self, name: str, *, if_revision: Condition = ANY_REVISION) -> bool:
         """Deletes a blob, and says whether it has existed."""
-        return run(_native.delete_blob(self._client, self._bucket, name, if_revision))
+        return run(_native.delete_blob(self._client, self._bucket, name, native_condition(if_revision)))
 
     def collect_garbage(self, *, deep: bool = False) -> Collected:
         """Deletes the pieces whose grace time is over. `deep` also finds those that an interrupted restore has left."""

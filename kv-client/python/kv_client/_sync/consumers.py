@@ -3,26 +3,32 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
 
 from kv_client import _native
-from kv_client._blocking import run
+from kv_client._blocking import give_way, run
+from kv_client._exit import is_failure
+from kv_client._report import logger, warn
 from kv_client._sync.streams import Stream
 from kv_client.arguments import Start, Time, listed, native_start
-from kv_client.errors import Invalid, Timeout
+from kv_client.errors import Invalid, KvError, Timeout
 from kv_client.results import Message, message_fields
+
+# The pause of a loop after a claim that has failed.
+_PAUSE_SECS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery(Message):
     """A message that one consumer has. Unless it is acknowledged, it is delivered again.
 
-    A thread of the client keeps it from other consumers, also while Python holds the GIL. That ends when the delivery
-    is settled, collected, or older than its consumer's `hold`. Its calls raise `Conflict` if they come too late.
+    A thread of the client keeps it from other consumers, also while Python holds the GIL. `Consumer` says for how long.
+    Its calls raise `Conflict` if they come too late.
     """
 
     attempts: int
@@ -33,6 +39,7 @@ class Delivery(Message):
 
     def ack(self) -> None:
         """Settles the message for this group."""
+        self._warn_if_passed()
         run(self._native.settle("ack", 0))
 
     def fail(self, reason: object, *, retry_after: Time | None = None, dead: bool = False) -> None:
@@ -40,7 +47,8 @@ class Delivery(Message):
 
         After its last attempt, or at once with `dead`, it is dead, and `Group.dead` shows the reason.
         """
-        run(self._native.fail((_text_of(reason), retry_after, dead)))
+        self._warn_if_passed()
+        run(self._native.fail((text_of(reason), retry_after, dead)))
 
     def retry_after(self, pause: Time) -> None:
         """Gives the message back, for another attempt after this pause."""
@@ -57,6 +65,13 @@ class Delivery(Message):
         """
         run(self._native.settle("extend", time))
 
+    def _warn_if_passed(self) -> None:
+        if self._native.is_passed:
+            warn(
+                "the loop has gone on without this job, so the job runs again unless it ends within its visibility "
+                "time; for several jobs at once, use Topic.worker or Consumer.claim"
+            )
+
 
 def hand_out(native: _native.Delivery) -> Delivery:
     """Gives a delivery to the application. Until then, dropping it gives it back without the loss of an attempt."""
@@ -67,6 +82,10 @@ def hand_out(native: _native.Delivery) -> Delivery:
 class Consumer:
     """An iterator over deliveries. It claims messages only when it is asked for one.
 
+    A `for` loop waits out outages, and keeps each delivery for one turn. A delivery of `next` or `claim` is kept while
+    the application refers to it. None is kept for longer than `hold`. One that is no longer kept comes again after the
+    visibility time, as a further attempt. A clean stop gives the deliveries in hand back untried.
+
     It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
     """
 
@@ -75,25 +94,38 @@ class Consumer:
         self._group = group
         self._batch = batch
         self._unread: deque[_native.Delivery] = deque()
+        self._latest: deque[_native.Custody] = deque()
         self._is_closed = False
 
     def next(self, timeout: Time | None = None) -> Delivery | None:
         """The next delivery; `None` once the consumer is closed. Raises `Timeout` if none comes in time."""
+        self._begin_read()
         while not (taken := self._take(1)):
             has_claimed = self._claim(self._batch, timeout)
             if self._is_closed:
                 return None
             if not has_claimed:
                 raise Timeout("no message has come in time; read on")
-        return taken[0]
+        return self._track(taken)[0]
 
     def claim(self, count: int = 1, wait: Time | None = 0) -> list[Delivery]:
         """Up to `count` deliveries, at most 128. The list is empty if none comes within `wait`."""
         if self._is_closed:
             raise Invalid("the consumer is closed; make a new one")
+        self._begin_read()
         if not self._unread:
             self._claim(count, wait)
-        return self._take(count)
+        return self._track(self._take(count))
+
+    def _begin_read(self) -> None:
+        for custody in _drained(self._latest):
+            custody.supersede()
+        if self._unread:
+            give_way()
+
+    def _track(self, deliveries: list[Delivery]) -> list[Delivery]:
+        self._latest.extend([delivery._native.custody() for delivery in deliveries])
+        return deliveries
 
     def _claim(self, count: int, wait: Time | None) -> bool:
         claimed = run(self._native.claim(count, wait))
@@ -112,6 +144,15 @@ class Consumer:
 
     def close(self) -> None:
         """Ends a wait at once, and gives back the messages that it has not handed out."""
+        self._close(sys.exception())
+
+    def _close(self, error: BaseException | None) -> None:
+        for custody in _drained(self._latest):
+            if error is None:
+                custody.close()
+            else:
+                custody.interrupt(is_failure(error))
+
         self._is_closed = True
         closing = self._native.close()
         if closing is not None:
@@ -119,11 +160,20 @@ class Consumer:
             if unread := self._take(len(self._unread)):
                 self._group.release(unread)
 
-    def __iter__(self) -> Self:
-        return self
+    def __iter__(self) -> _Loop:
+        return _Loop(self)
 
     def __next__(self) -> Delivery:
-        delivery = self.next()
+        while True:
+            try:
+                delivery = self.next()
+                break
+            except KvError as error:
+                if not error.may_pass:
+                    raise
+                logger.warning("a consumer of the group %r will try again: %s", self._group.name, error)
+            run(_native.sleep(_PAUSE_SECS))
+
         if delivery is None:
             raise StopIteration
         return delivery
@@ -131,8 +181,32 @@ class Consumer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        self._close(error)
+
+
+class _Loop:
+    """One `for` statement over a consumer. It keeps the delivery of its turn, whatever becomes of the variable."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._delivery: Delivery | None = None
+        self._custody: _native.Custody | None = None
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Delivery:
+        if self._custody is not None:
+            self._custody.pass_over()
+        self._delivery = self._consumer.__next__()
+        self._custody = self._delivery._native.custody()
+        return self._delivery
+
+    def __del__(self) -> None:
+        # Only the statement refers to this object, so this is the moment of a `break`, a `return` or an exception.
+        if self._custody is not None:
+            self._custody.leave()
 
 
 class Group:
@@ -159,7 +233,7 @@ class Group:
         dead: bool = False,
     ) -> list[str]:
         """As `Delivery.fail`."""
-        failure = (_text_of(reason), retry_after, dead)
+        failure = (text_of(reason), retry_after, dead)
         return run(_native.fail(self._client, self._names, _ids_of(deliveries), failure))
 
     def retry_after(self, deliveries: Iterable[Delivery | str], pause: Time) -> list[str]:
@@ -191,6 +265,13 @@ class Group:
         """Lets the group begin again at an earlier place, and returns the number of messages that it gets again."""
         return run(_native.rewind(self._client, self._names, native_start(start)))
 
+    def skip(self, to: Start) -> int:
+        """Settles its messages before a place unprocessed, and returns their number. `"now"` skips the whole backlog.
+
+        Dead messages stay, as do those that a consumer has. After `OutcomeUnknown`, call it again.
+        """
+        return run(_native.skip(self._client, self._names, native_start(to)))
+
     def dead(self) -> Stream[Message]:
         """Its dead messages, each with the `reason` of its last failure."""
         messages = run(_native.dead(self._client, self._names))
@@ -213,10 +294,17 @@ class Group:
         return run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
+def _drained(custodies: deque[_native.Custody]) -> Iterator[_native.Custody]:
+    # Threads may share a consumer.
+    with suppress(IndexError):
+        while True:
+            yield custodies.popleft()
+
+
 def _ids_of(deliveries: Iterable[Delivery | str]) -> list[str]:
     return [one.id if isinstance(one, Delivery) else one for one in listed(deliveries)]
 
 
-def _text_of(reason: object) -> str:
+def text_of(reason: object) -> str:
     # The text of an exception may hold anything, and the report of a failure must not fail by it.
     return str(reason)[:1_000].encode(errors="backslashreplace").decode()

@@ -3,13 +3,16 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
+from typing import Literal, overload
 
 from kv_client import _native
 from kv_client._blocking import caller, run
-from kv_client._sync.streams import Stream
+from kv_client._report import warn
+from kv_client._sync.streams import EndlessStream, Stream
 from kv_client.arguments import Data, Time
-from kv_client.errors import KvError
+from kv_client.errors import Conflict, Invalid, KvError
 from kv_client.results import Entry, entry_of
 
 
@@ -17,7 +20,7 @@ class Guard:
     """A lock that is held. A thread of the client renews it, also while Python holds the GIL.
 
     A lock alone is advice: its holder may be paused until it has gone to another. With `Transaction.fence` the store
-    refuses the writes of such a holder. If the guard is collected, the lock is released.
+    refuses the writes of such a holder. If the guard and its `Lock` are collected, it releases the lock and warns.
     """
 
     def __init__(self, native: _native.Guard) -> None:
@@ -53,12 +56,23 @@ class Guard:
             self._is_released = True
             run(call)
 
+    def _is_held(self) -> bool:
+        try:
+            return not self.is_lost
+        except Invalid:
+            # The parent of a fork holds it.
+            return False
+
+    def __del__(self) -> None:
+        if not sys.is_finalizing() and self._is_held():
+            warn(f"the lock {self.name!r} is released, since nothing refers to it; keep it until you call release()")
+
     def __repr__(self) -> str:
         return f"<Guard of {self.name!r} with token {self.token}>"
 
 
 class Lock:
-    """A contender for a lock. A `with` block takes the lock and releases it.
+    """A contender for a lock. A `with` block takes the lock and releases it, as do `acquire` and `release`.
 
     Leaving the block raises `Conflict` if the lock was lost meanwhile, unless the block has raised an error itself.
     """
@@ -73,20 +87,76 @@ class Lock:
         self._value = value
         # Several callers may share this object, and one may enter before another has noticed its loss.
         self._guards: dict[object, Guard] = {}
+        self._in_blocks: list[object] = []
 
-    def acquire(self) -> Guard:
-        """Takes the lock. Raises `Conflict` if another still holds it at the end of the wait. Keep the guard."""
-        call = _native.lock(self._client, self._name, ttl=self._ttl, wait=self._wait, value=self._value)
-        return Guard(run(call))
+    @overload
+    def acquire(self) -> Guard: ...
+
+    @overload
+    def acquire(
+        self, blocking: bool = ..., timeout: Time | None = ..., *, blocking_timeout: Time | None = ...
+    ) -> Guard | Literal[False]: ...
+
+    def acquire(
+        self, blocking: bool = True, timeout: Time | None = None, *, blocking_timeout: Time | None = None
+    ) -> Guard | Literal[False]:
+        """Takes the lock, and holds it until `release`. It is not reentrant.
+
+        With `blocking=False` or a `timeout`, it returns false if another holds the lock, as in `threading`. Otherwise
+        it raises `Conflict` at the end of the lock's own `wait`. `blocking_timeout` is redis-py's name for `timeout`.
+        """
+        if not isinstance(blocking, bool):
+            raise TypeError("blocking is True or False; give a time as timeout=")
+        waits = [wait for wait in (None if blocking else 0, timeout, blocking_timeout) if wait not in (None, -1)]
+        if len(waits) > 1:
+            raise Invalid("blocking=False, timeout and blocking_timeout exclude each other; give one")
+
+        wait = waits[0] if waits else self._wait
+        try:
+            guard = Guard(run(_native.lock(self._client, self._name, self._ttl, wait=wait, value=self._value)))
+        except Conflict:
+            if waits:
+                return False
+            raise
+
+        for owner, earlier in self._guards.copy().items():
+            if earlier._is_released:
+                self._guards.pop(owner, None)
+        self._guards[caller()] = guard
+        return guard
+
+    def release(self) -> None:
+        """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it."""
+        # As in `threading`, one caller may release what another has acquired.
+        guards = self._guards.copy()
+        guard = guards.get(caller()) or next(iter(guards.values()), None)
+        if guard is None or guard._is_released:
+            raise Invalid("this object does not hold the lock; release the one whose acquire() has succeeded")
+        guard.release()
+
+    def locked(self) -> bool:
+        """Asks the cluster whether anybody holds the lock."""
+        return run(_native.get(self._client, self._name, "linearizable", None)) is not None
+
+    def owned(self) -> bool:
+        """Whether this thread or task has acquired the lock through this object, and knows of no loss."""
+        guard = self._guards.get(caller())
+        return guard is not None and guard._is_held()
 
     def __enter__(self) -> Guard:
         guard = self.acquire()
-        self._guards[caller()] = guard
+        self._in_blocks.append(caller())
         return guard
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         # Frameworks may leave a block in another task than the one that has entered it.
-        guard = self._guards.pop(caller(), None) or self._guards.pop(next(iter(self._guards)))
+        owner = caller() if caller() in self._in_blocks else self._in_blocks[0]
+        self._in_blocks.remove(owner)
+        guard = self._guards.pop(owner, None)
+        if guard is None:
+            # The block has released the lock itself.
+            return
+
         if error_type is None:
             guard.release()
         else:
@@ -111,4 +181,4 @@ class Election:
 
     def observe(self) -> Stream[Entry | None]:
         """The present leader, and then each change. An item is `None` for a time without a leader."""
-        return Stream(run(_native.observe(self._client, self._name)), lambda item: entry_of(item[0]))
+        return EndlessStream(run(_native.observe(self._client, self._name)), lambda item: entry_of(item[0]))

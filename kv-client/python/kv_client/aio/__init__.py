@@ -7,6 +7,7 @@ from kv_client.aio.locks import Election, Guard, Lock
 from kv_client.aio.streams import Stream, Subscriber, Watch, WatchedMap
 from kv_client.aio.topics import Topic
 from kv_client.aio.transactions import Txn
+from kv_client.aio.workers import Job, Worker
 
 __all__ = [
     "Bucket",
@@ -17,6 +18,7 @@ __all__ = [
     "Election",
     "Group",
     "Guard",
+    "Job",
     "Lock",
     "Stream",
     "Subscriber",
@@ -25,4 +27,5 @@ __all__ = [
     "Upload",
     "Watch",
     "WatchedMap",
+    "Worker",
 ]

@@ -2,18 +2,33 @@
 
 from __future__ import annotations
 
+import functools
 import os
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Literal, NoReturn, Self, TypeVar
+from typing import Literal, NoReturn, Self, TypeVar, Unpack, overload
 
 from kv_client import _native
 from kv_client._asyncio import run
+from kv_client._exit import is_failure
 from kv_client.aio.blobs import Bucket
 from kv_client.aio.locks import Election, Lock
 from kv_client.aio.streams import Stream, Watch, WatchedMap
 from kv_client.aio.topics import Topic
 from kv_client.aio.transactions import Txn, run_transaction
-from kv_client.arguments import Consistency, Data, Durability, Time, Tls, listed
+from kv_client.arguments import (
+    ANY_REVISION,
+    Condition,
+    Consistency,
+    Data,
+    Durability,
+    PutOptions,
+    Time,
+    Tls,
+    listed,
+    native_condition,
+    pairs_of,
+)
 from kv_client.errors import Invalid
 from kv_client.events import event_of
 from kv_client.results import Committed, Entry, KeyEntry, Receipt, Totals, committed_of, entry_of
@@ -85,14 +100,17 @@ class Client:
         return self
 
     async def close(self) -> None:
-        """Releases its locks and unsettled deliveries, and ends its streams. The end of the program does the same."""
-        await self.__aexit__(None, None, None)
+        """Releases its locks and unsettled deliveries, and ends its streams. The end of the program does the same.
+
+        During a crash, as in a `finally`, the deliveries time out instead, which counts as a failed attempt.
+        """
+        await self.__aexit__(None, sys.exception(), None)
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        closing = self._native.close(has_failed=isinstance(error, Exception))
+        closing = self._native.close(has_failed=is_failure(error))
         if closing is not None:
             await run(closing)
 
@@ -124,6 +142,40 @@ class Client:
         found = await run(_native.ttl(self._native, key, consistency, timeout))
         return None if found is None else KeyEntry(*found)
 
+    # Only a sync write has a revision, and a write with a condition is always sync.
+
+    @overload
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        durability: Literal["sync"],
+        if_absent: bool = ...,
+        if_revision: Condition = ...,
+        **options: Unpack[PutOptions],
+    ) -> Receipt[int]: ...
+
+    @overload
+    async def put(self, key: Data, value: Data, *, if_revision: int, **options: Unpack[PutOptions]) -> Receipt[int]: ...
+
+    @overload
+    async def put(
+        self, key: Data, value: Data, *, if_absent: Literal[True], **options: Unpack[PutOptions]
+    ) -> Receipt[int]: ...
+
+    @overload
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        durability: Durability | None = ...,
+        if_absent: bool = ...,
+        if_revision: Condition = ...,
+        **options: Unpack[PutOptions],
+    ) -> Receipt[int | None]: ...
+
     async def put(
         self,
         key: Data,
@@ -132,11 +184,11 @@ class Client:
         ttl: Time | None = None,
         keep_ttl: bool = False,
         if_absent: bool = False,
-        if_revision: int | None = None,
+        if_revision: Condition = ANY_REVISION,
         return_previous: bool = False,
         durability: Durability | None = None,
         timeout: Time | None = None,
-    ) -> Receipt:
+    ) -> Receipt[int | None]:
         """Writes a key. Raises `Conflict` if the condition of `if_absent` or `if_revision` does not hold.
 
         With `ttl` the key expires, never early and up to 2 s late. Without it or `keep_ttl`, it becomes permanent.
@@ -148,7 +200,7 @@ class Client:
             ttl=ttl,
             keep_ttl=keep_ttl,
             if_absent=if_absent,
-            if_revision=if_revision,
+            if_revision=native_condition(if_revision),
             return_previous=return_previous,
             durability=durability,
             timeout=timeout,
@@ -159,16 +211,16 @@ class Client:
         self,
         key: Data,
         *,
-        if_revision: int | None = None,
+        if_revision: Condition = ANY_REVISION,
         return_previous: bool = False,
         durability: Durability | None = None,
         timeout: Time | None = None,
-    ) -> Receipt:
+    ) -> Receipt[int | None]:
         """Deletes a key. For an absent key the receipt has revision 0."""
         call = _native.delete(
             self._native,
             key,
-            if_revision=if_revision,
+            if_revision=native_condition(if_revision),
             return_previous=return_previous,
             durability=durability,
             timeout=timeout,
@@ -184,7 +236,7 @@ class Client:
         timeout: Time | None = None,
     ) -> None:
         """Writes many keys, up to 1,024 at once. It is not atomic: after `OutcomeUnknown`, a part may be written."""
-        pairs = [(key, value) for key, value in listed(items.items() if isinstance(items, Mapping) else items)]
+        pairs: list[tuple[Data, Data]] = pairs_of(items.items() if isinstance(items, Mapping) else items)
         await run(_native.put_many(self._native, pairs, ttl=ttl, durability=durability, timeout=timeout))
 
     async def delete_many(self, keys: Iterable[Data], *, timeout: Time | None = None) -> int:
@@ -192,7 +244,7 @@ class Client:
         return await run(_native.delete_many(self._native, listed(keys), timeout))
 
     async def wait_durable(
-        self, receipt: Receipt, *, timeout: Time | None = None
+        self, receipt: Receipt[int | None], *, timeout: Time | None = None
     ) -> Literal["durable", "lost", "unknown"]:
         """Waits until a write is on a majority's disks, or lost. It is `"unknown"` if it is too old to tell."""
         if not isinstance(receipt, Receipt):
@@ -202,16 +254,26 @@ class Client:
         return await run(_native.wait_durable(self._native, receipt._token, timeout))
 
     async def renew(
-        self, key: Data, ttl: Time, *, if_revision: int | None = None, timeout: Time | None = None
+        self, key: Data, ttl: Time, *, if_revision: Condition = ANY_REVISION, timeout: Time | None = None
     ) -> Receipt:
         """Gives a key a new time to live. Its value and revision stay. Raises `Conflict` if it is absent."""
         if ttl is None:
             raise TypeError("renew takes a time; remove_ttl makes a key permanent")
-        return Receipt(*await run(_native.renew(self._native, key, ttl=ttl, if_revision=if_revision, timeout=timeout)))
+        return Receipt(
+            *await run(
+                _native.renew(self._native, key, ttl=ttl, if_revision=native_condition(if_revision), timeout=timeout)
+            )
+        )
 
-    async def remove_ttl(self, key: Data, *, if_revision: int | None = None, timeout: Time | None = None) -> Receipt:
+    async def remove_ttl(
+        self, key: Data, *, if_revision: Condition = ANY_REVISION, timeout: Time | None = None
+    ) -> Receipt:
         """Makes a key permanent. Raises `Conflict` if it is absent."""
-        return Receipt(*await run(_native.renew(self._native, key, ttl=None, if_revision=if_revision, timeout=timeout)))
+        return Receipt(
+            *await run(
+                _native.renew(self._native, key, ttl=None, if_revision=native_condition(if_revision), timeout=timeout)
+            )
+        )
 
     async def increment(self, key: Data, by: int = 1, *, ttl: Time | None = None, timeout: Time | None = None) -> int:
         """Adds to a counter of 64 bits, and returns the sum. An absent key counts as 0, and only then gets `ttl`."""
@@ -301,7 +363,8 @@ class Client:
 
     async def watched_map(self, prefix: Data, *, max_bytes: int | None = None) -> WatchedMap:
         """Keeps a local copy of the keys with a prefix, of at most `max_bytes`, which is 256 MiB by default."""
-        return WatchedMap(await run(_native.watched_map(self._native, prefix, max_bytes)))
+        load = functools.partial(_native.watched_map, self._native, prefix, max_bytes)
+        return WatchedMap(await run(load()), load)
 
     # Transactions and locks
 

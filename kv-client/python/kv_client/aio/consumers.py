@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
 
 from kv_client import _native
-from kv_client._asyncio import run
+from kv_client._asyncio import give_way, run
+from kv_client._exit import is_failure
+from kv_client._report import logger, warn
 from kv_client.aio.streams import Stream
 from kv_client.arguments import Start, Time, listed, native_start
-from kv_client.errors import Invalid, Timeout
+from kv_client.errors import Invalid, KvError, Timeout
 from kv_client.results import Message, message_fields
+
+# The pause of a loop after a claim that has failed.
+_PAUSE_SECS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class Delivery(Message):
     """A message that one consumer has. Unless it is acknowledged, it is delivered again.
 
-    A thread of the client keeps it from other consumers, also while Python holds the GIL. That ends when the delivery
-    is settled, collected, or older than its consumer's `hold`. Its calls raise `Conflict` if they come too late.
+    A thread of the client keeps it from other consumers, also while Python holds the GIL. `Consumer` says for how long.
+    Its calls raise `Conflict` if they come too late.
     """
 
     attempts: int
@@ -32,6 +38,7 @@ class Delivery(Message):
 
     async def ack(self) -> None:
         """Settles the message for this group."""
+        self._warn_if_passed()
         await run(self._native.settle("ack", 0))
 
     async def fail(self, reason: object, *, retry_after: Time | None = None, dead: bool = False) -> None:
@@ -39,7 +46,8 @@ class Delivery(Message):
 
         After its last attempt, or at once with `dead`, it is dead, and `Group.dead` shows the reason.
         """
-        await run(self._native.fail((_text_of(reason), retry_after, dead)))
+        self._warn_if_passed()
+        await run(self._native.fail((text_of(reason), retry_after, dead)))
 
     async def retry_after(self, pause: Time) -> None:
         """Gives the message back, for another attempt after this pause."""
@@ -56,6 +64,13 @@ class Delivery(Message):
         """
         await run(self._native.settle("extend", time))
 
+    def _warn_if_passed(self) -> None:
+        if self._native.is_passed:
+            warn(
+                "the loop has gone on without this job, so the job runs again unless it ends within its visibility "
+                "time; for several jobs at once, use Topic.worker or Consumer.claim"
+            )
+
 
 def hand_out(native: _native.Delivery) -> Delivery:
     """Gives a delivery to the application. Until then, dropping it gives it back without the loss of an attempt."""
@@ -66,6 +81,10 @@ def hand_out(native: _native.Delivery) -> Delivery:
 class Consumer:
     """An iterator over deliveries. It claims messages only when it is asked for one.
 
+    A `for` loop waits out outages, and keeps each delivery for one turn. A delivery of `next` or `claim` is kept while
+    the application refers to it. None is kept for longer than `hold`. One that is no longer kept comes again after the
+    visibility time, as a further attempt. A clean stop gives the deliveries in hand back untried.
+
     It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
     """
 
@@ -74,25 +93,38 @@ class Consumer:
         self._group = group
         self._batch = batch
         self._unread: deque[_native.Delivery] = deque()
+        self._latest: deque[_native.Custody] = deque()
         self._is_closed = False
 
     async def next(self, timeout: Time | None = None) -> Delivery | None:
         """The next delivery; `None` once the consumer is closed. Raises `Timeout` if none comes in time."""
+        await self._begin_read()
         while not (taken := self._take(1)):
             has_claimed = await self._claim(self._batch, timeout)
             if self._is_closed:
                 return None
             if not has_claimed:
                 raise Timeout("no message has come in time; read on")
-        return taken[0]
+        return self._track(taken)[0]
 
     async def claim(self, count: int = 1, wait: Time | None = 0) -> list[Delivery]:
         """Up to `count` deliveries, at most 128. The list is empty if none comes within `wait`."""
         if self._is_closed:
             raise Invalid("the consumer is closed; make a new one")
+        await self._begin_read()
         if not self._unread:
             await self._claim(count, wait)
-        return self._take(count)
+        return self._track(self._take(count))
+
+    async def _begin_read(self) -> None:
+        for custody in _drained(self._latest):
+            custody.supersede()
+        if self._unread:
+            await give_way()
+
+    def _track(self, deliveries: list[Delivery]) -> list[Delivery]:
+        self._latest.extend([delivery._native.custody() for delivery in deliveries])
+        return deliveries
 
     async def _claim(self, count: int, wait: Time | None) -> bool:
         claimed = await run(self._native.claim(count, wait))
@@ -111,6 +143,15 @@ class Consumer:
 
     async def close(self) -> None:
         """Ends a wait at once, and gives back the messages that it has not handed out."""
+        await self._close(sys.exception())
+
+    async def _close(self, error: BaseException | None) -> None:
+        for custody in _drained(self._latest):
+            if error is None:
+                custody.close()
+            else:
+                custody.interrupt(is_failure(error))
+
         self._is_closed = True
         closing = self._native.close()
         if closing is not None:
@@ -118,11 +159,20 @@ class Consumer:
             if unread := self._take(len(self._unread)):
                 await self._group.release(unread)
 
-    def __aiter__(self) -> Self:
-        return self
+    def __aiter__(self) -> _Loop:
+        return _Loop(self)
 
     async def __anext__(self) -> Delivery:
-        delivery = await self.next()
+        while True:
+            try:
+                delivery = await self.next()
+                break
+            except KvError as error:
+                if not error.may_pass:
+                    raise
+                logger.warning("a consumer of the group %r will try again: %s", self._group.name, error)
+            await run(_native.sleep(_PAUSE_SECS))
+
         if delivery is None:
             raise StopAsyncIteration
         return delivery
@@ -130,8 +180,32 @@ class Consumer:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
+    async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
+        await self._close(error)
+
+
+class _Loop:
+    """One `for` statement over a consumer. It keeps the delivery of its turn, whatever becomes of the variable."""
+
+    def __init__(self, consumer: Consumer) -> None:
+        self._consumer = consumer
+        self._delivery: Delivery | None = None
+        self._custody: _native.Custody | None = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        if self._custody is not None:
+            self._custody.pass_over()
+        self._delivery = await self._consumer.__anext__()
+        self._custody = self._delivery._native.custody()
+        return self._delivery
+
+    def __del__(self) -> None:
+        # Only the statement refers to this object, so this is the moment of a `break`, a `return` or an exception.
+        if self._custody is not None:
+            self._custody.leave()
 
 
 class Group:
@@ -158,7 +232,7 @@ class Group:
         dead: bool = False,
     ) -> list[str]:
         """As `Delivery.fail`."""
-        failure = (_text_of(reason), retry_after, dead)
+        failure = (text_of(reason), retry_after, dead)
         return await run(_native.fail(self._client, self._names, _ids_of(deliveries), failure))
 
     async def retry_after(self, deliveries: Iterable[Delivery | str], pause: Time) -> list[str]:
@@ -190,6 +264,13 @@ class Group:
         """Lets the group begin again at an earlier place, and returns the number of messages that it gets again."""
         return await run(_native.rewind(self._client, self._names, native_start(start)))
 
+    async def skip(self, to: Start) -> int:
+        """Settles its messages before a place unprocessed, and returns their number. `"now"` skips the whole backlog.
+
+        Dead messages stay, as do those that a consumer has. After `OutcomeUnknown`, call it again.
+        """
+        return await run(_native.skip(self._client, self._names, native_start(to)))
+
     async def dead(self) -> Stream[Message]:
         """Its dead messages, each with the `reason` of its last failure."""
         messages = await run(_native.dead(self._client, self._names))
@@ -212,10 +293,17 @@ class Group:
         return await run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
+def _drained(custodies: deque[_native.Custody]) -> Iterator[_native.Custody]:
+    # Threads may share a consumer.
+    with suppress(IndexError):
+        while True:
+            yield custodies.popleft()
+
+
 def _ids_of(deliveries: Iterable[Delivery | str]) -> list[str]:
     return [one.id if isinstance(one, Delivery) else one for one in listed(deliveries)]
 
 
-def _text_of(reason: object) -> str:
+def text_of(reason: object) -> str:
     # The text of an exception may hold anything, and the report of a failure must not fail by it.
     return str(reason)[:1_000].encode(errors="backslashreplace").decode()

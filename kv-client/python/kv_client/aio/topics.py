@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Unpack
 
 from kv_client import _native
 from kv_client._asyncio import run
 from kv_client.aio.consumers import Consumer, Group
-from kv_client.aio.streams import Subscriber
+from kv_client.aio.streams import Stream, Subscriber
+from kv_client.aio.workers import Job, Worker
 from kv_client.arguments import Data, Start, Time, TopicLimits, TopicOptions, listed, native_start
 from kv_client.errors import Invalid
-from kv_client.results import Dropped, Message, Published, TopicStatus, message_fields, status_of
+from kv_client.results import DelayedMessage, Dropped, Message, Published, TopicStatus, message_fields, status_of
 
 
 class Topic:
@@ -75,12 +76,53 @@ class Topic:
         timeout: Time | None = None,
     ) -> Published:
         """Publishes 1 to 128 messages of together 2 MiB to one partition: all in their order, or none."""
+        if isinstance(values, Mapping):
+            raise TypeError("a batch is a list of messages, and a dict would give only its keys; encode it first")
         call = _native.publish(self._client, self.name, listed(values), key=key, delay=delay, id=id, timeout=timeout)
         return Published(*await run(call))
 
     async def subscribe(self, start: Start = "now") -> Subscriber:
         """Follows all messages. Raises `HistoryLost` for a position from before a deletion or a restore."""
         return Subscriber(await run(_native.subscribe(self._client, self.name, native_start(start))), _received_of)
+
+    async def delayed(self) -> Stream[DelayedMessage]:
+        """The messages that wait for their delay, by partition, in the order in which they were published."""
+        return Stream(await run(_native.delayed(self._client, self.name)), lambda found: DelayedMessage(*found))
+
+    def worker(
+        self,
+        group: str,
+        handler: Callable[[Job], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        visibility: Time = 30,
+        hold: Time = 3_600,
+        drain: Time = 5,
+        grace: Time = 1,
+        limit: int | None = None,
+        until_idle: Time | None = None,
+    ) -> Worker:
+        """A worker of a group. `Worker.run` calls the handler for each message.
+
+        Args:
+            concurrency: So many handlers run at once, 1 to 1,024.
+            visibility: If this process dies, its jobs go to other workers after this time.
+            hold: A handler that runs for longer is cancelled, and its attempt has failed.
+            drain: The time that running handlers have after a stop. Then they are cancelled.
+            grace: The time that a cancelled handler has to end, before another worker may get its job.
+            limit: The worker ends after so many jobs.
+            until_idle: The worker ends after this time without a job. Such a worker also ends at an outage.
+        """
+        options = {
+            "concurrency": concurrency,
+            "visibility": visibility,
+            "hold": hold,
+            "drain": drain,
+            "grace": grace,
+            "limit": limit,
+            "until_idle": until_idle,
+        }
+        return Worker(self._client, (self.name, group), handler, options)
 
     async def consume(
         self,

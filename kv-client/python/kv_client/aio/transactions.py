@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from types import CoroutineType
 from typing import Self, TypeVar
 
 from kv_client import _native
 from kv_client._asyncio import run
-from kv_client.arguments import Data, Time
+from kv_client.arguments import Data, Time, check_has_run
 from kv_client.errors import Invalid
 from kv_client.results import Entry, entry_of
-from kv_client.steps import Writes
+from kv_client.steps import Transaction, Writes
 
 T = TypeVar("T")
 
@@ -61,7 +60,7 @@ async def _call(function: Callable[[Txn], Awaitable[T]], txn: Txn) -> T:
     finally:
         txn._runs = None
 
-    if isinstance(result, CoroutineType):
-        result.close()
-        raise TypeError("the function has returned a coroutine, which nobody would run; use kv_client.aio for those")
+    check_has_run(result, txn)
+    if isinstance(result, Transaction):
+        raise TypeError("the function has returned a Transaction, which nobody would run; write through its argument")
     return result

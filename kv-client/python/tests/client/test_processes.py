@@ -277,3 +277,63 @@ def test_the_import_starts_no_thread_and_loads_no_framework(shared_cluster):
         assert sys.platform != "linux" or len(os.listdir("/proc/self/task")) == 1
     """
     run_script(script, shared_cluster.url)
+
+
+def test_waiting_greenlets_take_no_files(shared_cluster):
+    script = """
+        from gevent import monkey
+        monkey.patch_all()
+        import gevent, kv_client, resource
+
+        resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))
+        with kv_client.testing.MemoryKv().client().lock("a", ttl=600) as guard:
+            waits = [gevent.spawn(guard.wait_lost) for _ in range(200)]
+            gevent.idle()
+            waits.pop().kill()
+        assert all(wait.get() for wait in waits)
+        gevent.wait()
+    """
+    run_script(script, shared_cluster.url)
+
+
+def test_a_watched_map_goes_on_in_the_child_of_a_fork(shared_cluster, name):
+    script = """
+        import os, sys, kv_client
+
+        name = sys.argv[1]
+        kv = kv_client.Client(timeout=60)
+        kv.put(name, "red")
+        flags = kv.watched_map(name)
+        if os.fork() == 0:
+            assert flags[name].text() == "red"
+            kv.put(name, "green")
+        else:
+            assert os.wait()[1] == 0
+
+        while flags[name].text() != "green":
+            flags.changed()
+    """
+    run_script(script, shared_cluster.url, name)
+
+
+@pytest.mark.parametrize("has_thread", [False, True])
+def test_a_child_of_multiprocessing_releases_its_locks_after_its_threads(shared_cluster, client, name, has_thread):
+    script = f"""
+        import multiprocessing, sys, threading, kv_client
+
+        lock = kv_client.Client(timeout=60).connect().lock(sys.argv[1], ttl=600)
+
+        def outlive():
+            threading.main_thread().join()
+            assert lock.locked()
+
+        def hold():
+            global guard
+            guard = lock.acquire()
+            if {has_thread}:
+                threading.Thread(target=outlive).start()
+
+        multiprocessing.get_context("fork").Process(target=hold).start()
+    """
+    run_script(script, shared_cluster.url, name)
+    assert client.get(name) is None

@@ -207,3 +207,14 @@ def test_closing_ends_a_consumer_that_waits(queue):
     consumer.close()
     worker.join(PATIENCE)
     assert not worker.is_alive()
+
+
+def test_a_backlog_is_skipped_and_delayed_messages_are_listed(queue):
+    queue.publish_batch(["a", "b"])
+    queue.publish("later", key="k", delay=3_600)
+    assert queue.group("g").skip("now") == 2
+    assert progress(queue) == (0, 0, 0)
+
+    [delayed] = queue.delayed()
+    assert (delayed.text(), delayed.key, delayed.partition) == ("later", b"k", 0)
+    assert 3_000 < delayed.due_in <= 3_602

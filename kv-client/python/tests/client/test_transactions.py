@@ -136,8 +136,9 @@ def test_threads_share_one_lock_object(kv, name):
 
 
 def test_a_collected_guard_and_a_closed_client_release_their_locks(kv, connect, name):
-    kv.lock(name, ttl=600).acquire()
-    until(lambda: kv.get(name) is None)
+    with pytest.warns(RuntimeWarning, match="nothing refers to it"):
+        kv.lock(name, ttl=600).acquire()
+        until(lambda: kv.get(name) is None)
 
     with connect() as other:
         guard = other.lock(name, ttl=600).acquire()

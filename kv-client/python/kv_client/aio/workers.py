@@ -1,0 +1,161 @@
+"""Workers. The Rust client claims, extends and settles the jobs, and this module runs their handlers."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from kv_client import _native
+from kv_client._asyncio import RUNS_COROUTINES, Pool, completed, give_way, run
+from kv_client._exit import is_failure
+from kv_client._report import logger
+from kv_client.aio.consumers import Delivery, text_of
+from kv_client.arguments import check_has_run
+from kv_client.errors import Internal, Invalid, KvError, Timeout
+from kv_client.results import Worked, message_fields
+
+# Python handles a signal that has come just before a wait, or to another thread, only after that wait.
+_WAIT_SECS = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Job(Delivery):
+    """A delivery in the hands of a worker's handler. The handler's end settles it, unless the handler has done so."""
+
+    _cancellation: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the worker has given the job up. A long blocking handler should check this, and raise an error."""
+        return self._cancellation.is_set()
+
+
+class Worker:
+    """Runs a handler for each message of a group, on threads for the blocking client and as tasks for asyncio.
+
+    A handler that returns acknowledges its job. An exception is logged, and fails the attempt. The worker keeps each
+    job from other workers while its handler runs, and waits out outages.
+    """
+
+    def __init__(
+        self,
+        client: _native.Client,
+        names: tuple[str, str],
+        handler: Callable[[Job], Awaitable[object]],
+        options: dict[str, Any],
+    ) -> None:
+        if not callable(handler) or inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+            raise TypeError("a handler is a function of one job, without `yield`")
+        if inspect.iscoroutinefunction(handler) and not RUNS_COROUTINES:
+            raise TypeError("the handler is a coroutine function; use kv_client.aio for those")
+
+        self._client = client
+        self._names = names
+        self._handler = handler
+        self._options = options
+        self._native: _native.Worker | None = None
+        self._is_stopped = False
+        self._exit: BaseException | None = None
+        # By the id of each job whose handler is running.
+        self._running: dict[str, _Running] = {}
+
+    async def run(self) -> Worked:
+        """Works until `stop`, or until an error that can't pass, such as `NotFound` for a deleted topic.
+
+        Ctrl-C, `sys.exit` or a cancellation stop it too, and are raised after the drain. A second one ends the drain.
+        """
+        if self._native is not None:
+            raise Invalid("a worker runs once; make a new one")
+        self._native, events = _native.work(self._client, *self._names, **self._options)
+        if self._is_stopped:
+            self.stop()
+
+        pool = Pool(self._options["concurrency"])
+        try:
+            worked = await self._serve(events, pool)
+        except (KvError, GeneratorExit):
+            raise
+        except BaseException:
+            self.stop()
+            with suppress(KvError):
+                await self._serve(events, pool)
+            raise
+        finally:
+            self._native.stop(drains=False)
+            for running in self._running.copy().values():
+                running.job._cancellation.set()
+            pool.close()
+
+        if self._exit is not None:
+            raise self._exit
+        return worked
+
+    def stop(self) -> None:
+        """Ends the claims, and begins the drain. It does not wait, so any thread or signal handler may call it.
+
+        A job that is cancelled at the end of the drain, or fails during it, goes back without losing an attempt.
+        """
+        self._is_stopped = True
+        if self._native is not None:
+            self._native.stop(drains=True)
+
+    async def _serve(self, events: _native.Stream, pool: Pool) -> Worked:
+        while not events.is_ended:
+            match events.pop():
+                case None:
+                    with suppress(Timeout):
+                        await run(events.wait(_WAIT_SECS))
+                case ("start", delivery, attempt):
+                    self._start(delivery, attempt, pool)
+                case ("cancel", name) if running := self._running.get(name):
+                    running.job._cancellation.set()
+                    running.cancel()
+                case ("end", numbers):
+                    return Worked(*numbers)
+        raise Internal("the worker has ended without a result; please report this")
+
+    def _start(self, delivery: _native.Delivery, attempt: _native.Attempt, pool: Pool) -> None:
+        message, attempts, name = delivery.hand_out()
+        job = Job(*message_fields(message), attempts, name, delivery)
+
+        # A thread may end the job before `start` returns.
+        running = self._running[name] = _Running(job)
+        running.cancel = pool.start(lambda: self._handle(job, attempt))
+
+    async def _handle(self, job: Job, attempt: _native.Attempt) -> None:
+        reason = None
+        try:
+            check_has_run(await completed(self._handler(job)), job)
+        except BaseException as error:
+            reason = text_of("".join(traceback.format_exception_only(error)).strip())
+            await self._report(job, error, reason)
+        finally:
+            del self._running[job.id]
+            attempt.end(reason)
+
+    async def _report(self, job: Job, error: BaseException, reason: str) -> None:
+        if is_failure(error):
+            message = "a job of %r has failed: partition %d, offset %d, attempt %d"
+            logger.error(message, self._names[0], job.partition, job.offset, job.attempts, exc_info=error)
+
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            # After the stop, the worker would give the job back untried.
+            if is_failure(error):
+                with suppress(KvError):
+                    await job.fail(reason)
+            self._exit = error
+            self.stop()
+        elif not isinstance(error, Exception | GeneratorExit):
+            # An event loop that ends cancels all its tasks. `run` must see that first, so that it costs no attempt.
+            await give_way()
+
+
+@dataclass(slots=True)
+class _Running:
+    job: Job
+    cancel: Callable[[], object] = lambda: None

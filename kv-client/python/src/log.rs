@@ -1,0 +1,132 @@
+//! The client's warnings, which wait here until a thread of Python gives them to `logging`.
+
+use std::{
+    cell::OnceCell,
+    collections::VecDeque,
+    fmt::Debug,
+    sync::{Mutex, Weak},
+};
+
+use tracing::{
+    Event, Level, Metadata, Subscriber,
+    field::{Field, Visit},
+    level_filters::LevelFilter,
+    span,
+};
+
+use crate::poison::locked;
+
+/// So many warnings wait. A further one replaces the oldest, and Python learns how many it has missed.
+const WARNINGS_MAX: usize = 256;
+
+thread_local! {
+    /// Each runtime has its own log, since the child of a fork may find that of its parent locked.
+    static LOG: OnceCell<&'static Log> = const { OnceCell::new() };
+}
+
+/// Wakes a thread of Python, so that a warning does not wait for the end of a long call.
+pub(crate) trait Listener: Send + Sync {
+    fn wake(&self);
+}
+
+#[derive(Default)]
+pub(crate) struct Log {
+    unread: Mutex<Unread>,
+    listeners: Mutex<Vec<Weak<dyn Listener>>>,
+}
+
+#[derive(Default)]
+struct Unread {
+    warnings: VecDeque<String>,
+    missed: u64,
+}
+
+impl Log {
+    /// A log that lasts as long as its process.
+    pub(crate) fn start() -> &'static Self {
+        let _or_an_ancestor_has_set_it = tracing::subscriber::set_global_default(Collector);
+        Box::leak(Box::default())
+    }
+
+    /// Collects the warnings of this thread.
+    pub(crate) fn attach(&'static self) {
+        LOG.with(|log| _ = log.set(self));
+    }
+
+    pub(crate) fn listen(&self, listener: Weak<dyn Listener>) {
+        let mut listeners = locked(&self.listeners);
+        listeners.retain(|listener| listener.strong_count() > 0);
+        listeners.push(listener);
+    }
+
+    pub(crate) fn take(&self) -> Vec<String> {
+        let Unread { mut warnings, missed } = std::mem::take(&mut *locked(&self.unread));
+        if missed > 0 {
+            warnings.push_front(format!("{missed} earlier warnings of the client are left out"));
+        }
+        warnings.into()
+    }
+
+    fn add(&self, warning: String) {
+        let mut unread = locked(&self.unread);
+        if unread.warnings.len() == WARNINGS_MAX {
+            unread.warnings.pop_front();
+            unread.missed += 1;
+        }
+        unread.warnings.push_back(warning);
+        drop(unread);
+
+        locked(&self.listeners).iter().filter_map(Weak::upgrade).for_each(|listener| listener.wake());
+    }
+}
+
+/// Takes the warnings of kv's crates, and no spans.
+struct Collector;
+
+impl Subscriber for Collector {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() <= Level::WARN && metadata.target().starts_with("kv_")
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::WARN)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        let mut line = Line::default();
+        event.record(&mut line);
+
+        if let Some(log) = LOG.with(|log| log.get().copied()) {
+            log.add(line.0.join("; "));
+        }
+    }
+
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+
+    fn enter(&self, _: &span::Id) {}
+
+    fn exit(&self, _: &span::Id) {}
+}
+
+/// The message of a warning, and then its other fields.
+#[derive(Default)]
+struct Line(Vec<String>);
+
+impl Visit for Line {
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+
+    fn record_str(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => self.0.insert(0, value.to_owned()),
+            name => self.0.push(format!("{name}: {value}")),
+        }
+    }
+}

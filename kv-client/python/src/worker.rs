@@ -1,0 +1,188 @@
+//! The Rust client's worker, with a handler that hands each job to Python and awaits its result.
+//!
+//! Invariant: a job keeps its slot until its Python handler has ended, or the worker stops. Nothing can end a thread, so
+//! a slot that was freed earlier would let more handlers run at once than the application allows.
+
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use futures_util::{FutureExt, stream};
+use kv_client::topics::{Job, JobError, Trouble};
+use pyo3::prelude::*;
+use tokio::{
+    sync::{mpsc, oneshot},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    arguments::{Text, Time, Unsigned, With},
+    client::Client,
+    connection::{Connection, Lifeline, Stop},
+    deliveries::Delivery,
+    errors::Result,
+    poison::locked,
+    runtime::Owned,
+    stream::{Item, Stream},
+};
+
+/// Starts a worker. Its events are `("start", delivery, attempt)`, `("cancel", id)`, and at last `("end", numbers)`.
+#[pyfunction]
+#[expect(clippy::too_many_arguments, reason = "they are the keyword arguments of the Python method")]
+pub(crate) fn work(
+    client: &Client,
+    topic: Text,
+    group: Text,
+    concurrency: Unsigned,
+    visibility: Time,
+    hold: Time,
+    drain: Time,
+    grace: Time,
+    limit: Option<Unsigned>,
+    until_idle: Option<Time>,
+) -> Result<(Worker, Stream)> {
+    let connection = client.connection()?;
+    let lifelines = Lifelines { claims: connection.lifeline(), jobs: connection.lifeline() };
+    let (events, mut received) = mpsc::unbounded_channel();
+    let bridge = Arc::new(Bridge {
+        connection: Arc::clone(&connection),
+        events,
+        stop: lifelines.claims.stop(),
+        hold: hold.0,
+        grace: grace.0,
+    });
+
+    // The bridge measures the hold and the grace, since the worker would free the slot at their end.
+    let handler = Arc::clone(&bridge);
+    let consume = connection.topic(topic.0).consume(group.0).visibility(visibility.0);
+    let work = consume
+        .work(move |job| Arc::clone(&handler).handle(job))
+        .concurrency(concurrency.size())
+        .hold(Duration::MAX)
+        .grace(Duration::MAX)
+        .drain(drain.0)
+        .with(limit, |work, limit| work.limit(limit.0))
+        .with(until_idle, |work, idle| work.until_idle(idle.0))
+        .stop(stopped(lifelines.claims.stop()))
+        .cancel(stopped(lifelines.jobs.stop()))
+        .on_trouble(report);
+
+    connection.spawn(async move {
+        let numbers = work.await.map(|worked| (worked.done, worked.failed, worked.released, worked.lost));
+        bridge.send(numbers.map(|numbers| Item::new(0, ("end", numbers))));
+    });
+    let events = Stream::start(&connection, None, stream::poll_fn(move |context| received.poll_recv(context)));
+    Ok((Worker(connection.own(lifelines)), events))
+}
+
+async fn stopped(mut stop: Stop) {
+    stop.wait().await;
+}
+
+fn report(trouble: Trouble<'_>) {
+    match trouble {
+        // Python logs it, with its traceback.
+        Trouble::Failed(..) => {}
+        Trouble::Outage(error) => tracing::warn!(%error, "a worker will try again"),
+        _ => tracing::warn!("a job may run twice: {trouble}"),
+    }
+}
+
+struct Bridge {
+    connection: Arc<Connection>,
+    /// It has at most two events for each slot.
+    events: mpsc::UnboundedSender<kv_client::Result<Item>>,
+    stop: Stop,
+    hold: Duration,
+    grace: Duration,
+}
+
+impl Bridge {
+    fn send(&self, event: kv_client::Result<Item>) {
+        let _or_python_has_left = self.events.send(event);
+    }
+
+    async fn handle(self: Arc<Self>, job: Job) -> std::result::Result<(), JobError> {
+        let (sender, receiver) = oneshot::channel();
+        let attempt = Attempt(self.connection.own(Mutex::new(Some(sender))));
+        let delivery = Delivery::of_worker(&self.connection, (*job).clone());
+        self.send(Ok(Item::new(0, ("start", delivery, attempt))));
+
+        let mut result = receiver.map(|ended| ended.unwrap_or_else(|_| Err("the handler did not run".into())));
+        let is_overdue = tokio::select! {
+            biased;
+            result = &mut result => return result,
+            () = job.cancelled() => false,
+            () = sleep(self.hold) => true,
+        };
+
+        self.send(Ok(Item::new(0, ("cancel", job.id().to_string()))));
+        let mut reason = "the job was cancelled".to_owned();
+        if is_overdue {
+            reason = format!("{reason} after its `hold` of {:?}", self.hold);
+            tracing::warn!(id = %job.id(), "{reason}");
+        }
+        if let Ok(result) = timeout(self.grace, &mut result).await {
+            return result.map_err(|_| reason.into());
+        }
+
+        // A handler that hangs must not keep its message from other workers.
+        tracing::warn!(id = %job.id(), "the handler of a cancelled job is still running");
+        if is_overdue {
+            tokio::select! {
+                () = fail(&job, &reason) => {}
+                () = job.cancelled() => {}
+            }
+        }
+        tokio::select! {
+            _ = result => {}
+            () = stopped(self.stop.clone()) => {}
+        }
+        Err(reason.into())
+    }
+}
+
+/// Fails an attempt, and tries until an outage is over.
+async fn fail(job: &Job, reason: &str) {
+    while job.fail(reason).await.is_err_and(|error| error.may_pass()) {
+        sleep(Duration::from_secs(1)).await;
+    }
+}
+
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Worker(Owned<Lifelines>);
+
+struct Lifelines {
+    claims: Lifeline,
+    jobs: Lifeline,
+}
+
+#[pymethods]
+impl Worker {
+    /// Ends its claims. Without a drain it also cancels its jobs.
+    fn stop(&self, drains: bool) {
+        let Ok(lifelines) = self.0.get() else { return };
+        lifelines.claims.cut();
+        if !drains {
+            lifelines.jobs.cut();
+        }
+    }
+}
+
+type ResultSender = oneshot::Sender<std::result::Result<(), JobError>>;
+
+/// Takes the result of one handler.
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Attempt(Owned<Mutex<Option<ResultSender>>>);
+
+#[pymethods]
+impl Attempt {
+    /// Reports a success, or the reason of a failure.
+    fn end(&self, failure: Option<Text>) -> Result<()> {
+        if let Some(sender) = locked(self.0.get()?).take() {
+            let _or_the_worker_has_ended = sender.send(failure.map_or(Ok(()), |reason| Err(reason.0.into())));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,173 @@
+"""Ordinary lines that could lose a condition, a lock or data. Each works, raises an error, or warns."""
+
+import asyncio
+import io
+import pickle
+import time
+
+import pytest
+from support import PATIENCE, until
+
+from kv_client import Conflict, Invalid, Transaction
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda kv: kv.put("a", "2", if_revision=None),
+        lambda kv: kv.delete("a", if_revision=None),
+        lambda kv: kv.renew("a", 60, if_revision=None),
+        lambda kv: kv.remove_ttl("a", if_revision=None),
+        lambda kv: kv.blobs("b").put("a", "2", if_revision=None),
+        lambda kv: kv.blobs("b").upload("a", if_revision=None),
+        lambda kv: kv.blobs("b").delete("a", if_revision=None),
+    ],
+)
+def test_a_missing_revision_warns_at_the_callers_line(kv_memory, write):
+    kv = kv_memory.client()
+    kv.put("a", "1")
+    with pytest.warns(RuntimeWarning, match="without a condition") as caught:
+        write(kv)
+    assert [one.filename for one in caught if "if_revision" in str(one.message)] == [__file__]
+
+
+def test_an_async_write_in_memory_has_no_revision(faulty):
+    for receipt in (faulty.put("a", "1", durability="async"), faulty.delete("a", durability="async")):
+        assert (receipt.revision, receipt.durability) == (None, "async")
+
+
+def test_a_lock_works_as_in_threading(faulty):
+    lock = faulty.lock("a")
+    rival = faulty.lock("a")
+    lock.acquire()
+    assert rival.locked()
+    assert rival.acquire(blocking=False) is False
+    assert rival.acquire(timeout=0.01) is False
+    assert rival.acquire(blocking_timeout=0.01) is False
+    with pytest.raises(Invalid, match="does not hold"):
+        rival.release()
+
+    lock.release()
+    assert not lock.locked()
+    with pytest.raises(Invalid, match="does not hold"):
+        lock.release()
+
+    assert rival.acquire(True, -1)
+    faulty.delete("a")
+    with pytest.raises(Conflict, match="lost"):
+        rival.release()
+
+
+def test_a_block_that_has_released_its_lock_leaves_the_next_holder_alone(kv_memory):
+    async def main():
+        lock = kv_memory.aio_client().lock("a")
+        async with lock:
+            assert await lock.owned()
+            await lock.release()
+            await asyncio.create_task(lock.acquire())
+            assert not await lock.owned()
+        assert await lock.locked()
+        await lock.release()
+
+    asyncio.run(main())
+
+
+def test_a_lost_lock_is_logged(faulty, kv_memory, caplog):
+    guard = faulty.lock("chief", ttl=3).acquire()
+    kv_memory.advance(3)
+    guard.wait_lost(PATIENCE)
+    until(lambda: faulty.get("chief") is None and "a lock is lost" in caplog.text)
+    assert "chief" in caplog.text
+
+
+def test_a_closed_stream_never_seems_complete(faulty):
+    bucket = faulty.blobs("b")
+    bucket.put("a", "content")
+    topic = faulty.topic("jobs")
+    topic.create()
+    topic.publish("hopeless")
+    topic.consume("g").next(PATIENCE).fail("no", dead=True)
+
+    for stream in (bucket.get("a"), bucket.list(), faulty.scan(), topic.group("g").dead()):
+        stream.close()
+        with pytest.raises(Invalid, match="closed before its end"):
+            list(stream)
+
+
+def test_an_interrupted_read_of_a_blob_leaves_no_shorter_one(kv_memory):
+    async def main():
+        bucket = kv_memory.aio_client().blobs("b")
+        await bucket.put("a", bytes(2 << 20))
+        download = await bucket.get("a")
+        reading = asyncio.create_task(download.readall())
+        await asyncio.sleep(0)
+        reading.cancel()
+        await asyncio.wait([reading])
+        with pytest.raises(Invalid):
+            await download.readall()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda txn: (yield txn.put("a", "1")),
+        lambda txn: (txn.put(key, "1") for key in "ab"),
+        lambda txn: Transaction().put("a", "1"),
+    ],
+)
+def test_a_transaction_that_would_not_run_is_refused(kv_memory, function):
+    with pytest.raises(TypeError, match="nobody would run"):
+        kv_memory.client().transaction(function)
+
+
+def test_a_key_may_go_while_its_map_is_copied(kv_memory):
+    kv = kv_memory.client()
+    kv.put("a", "1")
+    flags = kv.watched_map("")
+
+    # `dict(flags)` takes these two steps.
+    [key] = flags.keys()
+    kv.delete("a")
+    until(lambda: key not in flags)
+    assert flags[key].value == b"1"
+
+    assert type(pickle.loads(pickle.dumps(key))) is bytes
+    with pytest.raises(KeyError):
+        flags[b"a"]
+
+
+def test_a_map_that_is_too_large_names_its_option(faulty):
+    faulty.put("a", "1")
+    with pytest.raises(Invalid, match="max_bytes"):
+        faulty.watched_map("", max_bytes=1)
+
+
+@pytest.mark.parametrize("open_stream", [lambda jobs: jobs.subscribe("start"), lambda jobs: jobs.consume("g", batch=9)])
+def test_other_tasks_run_while_items_are_at_hand(kv_memory, open_stream):
+    async def main():
+        jobs = kv_memory.aio_client().topic("jobs")
+        await jobs.create()
+        await jobs.publish_batch(["a"] * 9)
+        stream = await open_stream(jobs)
+
+        for _ in range(9):
+            has_run = asyncio.Event()
+            asyncio.get_running_loop().call_soon(has_run.set)
+            await anext(stream)
+            assert has_run.is_set()
+            time.sleep(0.002)
+
+    asyncio.run(main())
+
+
+def test_a_blob_comes_from_a_file_whose_read_is_a_coroutine(kv_memory):
+    content = io.BytesIO(b"uploaded")
+
+    class File:
+        async def read(self, size):
+            return content.read(size)
+
+    asyncio.run(kv_memory.aio_client().blobs("b").put("a", File()))
+    assert kv_memory.client().blobs("b").get("a").readall() == b"uploaded"
