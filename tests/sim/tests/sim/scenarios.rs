@@ -6,7 +6,7 @@ use kv_sim::simulator::{
     report::trace::Trace,
     scenarios::{
         changes::{self, Played},
-        limits, pauses,
+        limits, pauses, troubles,
     },
 };
 
@@ -44,6 +44,14 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
 fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() {
     for seed in 1..=pauses::SEEDS_FOR_ALL {
         let played = pauses::run(seed, Trace::new(None));
+        assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
+    }
+}
+
+#[test]
+fn shards_commit_and_keys_expire_while_troubles_last() {
+    for seed in 1..=troubles::SEEDS_FOR_ALL {
+        let played = troubles::run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
     }
 }

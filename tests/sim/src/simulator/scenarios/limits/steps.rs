@@ -11,6 +11,7 @@ use crate::simulator::scenarios::changes::stage::{Reached, SHARD, Stage};
 /// Writes a key, and waits for the answer.
 pub(super) fn write(stage: &mut Stage, key: Key, action: Action) -> Reached {
     let write = Write { key, action, condition: Condition::Always, return_previous: false, session: None };
+    stage.world.data.last += 1;
     stage.world.call(0, Operation::Write { write, durability: None });
     until_answered(stage)
 }
