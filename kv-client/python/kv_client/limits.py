@@ -6,20 +6,27 @@ counter. A hit is one increment, so a hot key has no conflicts, and a retry neve
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import math
 import time
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 from limits.aio.storage import base as aio_base
 from limits.storage import base
 
-from kv_client import Entry, KeyEntry, KvError
-from kv_client._shared import aio_client_for, client_for
+from kv_client import Client, Entry, Invalid, KeyEntry, KvError
+from kv_client._shared import aio_client_for, client_for, delete_all, warn_of_options
 
 # The name of a limit has identifiers that callers choose. A longer one is stored as its hash.
 _NAME_BYTES_MAX = 1_024
+
+# The counters of each `key_prefix` lie in a folder below the prefix, so they need no further rights.
+_FOLDER_MARK = b"key_prefix="
+
+_OPTIONS = ("key_prefix", "prefix", "timeout", "wrap_exceptions")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +67,24 @@ class _Keys(base.TimestampedSlidingWindow):
 
 
 class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
-    """Keeps its counters below `limits/`, or below the option `prefix`."""
+    """Keeps its counters below `limits/`, or below the option `prefix`. Each `key_prefix` has its own."""
 
     STORAGE_SCHEME = ["kv"]  # noqa: RUF012
 
-    def __init__(self, uri: str, wrap_exceptions: bool = False, prefix: str = "limits/", **options: Any) -> None:
-        super().__init__(uri, wrap_exceptions=wrap_exceptions, **options)
-        self._kv = client_for(uri)
-        self._prefix = prefix.encode()
+    def __init__(
+        self,
+        uri: str,
+        wrap_exceptions: bool = False,
+        prefix: str = "limits/",
+        *,
+        key_prefix: str = "",
+        timeout: float | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        warn_of_options("kv_client.limits", options, _OPTIONS)
+        self._kv = client_for(uri, timeout)
+        self._prefix = _prefix_of(prefix, key_prefix)
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         return self._kv.increment(self._key(key), amount, ttl=expiry)
@@ -82,7 +99,7 @@ class Storage(_Keys, base.Storage, base.SlidingWindowCounterSupport):
         self._kv.delete(self._key(key))
 
     def reset(self) -> int:
-        return self._kv.delete_prefix(self._prefix)
+        return _reset(self._kv, self._prefix)
 
     def check(self) -> bool:
         try:
@@ -117,10 +134,22 @@ class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport
 
     STORAGE_SCHEME = ["async+kv"]  # noqa: RUF012
 
-    def __init__(self, uri: str, wrap_exceptions: bool = False, prefix: str = "limits/", **options: Any) -> None:
-        super().__init__(uri, wrap_exceptions=wrap_exceptions, **options)
-        self._kv = aio_client_for(uri.removeprefix("async+"))
-        self._prefix = prefix.encode()
+    def __init__(
+        self,
+        uri: str,
+        wrap_exceptions: bool = False,
+        prefix: str = "limits/",
+        *,
+        key_prefix: str = "",
+        timeout: float | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(uri, wrap_exceptions=wrap_exceptions)
+        warn_of_options("kv_client.limits", options, _OPTIONS)
+        url = uri.removeprefix("async+")
+        self._kv = aio_client_for(url, timeout)
+        self._blocking_kv = client_for(url, timeout)
+        self._prefix = _prefix_of(prefix, key_prefix)
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         return await self._kv.increment(self._key(key), amount, ttl=expiry)
@@ -135,7 +164,7 @@ class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport
         await self._kv.delete(self._key(key))
 
     async def reset(self) -> int:
-        return await self._kv.delete_prefix(self._prefix)
+        return await asyncio.to_thread(_reset, self._blocking_kv, self._prefix)
 
     async def check(self) -> bool:
         try:
@@ -162,6 +191,20 @@ class AsyncStorage(_Keys, aio_base.Storage, aio_base.SlidingWindowCounterSupport
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
         await self._kv.delete_many(self._window(key, expiry).keys)
+
+
+def _prefix_of(prefix: str, key_prefix: str) -> bytes:
+    if not key_prefix:
+        return prefix.encode()
+    # Quoted, no folder lies within another, and none has a hash tag.
+    return b"%s%s%s/" % (prefix.encode(), _FOLDER_MARK, quote(key_prefix, safe="").encode())
+
+
+def _reset(kv: Client, prefix: bytes) -> int:
+    if not prefix:
+        raise Invalid("the option prefix is empty, so reset() would delete every key; name one")
+    with kv.scan(prefix, keys_only=True) as entries:
+        return delete_all(kv, (entry.key for entry in entries if not entry.key.startswith(prefix + _FOLDER_MARK)))
 
 
 def _shortened(name: str) -> bytes:
