@@ -21,7 +21,7 @@ settings.configure(
     ],
     ROOT_URLCONF=__name__,
     SECRET_KEY="only for tests",
-    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    SESSION_ENGINE="kv_client.django",
 )
 django.setup()
 call_command("migrate", verbosity=0)

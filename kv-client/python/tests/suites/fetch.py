@@ -5,6 +5,7 @@
 It takes the versions that are installed, and unpacks the tests of each into `DIRECTORY/PROJECT-VERSION`.
 """
 
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -12,8 +13,13 @@ import tempfile
 from importlib.metadata import version
 from pathlib import Path
 
-# The folder with the tests that are used.
-TESTS = {"kombu": "t/integration", "django": "tests/cache", "celery": "t", "limits": "tests"}
+# The folders with the tests that are used.
+TESTS = {
+    "kombu": ["t/integration"],
+    "django": ["tests/cache", "tests/sessions_tests"],
+    "celery": ["t"],
+    "limits": ["tests"],
+}
 
 
 def folder_of(directory, project):
@@ -22,7 +28,7 @@ def folder_of(directory, project):
 
 def fetch(directory, project):
     folder = folder_of(directory, project)
-    if folder.exists():
+    if all((folder / tests).exists() for tests in TESTS[project]):
         return
 
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
@@ -30,10 +36,12 @@ def fetch(directory, project):
         subprocess.run([sys.executable, "-m", "pip", *download, f"{project}=={version(project)}"], check=True)
 
         with tarfile.open(next(Path(scratch).glob("*.tar.gz"))) as archive:
-            wanted = [member for member in archive if member.name.startswith(f"{folder.name}/{TESTS[project]}/")]
+            prefixes = tuple(f"{folder.name}/{tests}/" for tests in TESTS[project])
+            wanted = [member for member in archive if member.name.startswith(prefixes)]
             # Python has this filter from 3.11.4 on, and Debian 12 has an older one.
             archive.extraction_filter = getattr(tarfile, "data_filter", None)
             archive.extractall(scratch, wanted)
+        shutil.rmtree(folder, ignore_errors=True)
         (Path(scratch) / folder.name).rename(folder)
 
 

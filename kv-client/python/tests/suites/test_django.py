@@ -9,15 +9,21 @@ from django.db import connection
 from django.test import TestCase, override_settings
 from fetch import folder_of
 
+from kv_client.django import SessionStore
+
 sys.path.append(str(folder_of(os.environ["KV_SUITES"], "django") / "tests"))
 settings.configure(
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
-    INSTALLED_APPS=["cache"],
+    INSTALLED_APPS=["cache", "django.contrib.sessions", "sessions_tests"],
     ALLOWED_HOSTS=["*"],
     SECRET_KEY="only for tests",
 )
 django.setup()
 suite = importlib.import_module("cache.tests")
+sessions_suite = importlib.import_module("sessions_tests.tests")
+
+# The suite's aliases share their keys on purpose.
+pytestmark = pytest.mark.filterwarnings("ignore:the cache aliases")
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,3 +39,7 @@ def caches(shared_cluster):
 
 class TestCache(suite.BaseCacheTests, TestCase):
     pass
+
+
+class TestSessions(sessions_suite.CacheSessionTests):
+    backend = SessionStore

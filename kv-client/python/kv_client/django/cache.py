@@ -1,0 +1,319 @@
+"""The cache backend: the methods of Django, and those that django-redis adds for plain keys."""
+
+from __future__ import annotations
+
+import logging
+import time
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from datetime import datetime, timedelta
+from typing import Any
+
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.core.cache import caches
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from kv_client import Conflict, KvError
+from kv_client._shared import client_for, delete_all, warn_of_options
+from kv_client.django.keys import KeySet, keys_of_alias, keys_of_pattern, stored_key
+from kv_client.django.lock import Lock
+from kv_client.django.settings import check_session_engine, is_session, url_of
+from kv_client.django.values import decode, encode, is_counter
+
+_log = logging.getLogger("kv_client.django")
+
+_VALUE_BYTES_MAX = 1 << 20
+
+# The longest time to live that kv takes. A longer timeout means for ever.
+_TTL_MAX = 100 * 365 * 24 * 3_600
+
+
+class Cache(BaseCache):
+    """Keeps its keys below `django/`, or below the option `prefix`. It evicts nothing."""
+
+    def __init__(self, server: str | Sequence[str], params: dict[str, Any]) -> None:
+        super().__init__(params)
+        options = params.get("OPTIONS", {})
+        warn_of_options("kv_client.django", options, known=("prefix", "timeout", "IGNORE_EXCEPTIONS"))
+        check_session_engine()
+
+        self._url = url_of(server)
+        self._kv = client_for(self._url, options.get("timeout"))
+        self._ignores_outages = bool(options.get("IGNORE_EXCEPTIONS"))
+        self._prefix: str = options.get("prefix", "django/")
+        if not self._prefix:
+            raise ImproperlyConfigured("the option prefix is empty, so clear() could delete every key; name one")
+
+    def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
+        with self._tolerance(key):
+            if (entry := self._kv.get(self._key(key, version))) is not None:
+                return decode(entry)
+        return default
+
+    def has_key(self, key: str, version: int | None = None) -> bool:
+        with self._tolerance(key):
+            return self._kv.get(self._key(key, version)) is not None
+        return False
+
+    def set(
+        self,
+        key: str,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        nx: bool = False,
+        xx: bool = False,
+    ) -> bool:
+        """Says whether the value was stored. With `nx` the key must be absent, and with `xx` it must exist."""
+        if nx and xx:
+            raise ValueError("nx and xx exclude each other; give one of them")
+        if nx:
+            return self.add(key, value, timeout, version)
+
+        ttl = self._ttl(timeout)
+        if ttl == 0:
+            return self.delete(key, version)
+
+        encoded = encode(value)
+        if _is_left_out(key, encoded):
+            self.delete(key, version)
+            return False
+
+        with self._tolerance(key):
+            if xx:
+                return self._replace(self._key(key, version), encoded, ttl)
+            self._kv.put(self._key(key, version), encoded, ttl=ttl)
+            return True
+        return False
+
+    def _replace(self, stored: bytes, encoded: bytes, ttl: float | None) -> bool:
+        while (entry := self._kv.get(stored)) is not None:
+            with suppress(Conflict):
+                self._kv.put(stored, encoded, ttl=ttl, if_revision=entry.revision)
+                return True
+        return False
+
+    def add(self, key: str, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        ttl = self._ttl(timeout)
+        if ttl == 0:
+            return not self.has_key(key, version)
+
+        encoded = encode(value)
+        if _is_left_out(key, encoded):
+            return False
+
+        with self._tolerance(key), suppress(Conflict):
+            self._kv.put(self._key(key, version), encoded, ttl=ttl, if_absent=True)
+            return True
+        return False
+
+    def touch(self, key: str, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        ttl = self._ttl(timeout)
+        if ttl == 0:
+            return self.delete(key, version)
+
+        with self._tolerance(key), suppress(Conflict):
+            if ttl is None:
+                self._kv.remove_ttl(self._key(key, version))
+            else:
+                self._kv.renew(self._key(key, version), ttl)
+            return True
+        return False
+
+    def delete(self, key: str, version: int | None = None) -> bool:
+        with self._tolerance(key):
+            return bool(self._kv.delete(self._key(key, version)).revision)
+        return False
+
+    def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
+        """Adds atomically. With `ignore_key_check`, an absent key becomes a permanent counter."""
+        stored = self._key(key, version)
+        entry = self._kv.get(stored)
+        if entry is None and not ignore_key_check:
+            raise ValueError(f"Key {key!r} not found")
+        if entry is not None and not is_counter(entry):
+            raise TypeError(f"the value of {key!r} is no int of 64 bits, so it can't be incremented")
+
+        # If the key has just gone, this makes it anew. It must not live for ever by accident.
+        ttl = None if ignore_key_check else self._ttl(DEFAULT_TIMEOUT)
+        return self._kv.increment(stored, delta, ttl=1 if ttl == 0 else ttl)
+
+    def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        keys = list(keys)
+        with self._tolerance():
+            entries = self._kv.get_many(self._key(key, version) for key in keys)
+            return {key: decode(entry) for key, entry in zip(keys, entries, strict=True) if entry is not None}
+        return {}
+
+    def set_many(
+        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[str]:
+        """Returns the keys whose values were not stored."""
+        ttl = self._ttl(timeout)
+        if ttl == 0:
+            self.delete_many(data, version)
+            return []
+
+        items = {}
+        left_out = []
+        for key, value in data.items():
+            encoded = encode(value)
+            if _is_left_out(key, encoded):
+                left_out.append(key)
+            else:
+                items[self._key(key, version)] = encoded
+
+        with self._tolerance():
+            self._kv.put_many(items, ttl=ttl)
+            if left_out:
+                self.delete_many(left_out, version)
+            return left_out
+        return list(data)
+
+    def delete_many(self, keys: Iterable[str], version: int | None = None) -> int | None:
+        """Returns how many keys have existed, as django-redis does. Without keys, Django expects `None`."""
+        with self._tolerance():
+            if stored := [self._key(key, version) for key in keys]:
+                return self._kv.delete_many(stored)
+        return None
+
+    def clear(self) -> None:
+        """Deletes all versions of the keys of this alias."""
+        own = keys_of_alias(self._prefix, self)
+        aliases = dict(self._aliases_of_cluster())
+
+        twins = [alias for alias, keys in aliases.items() if keys == own]
+        if len(twins) > 1:
+            warnings.warn(
+                f"the cache aliases {', '.join(twins)} share their keys, so clear() empties them all; "
+                "give each its own prefix in OPTIONS",
+                RuntimeWarning,
+                stacklevel=2,
+            )
+
+        # A key that fits several aliases belongs to the one with the longest prefix.
+        nested = [keys for keys in aliases.values() if len(keys.prefix) > len(own.prefix)]
+        with self._tolerance():
+            delete_all(self._kv, (key for key, _ in own.scan(self._kv) if not any(keys.match(key) for keys in nested)))
+
+    def _aliases_of_cluster(self) -> Iterator[tuple[str, KeySet]]:
+        for alias in caches if settings.configured else ():
+            # An alias that can't be made has stored nothing.
+            with suppress(ImportError, ImproperlyConfigured, OSError, ValueError):
+                cache = caches[alias]
+                if isinstance(cache, Cache) and cache._url == self._url:
+                    yield alias, keys_of_alias(cache._prefix, cache)
+
+    # Django's own versions of these go key by key, and its `aincr` is not atomic.
+
+    async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aget_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
+        return await sync_to_async(self.get_many)(keys, version)
+
+    async def aset_many(
+        self, data: Mapping[str, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[str]:
+        return await sync_to_async(self.set_many)(data, timeout, version)
+
+    async def adelete_many(self, keys: Iterable[str], version: int | None = None) -> None:
+        await sync_to_async(self.delete_many)(keys, version)
+
+    # The methods of django-redis. Their `itersize` changes no result, and kv sizes the pages of a scan itself.
+
+    def lock(
+        self,
+        key: str,
+        version: int | None = None,
+        timeout: float | None = None,
+        sleep: float = 0.1,
+        blocking: bool = True,
+        blocking_timeout: float | None = None,
+        *,
+        thread_local: bool = True,
+    ) -> Lock:
+        """A lock that lasts until its release or for `timeout` seconds, even if its holder dies."""
+        return Lock(self._kv, self._key(key, version), timeout, sleep, blocking, blocking_timeout, thread_local)
+
+    def keys(self, search: str, version: int | None = None) -> list[str]:
+        return list(self.iter_keys(search, version=version))
+
+    def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
+        with self._tolerance():
+            yield from (name for _, name in self._matching(search, version).scan(self._kv))
+
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Deletes the keys that match, and returns their number. `prefix` stands in for `KEY_PREFIX`."""
+        with self._tolerance():
+            return delete_all(self._kv, (key for key, _ in self._matching(pattern, version, prefix).scan(self._kv)))
+        return 0
+
+    def _matching(self, pattern: str, version: int | None, key_prefix: str | None = None) -> KeySet:
+        version = self.version if version is None else version
+        if key_prefix is None:
+            return keys_of_pattern(pattern, lambda key: f"{self._prefix}{self.make_key(key, version)}")
+        return keys_of_pattern(pattern, lambda key: f"{self._prefix}{self.key_func(key, key_prefix, version)}")
+
+    def ttl(self, key: str, version: int | None = None) -> int | None:
+        """The seconds that a key has left: 0 if it is absent, and `None` if it is permanent."""
+        milliseconds = self.pttl(key, version)
+        return None if milliseconds is None else round(milliseconds / 1_000)
+
+    def pttl(self, key: str, version: int | None = None) -> int | None:
+        with self._tolerance():
+            if (entry := self._kv.ttl(self._key(key, version))) is not None:
+                return None if entry.ttl is None else round(entry.ttl * 1_000)
+        return 0
+
+    def persist(self, key: str, version: int | None = None) -> bool:
+        return self.touch(key, None, version)
+
+    def expire(self, key: str, timeout: float | timedelta, version: int | None = None) -> bool:
+        return self.touch(key, timeout.total_seconds() if isinstance(timeout, timedelta) else timeout, version)
+
+    def pexpire(self, key: str, timeout: float | timedelta, version: int | None = None) -> bool:
+        return self.expire(key, timeout / 1_000 if isinstance(timeout, int | float) else timeout, version)
+
+    def expire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        return self.touch(key, (when.timestamp() if isinstance(when, datetime) else when) - time.time(), version)
+
+    def pexpire_at(self, key: str, when: float | datetime, version: int | None = None) -> bool:
+        return self.expire_at(key, when if isinstance(when, datetime) else when / 1_000, version)
+
+    # For all methods
+
+    @contextmanager
+    def _tolerance(self, key: str = "") -> Iterator[None]:
+        """With `IGNORE_EXCEPTIONS`, an outage or a full disk only ends the block, unless the key is a session."""
+        try:
+            yield
+        except KvError as error:
+            if not (self._ignores_outages and error.may_pass) or is_session(key):
+                raise
+            _log.warning("a call of the cache has failed, and IGNORE_EXCEPTIONS is set: %s", error)
+
+    def _key(self, key: str, version: int | None) -> bytes:
+        return stored_key(f"{self._prefix}{self.make_and_validate_key(key, version=version)}")
+
+    def _ttl(self, timeout: Any) -> float | None:
+        """The time to live for a timeout of Django: 0 if the key is to go at once, and `None` for ever."""
+        seconds = self.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
+        return None if seconds is None or seconds > _TTL_MAX else max(float(seconds), 0)
+
+
+def _is_left_out(key: str, encoded: bytes) -> bool:
+    """Whether a value is too large to cache, which is logged. A session can't be computed again, so its write fails."""
+    if len(encoded) <= _VALUE_BYTES_MAX or is_session(key):
+        return False
+
+    # The key of a session that the database holds would let a reader of the log take that session over.
+    name = "a session" if str(key).startswith("django.contrib.sessions.") else repr(key)
+    _log.warning("%s is not cached: its value has %d bytes, and the limit is 1 MiB", name, len(encoded))
+    return True

@@ -1,0 +1,86 @@
+"""The stored form of a cache's keys, and which of them belong to an alias or match a pattern.
+
+A project may lay its keys out with any `KEY_FUNCTION`. So this module learns the layout by calling it on samples.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+
+from django.core.cache.backends.base import BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from kv_client import Client
+
+_KEY_BYTES_MAX = 4_096
+# So many characters of a longer key stay readable. They leave room for a hash even at four bytes each.
+_KEPT_CHARACTERS = 1_000
+
+_SAMPLE_KEY = "kvsamplekey"
+_SAMPLE_VERSION = 918_273_645
+# Enough that their hashes share no first character. Some functions hash only long keys, or those with spaces.
+_UNLIKE_KEYS = (*"abcdefgh", "a long key " * 100)
+
+# An escaped character, a class in brackets, or any one character.
+_PATTERN_TOKEN = re.compile(r"\\.|\[\^?+(?:\\.|[^\]\\])+\]|.", re.DOTALL)
+
+
+def stored_key(key: str) -> bytes:
+    encoded = key.encode(errors="surrogatepass")
+    if len(encoded) <= _KEY_BYTES_MAX:
+        return encoded
+    return stored_key(f"{key[:_KEPT_CHARACTERS]}#{hashlib.sha256(encoded).hexdigest()}")
+
+
+@dataclass(frozen=True, slots=True)
+class KeySet:
+    """The stored keys that match an expression. All begin with the prefix, which narrows the scan."""
+
+    prefix: str
+    expression: str
+
+    def match(self, key: bytes) -> re.Match[str] | None:
+        return re.fullmatch(self.expression, key.decode(errors="replace"), re.DOTALL)
+
+    def scan(self, kv: Client) -> Iterator[tuple[bytes, str]]:
+        """Each stored key, with the name that the application has for it."""
+        with kv.scan(self.prefix, keys_only=True) as entries:
+            for entry in entries:
+                if found := self.match(entry.key):
+                    yield entry.key, found["name"]
+
+
+def keys_of_alias(prefix: str, cache: BaseCache) -> KeySet:
+    """The keys that begin as all those of this alias do, in any version."""
+    samples = [f"{prefix}{cache.make_key(key, version=_SAMPLE_VERSION)}" for key in _UNLIKE_KEYS]
+    parts = os.path.commonprefix(samples).split(str(_SAMPLE_VERSION))  # noqa: RUF071 (these are no paths)
+
+    # Django takes any text as a version. But with the KEY_PREFIX `shop`, the `eu` of `shop:eu` must not pass for one.
+    version = r"-?\d+" if cache.key_prefix and isinstance(cache.version, int) else "[^:]*"
+    return KeySet(parts[0], version.join(map(re.escape, parts)) + "(?P<name>.*)")
+
+
+def keys_of_pattern(pattern: str, make_key: Callable[[str], str]) -> KeySet:
+    """The keys whose names match a pattern of Redis."""
+    before, sample, after = make_key(_SAMPLE_KEY).partition(_SAMPLE_KEY)
+    if not sample or make_key("a") != f"{before}a{after}":
+        raise ImproperlyConfigured("KEY_FUNCTION hides the keys from patterns; use delete_many() or clear()")
+
+    literal = re.split(r"[*?[\\]", pattern)[0]
+    name = "".join(map(_expression_of, _PATTERN_TOKEN.findall(pattern)))
+    return KeySet(before + literal, f"{re.escape(before)}(?P<name>{name}){re.escape(after)}")
+
+
+def _expression_of(token: str) -> str:
+    if token == "*":
+        return ".*"
+    if token == "?":
+        return "."
+    if token.startswith("[") and token.endswith("]"):
+        members = re.findall(r"\\.|.", token[1:-1], re.DOTALL)
+        return "[" + "".join(member if member in ("^", "-") else re.escape(member[-1]) for member in members) + "]"
+    return re.escape(token[-1])

@@ -1,0 +1,56 @@
+"""What the cache reads from a project's settings."""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Sequence
+from importlib import import_module
+
+from django.conf import settings
+from django.contrib.sessions.backends import cache as cache_engine
+from django.core.exceptions import ImproperlyConfigured
+
+
+def url_of(location: str | Sequence[str]) -> str:
+    """One URL for a `LOCATION`, which may have a URL for each node."""
+    urls = re.split(r"[,;]\s*(?=kv://)", location) if isinstance(location, str) else location
+    if len(urls) == 1:
+        return urls[0]
+
+    nodes = []
+    users = set()
+    queries = set()
+    for url in urls:
+        authority, _, query = url.strip().removeprefix("kv://").partition("?")
+        user, _, addresses = authority.rpartition("@")
+        nodes.append(addresses.rstrip("/"))
+        if user:
+            users.add(f"{user}@")
+        if query:
+            queries.add(f"?{query}")
+
+    if len(users) > 1 or len(queries) > 1:
+        raise ImproperlyConfigured("the URLs of LOCATION differ in their users or options; give all the same")
+    return "".join(["kv://", *users, ",".join(nodes), *queries])
+
+
+def is_session(key: str) -> bool:
+    """Whether a key of the cache holds the only copy of a session."""
+    if not settings.configured:
+        return False
+    store = import_module(settings.SESSION_ENGINE).SessionStore
+    return issubclass(store, cache_engine.SessionStore) and str(key).startswith(store.cache_key_prefix)
+
+
+def check_session_engine() -> None:
+    """Warns if Django's own engine keeps its sessions in kv."""
+    if not settings.configured or cache_engine.__name__ != settings.SESSION_ENGINE:
+        return
+    if settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {}).get("BACKEND") == "kv_client.django.Cache":
+        warnings.warn(
+            f"{cache_engine.__name__} logs out every visitor who comes during an outage; "
+            'set SESSION_ENGINE = "kv_client.django", which keeps the existing sessions',
+            RuntimeWarning,
+            stacklevel=1,
+        )
