@@ -76,6 +76,7 @@ def test_flask_limiter(shared_cluster, name):
 
 def test_pandas_writes_and_reads_a_table(shared_cluster, name):
     frame = pd.DataFrame({"number": range(1_000_000), "text": "café"})
+    options = {"endpoints": shared_cluster.url}
     for file in ("table.csv", "table.csv.gz"):
-        frame.to_csv(f"kvblob://{name}/{file}", index=False, storage_options={"url": shared_cluster.url})
-        assert pd.read_csv(f"kvblob://{name}/{file}", storage_options={"url": shared_cluster.url}).equals(frame)
+        frame.to_csv(f"kvblob://{name}/{file}", index=False, storage_options=options)
+        assert pd.read_csv(f"kvblob://{name}/{file}", storage_options=options).equals(frame)

@@ -1,0 +1,271 @@
+"""Blobs as files, for pandas and all else that uses fsspec.
+
+    frame.to_csv("kvblob://reports/2027/january.csv", storage_options={"endpoints": "kv://host1:7101,host2:7101"})
+
+A path is `BUCKET/NAME`. A file appears at once when it is closed. Directories are implied by names.
+The mode `x` creates a file only if it is absent.
+"""
+
+from __future__ import annotations
+
+import errno
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from fsspec.compression import compr
+from fsspec.core import get_compression
+from fsspec.spec import AbstractFileSystem
+from fsspec.utils import stringify_path
+
+from kv_client import Blob, Bucket, Conflict, Download
+from kv_client._blocking import chunks_of
+from kv_client._shared import client_for, warn_of_options
+from kv_client.fsspec.errors import os_error, os_errors
+from kv_client.fsspec.files import BlobFile, CompressedWriter, TextWriter
+from kv_client.fsspec.moves import plan_move
+
+__all__ = ["BlobFile", "BlobFileSystem"]
+
+Info = dict[str, Any]
+
+# Libraries pass these to any file system. This one has no event loop, no cache of listings and no directories to make.
+_GENERAL_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
+
+
+class BlobFileSystem(AbstractFileSystem):
+    """The protocol `kvblob`. The option `endpoints` is the cluster's URL; by default `KV_ENDPOINTS` is.
+
+    `url` means the same, but collides with a parameter of fsspec's functions, through which libraries pass options.
+    """
+
+    protocol = "kvblob"
+
+    def __init__(self, url: str = "", *, endpoints: str = "", timeout: float | None = None, **options: Any) -> None:
+        if url and endpoints and url != endpoints:
+            raise ValueError("the options url and endpoints differ; give only endpoints")
+        warn_of_options("kvblob", options.keys() - _GENERAL_OPTIONS, known=("endpoints", "timeout"))
+
+        super().__init__(**options)
+        self._kv = client_for(endpoints or url, timeout)
+
+    def info(self, path: str, **_: Any) -> Info:
+        bucket, name = self._split(path)
+        with os_errors(path):
+            if name and (blob := bucket.head(name)) is not None:
+                return _file_info(bucket, blob)
+
+            # A bucket needs no creation, so it always exists.
+            if name and bucket.list(f"{name}/").next() is None:
+                raise os_error(errno.ENOENT, path)
+        return _directory_info(self._strip_protocol(path))
+
+    # fsspec's own versions of these take any error for "no", so an outage would look like a missing file.
+
+    def exists(self, path: str, **_: Any) -> bool:
+        return self._type_of(path) is not None
+
+    def isfile(self, path: str) -> bool:
+        return self._type_of(path) == "file"
+
+    def isdir(self, path: str) -> bool:
+        return self._type_of(path) == "directory"
+
+    def _type_of(self, path: str) -> str | None:
+        try:
+            return str(self.info(path)["type"])
+        except FileNotFoundError:
+            return None
+
+    def modified(self, path: str) -> datetime:
+        info = self.info(path)
+        if info["type"] != "file":
+            raise os_error(errno.EISDIR, path)
+        modified: datetime = info["mtime"]
+        return modified
+
+    def ls(self, path: str, detail: bool = True, **_: Any) -> list[Info] | list[str]:
+        found = self._below(path, maxdepth=1, withdirs=True)
+        if not found and (info := self.info(path))["type"] == "file":
+            found = {info["name"]: info}
+        return list(found.values()) if detail else list(found)
+
+    def find(
+        self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **_: Any
+    ) -> dict[str, Info] | list[str]:
+        if maxdepth is not None and maxdepth < 1:
+            raise ValueError("maxdepth must be at least 1")
+
+        found = self._below(path, maxdepth, withdirs)
+        kind = self._type_of(path)
+        if (kind == "file" and not found) or (kind == "directory" and withdirs):
+            found = {self._strip_protocol(path): self.info(path), **found}
+        return found if detail else list(found)
+
+    def _below(self, path: str, maxdepth: int | None, withdirs: bool) -> dict[str, Info]:
+        """All that lies below a directory, sorted by name. It takes one listing, however deep the tree is."""
+        bucket, name = self._split(path)
+        prefix = f"{name}/" if name else ""
+        found = {}
+        with os_errors(path):
+            for blob in bucket.list(prefix):
+                parts = blob.name.removeprefix(prefix).split("/")
+                if withdirs:
+                    for depth in range(1, len(parts))[:maxdepth]:
+                        directory = f"{bucket.name}/{prefix}{'/'.join(parts[:depth])}"
+                        found[directory] = _directory_info(directory)
+
+                # Other programs may store a name that ends with a slash. No path can name it.
+                if parts[-1] and (maxdepth is None or len(parts) <= maxdepth):
+                    found[f"{bucket.name}/{blob.name}"] = _file_info(bucket, blob)
+        return dict(sorted(found.items()))
+
+    def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
+        if (start or 0) < 0 or (end or 0) < 0:
+            with self.open(path, "rb", cache_type="none") as file:
+                start, end, _step = slice(start, end).indices(file.size)
+                file.seek(start)
+                return bytes(file.read(max(end - start, 0)))
+
+        with os_errors(path):
+            return self._download(path, start or 0, end).readall()
+
+    def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **_: Any) -> None:
+        self._write(path, value, if_absent=mode == "create")
+
+    def cp_file(self, path1: str, path2: str, **_: Any) -> None:
+        if not self.isdir(path1):
+            self._copy_blob(path1, path2)
+
+    def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
+        moves = plan_move(self, stringify_path(path1), stringify_path(path2), recursive, maxdepth)
+        revisions = {source: self._copy_blob(source, target) for source, target in moves}
+
+        for source, revision in revisions.items():
+            removal = _Removal(*self._split(source), revision)
+            if self._intrans:
+                self.transaction.files.append(removal)
+            else:
+                removal.commit()
+
+    def _copy_blob(self, source: str, target: str) -> int:
+        """Returns the revision that it has copied."""
+        pending = self.transaction.files if self._intrans else ()
+        source = self._strip_protocol(source)
+        if any(isinstance(file, BlobFile) and file.path == source for file in pending):
+            raise OSError(errno.EBUSY, "this transaction writes the file; copy or move it afterwards", source)
+
+        with os_errors(source), self._download(source) as download:
+            self._write(target, download)
+            return download.blob.revision
+
+    def _write(self, path: str, content: bytes | Download, if_absent: bool = False) -> None:
+        if not self._intrans:
+            bucket, name = self._split(path)
+            with os_errors(path, conflict=errno.EEXIST if if_absent else errno.ESTALE):
+                bucket.put(name, content, if_absent=if_absent)
+            return
+
+        # An open file joins the transaction.
+        with self.open(path, "xb" if if_absent else "wb") as file:
+            for chunk in chunks_of(content):
+                file.write(chunk.encode() if isinstance(chunk, str) else chunk)
+
+    def rm_file(self, path: str) -> None:
+        bucket, name = self._split(path)
+        removal = _Removal(bucket, name)
+        has_existed = bool(name) and (self.isfile(path) if self._intrans else removal.commit())
+        if not has_existed:
+            raise os_error(errno.EISDIR if self.isdir(path) else errno.ENOENT, path)
+        if self._intrans:
+            self.transaction.files.append(removal)
+
+    def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
+        # A directory goes with its last file.
+        paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
+        for file in [one for one in paths if not (recursive and self.isdir(one))]:
+            self.rm_file(file)
+
+    def open(
+        self,
+        path: str,
+        mode: str = "rb",
+        block_size: int | None = None,
+        cache_options: dict[str, Any] | None = None,
+        compression: str | None = None,
+        **options: Any,
+    ) -> Any:
+        if "r" in mode:
+            return super().open(path, mode, block_size, cache_options, compression, **options)
+
+        # The wrappers that fsspec would add do not tell the blob whether to commit.
+        codec = get_compression(self._strip_protocol(path), compression)
+        text_options = {name: options.pop(name, None) for name in ("encoding", "errors", "newline")}
+        binary_mode = mode if "b" in mode else mode.replace("t", "") + "b"
+        file = super().open(path, binary_mode, block_size, cache_options, **options)
+        try:
+            if codec is not None:
+                file = CompressedWriter(file, compr[codec](file, mode="w"))
+            return file if "b" in mode else TextWriter(file, write_through=True, **text_options)
+        except BaseException:
+            file.discard()
+            raise
+
+    def _open(self, path: str, mode: str = "rb", **options: Any) -> BlobFile:
+        if mode not in ("rb", "wb", "xb"):
+            raise NotImplementedError(f"a blob is written whole, so it has no mode {mode!r}; use 'w' or 'x'")
+        if mode == "xb" and self.isfile(path):
+            raise os_error(errno.EEXIST, path)
+        return BlobFile(self, path, mode, **options)
+
+    def _download(self, path: str, start: int = 0, end: int | None = None) -> Download:
+        bucket, name = self._split(path)
+        download = bucket.get(name, start=start, end=end) if name else None
+        if download is None:
+            raise os_error(errno.ENOENT, path)
+        return download
+
+    def _split(self, path: str) -> tuple[Bucket, str]:
+        bucket, _, name = self._strip_protocol(path).partition("/")
+        if not bucket:
+            raise ValueError(f"the path {path!r} names no bucket; write kvblob://BUCKET/NAME")
+        return self._kv.blobs(bucket), name
+
+
+@dataclass(frozen=True, slots=True)
+class _Removal:
+    """The deletion of a blob, perhaps only at one revision. A transaction commits or discards it like a file."""
+
+    bucket: Bucket
+    name: str
+    revision: int | None = None
+
+    def commit(self) -> bool:
+        """Says whether the blob has existed."""
+        path = f"{self.bucket.name}/{self.name}"
+        with os_errors(path):
+            if self.revision is None:
+                return self.bucket.delete(self.name)
+            try:
+                return self.bucket.delete(self.name, if_revision=self.revision)
+            except Conflict as error:
+                message = "the file was replaced or deleted during its move; the target has the earlier content"
+                raise OSError(errno.ESTALE, message, path) from error
+
+    def discard(self) -> None:
+        pass
+
+
+def _file_info(bucket: Bucket, blob: Blob) -> Info:
+    return {
+        "name": f"{bucket.name}/{blob.name}",
+        "type": "file",
+        "size": blob.size,
+        "mtime": blob.modified,
+        "sha256": blob.sha256.hex(),
+        "revision": blob.revision,
+    }
+
+
+def _directory_info(path: str) -> Info:
+    return {"name": path, "type": "directory", "size": 0}

@@ -1,0 +1,56 @@
+"""Which file a move takes where.
+
+fsspec copies, and then deletes whatever its first argument names by then. That may be the copy, or a file that it has
+not copied. So a move is planned and checked first.
+"""
+
+from __future__ import annotations
+
+import errno
+from typing import Any
+
+from fsspec.spec import AbstractFileSystem
+
+
+class _DryRun:
+    """A file system that only notes its copies. Thus a move reads its paths exactly as a copy does."""
+
+    def __init__(self, files: AbstractFileSystem) -> None:
+        self._files = files
+        self.copies: list[tuple[str, str]] = []
+
+    def cp_file(self, source: str, target: str) -> None:
+        if not self._files.isdir(source):
+            self.copies.append((self._files._strip_protocol(source), self._files._strip_protocol(target)))
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+
+def plan_move(
+    files: AbstractFileSystem, origin: str | list[str], goal: str | list[str], recursive: bool, maxdepth: int | None
+) -> list[tuple[str, str]]:
+    """The source and the target of each file that is not yet in its place."""
+    if files._strip_protocol(origin) == files._strip_protocol(goal):
+        return []
+
+    are_pairs = isinstance(origin, list) and isinstance(goal, list)
+    if are_pairs and len(origin) != len(goal):
+        raise ValueError("the lists differ in length, so nothing was moved; give a target for each source")
+
+    # A copy would pass over these directories without a word.
+    if are_pairs or not recursive:
+        for path in origin if isinstance(origin, list) else [origin]:
+            if files.isdir(path):
+                raise OSError(errno.EISDIR, "nothing was moved; move a directory alone, with recursive=True", path)
+
+    run = _DryRun(files)
+    AbstractFileSystem.copy(run, origin, goal, recursive=recursive, maxdepth=maxdepth, on_error="raise")
+    moves = [(source, target) for source, target in dict.fromkeys(run.copies) if source != target]
+
+    taken = {source for source, _ in run.copies}
+    for _, target in moves:
+        if target in taken:
+            raise ValueError(f"two files of this move need the path {target!r}, so nothing was moved; move them singly")
+        taken.add(target)
+    return moves
