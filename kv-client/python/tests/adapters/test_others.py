@@ -77,6 +77,55 @@ def test_both_storages_of_limits_share_their_keys(shared_cluster, kv, name):
     assert blocking.reset() == 3
 
 
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_each_key_prefix_of_limits_has_its_own_counters(shared_cluster, name, strategy):
+    limit = limits.parse("1/year")
+    applications = [{}, {"key_prefix": "shop"}, {"key_prefix": "shop/eu"}, {"key_prefix": "shop2"}]
+    storages = [kv_client.limits.Storage(shared_cluster.url, prefix=f"{name}/", **options) for options in applications]
+
+    def hit_all():
+        return [limits.strategies.STRATEGIES[strategy](storage).hit(limit, "ada") for storage in storages]
+
+    assert hit_all() == [True, True, True, True]
+    assert storages[0].reset() == 1
+    assert hit_all() == [True, False, False, False]
+
+    for_asyncio = kv_client.limits.AsyncStorage(f"async+{shared_cluster.url}", prefix=f"{name}/", key_prefix="shop")
+    assert asyncio.run(for_asyncio.reset()) == 1
+    assert hit_all() == [False, True, False, False]
+
+
+def test_limits_stores_a_key_prefix_within_its_rights(shared_cluster, kv, name):
+    kv_client.limits.Storage(shared_cluster.url, key_prefix="shop/eu").incr(name, 3_600)
+    assert kv.get(f"limits/key_prefix=shop%2Feu/{name}").number() == 1
+
+
+def test_limits_never_resets_the_whole_store(shared_cluster):
+    with pytest.raises(kv_client.Invalid):
+        kv_client.limits.Storage(shared_cluster.url, prefix="").reset()
+
+
+ADAPTERS = {
+    "django": lambda url, **options: Cache(url, {"OPTIONS": options}).get,
+    "limits": lambda url, **options: limits.storage.storage_from_string(url, **options).get,
+    "fsspec": lambda url, **options: fsspec.filesystem("kvblob", url=url, **options).exists,
+}
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_an_unknown_option_gets_a_warning(shared_cluster, adapter):
+    with pytest.warns(RuntimeWarning, match="ignores password") as caught:
+        ADAPTERS[adapter](shared_cluster.url, password="secret")
+    assert "secret" not in str(caught[0].message)
+
+
+@pytest.mark.parametrize("adapter", ADAPTERS)
+def test_the_option_timeout_reaches_the_client(shared_cluster, adapter):
+    with pytest.raises(kv_client.Invalid):
+        ADAPTERS[adapter](shared_cluster.url, timeout=-1)
+    assert not ADAPTERS[adapter](shared_cluster.url, timeout=60)("absent/key")
+
+
 @pytest.fixture
 def files(shared_cluster):
     return fsspec.filesystem("kvblob", url=shared_cluster.url)
@@ -92,8 +141,9 @@ def test_a_file_appears_whole_or_not_at_all(files, kv, name):
     with pytest.raises(ZeroDivisionError), files.open(path, "wb", block_size=1) as file:
         file.write(b"half")
         raise ZeroDivisionError
-    files.open(path, "wb", block_size=1).write(b"forgotten")
-    gc.collect()
+    with pytest.warns(RuntimeWarning, match="the old file stays"):
+        files.open(path, "wb", block_size=1).write(b"forgotten")
+        gc.collect()
     with pytest.raises(ZeroDivisionError), files.transaction:
         files.write_text(path, "rolled back")
         raise ZeroDivisionError
@@ -124,7 +174,7 @@ def test_a_reader_never_mixes_two_blobs(files, name):
 
 
 def test_an_outage_is_no_missing_file(kv_memory, monkeypatch):
-    monkeypatch.setattr("kv_client.fsspec.client_for", lambda _: kv_memory.client())
+    monkeypatch.setattr("kv_client.fsspec.client_for", lambda *_: kv_memory.client())
     files = fsspec.filesystem("kvblob", skip_instance_cache=True)
     kv_memory.fail(Unavailable, times=None)
     for ask in (files.exists, files.isfile, files.isdir, files.find, files.ls):
