@@ -20,6 +20,8 @@ pub(crate) struct PeerHealth {
     lost: BTreeMap<NodeId, Loss>,
     /// The peers whose pings say that they are unfit to lead.
     unfit: Vec<NodeId>,
+    /// The peers whose pings say that their other partners are healthy.
+    with_healthy_partners: Vec<NodeId>,
     /// The peers that have lately failed while they led.
     crash_loops: BTreeMap<NodeId, CrashLoop>,
     /// The hash of the zone whose nodes should lead.
@@ -123,6 +125,20 @@ impl PeerHealth {
     /// Whether a peer has said that it should not lead.
     pub(crate) fn is_unfit(&self, peer: NodeId) -> bool {
         self.unfit.contains(&peer)
+    }
+
+    /// Notes which peers find their other partners healthy.
+    pub(crate) fn note_healthy_partners(&mut self, peers: Vec<NodeId>) {
+        self.with_healthy_partners = peers;
+    }
+
+    pub(crate) fn has_healthy_partners(&self, peer: NodeId) -> bool {
+        self.with_healthy_partners.contains(&peer)
+    }
+
+    /// Whether a peer has sent nothing for an election timeout.
+    pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
+        !self.silent_ticks.contains_key(&peer)
     }
 
     /// Whether a peer is lost, by either cause.

@@ -105,12 +105,15 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
-        PeerMessage::Ping(Ping { sent, verdict, is_unfit, timer_bytes }) => Body::Ping(v1::Ping {
-            sent_micros: sent.0,
-            verdict: slow_reason_to_wire(verdict).into(),
-            is_unfit,
-            timer_bytes,
-        }),
+        PeerMessage::Ping(Ping { sent, verdict, is_unfit, timer_bytes, has_healthy_partners }) => {
+            Body::Ping(v1::Ping {
+                sent_micros: sent.0,
+                verdict: slow_reason_to_wire(verdict).into(),
+                is_unfit,
+                timer_bytes,
+                has_healthy_partners,
+            })
+        }
         PeerMessage::Pong(Pong { sent, sync_micros }) => Body::Pong(v1::Pong { sent_micros: sent.0, sync_micros }),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
@@ -258,6 +261,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
                 verdict,
                 is_unfit: ping.is_unfit,
                 timer_bytes: ping.timer_bytes,
+                has_healthy_partners: ping.has_healthy_partners,
             })
         }
         Body::Pong(pong) => PeerMessage::Pong(Pong { sent: Time(pong.sent_micros), sync_micros: pong.sync_micros }),

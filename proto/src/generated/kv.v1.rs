@@ -6489,6 +6489,9 @@ pub struct Ping {
     /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
     #[prost(uint64, optional, tag = "4")]
     pub timer_bytes: ::core::option::Option<u64>,
+    /// Whether the sender hears all its other partners, and none of them is unfit.
+    #[prost(bool, tag = "5")]
+    pub has_healthy_partners: bool,
 }
 /// Answers a Ping.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -81,6 +81,10 @@ impl Partner {
         micros
     }
 
+    fn is_healthy(&self) -> bool {
+        self.told.is_some_and(|(ping, _)| !ping.is_unfit)
+    }
+
     fn has_verdict(&self, reason: SlowReason) -> bool {
         self.told.is_some_and(|(ping, _)| ping.verdict == Some(reason))
     }
@@ -109,10 +113,10 @@ impl Pings {
         self.medians(Partner::round_trip_micros)
     }
 
-    /// The partners that have lately said that they are unfit to lead.
-    pub(crate) fn unfit_partners(&self) -> Vec<NodeId> {
-        let unfit = self.partners.iter().filter(|(_, partner)| partner.told.is_some_and(|(ping, _)| ping.is_unfit));
-        unfit.map(|(node, _)| *node).collect()
+    /// The partners that have lately sent such a ping.
+    pub(crate) fn partners_that_say(&self, is_such: fn(Ping) -> bool) -> Vec<NodeId> {
+        let such = self.partners.iter().filter(|(_, partner)| partner.told.is_some_and(|(ping, _)| is_such(ping)));
+        such.map(|(node, _)| *node).collect()
     }
 
     /// Whether a partner's last answer told of a sync that takes an election timeout.
@@ -267,6 +271,7 @@ impl Pings {
         // Each partner may lead a shard of this node, and so may the node itself.
         let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
         let timer_bytes = (cx.settings.level >= Level::FAIR_EXPIRY).then_some(share_bytes);
+        let unhealthy = self.partners.values().filter(|partner| !partner.is_healthy()).count();
 
         for (node, partner) in self.partners.iter_mut().filter(|(node, _)| peers.hears(**node)) {
             let verdict = match margin_micros {
@@ -275,8 +280,13 @@ impl Pings {
                 _ if stands_out(*node, &round_trips, margin_micros) => Some(SlowReason::Delay),
                 _ => None,
             };
+            let has_healthy_partners = unhealthy == usize::from(!partner.is_healthy());
+
             partner.awaits_answer = true;
-            cx.send(*node, PeerMessage::Ping(Ping { sent: cx.steady, verdict, is_unfit, timer_bytes }));
+            cx.send(
+                *node,
+                PeerMessage::Ping(Ping { sent: cx.steady, verdict, is_unfit, timer_bytes, has_healthy_partners }),
+            );
         }
     }
 

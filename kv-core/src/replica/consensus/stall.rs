@@ -29,7 +29,7 @@ const RELAPSE_FACTOR: u64 = 3;
 pub(super) struct Stall {
     /// The commit index at the last tick.
     commit: LogIndex,
-    /// For how many ticks a synced entry has waited above that index.
+    /// For how many ticks an entry has waited above that index.
     ticks: u64,
     doublings: u32,
     /// Until when a stall counts as a relapse, on the steady clock.
@@ -64,8 +64,7 @@ impl Consensus {
     /// Each tick: a leader steps down if its entries are stuck, and the others could go on without it.
     pub(super) fn step_down_if_stalled(&mut self, cx: &Context<'_>) {
         let commit = self.commit();
-        let is_waiting = self.leads() && self.matched(self.id) > Some(commit);
-        if !is_waiting || commit != self.stall.commit {
+        if !self.awaits_commit(cx) || commit != self.stall.commit {
             self.stall.commit = commit;
             self.stall.ticks = 0;
             return;
@@ -80,8 +79,8 @@ impl Consensus {
             return;
         }
 
-        // Without such a majority this replica would be elected again, and could not even answer reads then.
-        if !self.configuration.is_majority(|replica| self.is_healthy_follower(replica, cx)) {
+        // Otherwise this replica would be elected again, and could not even answer reads then.
+        if !self.are_others_a_majority(cx) {
             return;
         }
 
@@ -89,6 +88,31 @@ impl Consensus {
         self.stall.note_step_down(cx);
         let raft = &mut self.raft.raft;
         raft.become_follower(raft.term, 0);
+    }
+
+    /// Whether this replica leads, and has an entry that should have been committed.
+    fn awaits_commit(&self, cx: &Context<'_>) -> bool {
+        if !self.leads() {
+            return false;
+        }
+
+        // A hung disk syncs no entry. Its hand-over fails too if no follower gets the whole log.
+        if cx.pressure.is_log_stalled() {
+            return self.log().last() > self.commit();
+        }
+        self.matched(self.id) > Some(self.commit())
+    }
+
+    /// Whether the healthy followers can elect a leader among themselves.
+    fn are_others_a_majority(&self, cx: &Context<'_>) -> bool {
+        // A follower that is silent here may only have lost its link to this node. Another follower knows that.
+        let vouches = |replica| self.node_of(replica).is_some_and(|node| cx.health.has_healthy_partners(node));
+        let are_silent_ones_healthy = self.configuration.all_voters().any(vouches);
+
+        self.configuration.is_majority(|replica| {
+            let is_silent = replica != self.id && self.node_of(replica).is_some_and(|node| cx.health.is_silent(node));
+            self.is_healthy_follower(replica, cx) || (is_silent && are_silent_ones_healthy)
+        })
     }
 
     fn is_healthy_follower(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {

@@ -44,6 +44,8 @@ pub struct Ping {
     pub is_unfit: bool,
     /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
     pub timer_bytes: Option<u64>,
+    /// Whether the sender hears all its other partners, and none of them is unfit.
+    pub has_healthy_partners: bool,
 }
 
 /// Answers a [`Ping`].

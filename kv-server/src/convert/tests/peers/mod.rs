@@ -196,7 +196,13 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         25 => {
             let verdict = SlowReason::ALL.get(random.usize(..3)).copied();
             let timer_bytes = random.bool().then(|| number_of(random));
-            PeerMessage::Ping(Ping { sent: Time(number_of(random)), verdict, is_unfit: random.bool(), timer_bytes })
+            PeerMessage::Ping(Ping {
+                sent: Time(number_of(random)),
+                verdict,
+                is_unfit: random.bool(),
+                timer_bytes,
+                has_healthy_partners: random.bool(),
+            })
         }
         26 => PeerMessage::Pong(Pong { sent: Time(number_of(random)), sync_micros: number_of(random) }),
         19 => PeerMessage::UsersVersion(number_of(random)),

@@ -335,7 +335,13 @@ fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
     }
 
     let verdict = [None, Some(SlowReason::Disk), Some(SlowReason::Delay)][script.below(3)];
-    PeerMessage::Ping(Ping { sent, verdict, is_unfit: flags & 2 == 0, timer_bytes: (flags & 4 == 0).then_some(sent.0) })
+    PeerMessage::Ping(Ping {
+        sent,
+        verdict,
+        is_unfit: flags & 2 == 0,
+        timer_bytes: (flags & 4 == 0).then_some(sent.0),
+        has_healthy_partners: flags & 8 == 0,
+    })
 }
 
 fn manifest(index: u64, script: &mut Script) -> Manifest {
