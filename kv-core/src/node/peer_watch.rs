@@ -56,10 +56,7 @@ impl Node {
         }
 
         if self.pings.tick(&self.peers, &self.setting_sync, &mut self.surroundings.lend(outputs)) {
-            self.surroundings.health.note_unfit(self.pings.partners_that_say(|ping| ping.is_unfit));
-            self.surroundings
-                .health
-                .note_healthy_partners(self.pings.partners_that_say(|ping| ping.has_healthy_partners));
+            self.surroundings.health.note_pings(self.pings.recent());
             self.surroundings.health.leader_zone = self.setting_sync.of_cluster().get(Setting::LeaderZone);
             self.note_slowness(outputs);
         }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{crash_loop::CrashLoop, peer_room::PeerRoom, settings::Settings};
+use super::{crash_loop::CrashLoop, message::Ping, peer_room::PeerRoom, settings::Settings};
 use crate::model::types::NodeId;
 
 /// The peers that a node has lost, and those that are unfit to lead.
@@ -18,10 +18,8 @@ pub(crate) struct PeerHealth {
     /// The peer whose message was last noted in this tick. Messages come in runs, and only the first needs a lookup.
     last_heard: Option<NodeId>,
     lost: BTreeMap<NodeId, Loss>,
-    /// The peers whose pings say that they are unfit to lead.
-    unfit: Vec<NodeId>,
-    /// The peers whose pings say that their other partners are healthy.
-    with_healthy_partners: Vec<NodeId>,
+    /// The last ping of each peer that has lately sent one.
+    pings: Vec<(NodeId, Ping)>,
     /// The peers that have lately failed while they led.
     crash_loops: BTreeMap<NodeId, CrashLoop>,
     /// The hash of the zone whose nodes should lead.
@@ -117,23 +115,19 @@ impl PeerHealth {
         silent
     }
 
-    /// Notes which peers are unfit to lead.
-    pub(crate) fn note_unfit(&mut self, peers: Vec<NodeId>) {
-        self.unfit = peers;
+    /// Takes the recent pings, ascending by peer.
+    pub(crate) fn note_pings(&mut self, pings: Vec<(NodeId, Ping)>) {
+        self.pings = pings;
+    }
+
+    pub(crate) fn last_ping(&self, peer: NodeId) -> Option<Ping> {
+        let at = self.pings.binary_search_by_key(&peer, |(node, _)| *node).ok()?;
+        Some(self.pings[at].1)
     }
 
     /// Whether a peer has said that it should not lead.
     pub(crate) fn is_unfit(&self, peer: NodeId) -> bool {
-        self.unfit.contains(&peer)
-    }
-
-    /// Notes which peers find their other partners healthy.
-    pub(crate) fn note_healthy_partners(&mut self, peers: Vec<NodeId>) {
-        self.with_healthy_partners = peers;
-    }
-
-    pub(crate) fn has_healthy_partners(&self, peer: NodeId) -> bool {
-        self.with_healthy_partners.contains(&peer)
+        self.last_ping(peer).is_some_and(|ping| ping.is_unfit)
     }
 
     /// Whether a peer has sent nothing for an election timeout.

@@ -105,13 +105,14 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
-        PeerMessage::Ping(Ping { sent, verdict, is_unfit, timer_bytes, has_healthy_partners }) => {
+        PeerMessage::Ping(Ping { sent, verdict, is_unfit, timer_bytes, has_healthy_partners, takes_entries }) => {
             Body::Ping(v1::Ping {
                 sent_micros: sent.0,
                 verdict: slow_reason_to_wire(verdict).into(),
                 is_unfit,
                 timer_bytes,
                 has_healthy_partners,
+                takes_entries,
             })
         }
         PeerMessage::Pong(Pong { sent, sync_micros }) => Body::Pong(v1::Pong { sent_micros: sent.0, sync_micros }),
@@ -262,6 +263,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
                 is_unfit: ping.is_unfit,
                 timer_bytes: ping.timer_bytes,
                 has_healthy_partners: ping.has_healthy_partners,
+                takes_entries: ping.takes_entries,
             })
         }
         Body::Pong(pong) => PeerMessage::Pong(Pong { sent: Time(pong.sent_micros), sync_micros: pong.sync_micros }),

@@ -6489,9 +6489,12 @@ pub struct Ping {
     /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
     #[prost(uint64, optional, tag = "4")]
     pub timer_bytes: ::core::option::Option<u64>,
-    /// Whether the sender hears all its other partners, and none of them is unfit.
+    /// Whether the sender hears all its other partners, and their logs take entries.
     #[prost(bool, tag = "5")]
     pub has_healthy_partners: bool,
+    /// Whether the sender's log takes entries, even if it is unfit. An older build never says so.
+    #[prost(bool, tag = "6")]
+    pub takes_entries: bool,
 }
 /// Answers a Ping.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -82,7 +82,7 @@ impl Partner {
     }
 
     fn is_healthy(&self) -> bool {
-        self.told.is_some_and(|(ping, _)| !ping.is_unfit)
+        self.told.is_some_and(|(ping, _)| ping.is_healthy())
     }
 
     fn has_verdict(&self, reason: SlowReason) -> bool {
@@ -113,10 +113,9 @@ impl Pings {
         self.medians(Partner::round_trip_micros)
     }
 
-    /// The partners that have lately sent such a ping.
-    pub(crate) fn partners_that_say(&self, is_such: fn(Ping) -> bool) -> Vec<NodeId> {
-        let such = self.partners.iter().filter(|(_, partner)| partner.told.is_some_and(|(ping, _)| is_such(ping)));
-        such.map(|(node, _)| *node).collect()
+    /// The last ping of each partner that has lately sent one.
+    pub(crate) fn recent(&self) -> Vec<(NodeId, Ping)> {
+        self.partners.iter().filter_map(|(node, partner)| Some((*node, partner.told?.0))).collect()
     }
 
     /// Whether a partner's last answer told of a sync that takes an election timeout.
@@ -267,6 +266,7 @@ impl Pings {
         let syncs = self.medians(Partner::sync_micros);
         let round_trips = self.medians(Partner::round_trip_micros);
         let is_unfit = cx.pressure.is_troubled() || self.slowness.reason().is_some();
+        let takes_entries = !cx.pressure.is_leaving() && !cx.pressure.is_log_full();
 
         // Each partner may lead a shard of this node, and so may the node itself.
         let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);
@@ -285,7 +285,14 @@ impl Pings {
             partner.awaits_answer = true;
             cx.send(
                 *node,
-                PeerMessage::Ping(Ping { sent: cx.steady, verdict, is_unfit, timer_bytes, has_healthy_partners }),
+                PeerMessage::Ping(Ping {
+                    sent: cx.steady,
+                    verdict,
+                    is_unfit,
+                    timer_bytes,
+                    has_healthy_partners,
+                    takes_entries,
+                }),
             );
         }
     }

@@ -38,8 +38,14 @@ fn extreme_times_and_verdicts_of_one_partner_make_no_other_node_slow() {
         (Time(0), u64::MAX, SlowReason::Delay, true),
         (Time(0), 0, SlowReason::Disk, true),
     ] {
-        let ping =
-            Ping { sent, verdict: Some(reason), is_unfit, timer_bytes: Some(sync_micros), has_healthy_partners: true };
+        let ping = Ping {
+            sent,
+            verdict: Some(reason),
+            is_unfit,
+            timer_bytes: Some(sync_micros),
+            has_healthy_partners: true,
+            takes_entries: true,
+        };
         let pong = Pong { sent, sync_micros };
         for _ in 0..LYING_TICKS {
             tick_with_lies(&mut cluster, ping, pong);
@@ -61,7 +67,14 @@ fn a_partner_that_tells_of_a_hung_disk_is_no_spare() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     cluster.raise_level();
     cluster.delay(|_, message| matches!(message, PeerMessage::Pong(_)));
-    let ping = Ping { sent: Time(0), verdict: None, is_unfit: false, timer_bytes: None, has_healthy_partners: true };
+    let ping = Ping {
+        sent: Time(0),
+        verdict: None,
+        is_unfit: false,
+        timer_bytes: None,
+        has_healthy_partners: true,
+        takes_entries: true,
+    };
 
     for (sync_micros, node_failures) in [(1_000, 1), (5_000_000, 0), (1_000, 1)] {
         for _ in 0..6 {

@@ -12,7 +12,7 @@ use raft::ProgressState;
 use super::Consensus;
 use crate::{
     model::types::{LogIndex, ReplicaId, Time},
-    turn::Context,
+    turn::{Context, message::Ping},
 };
 
 /// A leader steps down after this many election timeouts without a commit.
@@ -106,7 +106,7 @@ impl Consensus {
     /// Whether the healthy followers can elect a leader among themselves.
     fn are_others_a_majority(&self, cx: &Context<'_>) -> bool {
         // A follower that is silent here may only have lost its link to this node. Another follower knows that.
-        let vouches = |replica| self.node_of(replica).is_some_and(|node| cx.health.has_healthy_partners(node));
+        let vouches = |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);
         let are_silent_ones_healthy = self.configuration.all_voters().any(vouches);
 
         self.configuration.is_majority(|replica| {
@@ -118,6 +118,12 @@ impl Consensus {
     fn is_healthy_follower(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {
         let progress = self.raft.raft.prs().get(replica.0);
         let awaits_snapshot = progress.is_some_and(|progress| progress.state == ProgressState::Snapshot);
-        replica != self.id && self.has_heard(replica) && !awaits_snapshot && !self.is_on_unfit_node(replica, cx)
+        // A node that is merely slow or distant is better than a leader that commits nothing.
+        let is_stuck = self.last_ping_of(replica, cx).is_some_and(|ping| !ping.is_healthy());
+        replica != self.id && self.has_heard(replica) && !awaits_snapshot && !is_stuck
+    }
+
+    fn last_ping_of(&self, replica: ReplicaId, cx: &Context<'_>) -> Option<Ping> {
+        cx.health.last_ping(self.node_of(replica)?)
     }
 }

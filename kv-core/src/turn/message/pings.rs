@@ -44,8 +44,17 @@ pub struct Ping {
     pub is_unfit: bool,
     /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
     pub timer_bytes: Option<u64>,
-    /// Whether the sender hears all its other partners, and none of them is unfit.
+    /// Whether the sender hears all its other partners, and their logs take entries.
     pub has_healthy_partners: bool,
+    /// Whether the sender's log takes entries, even if it is unfit. An older build never says so.
+    pub takes_entries: bool,
+}
+
+impl Ping {
+    /// Whether the sender can be part of a majority that commits.
+    pub(crate) fn is_healthy(self) -> bool {
+        self.takes_entries || !self.is_unfit
+    }
 }
 
 /// Answers a [`Ping`].

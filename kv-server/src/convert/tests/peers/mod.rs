@@ -202,6 +202,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
                 is_unfit: random.bool(),
                 timer_bytes,
                 has_healthy_partners: random.bool(),
+                takes_entries: random.bool(),
             })
         }
         26 => PeerMessage::Pong(Pong { sent: Time(number_of(random)), sync_micros: number_of(random) }),

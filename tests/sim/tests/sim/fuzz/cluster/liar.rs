@@ -341,6 +341,7 @@ fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
         is_unfit: flags & 2 == 0,
         timer_bytes: (flags & 4 == 0).then_some(sent.0),
         has_healthy_partners: flags & 8 == 0,
+        takes_entries: flags & 16 == 0,
     })
 }
 
