@@ -1,6 +1,4 @@
-"""A broker and a result backend for Celery. Importing this module registers the scheme `kv://` with kombu.
-
-    import kv_client.celery
+"""A broker and a result backend for Celery. Celery loads this module, which registers the scheme `kv://`.
 
     app = Celery(broker=URL, backend=URL)
     app.conf.task_acks_late = True
@@ -18,5 +16,8 @@ no second worker while its own lives and reaches the cluster.
 
 from kombu.transport import TRANSPORT_ALIASES
 
-# kombu has no entry point for transports. Celery finds the backend by one.
 TRANSPORT_ALIASES["kv"] = "kv_client.celery.transport:Transport"
+
+# kombu has no entry point for transports, but every Celery program loads those for serializers. This one has neither an
+# encoder nor a decoder, and serves only to get this module imported. So import nothing here that needs serializers.
+_NO_SERIALIZER = (None, None, "application/x-kv-client")

@@ -5,18 +5,20 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
-from celery import states
+from celery import current_task, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kv_client import Client, Entry, Invalid, KvError, events
+from kv_client import Client, Denied, Entry, Invalid, KvError, events
 from kv_client._shared import masked
-from kv_client.celery.clients import current_client
-from kv_client.celery.queues import namespace_of
+from kv_client.celery.chords import Chords, tasks_of
+from kv_client.celery.clients import current_client, patient_in_worker
+from kv_client.celery.options import BACKEND_OPTIONS, namespace_of, warn_of_ignored
+from kv_client.celery.queues import Queues, repeatable
 
 # The bounds of the timeout of each call within a wait for a result.
 _CALL_SECS_MIN = 1
@@ -28,15 +30,17 @@ class Backend(KeyValueStoreBackend):
 
     supports_autoexpire = True
     supports_native_join = True
-    # A counter would count a redelivered part of a chord twice. So Celery's task `chord_unlock` checks the parts.
+    # Celery's counter would count a redelivered part of a chord twice, which `Chords` does not.
     implements_incr = False
 
     def __init__(self, url: str | None = None, **options: Any) -> None:
         super().__init__(url=url, **options)
         own_options = self.app.conf.result_backend_transport_options or {}
+        warn_of_ignored(own_options.keys() - BACKEND_OPTIONS, "result_backend_transport_options")
         namespace = namespace_of({**self.app.conf.broker_transport_options, **own_options})
 
         self._prefix = f"{namespace}/results/".encode()
+        self._chords = Chords(self, f"{namespace}/results/chords/")
 
     @property
     def _kv(self) -> Client:
@@ -73,17 +77,93 @@ class Backend(KeyValueStoreBackend):
     def delete(self, key: bytes) -> None:
         self._kv.delete(self._prefix + key)
 
+    # A worker's main process stores the result of a task that was revoked, timed out, or lost its pool process.
+
+    def store_result(
+        self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
+    ) -> Any:
+        with patient_in_worker():
+            stored = super().store_result(task_id, result, state, traceback, request, **options)
+
+            # A task that succeeds outside of any group is spared the search for its chord.
+            is_alone = state == states.SUCCESS and request is not None and not getattr(request, "group", None)
+            if state in states.READY_STATES and not is_alone:
+                self._chords.end_part(task_id, state, result)
+        return stored
+
+    def mark_as_failure(self, *arguments: Any, **options: Any) -> None:
+        """It also sends the task's errbacks."""
+        with patient_in_worker():
+            super().mark_as_failure(*arguments, **options)
+
+    # Chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
+        header = self.app.GroupResult(*header_result_args)
+
+        # `max_retries` limits the polls of Celery's task `chord_unlock`, so only that task can obey it.
+        if options.get("max_retries") is not None or not tasks_of(header) or self._has_older_worker():
+            self.fallback_chord_unlock(header, body, **options)
+            return
+
+        # Celery passes 1 by default, as the time of the first poll.
+        countdown = options.get("countdown") or 0
+        with repeatable():
+            self._chords.begin(header, body, not_before=time.time() + countdown if countdown > 1 else 0)
+
+    def _has_older_worker(self) -> bool:
+        # The broker may be elsewhere, and this user may have rights only for results.
+        with suppress(Denied):
+            return Queues(self.url or "", self.app.conf.broker_transport_options).has_older_worker()
+        return False
+
+    def add_to_chord(self, chord_id: str, result: Any) -> None:
+        if not self._chords.extend(current_task.request.id, result):
+            raise NotImplementedError("no task was added: this chord is polled, or has counted the calling task before")
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        """Counts a part whose result is ignored. `store_result` has counted any other."""
+        with patient_in_worker():
+            self._chords.end_part(request.id, state, result)
+
+    # Waiting for results
+
     def get_many(
         self,
         task_ids: Iterable[str],
         timeout: float | None = None,
         *arguments: Any,
+        on_message: Callable[[Any], None] | None = None,
         on_interval: Callable[[], None] | None = None,
         **options: Any,
-    ) -> Any:
-        """Celery's own version counts only its pauses as time, and not the calls that wait in an outage."""
+    ) -> Iterator[Any]:
+        """Celery's own version reports no progress, and does not count the time for which calls wait in an outage."""
         end = math.inf if timeout is None else time.monotonic() + timeout
-        return super().get_many(task_ids, timeout, *arguments, on_interval=lambda: _go_on(end, on_interval), **options)
+        reported: dict[str, bytes | None] = dict.fromkeys(task_ids)
+
+        def between_polls() -> None:
+            if on_message is not None:
+                self._report_progress(reported, on_message)
+            _go_on(end, on_interval)
+
+        options.update(on_message=on_message, on_interval=between_polls)
+        for task_id, meta in super().get_many(set(reported), timeout, *arguments, **options):
+            reported.pop(task_id, None)
+            yield task_id, meta
+
+    def _report_progress(self, reported: dict[str, bytes | None], on_message: Callable[[Any], None]) -> None:
+        for task_id, value in zip(reported, self.mget(map(self.get_key_for_task, reported)), strict=True):
+            if value is not None and value != reported[task_id]:
+                reported[task_id] = value
+                if (meta := self.decode_result(value))["status"] not in states.READY_STATES:
+                    on_message(meta)
+
+    def wait_for_pending(
+        self, result: Any, *arguments: Any, callback: Any = None, propagate: bool = True, **options: Any
+    ) -> Any:
+        """Celery's own version refuses `on_message`."""
+        result._maybe_set_cache(self.wait_for(result.id, *arguments, **options))
+        return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
         self,
@@ -92,16 +172,24 @@ class Backend(KeyValueStoreBackend):
         interval: float | None = 0.5,
         no_ack: bool = True,
         on_interval: Callable[[], None] | None = None,
+        on_message: Callable[[Any], None] | None = None,
     ) -> Any:
         """Watches the result's key, where Celery's own version polls it. An outage is only a longer wait."""
         self._ensure_not_eager()
         key = self._prefix + self.get_key_for_task(task_id)
         end = math.inf if timeout is None else time.monotonic() + timeout
 
+        last = None
         with closing(self._values(key, end, interval or 0.5)) as values:
             for value in values:
-                if value is not None and (meta := self.decode_result(value))["status"] in states.READY_STATES:
-                    return meta
+                # The watch begins with the value that was just read.
+                if value is not None and value != last:
+                    last = value
+                    meta = self.decode_result(value)
+                    if on_message is not None:
+                        on_message(meta)
+                    if meta["status"] in states.READY_STATES:
+                        return meta
                 _go_on(end, on_interval)
 
     def _values(self, key: bytes, end: float, interval: float) -> Generator[bytes | None, None, None]:

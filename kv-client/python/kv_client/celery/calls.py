@@ -14,6 +14,7 @@ from kv_client import Consumer, Delivery, KvError, NotFound, Topic, _native
 from kv_client._blocking import run
 from kv_client._waiter import Waiter
 from kv_client.celery.queues import GROUP
+from kv_client.results import status_of
 
 logger = logging.getLogger("kv_client.celery")
 
@@ -26,8 +27,8 @@ PAUSE_SECS = 1
 # Each claim and each settlement costs the nodes a sync. So a claim that has emptied its queue is followed by this
 # pause, and acknowledgements wait as long. A steady stream of tasks then shares those syncs. A backlog meets no pause.
 _GATHER_SECS = 0.02
-# A message that is requeued is due after this time.
-_REQUEUE_SECS = 0.001
+# A consumer counts the dead messages of its queue so often.
+_DEAD_COUNT_SECS = 5
 
 
 @dataclass(eq=False)
@@ -36,7 +37,8 @@ class Feed:
 
     queue: str
     topic: Topic
-    consumer: Consumer
+    consumer: Consumer | None
+    """`None` while the queue is deleted, or not declared yet."""
     no_ack: bool
     callback: Callable[[Any], None]
     claimed: deque[_native.Delivery] = field(default_factory=deque)
@@ -47,9 +49,20 @@ class Feed:
     count: int = 0
     """The number of messages for which that claim has asked."""
     paused_until: float = 0
-    is_queue_gone: bool = False
+    began: float = field(default_factory=time.time)
+    dead: int | None = None
+    """The result of a count of dead messages, until the channel has taken it."""
+    next_dead_count: float = 0
+    reported_dead: int | None = None
+    """The number of dead messages at the last report."""
+    reported_at: float = 0
     error: Exception | None = None
     """An error that can't pass. The connection raises it."""
+
+
+@dataclass(eq=False)
+class _DeadCount:
+    feed: Feed
 
 
 @dataclass(eq=False)
@@ -58,12 +71,13 @@ class _Settlement:
 
     topic: Topic
     verdict: Verdict
+    pause: float
     deliveries: list[Delivery] = field(default_factory=list)
     is_repeated: bool = False
 
     def call(self) -> _native.Call[list[str]]:
         ids = [delivery.id for delivery in self.deliveries]
-        return _native.settle(self.topic._client, (self.topic.name, GROUP), ids, self.verdict, _REQUEUE_SECS)
+        return _native.settle(self.topic._client, (self.topic.name, GROUP), ids, self.verdict, self.pause)
 
     def report_late(self, late: list[str]) -> None:
         # A repetition is late if the first try has arrived.
@@ -78,14 +92,15 @@ class Calls:
     def __init__(self) -> None:
         self.waiter = Waiter(blocks=False)
         self._lock = threading.RLock()
-        self._under_way: dict[int, Feed | _Settlement] = {}
-        self._unsent: dict[tuple[str, Verdict], _Settlement] = {}
+        self._under_way: dict[int, Feed | _Settlement | _DeadCount] = {}
+        self._unsent: dict[tuple[str, Verdict, float], _Settlement] = {}
         self._paused_until = 0.0
         self._gathered_until: float | None = None
 
     def claim(self, feed: Feed, count: int) -> None:
         """Begins a claim, unless the feed has one under way or has to pause."""
-        if feed.claim is not None or feed.error is not None or time.monotonic() < feed.paused_until:
+        is_paused = feed.error is not None or time.monotonic() < feed.paused_until
+        if feed.consumer is None or feed.claim is not None or is_paused:
             return
 
         with self._lock:
@@ -97,6 +112,14 @@ class Calls:
                 feed.count = count
                 self._under_way[feed.claim] = feed
 
+    def count_dead(self, feed: Feed) -> None:
+        """Begins a count of the feed's dead messages, if one is due."""
+        if time.monotonic() >= feed.next_dead_count:
+            feed.next_dead_count = time.monotonic() + _DEAD_COUNT_SECS
+            with self._lock:
+                number = self.waiter.calls.start(_native.describe_topic(feed.topic._client, feed.topic.name))
+                self._under_way[number] = _DeadCount(feed)
+
     def cancel(self, feed: Feed) -> None:
         """Ends the claims of a feed. The deliveries that kombu has not got are released."""
         with self._lock:
@@ -105,12 +128,15 @@ class Calls:
                 del self._under_way[feed.claim]
                 feed.claim = None
         feed.claimed.clear()
-        feed.consumer.close()
+        if feed.consumer is not None:
+            feed.consumer.close()
 
-    def settle(self, topic: Topic, verdict: Verdict, deliveries: list[Delivery], *, is_repeated: bool = False) -> None:
+    def settle(
+        self, topic: Topic, verdict: Verdict, pause: float, deliveries: list[Delivery], *, is_repeated: bool = False
+    ) -> None:
         """Adds a verdict to those that the next `send` takes."""
         with self._lock:
-            settlement = self._unsent.setdefault((topic.name, verdict), _Settlement(topic, verdict))
+            settlement = self._unsent.setdefault((topic.name, verdict, pause), _Settlement(topic, verdict, pause))
             settlement.deliveries += deliveries
             settlement.is_repeated |= is_repeated
 
@@ -151,8 +177,12 @@ class Calls:
                 owner = self._under_way.pop(number, None)
                 if isinstance(owner, Feed):
                     self._end_claim(owner, has_succeeded, result)
-                elif owner is not None:
+                elif isinstance(owner, _Settlement):
                     self._end_settlement(owner, has_succeeded, result)
+                elif owner is not None and has_succeeded:
+                    # A failed count needs no report, since the feed's claims meet the same error.
+                    group = status_of(owner.feed.topic.name, result).groups.get(GROUP)
+                    owner.feed.dead = None if group is None else group.dead
 
     def _end_claim(self, feed: Feed, has_succeeded: bool, result: Any) -> None:
         feed.claim = None
@@ -164,7 +194,8 @@ class Calls:
             if 0 < len(result) < feed.count and not feed.no_ack:
                 feed.paused_until = self.wake_after(_GATHER_SECS)
         elif isinstance(result, NotFound):
-            feed.is_queue_gone = True
+            logger.warning("the queue %r was deleted, and is declared again", feed.queue)
+            feed.consumer = None
         elif isinstance(result, KvError) and result.may_pass:
             # A new connection would give the running tasks to other workers, so this one outlasts the outage.
             logger.warning("the queue %r can't be read for now: %s", feed.queue, result)
@@ -177,7 +208,7 @@ class Calls:
             settlement.report_late(result)
         elif isinstance(result, KvError) and result.may_pass:
             logger.warning("a settlement in %s has failed, and is repeated: %s", settlement.topic.name, result)
-            self.settle(settlement.topic, settlement.verdict, settlement.deliveries, is_repeated=True)
+            self.settle(settlement.topic, settlement.verdict, settlement.pause, settlement.deliveries, is_repeated=True)
             self._paused_until = time.monotonic() + PAUSE_SECS
         elif not isinstance(result, NotFound):
             logger.error("a settlement in %s has failed, so its tasks come again: %s", settlement.topic.name, result)

@@ -6,16 +6,19 @@ import logging
 import time
 import uuid
 from collections.abc import Callable
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 
 from kombu.transport import virtual
 from kombu.utils import json
 
-from kv_client import Conflict, Consumer, Delivery, Invalid, KvError, NotFound, OutcomeUnknown, Topic
+from kv_client import Conflict, Consumer, Delivery, Invalid, KvError, NotFound, Topic
 from kv_client._sync.consumers import hand_out
+from kv_client.celery import dead, revocations
 from kv_client.celery.calls import PAUSE_SECS, Feed, Verdict
-from kv_client.celery.queues import GROUP, Binding, Queues, repeatable
+from kv_client.celery.clients import worker_app
+from kv_client.celery.options import warn_of_ignored
+from kv_client.celery.publishing import Publish
+from kv_client.celery.queues import GROUP, Binding, Queues, is_control, repeatable
 
 if TYPE_CHECKING:
     from kv_client.celery.transport import Transport
@@ -26,8 +29,12 @@ logger = logging.getLogger("kv_client.celery")
 _CLAIM_MAX = 128
 # Messages that were claimed and find no room go back after this time.
 _SURPLUS_SECS = 1
-# A task that is due within this time waits in its worker, and any other in its shard.
-_DELAY_MIN_SECS = 1
+# The pause before a requeued message is due, by its attempts. Without pauses it would use them up in a moment.
+_REQUEUE_SECS = (0.001, 0.1, 0.2, 0.5, 1, 1, 2)
+# The clocks of publishers and workers may differ by so much.
+_CLOCK_SKEW_SECS = 5
+# Celery forgets a revocation after some hours, so it is looked up for a task that has waited for this time.
+_LONG_WAIT_SECS = 600
 
 
 class Channel(virtual.Channel):
@@ -55,8 +62,13 @@ class Channel(virtual.Channel):
 
     # Queues and bindings
 
-    def _new_queue(self, queue: str, auto_delete: bool = False, exclusive: bool = False, **_: Any) -> None:
-        self._transport.declarations.declare(queue, is_temporary=bool(auto_delete), is_exclusive=bool(exclusive))
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> dict[str, Any]:
+        return {**arguments, **{name: value for name, value in options.items() if value is not None}}
+
+    def _new_queue(self, queue: str, auto_delete: bool = False, arguments: Any = None, **_: Any) -> None:
+        if arguments and not is_control(queue):
+            warn_of_ignored(arguments, "the declaration of a queue")
+        self._transport.declarations.declare(queue, is_temporary=bool(auto_delete))
 
     def queue_declare(self, queue: str | None = None, passive: bool = False, **options: Any) -> Any:
         # A passive declaration only looks. kombu's own would create the queue, and take a lease on it.
@@ -80,6 +92,8 @@ class Channel(virtual.Channel):
         for tag in [tag for tag, feed in self.feeds.items() if feed.queue == queue]:
             self.basic_cancel(tag)
         self._transport.declarations.delete(queue)
+        # kombu would skip the next declaration of this queue.
+        self._transport.client.declared_entities.clear()
 
     def queue_bind(self, queue: str, exchange: str | None = None, routing_key: str = "", **_: Any) -> None:
         self._transport.declarations.bind(self._binding(queue, exchange, routing_key))
@@ -92,59 +106,35 @@ class Channel(virtual.Channel):
         return Binding(exchange, queue, routing_key or "", self.typeof(exchange).type)
 
     def get_table(self, exchange: str) -> list[Any]:
-        return [self._row_of(binding) for binding in self._queues.bindings(exchange)]
+        return [self.row_of(binding) for binding in self._queues.bindings(exchange)]
 
-    def _row_of(self, binding: Binding) -> Any:
+    def row_of(self, binding: Binding) -> Any:
         rules = self.exchange_types[binding.exchange_type]
         return rules.prepare_bind(binding.queue, binding.exchange, binding.routing_key, None)
 
     # Publishing
 
-    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **_: Any) -> None:
+    def basic_publish(
+        self, message: dict[str, Any], exchange: str, routing_key: str, mandatory: bool = False, **_: Any
+    ) -> None:
+        if exchange and exchange.endswith(".pidbox") and not exchange.startswith("reply."):
+            revocations.record(self._queues, message)
+
         self._inplace_augment_message(message, exchange, routing_key)
-        envelope = json.dumps(message)
-        delay = _delay_of(message["headers"])
-
-        if exchange:
-            self._publish_to_bound(self._route(exchange, routing_key or ""), envelope, delay)
-            return
-
-        topic = self._queues.topic(routing_key)
-        try:
-            topic.publish(envelope, delay=delay)
-        except NotFound:
-            self._queues.create(routing_key)
-            topic.publish(envelope, delay=delay)
-
-    def _route(self, exchange: str, routing_key: str) -> set[str]:
-        # A binding knows the type of its exchange, which this connection may never have declared.
-        queues = set()
-        for binding in self._queues.bindings(exchange):
-            rules = self.exchange_types[binding.exchange_type]
-            queues |= rules.lookup([self._row_of(binding)], exchange, routing_key, None)
-        return queues
-
-    def _publish_to_bound(self, queues: set[str], envelope: str, delay: float | None) -> None:
-        is_stored = False
-        for queue in sorted(queues):
-            try:
-                self._queues.topic(queue).publish(envelope, delay=delay)
-                is_stored = True
-            except NotFound:
-                # The queue is being deleted.
-                continue
-            except KvError as error:
-                # Celery's retry would store a second copy in the earlier queues.
-                if is_stored:
-                    raise OutcomeUnknown(f"{error}; the message has reached only some of its queues") from error
-                raise
+        Publish(self._transport, self, message, exchange, routing_key or "").run(is_mandatory=mandatory)
 
     # Consuming
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Callable[[Any], None], consumer_tag: str, **_: Any
     ) -> None:
-        feed = Feed(queue, self._queues.topic(queue), self._consume(queue), bool(no_ack), callback)
+        # A control queue may still have the commands for this worker's predecessor.
+        must_wait = queue in self._transport.declarations.postponed and (
+            is_control(queue) or not self._has_queue(queue)
+        )
+        consumer = None if must_wait else self._consume(queue)
+
+        feed = Feed(queue, self._queues.topic(queue), consumer, bool(no_ack), callback)
         self.feeds[consumer_tag or uuid.uuid4().hex] = feed
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -182,7 +172,7 @@ class Channel(virtual.Channel):
         feeds = list(self.feeds.values())
         room = self._room() - sum(len(feed.claimed) for feed in feeds if not feed.no_ack)
         for feed in feeds:
-            if feed.is_queue_gone:
+            if feed.consumer is None:
                 self._restore_feed(feed)
             elif feed.claimed:
                 # Claims in several queues may bring more than there is room for. Another worker may be idle.
@@ -195,18 +185,37 @@ class Channel(virtual.Channel):
 
     def _restore_feed(self, feed: Feed) -> None:
         """Goes on with a queue that was deleted. On an error Celery would reconnect, and give its tasks away."""
-        if time.monotonic() < feed.paused_until:
+        if time.monotonic() < feed.paused_until or feed.queue in self._transport.declarations.postponed:
             return
         try:
-            self._transport.declarations.restore(feed.queue)
+            with self._queues.needing_room():
+                self._transport.declarations.restore(feed.queue)
             feed.consumer = self._consume(feed.queue)
-            feed.is_queue_gone = False
-            logger.warning("the queue %r was deleted, and is declared again", feed.queue)
         except KvError as error:
             if not (error.may_pass or isinstance(error, NotFound | Conflict)):
                 raise
             logger.warning("the queue %r was deleted, and can't be declared for now: %s", feed.queue, error)
             feed.paused_until = time.monotonic() + PAUSE_SECS
+
+    def report_dead(self) -> None:
+        """Looks for the messages of its queues that the cluster has given up."""
+        for feed in [feed for feed in self.feeds.values() if not feed.no_ack]:
+            self._transport.calls.count_dead(feed)
+            count, feed.dead = feed.dead, None
+            if count is None:
+                continue
+
+            # The same number may stand for other messages, and another worker may have died during its report.
+            is_stale = count > 0 and time.monotonic() > feed.reported_at + self._queues.lease
+            if count == feed.reported_dead and not is_stale:
+                continue
+
+            if count > (feed.reported_dead or 0):
+                logger.warning("%d messages are dead; `kv topic dead %s` lists them", count, feed.topic.name)
+            feed.reported_dead = count
+            feed.reported_at = time.monotonic()
+            if worker_app() is not None:
+                dead.report(self._queues, feed.queue, lambda value: self.Message(json.loads(value), channel=self))
 
     def _room(self) -> int:
         prefetch: int = self.qos.prefetch_count
@@ -222,16 +231,34 @@ class Channel(virtual.Channel):
 
             while feed.claimed and (feed.no_ack or self._room() > 0):
                 native = feed.claimed.popleft()
-                message = self._receive(feed.queue, hand_out(native), feed.no_ack) if native.is_kept else None
-                if message is not None:
+                if not native.is_kept:
+                    continue
+
+                delivery = hand_out(native)
+                if (message := self._receive(feed.queue, delivery, feed.no_ack)) is not None:
                     # The other queues go first next time.
                     self.feeds[tag] = self.feeds.pop(tag)
                     # The callback may run a long task, and no acknowledgement must wait for that.
                     if not feed.no_ack:
                         self._transport.calls.send()
+                    self._recall_revocation(feed, delivery, message)
                     feed.callback(message)
                     return True
         return False
+
+    def _recall_revocation(self, feed: Feed, delivery: Delivery, message: Any) -> None:
+        """Reads a task's revocation if this worker may have missed or forgotten it. Other tasks cost no read."""
+        headers = message.headers
+        if worker_app() is None or not isinstance(headers, dict) or not isinstance(headers.get("id"), str):
+            return
+
+        published = delivery.time.timestamp() if delivery.time else 0
+        if headers.get("eta"):
+            # The tasks of release 0.1.3 lack this field.
+            stated = message.properties.get("published")
+            revocations.recall(self._queues, headers, stated if isinstance(stated, float) else 0)
+        elif published < max(feed.began + _CLOCK_SKEW_SECS, time.time() - _LONG_WAIT_SECS):
+            revocations.recall(self._queues, headers, published)
 
     def _receive(self, queue: str, delivery: Delivery, no_ack: bool) -> Any:
         """The message of kombu for a delivery; `None` if that is no envelope, or this channel has it already."""
@@ -271,7 +298,8 @@ class Channel(virtual.Channel):
     def _settle(self, tag: str, verdict: Verdict) -> None:
         if held := self._unacknowledged.pop(tag, None):
             topic, delivery = held
-            self._transport.settle(topic, verdict, delivery)
+            pause = _REQUEUE_SECS[min(delivery.attempts, len(_REQUEUE_SECS)) - 1] if verdict == "retry_after" else 0
+            self._transport.settle(topic, verdict, pause, delivery)
 
     def close(self) -> None:
         self._transport.adopt()
@@ -282,17 +310,6 @@ class Channel(virtual.Channel):
             self._transport.flush()
         self.forget()
         super().close()
-
-
-def _delay_of(headers: dict[str, Any]) -> float | None:
-    """The time for which the shard holds a task back. In workers, such tasks would fill the group's pending places."""
-    try:
-        eta = datetime.fromisoformat(headers["eta"])
-        # Celery takes a time without a zone for UTC.
-        delay = eta.replace(tzinfo=eta.tzinfo or UTC).timestamp() - time.time()
-    except (KeyError, TypeError, ValueError):
-        return None
-    return delay if "task" in headers and delay > _DELAY_MIN_SECS else None
 
 
 def _declare_dead(queue: str, delivery: Delivery, reason: str) -> None:

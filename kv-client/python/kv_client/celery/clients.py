@@ -1,19 +1,53 @@
-"""Chooses the client for a call: inside a worker's task, one that waits out an outage."""
+"""Chooses the client for a call: one that waits out an outage wherever a worker could not repeat the call."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
 import celery
+from celery import signals
 
 from kv_client import Client
 from kv_client._shared import client_for
 
-_TASK_TIMEOUT_SECS = 3_600
+_PATIENT_TIMEOUT_SECS = 3_600
+
+_is_patient = ContextVar("is_patient", default=False)
+_worker_app: Any = None
 
 
-def is_in_task() -> bool:
-    """Whether a worker is running a task in this thread."""
+def _note_worker(sender: Any, **_: Any) -> None:
+    global _worker_app
+    _worker_app = sender.app
+
+
+# A worker loads its transport before the first signal. With another broker, it loads the backend before the second.
+signals.worker_init.connect(_note_worker)
+signals.worker_ready.connect(_note_worker)
+
+
+def worker_app() -> Any:
+    """The application whose worker this process belongs to; `None` in any other program."""
+    return _worker_app
+
+
+@contextmanager
+def patient_in_worker() -> Iterator[None]:
+    """Lets a worker's main process wait as its tasks do."""
+    token = _is_patient.set(_worker_app is not None)
+    try:
+        yield
+    finally:
+        _is_patient.reset(token)
+
+
+def is_patient() -> bool:
+    """Whether this thread runs a worker's task, or is inside `patient_in_worker`."""
     task = celery.current_task
-    return bool(task) and not task.request.called_directly and not task.request.is_eager
+    return _is_patient.get() or (bool(task) and not task.request.called_directly and not task.request.is_eager)
 
 
 def current_client(url: str) -> Client:
@@ -22,4 +56,4 @@ def current_client(url: str) -> Client:
     Celery fails a task for good if its result, its retry or its successor in a chain can't be stored. A long timeout
     avoids that, and unlike a second try it never stores a message twice.
     """
-    return client_for(url, _TASK_TIMEOUT_SECS) if is_in_task() else client_for(url)
+    return client_for(url, _PATIENT_TIMEOUT_SECS) if is_patient() else client_for(url)

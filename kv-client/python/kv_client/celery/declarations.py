@@ -2,43 +2,84 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
+from collections.abc import Callable
 
-from kv_client import Guard
-from kv_client.celery.queues import Binding, Queues
+from kv_client import DiskFull, _native
+from kv_client.celery.clients import is_patient, worker_app
+from kv_client.celery.queues import Binding, Queues, is_control
 
-# The topics of the exclusive queues that this process has declared, on any connection.
+logger = logging.getLogger("kv_client.celery")
+
+# The topics of the control queues that this process has declared, on any connection.
 _owned: set[str] = set()
 
 
 class Declarations:
-    """Dropping it releases the leases of its temporary queues, and a later sweep deletes those."""
+    """Dropping it releases the leases of its temporary queues, and a later sweep retires those."""
 
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
-        self._leases: dict[str, Guard] = {}
+        self._temporary: set[str] = set()
+        self._leases: dict[str, _native.Guard] = {}
         self._bindings: defaultdict[str, set[Binding]] = defaultdict(set)
+        self.postponed: set[str] = set()
+        """The queues whose declarations wait for room on the disk."""
 
-    def declare(self, queue: str, *, is_temporary: bool, is_exclusive: bool) -> None:
-        if not is_temporary or queue in self._leases:
-            self._queues.create(queue, is_temporary=is_temporary)
+    def declare(self, queue: str, *, is_temporary: bool) -> None:
+        if is_temporary:
+            self._temporary.add(queue)
+        self._write_or_postpone(queue, lambda: self._create(queue))
+
+    def _create(self, queue: str) -> None:
+        lease = self._leases.get(queue)
+        if queue not in self._temporary or (lease is not None and not lease.is_lost):
+            self._queues.create(queue, is_temporary=queue in self._temporary)
             return
 
         lease = self._queues.take_lease(queue)
         is_new = self._queues.create(queue, is_temporary=True)
+        if not is_new:
+            self._queues.lift_control_limits(queue)
 
         # A worker that starts again must not obey the commands for its predecessor, such as a shutdown. One that
         # only connects again keeps them.
         topic = self._queues.topic(queue).name
-        if is_exclusive and topic not in _owned:
+        if is_control(queue) and topic not in _owned:
             if not is_new:
                 self._queues.purge(queue)
             _owned.add(topic)
+
+        # A sweep may have removed them while there was no lease.
+        self._bind_again(queue)
+        # Only now, so that `restore_lost` repeats a declaration that has failed halfway.
         self._leases[queue] = lease
 
+    def _write_or_postpone(self, queue: str, write: Callable[[], None]) -> None:
+        """A worker starts on a full disk too, since only workers can empty the queues."""
+        if worker_app() is None or is_patient():
+            write()
+            return
+
+        try:
+            with self._queues.needing_room():
+                write()
+        except DiskFull as error:
+            if queue not in self.postponed:
+                logger.warning("the queue %r will be declared when the disk has room: %s", queue, error)
+            self.postponed.add(queue)
+
     def bind(self, binding: Binding) -> None:
-        self._queues.bind(binding)
+        self._write_or_postpone(binding.queue, lambda: self._queues.bind(binding))
         self._bindings[binding.queue].add(binding)
+
+    def _bind_again(self, queue: str) -> None:
+        for binding in self._bindings.get(queue, ()):
+            self._queues.bind(binding)
+
+    def bindings(self, exchange: str) -> list[Binding]:
+        return [one for bindings in self._bindings.values() for one in bindings if one.exchange == exchange]
 
     def unbind(self, binding: Binding) -> None:
         self._queues.unbind(binding)
@@ -48,22 +89,22 @@ class Declarations:
         # The bindings of its own temporary queue are known, which spares each `inspect` a scan of all shards.
         bindings = self._bindings.pop(queue, set())
         lease = self._leases.pop(queue, None)
+        self._temporary.discard(queue)
+        self.postponed.discard(queue)
         _owned.discard(self._queues.topic(queue).name)
         self._queues.delete(queue, None if lease is None else {binding.exchange for binding in bindings})
 
     def restore(self, queue: str) -> None:
         """Declares a queue again that somebody else has deleted."""
-        lease = self._queues.take_lease(queue) if queue in self._leases else None
-        self._queues.create(queue, is_temporary=lease is not None)
-        for binding in self._bindings.get(queue, ()):
-            self._queues.bind(binding)
-
-        # Only now, so that `restore_lost` repeats a restore that has failed halfway.
-        if lease is not None:
-            self._leases[queue] = lease
+        # A new lease writes the queue's row again. The old lease stays until then.
+        if queue in self._leases and not self._leases[queue].is_lost:
+            self._leases[queue] = self._queues.take_lease(queue)
+        self._create(queue)
+        self._bind_again(queue)
+        self.postponed.discard(queue)
 
     def restore_lost(self) -> None:
-        """Restores the temporary queues whose leases a long outage has ended."""
-        for queue, lease in list(self._leases.items()):
-            if lease.is_lost:
+        """Restores the postponed queues, and the temporary ones whose leases a long outage has ended."""
+        for queue in self.postponed | {queue for queue, lease in self._leases.items() if lease.is_lost}:
+            with self._queues.needing_room():
                 self.restore(queue)

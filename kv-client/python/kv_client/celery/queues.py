@@ -12,7 +12,9 @@ Names in keys are percent-encoded. These are stored formats, which later version
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
+import time
 import uuid
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -20,15 +22,36 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, unquote
 
-from kv_client import Client, Conflict, Guard, Invalid, NotFound, OutcomeUnknown, Topic, TopicOptions, Unavailable
+from kv_client import (
+    Client,
+    Conflict,
+    DiskFull,
+    Invalid,
+    NotFound,
+    OutcomeUnknown,
+    Topic,
+    TopicOptions,
+    Transaction,
+    Unavailable,
+    _native,
+)
+from kv_client._blocking import run
 from kv_client.celery.clients import current_client
+from kv_client.celery.options import QUEUE_OPTIONS, namespace_of
+
+logger = logging.getLogger("kv_client.celery")
 
 GROUP = "workers"
 
 _TOPIC_NAME_MAX = 128
-_TEMPORARY_LIMITS: TopicOptions = {"max_messages": 10_000, "max_age": 300, "when_full": "drop_oldest"}
+_CONTROL_LIMITS: TopicOptions = {"max_messages": 10_000, "max_age": 300, "when_full": "drop_oldest"}
 # A sweep holds up its worker, so it leaves further queues to the next one.
 _SWEPT_MAX = 16
+# A full disk is taken to stay full for this time. Then a write with a short timeout finds out.
+FULL_DISK_PAUSE_SECS = 5
+_PROBE_SECS = 0.5
+# The value of a lease begins with this. Those of release 0.1.3 do not.
+_COUNTS_CHORDS = "counts chords "
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,13 +64,14 @@ class Binding:
     exchange_type: str
 
 
-def namespace_of(options: Mapping[str, Any]) -> str:
-    """The namespace that the options of a transport name."""
-    namespace: str = options.get("namespace", "celery")
-    # With a dot, the topics of one namespace could lie within another.
-    if not re.fullmatch(r"[A-Za-z0-9_-]{1,64}", namespace):
-        raise Invalid("the option namespace takes 1 to 64 letters, digits, `_` and `-`")
-    return namespace
+def is_control(queue: str) -> bool:
+    """Whether a queue carries Celery's commands, replies or events. These soon lose their worth, unlike tasks."""
+    return queue.endswith(".pidbox") or queue.startswith("celeryev.")
+
+
+def _is_private(queue: str) -> bool:
+    """Whether a queue has a random name, as that of a `Broadcast` has. No later process will read it."""
+    return re.search(r"(\.|^amq\.gen-)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", queue) is not None
 
 
 @contextmanager
@@ -67,29 +91,48 @@ class Queues:
         self.visibility: float = options.get("visibility", 30)
         self.hold: float = options.get("hold", 24 * 3_600)
         self.lease: float = options.get("lease", 60)
+        self.revocation_ttl: float = options.get("revocation_ttl", 30 * 24 * 3_600)
 
-        self._namespace = namespace_of(options)
-        self._register = f"{self._namespace}/{{temporary}}/"
-        self._limits: Any = {
-            name: options[name] for name in ("partitions", "max_bytes", "max_attempts") if name in options
-        }
+        self.namespace = namespace_of(options)
+        self._register = f"{self.namespace}/{{temporary}}/"
+        self._limits: Any = {name: options[name] for name in QUEUE_OPTIONS if name in options}
+        self._found_full_at: float | None = None
 
     @property
     def kv(self) -> Client:
         return current_client(self._url)
 
     def topic(self, queue: str) -> Topic:
-        name = f"{self._namespace}.{queue}"
+        name = f"{self.namespace}.{queue}"
         plain = re.sub(r"[^A-Za-z0-9._-]", "_", name)
         if plain != name or len(name) > _TOPIC_NAME_MAX:
             digest = hashlib.sha256(queue.encode()).hexdigest()[:16]
             name = f"{plain[: _TOPIC_NAME_MAX - 1 - len(digest)]}-{digest}"
         return self.kv.topic(name)
 
+    def dead_prefix(self, queue: str) -> str:
+        return f"{self.namespace}/{{dead/{quoted(queue)}}}/"
+
+    @contextmanager
+    def needing_room(self) -> Iterator[None]:
+        """Fails at once while the disk is known to be full. Each write would else wait for its whole timeout."""
+        if self._found_full_at is not None and time.monotonic() < self._found_full_at + FULL_DISK_PAUSE_SECS:
+            raise DiskFull("the cluster's disk was full a moment ago, so nothing was stored; make room, and try again")
+
+        try:
+            if self._found_full_at is not None:
+                with repeatable():
+                    self.kv.put(f"{self.namespace}/probe", b"", ttl=1, timeout=_PROBE_SECS)
+                self._found_full_at = None
+            yield
+        except DiskFull:
+            self._found_full_at = time.monotonic()
+            raise
+
     def create(self, queue: str, *, is_temporary: bool = False) -> bool:
         """Creates a queue unless it exists, and says whether it did."""
         options: TopicOptions = {"queue": True, "groups": [GROUP]}
-        options.update(_TEMPORARY_LIMITS if is_temporary else self._limits)
+        options.update(_CONTROL_LIMITS if is_temporary and is_control(queue) else self._limits)
 
         topic = self.topic(queue)
         with repeatable():
@@ -100,6 +143,13 @@ class Queues:
                 with suppress(NotFound):
                     topic.delete()
                 return topic.create_if_absent(**options)
+
+    def lift_control_limits(self, queue: str) -> None:
+        """Release 0.1.3 gave these limits to all temporary queues, which then dropped tasks."""
+        topic = self.topic(queue)
+        with repeatable(), suppress(NotFound):
+            if not is_control(queue) and topic.describe().options.items() >= _CONTROL_LIMITS.items():
+                topic.configure(max_messages=None, max_age=None, when_full="refuse")
 
     def size(self, queue: str) -> int | None:
         """The number of messages that no worker has yet; `None` without the queue."""
@@ -127,27 +177,31 @@ class Queues:
     def delete(self, queue: str, exchanges: Iterable[str] | None = None) -> None:
         """Deletes a queue with its bindings. Unless the caller knows their exchanges, this scans all shards."""
         row = self.kv.get(self._row(queue))
-        self._delete(queue, exchanges, None if row is None else row.revision)
 
-    def _delete(self, queue: str, exchanges: Iterable[str] | None, row_revision: int | None) -> None:
-        # An owner may return meanwhile. It would not notice the loss of a binding, so the loss of its topic follows.
-        prefixes = [f"{self._namespace}/{{b/"] if exchanges is None else map(self._exchange_prefix, exchanges)
+        # Another user of the queue would not notice the loss of a binding, so the loss of its topic follows.
         with repeatable():
-            for prefix in prefixes:
-                self.kv.delete_many(self._key(one) for one in self._scan(prefix) if one.queue == queue)
-            with suppress(NotFound):
-                self.topic(queue).delete()
+            self.kv.delete_many(self._binding_keys(queue, exchanges))
+            self._delete_topic(queue)
 
-            # An owner that has returned has written the row again.
-            if row_revision is not None:
+            # A user that has declared the queue meanwhile has written the row again.
+            if row is not None:
                 with suppress(Conflict):
-                    self.kv.delete(self._row(queue), if_revision=row_revision)
+                    self.kv.delete(self._row(queue), if_revision=row.revision)
+
+    def _delete_topic(self, queue: str) -> None:
+        with suppress(NotFound):
+            self.topic(queue).delete()
+        if not is_control(queue):
+            self.kv.delete_prefix(self.dead_prefix(queue))
 
     # Bindings
 
     def bind(self, binding: Binding) -> None:
-        with repeatable():
-            self.kv.put(self._key(binding), binding.exchange_type)
+        # Each worker and publisher declares its bindings again, which must work on a full disk too.
+        stored = self.kv.get(self._key(binding))
+        if stored is None or stored.text() != binding.exchange_type:
+            with repeatable():
+                self.kv.put(self._key(binding), binding.exchange_type)
 
     def unbind(self, binding: Binding) -> None:
         with repeatable():
@@ -156,6 +210,10 @@ class Queues:
     def bindings(self, exchange: str) -> list[Binding]:
         """Reads them anew. A cache would miss the queue for replies that another process has just bound."""
         return self._scan(self._exchange_prefix(exchange))
+
+    def _binding_keys(self, queue: str, exchanges: Iterable[str] | None = None) -> list[str]:
+        prefixes = [f"{self.namespace}/{{b/"] if exchanges is None else map(self._exchange_prefix, exchanges)
+        return [self._key(one) for prefix in prefixes for one in self._scan(prefix) if one.queue == queue]
 
     def _scan(self, prefix: str) -> list[Binding]:
         found = []
@@ -166,22 +224,33 @@ class Queues:
         return found
 
     def _exchange_prefix(self, exchange: str) -> str:
-        return f"{self._namespace}/{{b/{_quoted(exchange)}}}/"
+        return f"{self.namespace}/{{b/{quoted(exchange)}}}/"
 
     def _key(self, binding: Binding) -> str:
-        return f"{self._exchange_prefix(binding.exchange)}{_quoted(binding.queue)}/{_quoted(binding.routing_key)}"
+        return f"{self._exchange_prefix(binding.exchange)}{quoted(binding.queue)}/{quoted(binding.routing_key)}"
 
     # Temporary queues
 
-    def take_lease(self, queue: str) -> Guard:
+    def take_lease(self, queue: str) -> _native.Guard:
         """Registers a queue as temporary. It stays while the guard does, which the client's thread renews."""
+        holder = uuid.uuid4().hex
+        name = self._row(queue) + holder
         with repeatable():
-            lease = self.kv.lock(f"{self._row(queue)}{uuid.uuid4().hex}", ttl=self.lease, wait=0).acquire()
+            # The native guard is released in the background when it is dropped, so no outage holds up a close.
+            lease = run(_native.lock(self.kv._native, name, ttl=self.lease, wait=0, value=_COUNTS_CHORDS + holder))
             self.kv.put(self._row(queue), b"")
         return lease
 
+    def has_older_worker(self) -> bool:
+        """Whether a worker is running that does not count the parts of chords."""
+        for entry in self.kv.scan(self._register):
+            is_workers_lease = re.search(rb"%40[^/]*\.pidbox/.", entry.key)
+            if is_workers_lease and not entry.value.startswith(_COUNTS_CHORDS.encode()):
+                return True
+        return False
+
     def sweep(self) -> bool:
-        """Deletes temporary queues that nobody has a lease on. Returns whether more are left."""
+        """Retires temporary queues that nobody has a lease on. Returns whether more are left."""
         abandoned: dict[bytes, int] = {}
         for entry in self.kv.scan(self._register, keys_only=True):
             # The leases of a queue follow its row.
@@ -192,12 +261,39 @@ class Queues:
                 abandoned[name] = entry.revision
 
         for name, revision in list(abandoned.items())[:_SWEPT_MAX]:
-            self._delete(unquote(name), None, revision)
+            # An owner that returns writes the row again.
+            with suppress(Conflict):
+                self._retire(unquote(name), revision)
         return len(abandoned) > _SWEPT_MAX
 
+    def _retire(self, queue: str, row_revision: int) -> None:
+        """Unbinds an abandoned queue, and deletes it unless it has tasks that a later worker can run."""
+        row = self._row(queue)
+        for key in self._binding_keys(queue):
+            self.kv.transact(Transaction().require(row, row_revision).delete(key))
+
+        tasks = 0
+        if not is_control(queue):
+            with suppress(NotFound):
+                status = self.topic(queue).describe()
+                tasks = status.messages + status.delayed
+
+        current = self.kv.get(row)
+        if current is None or current.revision != row_revision:
+            return
+
+        if not tasks:
+            self._delete_topic(queue)
+        elif _is_private(queue):
+            logger.warning("the queue %r is deleted with %d messages, since its only consumer has ended", queue, tasks)
+            self._delete_topic(queue)
+        else:
+            logger.warning("the queue %r has no consumer, and keeps its %d messages for the next one", queue, tasks)
+        self.kv.delete(row, if_revision=row_revision)
+
     def _row(self, queue: str) -> str:
-        return f"{self._register}{_quoted(queue)}/"
+        return f"{self._register}{quoted(queue)}/"
 
 
-def _quoted(name: str) -> str:
+def quoted(name: str) -> str:
     return quote(name, safe="")

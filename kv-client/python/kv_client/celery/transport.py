@@ -12,13 +12,14 @@ from typing import Any
 from kombu.transport import virtual
 
 import kv_client
-from kv_client import Delivery, KvError, Overloaded, Timeout, Topic, Unavailable
+from kv_client import Delivery, DiskFull, KvError, Overloaded, Timeout, Topic, Unavailable
 from kv_client._shared import masked
 from kv_client.celery.calls import Calls, Verdict
 from kv_client.celery.channel import Channel
-from kv_client.celery.clients import is_in_task
+from kv_client.celery.clients import is_patient
 from kv_client.celery.declarations import Declarations
-from kv_client.celery.queues import Queues
+from kv_client.celery.options import BROKER_OPTIONS, warn_of_ignored
+from kv_client.celery.queues import FULL_DISK_PAUSE_SECS, Queues
 
 logger = logging.getLogger("kv_client.celery")
 
@@ -101,7 +102,12 @@ class Transport(virtual.Transport):
         return self._url() if include_password else masked(self._url(), mask)
 
     def establish_connection(self) -> Any:
-        self.queues.kv.connect(timeout=None if is_in_task() else self.client.connect_timeout or None)
+        options = {name for name, value in self.client.transport_options.items() if value is not None}
+        warn_of_ignored(options - BROKER_OPTIONS, "broker_transport_options")
+        if self.client.ssl:
+            warn_of_ignored(["broker_use_ssl"], "the settings")
+
+        self.queues.kv.connect(timeout=None if is_patient() else self.client.connect_timeout or None)
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
@@ -113,9 +119,9 @@ class Transport(virtual.Transport):
             self._calls.waiter.close()
             self._calls = None
 
-    def settle(self, topic: Topic, verdict: Verdict, delivery: Delivery) -> None:
+    def settle(self, topic: Topic, verdict: Verdict, pause: float, delivery: Delivery) -> None:
         """Sends a verdict in the background. An event loop lets it wait for others."""
-        self.calls.settle(topic, verdict, [delivery])
+        self.calls.settle(topic, verdict, pause, [delivery])
         if self._hub is None:
             self.calls.send()
 
@@ -154,7 +160,8 @@ class Transport(virtual.Transport):
         if hub is not None:
             self._timer.cancel()
             hub.on_tick.discard(self._on_tick)
-            hub.on_close.discard(self._leave_event_loop)
+            # Before 5.7, kombu calls this while it iterates over that very set.
+            hub.on_close = hub.on_close - {self._leave_event_loop}
             if self.calls.waiter.socket.fileno() in hub.readers:
                 hub.remove(self.calls.waiter.socket.fileno())
             self.calls.send()
@@ -186,10 +193,13 @@ class Transport(virtual.Transport):
 
         if time.monotonic() >= self._paused_until and any(channel.feeds for channel in self.channels):
             try:
+                for channel in self.channels:
+                    channel.report_dead()
                 self._tend_temporary_queues()
             except KvError as error:
-                logger.warning("the temporary queues can't be tended for now: %s", error)
-                self._paused_until = time.monotonic() + _TICK_SECS
+                logger.warning("temporary queues and dead tasks can't be tended for now: %s", error)
+                pause = FULL_DISK_PAUSE_SECS if isinstance(error, DiskFull) else _TICK_SECS
+                self._paused_until = time.monotonic() + pause
 
     def _tend_temporary_queues(self) -> None:
         self.declarations.restore_lost()

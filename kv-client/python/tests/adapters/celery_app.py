@@ -47,6 +47,15 @@ def make_app(url, options):
             raise task.retry(countdown=0, retry=False)
         return value
 
+    @app.task(name="requeue", shared=False)
+    def requeue():
+        raise Reject(requeue=True)
+
+    @app.task(bind=True, name="add_part", shared=False)
+    def add_part(task, value):
+        task.add_to_chord(work.s(value + 1))
+        return value
+
     @app.task(name="wait_for_key", shared=False)
     def wait_for_key(key):
         with kv_client.Client(url) as kv:

@@ -75,3 +75,32 @@ def make_site(tmp_path, name):
             print(site.log(worker)[-2_000:])
             site.kill(worker)
         site.app.close()
+
+
+@pytest.fixture
+def app_kv(kv_memory, monkeypatch):
+    """The client of a store in memory, which all of Celery's connections in the test use."""
+    client = kv_memory.client()
+    monkeypatch.setattr("kv_client.celery.clients.client_for", lambda *_: client)
+    monkeypatch.setattr("kv_client.celery.declarations._owned", set())
+    return client
+
+
+@pytest.fixture
+def app(app_kv, name, monkeypatch):
+    # kombu keeps a pool of connections for each URL, and Celery sends some signatures through its current application.
+    with make_app(f"kv://{name}:1", {}) as app:
+        monkeypatch.setattr("celery._state._tls.current_app", app)
+        yield app
+
+
+@pytest.fixture
+def producer(app):
+    with app.connection() as connection:
+        yield connection.Producer()
+
+
+@pytest.fixture
+def in_worker(app, monkeypatch):
+    """Lets the test act as the main process of a worker."""
+    monkeypatch.setattr("kv_client.celery.clients._worker_app", app, raising=False)

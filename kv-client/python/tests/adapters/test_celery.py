@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import chord
-from celery.exceptions import BackendStoreError
+from celery.exceptions import BackendStoreError, ChordError, MaxRetriesExceededError, TimeLimitExceeded
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from kombu.exceptions import OperationalError
 from support import LONG_PERCENT, PATIENCE, add_user, sized, until
@@ -130,6 +130,38 @@ def test_a_retry_and_a_chord_outlast_the_loss_of_all_nodes(kv_cluster, make_site
     assert result.get(PATIENCE) == [1]
 
 
+def test_a_result_that_the_main_process_stores_outlasts_an_outage(make_site):
+    with kv_client.testing.Cluster(1, shards=1) as cluster:
+        site = make_site(cluster.url)
+        site.start("one")
+        result = site.app.tasks["work"].apply_async((0, 600), time_limit=2)
+
+        until(site.runs)
+        cluster.kill(1)
+        until(lambda: "Hard time limit" in site.log("one"))
+        # Celery tries twice, and each try would get 5 s.
+        time.sleep(12)
+        cluster.restart(1)
+        assert isinstance(result.get(PATIENCE, propagate=False), TimeLimitExceeded)
+
+
+def test_a_worker_discards_a_revoked_task_extends_a_chord_and_gives_up_a_task(shared_cluster, make_site):
+    site = make_site(shared_cluster.url, max_attempts=2)
+    tasks = site.app.tasks
+    revoked = tasks["work"].apply_async(countdown=2)
+    revoked.revoke()
+    extended = chord([tasks["add_part"].s(1)], app=site.app)(tasks["work"].s())
+    failed = chord([tasks["requeue"].s()], app=site.app)(tasks["work"].s())
+    site.start("one")
+
+    until(revoked.ready)
+    assert revoked.state == "REVOKED"
+    assert extended.get(PATIENCE) == [1, 2]
+    assert isinstance(failed.get(PATIENCE, propagate=False), ChordError)
+    assert isinstance(failed.parent[0].result, MaxRetriesExceededError)
+    assert f"requeue[{failed.parent[0].id}] is given up" in site.log("one")
+
+
 def test_the_solo_pool_acknowledges_a_task_before_the_next_one_ends(shared_cluster, make_site, name):
     site = make_site(shared_cluster.url)
     for secs in (0.1, 600, 600):
@@ -191,6 +223,7 @@ def test_a_worker_that_stops_finishes_its_tasks_and_gives_the_others_back(shared
 
     consumer = kv_client.Client(shared_cluster.url).topic(f"{name}.celery").consume("workers")
     assert [one.attempts for one in consumer.claim(10)] == [1] * (6 - len(site.runs()))
+    assert "Traceback" not in site.log("one")
 
 
 def test_a_user_with_the_rights_of_the_manual_has_tasks_control_and_events(secure_cluster, make_site, name):

@@ -21,12 +21,8 @@ from kv_client.testing.cluster import _find_server
 
 
 @pytest.fixture
-def kv(kv_memory, monkeypatch):
-    """The client of a store in memory, which all connections of the test use."""
-    client = kv_memory.client()
-    monkeypatch.setattr("kv_client.celery.clients.client_for", lambda *_: client)
-    monkeypatch.setattr("kv_client.celery.declarations._owned", set())
-    return client
+def kv(app_kv):
+    return app_kv
 
 
 @pytest.fixture
@@ -152,18 +148,20 @@ def test_a_task_that_comes_again_while_it_runs_here_does_not_start_twice(kv, kv_
     until(lambda: depth(kv) == 0)
 
 
-def test_an_exclusive_queue_begins_without_the_messages_for_its_predecessor(kv, connection, monkeypatch):
-    control = kombu.Queue("control", auto_delete=True, exclusive=True)
+# Only Celery 5.7 declares it exclusive.
+@pytest.mark.parametrize("exclusive", [False, True])
+def test_a_control_queue_begins_without_the_messages_for_its_predecessor(kv, connection, monkeypatch, exclusive):
+    control = kombu.Queue("one.pidbox", auto_delete=True, exclusive=exclusive)
     control.declare(channel=connection.default_channel)
-    publish(connection, "shut down", routing_key="control")
+    publish(connection, "shut down", routing_key="one.pidbox")
     with connection.clone() as reconnected:
         control.declare(channel=reconnected.default_channel)
-    assert depth(kv, "celery.control") == 1
+    assert depth(kv, "celery.one.pidbox") == 1
 
     monkeypatch.setattr("kv_client.celery.declarations._owned", set())
     with connection.clone() as successor:
         control.declare(channel=successor.default_channel)
-    assert depth(kv, "celery.control") == 0
+    assert depth(kv, "celery.one.pidbox") == 0
 
 
 def test_a_busy_consumer_gives_back_what_it_has_no_room_for(kv, connection):

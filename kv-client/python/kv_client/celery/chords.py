@@ -1,0 +1,174 @@
+"""Counts the parts of chords. The process that stores the last part's result sends the body.
+
+| key below `N/results/chords/` | value |
+|---|---|
+| `{CHORD}/head` | a line of JSON with the header's shape and the body's format, and then the body |
+| `{CHORD}/left` | the number of parts that have not ended |
+| `{CHORD}/parts/PLACE` | the id, state and result of a part that has ended |
+| `{CHORD}/lock` | held while the body is sent |
+| `tasks/{TASK}/CHORD/PLACE` | nothing: the chord waits for this task |
+
+A chord has its own copy of each result, so results may expire or be ignored. It finds its parts by their ids, because
+Celery names no chord when it fails an unknown task, or the body of an inner chord. These are stored formats.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from celery import states
+from celery.canvas import maybe_signature
+from celery.exceptions import ChordError
+from celery.result import ResultSet
+from kombu import serialization
+from kombu.utils.encoding import ensure_bytes
+
+from kv_client import Client, Conflict, Transaction
+from kv_client.celery.clients import current_client
+from kv_client.celery.queues import quoted
+
+logger = logging.getLogger("kv_client.celery")
+
+# The keys of a chord that never ends, as after a purge, expire after this time.
+_TTL_SECS = 365 * 24 * 3_600
+# A sender that keeps the lock for so long is alive, and needs no help.
+_LOCK_WAIT_SECS = 60
+
+
+def tasks_of(result: Any) -> list[str]:
+    """The tasks of a result in their order, through all inner groups."""
+    if isinstance(result, ResultSet):
+        return [task_id for inner in result.results for task_id in tasks_of(inner)]
+    return [result.id]
+
+
+class Chords:
+    """The chords of one result backend. Each step may be repeated by a task that is delivered again."""
+
+    def __init__(self, backend: Any, prefix: str) -> None:
+        self._backend = backend
+        self._prefix = prefix
+
+        expires = backend.app.conf.get("result_chord_expires")
+        self._ttl = _TTL_SECS if expires is None else backend.prepare_expires(expires) or None
+
+    @property
+    def _kv(self) -> Client:
+        return current_client(self._backend.url or "")
+
+    def _key(self, chord: str, name: str) -> str:
+        return f"{self._prefix}{{{chord}}}/{name}"
+
+    def _task_prefix(self, task_id: object) -> str:
+        return f"{self._prefix}tasks/{{{quoted(str(task_id))}}}/"
+
+    def _places_of(self, task_id: str) -> list[list[str]]:
+        """Each chord that waits for a task, with the task's place in it."""
+        return [entry.key.decode().split("/")[-2:] for entry in self._kv.scan(self._task_prefix(task_id))]
+
+    def begin(self, header: Any, body: Any, not_before: float) -> None:
+        """Stores a chord before its first part is sent. `not_before` is the earliest Unix time for its body."""
+        chord = uuid.uuid4().hex
+        ids = tasks_of(header)
+        content_type, encoding, payload = serialization.dumps(body, self._backend.app.conf.task_serializer)
+        fields = {"shape": _shape_of(header), "not_before": not_before, "type": content_type, "encoding": encoding}
+
+        steps = Transaction()
+        steps.put(self._key(chord, "head"), f"{json.dumps(fields)}\n".encode() + ensure_bytes(payload), ttl=self._ttl)
+        steps.put(self._key(chord, "left"), str(len(ids)), ttl=self._ttl)
+        self._kv.transact(steps)
+
+        awaited = {f"{self._task_prefix(task_id)}{chord}/{place:08}": b"" for place, task_id in enumerate(ids)}
+        self._kv.put_many(awaited, ttl=self._ttl)
+
+    def extend(self, running_id: str, result: Any) -> bool:
+        """Adds tasks to the chord of a running part, and says whether there is such a chord."""
+        places = self._places_of(running_id)
+        for chord, _ in places:
+            for task_id in tasks_of(result):
+                # It sorts behind the header's places, and behind earlier additions.
+                place = f"added-{time.time_ns()}-{uuid.uuid4().hex}"
+                steps = Transaction().increment(self._key(chord, "left"))
+                self._kv.transact(steps.put(f"{self._task_prefix(task_id)}{chord}/{place}", b"", ttl=self._ttl))
+        return bool(places)
+
+    def end_part(self, task_id: str, state: str, result: Any) -> None:
+        """Counts a task that has ended, if a chord waits for it."""
+        for chord, place in self._places_of(task_id):
+            part = self._backend.encode([str(task_id), state, self._backend.encode_result(result, state)])
+            if self._count(chord, place, part):
+                self._finish(chord)
+
+            # Only now, so that the task's next delivery finishes the chord if this process dies.
+            self._kv.delete(f"{self._task_prefix(task_id)}{chord}/{place}")
+
+    def _count(self, chord: str, place: str, part: bytes | str) -> bool:
+        """Stores and counts a part unless it was counted before. Returns whether none is left."""
+        head_key = self._key(chord, "head")
+        left_key = self._key(chord, "left")
+        part_key = self._key(chord, f"parts/{place}")
+
+        # A head can be large, and only its revision matters here.
+        heads = list(self._kv.scan(head_key, keys_only=True))
+        if not heads:
+            return False
+
+        steps = Transaction().require(head_key, heads[0].revision).require_absent(part_key)
+        steps.get(left_key).increment(left_key, -1).put(part_key, part, ttl=self._ttl)
+        with suppress(Conflict):
+            reads = self._kv.transact(steps).reads
+            if reads and reads[0] is not None:
+                return reads[0].number() == 1
+
+        left = self._kv.get(left_key)
+        return left is not None and left.number() == 0
+
+    def _finish(self, chord: str) -> None:
+        # A part that runs twice may get here beside the last part.
+        with suppress(Conflict), self._kv.lock(self._key(chord, "lock"), wait=_LOCK_WAIT_SECS):
+            if (head := self._kv.get(self._key(chord, "head"))) is not None:
+                self._send_body(chord, head.value)
+                self._kv.transact(Transaction().delete(self._key(chord, "head")).delete(self._key(chord, "left")))
+                self._kv.delete_prefix(self._key(chord, "parts/"))
+
+    def _send_body(self, chord: str, head: bytes) -> None:
+        app = self._backend.app
+        line, _, payload = head.partition(b"\n")
+        fields = json.loads(line)
+        accept = serialization.prepare_accept_content(app.conf.accept_content)
+        body = maybe_signature(serialization.loads(payload, fields["type"], fields["encoding"], accept=accept), app=app)
+
+        parts = [entry.value for entry in self._kv.scan(self._key(chord, "parts/"))]
+        countdown = fields["not_before"] - time.time()
+        options = {"countdown": countdown} if countdown > 0 else {}
+        try:
+            results = map(self._result_of, parts)
+            # The results that the shape leaves over are those of added parts.
+            body.apply_async(([*_fill(fields["shape"], results), *results],), **options)
+        except Exception as error:
+            logger.exception("the chord with the body %s has failed", body.id)
+            failure = error if isinstance(error, ChordError) else ChordError(f"the body can't be sent: {error!r}")
+            self._backend.chord_error_from_stack(body, failure)
+
+    def _result_of(self, part: bytes) -> Any:
+        task_id, state, result = self._backend.decode(part)
+        if state in states.PROPAGATE_STATES:
+            cause = self._backend.exception_to_python(result)
+            # Programs find the failed task by these words, which all of Celery's backends use.
+            raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
+        return result
+
+
+def _shape_of(result: Any) -> Any:
+    """A list for each group, and 0 for each task."""
+    return [_shape_of(inner) for inner in result.results] if isinstance(result, ResultSet) else 0
+
+
+def _fill(shape: Any, results: Iterator[Any]) -> Any:
+    return [_fill(inner, results) for inner in shape] if isinstance(shape, list) else next(results)

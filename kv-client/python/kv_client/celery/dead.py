@@ -1,0 +1,78 @@
+"""Gives each dead task a failed result and a log line.
+
+The cluster declares a task dead, perhaps after its last worker has crashed. So all workers look for dead tasks. The key
+`N/{dead/QUEUE}/PARTITION-OFFSET-TIME` marks a task as reported, and has a time to live while its report is under way.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from celery.app.task import Context
+from celery.exceptions import MaxRetriesExceededError
+from kombu.serialization import prepare_accept_content
+
+from kv_client import Conflict, Message
+from kv_client.celery.clients import worker_app
+from kv_client.celery.queues import GROUP, Queues
+
+logger = logging.getLogger("kv_client.celery")
+
+
+def report(queues: Queues, queue: str, decode: Callable[[bytes], Any]) -> None:
+    """Reports the dead tasks of a queue that no worker has reported. `decode` makes a message of kombu."""
+    topic = queues.topic(queue)
+    prefix = queues.dead_prefix(queue)
+    marks = {entry.key.decode() for entry in queues.kv.scan(prefix, keys_only=True)}
+
+    for dead in topic.group(GROUP).dead():
+        # A topic that is created again uses the same offsets.
+        mark = f"{prefix}{dead.partition}-{dead.offset}-{dead.time.timestamp() if dead.time else 0:.0f}"
+        if mark in marks:
+            marks.remove(mark)
+        elif (request := _request_of(dead, decode)) is not None:
+            with suppress(Conflict), queues.needing_room():
+                queues.kv.put(mark, b"", if_absent=True, ttl=queues.lease)
+                if _fail(request, topic.name, dead):
+                    queues.kv.put(mark, b"")
+
+    # These tasks were retried, discarded or purged.
+    queues.kv.delete_many(marks)
+
+
+def _request_of(dead: Message, decode: Callable[[bytes], Any]) -> Any:
+    """The request of a task; `None` for a message that no worker could read, and whose delivery has logged that."""
+    try:
+        message = decode(dead.value)
+        message.accept = prepare_accept_content(worker_app().conf.accept_content)
+        if isinstance(message.payload, dict):
+            # Celery's first protocol has all fields in the body.
+            fields = message.payload
+        else:
+            args, kwargs, canvas = message.payload
+            fields = {"args": args, "kwargs": kwargs, **(canvas or {})}
+        request = Context({**message.properties, **message.headers, **fields})
+    except Exception:
+        return None
+    return request if request.id and request.get("task") else None
+
+
+def _fail(request: Any, topic: str, dead: Message) -> bool:
+    """Fails a task with its chain and its chord, calls its errbacks, and says whether all that is done."""
+    text = (
+        f"the task {request.task}[{request.id}] is given up: it was requeued or lost its worker `max_attempts` times. "
+        f"`kv topic retry {topic} --message {dead.partition}-{dead.offset}` runs it again"
+    )
+    logger.error("%s", text)
+
+    app = worker_app()
+    backend = app.tasks.get(request.task, app).backend
+    try:
+        backend.mark_as_failure(request.id, MaxRetriesExceededError(text), request=request)
+    except Exception:
+        logger.exception("the failure of the task %s can't be recorded for now; a worker tries again", request.id)
+        return False
+    return True

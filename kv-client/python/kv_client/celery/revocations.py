@@ -1,0 +1,64 @@
+"""Keeps revocations in the cluster. Celery has them only in the memory of the workers that were running at the time.
+
+A revocation is the key `N/revoked/DIGEST`, with a digest of a task's id or of a stamped header. Its value is the Unix
+time at which it was made. This is a stored format.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Mapping
+from typing import Any
+
+from kombu import serialization
+from kombu.utils.functional import maybe_list
+
+from kv_client.celery.clients import patient_in_worker
+from kv_client.celery.queues import Queues, repeatable
+
+
+def record(queues: Queues, message: dict[str, Any]) -> None:
+    """Stores a control message that this process is publishing, if it revokes tasks on all workers."""
+    # This process has just encoded the body, so any format is safe.
+    command = serialization.loads(message["body"], message["content-type"], message["content-encoding"], force=True)
+    match command:
+        case {"method": "revoke", "arguments": {"task_id": ids}}:
+            keys = [_task_key(queues, task_id) for task_id in maybe_list(ids) or ()]
+        case {"method": "revoke_by_stamped_headers", "arguments": {"headers": stamps}}:
+            # The command line sends a list of `header=value`.
+            if isinstance(stamps, list):
+                stamps = dict(stamp.partition("=")[::2] for stamp in stamps)
+            keys = _stamp_keys(queues, stamps)
+        case _:
+            return
+
+    if not command.get("destination") and not command.get("pattern"):
+        with repeatable():
+            queues.kv.put_many(dict.fromkeys(keys, str(int(time.time()))), ttl=queues.revocation_ttl)
+
+
+def recall(queues: Queues, headers: Mapping[str, Any], published: float) -> None:
+    """Tells this process's worker if a task was revoked. The worker then discards the task in its usual way."""
+    from celery.worker import state  # A program that only publishes starts faster without it.
+
+    stamps = headers.get("stamps")
+    keys = [_task_key(queues, headers["id"]), *_stamp_keys(queues, stamps if isinstance(stamps, dict) else {})]
+    with patient_in_worker():
+        entries = queues.kv.get_many(keys)
+
+    # An id or a stamp may be used again once Celery would have forgotten its revocation.
+    if any(entry is not None and published < entry.number() + state.REVOKE_EXPIRES for entry in entries):
+        state.revoked.add(headers["id"])
+
+
+def _task_key(queues: Queues, task_id: object) -> str:
+    return _key(queues, f"task {task_id}")
+
+
+def _stamp_keys(queues: Queues, stamps: Mapping[str, Any]) -> list[str]:
+    return [_key(queues, f"stamp {name}={value}") for name in stamps for value in maybe_list(stamps[name]) or ()]
+
+
+def _key(queues: Queues, subject: str) -> str:
+    return f"{queues.namespace}/revoked/{hashlib.sha256(subject.encode(errors='replace')).hexdigest()[:32]}"

@@ -1,0 +1,185 @@
+"""No task leaves a queue in silence, and no setting is ignored in silence."""
+
+import time
+import warnings
+from contextlib import suppress
+
+import kombu
+import pytest
+from celery.worker import state
+from kombu.common import Broadcast
+from support import PATIENCE, run_script, until
+
+from kv_client import DiskFull, NotFound
+
+ORDERS = kombu.Queue("orders", kombu.Exchange("shop", type="topic"), "order.#")
+
+
+def depth(kv, queue):
+    return kv.topic(f"celery.{queue}").describe().messages
+
+
+def drain_until(connection, condition):
+    def poll():
+        with suppress(TimeoutError):
+            connection.drain_events(timeout=0.05)
+        return condition()
+
+    until(poll)
+
+
+def test_celery_knows_the_scheme_without_an_import():
+    script = "import celery; print(celery.Celery(broker='kv://one:1,other:2').connection().transport.driver_type)"
+    assert run_script(script, "") == "kv\n"
+
+
+@pytest.mark.parametrize(
+    "queue", [kombu.Queue("files", auto_delete=True), Broadcast("all")], ids=["named", "broadcast"]
+)
+@pytest.mark.parametrize("is_of_0_1_3", [False, True])
+def test_a_temporary_queue_drops_no_task(app, app_kv, kv_memory, producer, queue, is_of_0_1_3):
+    topic = app_kv.topic(f"celery.{queue.name}")
+    if is_of_0_1_3:
+        topic.create(queue=True, groups=["workers"], max_messages=10_000, max_age=300, when_full="drop_oldest")
+    queue(producer.channel).declare()
+    app.send_task("work", queue=queue, producer=producer)
+
+    kv_memory.advance(3_600)
+    assert topic.describe().options["when_full"] == "refuse"
+    assert len(topic.consume("workers").claim()) == 1
+
+
+def test_a_publisher_does_not_empty_an_exclusive_queue(app, app_kv, monkeypatch):
+    for _ in range(2):
+        monkeypatch.setattr("kv_client.celery.declarations._owned", set())
+        with app.connection() as connection:
+            app.send_task("work", queue=kombu.Queue("files", exclusive=True), connection=connection)
+    assert depth(app_kv, "files") == 2
+
+
+def test_a_sweep_leaves_the_tasks_that_a_later_worker_can_run(app, app_kv, kv_memory, producer, caplog):
+    with app.connection() as connection:
+        kombu.Queue("empty", auto_delete=True)(connection).declare()
+        for queue in (kombu.Queue("files", ORDERS.exchange, "file", auto_delete=True), Broadcast("all")):
+            queue(connection).declare()
+            app.send_task("work", queue=queue, connection=connection)
+
+    kv_memory.advance(120)
+    producer.connection.transport.queues.sweep()
+    assert app_kv.topics() == ["celery.files"]
+    assert depth(app_kv, "files") == 1
+    assert list(app_kv.scan("celery/")) == []
+    assert "is deleted with 1 messages" in caplog.text
+
+
+@pytest.mark.parametrize("deleter", ["kv", "this connection", "another connection"])
+def test_a_task_reaches_a_deleted_queue_through_its_exchange(app, app_kv, producer, deleter):
+    app.send_task("work", queue=ORDERS, routing_key="order.new", producer=producer)
+    with app.connection() as other:
+        if deleter == "kv":
+            app_kv.topic("celery.orders").delete()
+        else:
+            ORDERS(producer.channel if deleter == "this connection" else other).delete()
+
+    app.send_task("work", queue=ORDERS, routing_key="order.new", producer=producer)
+    assert depth(app_kv, "orders") == 1
+
+
+def test_a_task_without_a_route_is_refused_and_a_broadcast_is_logged(app, producer, caplog):
+    with pytest.raises(NotFound, match="nothing was stored"):
+        app.send_task("work", queue=ORDERS, routing_key="odrer.new", producer=producer)
+
+    app.send_task("work", queue=Broadcast("nobody"), producer=producer)
+    assert "no worker gets the task work" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("settings", "text"),
+    [
+        ({"broker_transport_options": {"global_keyprefix": "shop"}}, "global_keyprefix.*namespace"),
+        ({"broker_transport_options": {"visibilty": 5}}, "visibilty"),
+        ({"result_backend_transport_options": {"master_name": "main"}}, "master_name"),
+        ({"broker_use_ssl": True}, "encrypted only if"),
+        ({"task_queue_max_priority": 9}, "max-priority"),
+    ],
+)
+def test_a_setting_without_an_effect_gets_a_warning(app, settings, text):
+    app.conf.update(settings)
+    with pytest.warns(RuntimeWarning, match=text), app.connection() as connection:
+        app.send_task("work", connection=connection)
+
+
+def test_the_usual_settings_get_no_warning(app, producer):
+    with warnings.catch_warnings(action="error", category=RuntimeWarning):
+        app.send_task("work", producer=producer)
+        with producer.connection.clone() as clone:
+            app.control.ping(timeout=0.01, connection=clone)
+
+
+@pytest.mark.usefixtures("in_worker")
+def test_a_task_that_crashes_its_workers_fails_once(app, app_kv, kv_memory, producer, caplog):
+    errback = app.signature("elsewhere", queue="errors")
+    result = app.send_task("work", link_error=errback, producer=producer)
+    topic = app_kv.topic("celery.celery")
+    with topic.consume("workers") as consumer:
+        while deliveries := consumer.claim():
+            deliveries[0].extend(1)
+            kv_memory.advance(60)
+
+    for workers in (1, 2):
+        with app.connection() as connection, connection.Consumer(kombu.Queue("celery")):
+            drain_until(connection, lambda workers=workers: caplog.text.count("messages are dead") == workers)
+    assert result.state == "FAILURE"
+    assert caplog.text.count(f"work[{result.id}] is given up") == 1
+    assert depth(app_kv, "errors") == 1
+
+    topic.purge()
+    with producer.connection.Consumer(kombu.Queue("celery")):
+        drain_until(producer.connection, lambda: app_kv.count("celery/{dead/").keys == 0)
+
+
+@pytest.mark.usefixtures("in_worker")
+@pytest.mark.parametrize("countdown", [None, 7 * 86_400])
+def test_a_new_worker_learns_of_earlier_revocations(app, kv_memory, producer, countdown):
+    tasks = [app.tasks["work"].s().set(countdown=countdown) for _ in range(4)]
+    tasks[1].stamp(batch="7")
+    ids = [task.apply_async().id for task in tasks]
+    app.control.revoke(ids[0])
+    app.control.revoke_by_stamped_headers({"batch": ["7"]})
+    app.control.revoke(ids[2], destination=["another@test"])
+    kv_memory.advance(8 * 86_400)
+
+    received = []
+    with producer.connection.Consumer(kombu.Queue("celery"), on_message=received.append):
+        drain_until(producer.connection, lambda: len(received) == 4)
+    assert [task_id in state.revoked for task_id in ids] == [True, True, False, False]
+
+
+@pytest.mark.usefixtures("in_worker")
+def test_an_id_can_be_used_again_long_after_its_revocation(app, app_kv, kv_memory, producer):
+    app.control.revoke("reminder")
+    [stored] = app_kv.scan("celery/revoked/")
+    assert stored.key == b"celery/revoked/c5cc867ca81baa5953c8a30b439afd64"
+    app_kv.put(stored.key, str(int(time.time()) - 86_400))
+
+    app.send_task("work", task_id="reminder", countdown=60)
+    kv_memory.advance(60)
+    with producer.connection.Consumer(kombu.Queue("celery"), on_message=print):
+        producer.connection.drain_events(timeout=PATIENCE)
+    assert "reminder" not in state.revoked
+
+
+@pytest.mark.usefixtures("in_worker")
+def test_a_worker_starts_on_a_full_disk_and_gets_its_control_queue_later(app, kv_memory, producer, monkeypatch):
+    for module in ("queues", "transport"):
+        monkeypatch.setattr(f"kv_client.celery.{module}.FULL_DISK_PAUSE_SECS", 0.1, raising=False)
+    app.send_task("work", queue=ORDERS, routing_key="order.new", producer=producer)
+    kv_memory.fail(DiskFull, only="puts", times=None)
+
+    received = []
+    queues = [app.control.mailbox.get_queue("one@test"), ORDERS]
+    with app.connection() as connection, connection.Consumer(queues, on_message=received.append):
+        connection.drain_events(timeout=PATIENCE)
+        kv_memory.heal()
+        drain_until(connection, lambda: app.control.broadcast("ping") or len(received) > 1)
+    assert received[1].payload["method"] == "ping"

@@ -1,0 +1,122 @@
+"""Chords, and waits for results. The tests act as the workers."""
+
+import base64
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from celery import chord
+from celery.app.task import Context
+from celery.exceptions import ChordError
+from support import PATIENCE
+
+from kv_client import Unavailable
+
+
+@pytest.fixture
+def work(app):
+    return app.tasks["work"]
+
+
+@pytest.fixture
+def take(app_kv):
+    """Empties the queue, and gives the requests of its tasks."""
+
+    def take():
+        requests = []
+        for delivery in app_kv.topic("celery.celery").consume("workers").claim(128):
+            args, _, canvas = json.loads(base64.b64decode(delivery.json()["body"]))
+            requests.append(Context({**delivery.json()["headers"], **canvas, "args": args}))
+            delivery.ack()
+        return requests
+
+    return take
+
+
+def succeed(app, request):
+    app.backend.mark_as_done(request.id, request.args[-1], request)
+
+
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_a_chord_needs_no_stored_results(app, app_kv, kv_memory, work, take, ignore_result):
+    chord([work.s(number).set(ignore_result=ignore_result) for number in range(12)], app=app)(work.s())
+    for part in reversed(take()):
+        assert take() == []
+        kv_memory.advance(2 * 86_400)
+        succeed(app, part)
+
+    assert [body.args for body in take()] == [[list(range(12))]]
+    assert list(app_kv.scan("celery/results/chords/")) == []
+
+
+def test_the_stored_format_of_a_chord(app, app_kv, work, take):
+    chord([work.s(7).set(task_id="a"), work.s(8).set(task_id="b/c")], app=app)(work.s())
+    succeed(app, take()[0])
+
+    awaited, head, left, part = app_kv.scan("celery/results/chords/")
+    name = head.key[-38:-6]
+    assert awaited.key == b"celery/results/chords/tasks/{b%2Fc}/" + name + b"/00000001"
+    assert head.value.startswith(
+        b'{"shape": [0, 0], "not_before": 0, "type": "application/json", "encoding": "utf-8"}\n'
+    )
+    assert (left.key, left.value) == (b"celery/results/chords/{%s}/left" % name, b"1")
+    assert (part.key[-15:], part.json()) == (b"/parts/00000000", ["a", "SUCCESS", 7])
+    assert all(entry.ttl > 364 * 86_400 for entry in (awaited, head, left, part))
+
+
+def test_parts_that_end_twice_and_at_once_send_one_body(app, work, take):
+    chord([work.s(number) for number in range(8)], app=app)(work.s())
+    with ThreadPoolExecutor(16) as threads:
+        list(threads.map(lambda part: succeed(app, part), 2 * take()))
+    assert [body.args for body in take()] == [[list(range(8))]]
+
+
+def test_the_next_delivery_of_the_last_part_finishes_an_interrupted_chord(app, kv_memory, work, take, app_kv):
+    chord([work.s(1)], app=app)(work.s())
+    [part] = take()
+    kv_memory.fail(Unavailable, only="gets", key=next(app_kv.scan("celery/results/chords/{")).key)
+    with pytest.raises(Unavailable):
+        succeed(app, part)
+
+    succeed(app, part)
+    assert [body.args for body in take()] == [[[1]]]
+
+
+def test_the_failure_of_an_inner_chord_reaches_the_outer_one(app, work, take):
+    inner = chord([work.s(1), work.s(2)], work.s(), app=app)
+    result = chord([inner, work.s(3)], app=app)(work.s())
+    unknown, *others = take()
+
+    # For a task that it does not know, Celery names no chord.
+    app.backend.mark_as_failure(unknown.id, KeyError("unknown"))
+    for part in others:
+        succeed(app, part)
+    assert isinstance(result.result, ChordError)
+
+
+@pytest.mark.parametrize("has_older_worker", [False, True])
+def test_a_chord_is_polled_only_beside_a_worker_of_0_1_3(app, app_kv, producer, work, take, has_older_worker):
+    app.control.mailbox.get_queue("new@test")(producer.channel).declare()
+    if has_older_worker:
+        app_kv.put("celery/{temporary}/old%40test.celery.pidbox/7", "a lease")
+
+    chord([work.s(1)], app=app)(work.s())
+    *polls, part = take()
+    succeed(app, part)
+    assert (len(polls), len(take())) == ((1, 0) if has_older_worker else (0, 1))
+
+
+@pytest.mark.parametrize("is_group", [False, True])
+def test_on_message_gets_each_state_once(app, is_group):
+    later = [(2, "PROGRESS"), (3, "SUCCESS")]
+    seen = []
+
+    def on_message(meta):
+        seen.append((meta["result"], meta["status"]))
+        if later:
+            app.backend.store_result("7", *later.pop(0))
+
+    app.backend.store_result("7", 1, "PROGRESS")
+    result = app.GroupResult("all", [app.AsyncResult("7")]) if is_group else app.AsyncResult("7")
+    assert result.get(PATIENCE, interval=0.01, on_message=on_message) == ([3] if is_group else 3)
+    assert seen == [(1, "PROGRESS"), (2, "PROGRESS"), (3, "SUCCESS")]
