@@ -37,5 +37,7 @@ class TestMessage(common["BaseMessage"]):
     pass
 
 
-class TestEventLoop(common["BaseEventLoop"]):
-    pass
+if kombu.VERSION >= (5, 7):
+
+    class TestEventLoop(common["BaseEventLoop"]):
+        pass
