@@ -53,8 +53,8 @@ def test_the_page_of_the_client(examples, tmp_path):
     assert "2 passed" in ran.stdout, ran.stdout
 
 
-def test_the_section_on_celery(examples, tmp_path, monkeypatch):
-    tasks, caller = examples("python-frameworks.md", "Celery")
+def test_the_page_on_celery(examples, tmp_path, monkeypatch):
+    tasks, caller = examples("celery.md")
     (tmp_path / "tasks.py").write_text(tasks)
     monkeypatch.chdir(tmp_path)
 
