@@ -82,13 +82,14 @@ class Backend(KeyValueStoreBackend):
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
-        with patient_in_worker():
-            stored = super().store_result(task_id, result, state, traceback, request, **options)
+        # A task that succeeds outside of any group is spared the search for its chord.
+        is_alone = state == states.SUCCESS and request is not None and not getattr(request, "group", None)
 
-            # A task that succeeds outside of any group is spared the search for its chord.
-            is_alone = state == states.SUCCESS and request is not None and not getattr(request, "group", None)
-            if state in states.READY_STATES and not is_alone:
-                self._chords.end_part(task_id, state, result)
+        with patient_in_worker():
+            # The search comes first, so that the task's signals and its log line closely follow its result.
+            places = self._chords.places_of(task_id) if state in states.READY_STATES and not is_alone else []
+            stored = super().store_result(task_id, result, state, traceback, request, **options)
+            self._chords.end_part(task_id, places, state, result)
         return stored
 
     def mark_as_failure(self, *arguments: Any, **options: Any) -> None:
@@ -124,7 +125,7 @@ class Backend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Counts a part whose result is ignored. `store_result` has counted any other."""
         with patient_in_worker():
-            self._chords.end_part(request.id, state, result)
+            self._chords.end_part(request.id, self._chords.places_of(request.id), state, result)
 
     # Waiting for results
 
@@ -188,6 +189,10 @@ class Backend(KeyValueStoreBackend):
                     meta = self.decode_result(value)
                     if on_message is not None:
                         on_message(meta)
+
+                    # Callers expect the error of a chord's part, which `on_interval` raises, and not the body's.
+                    if meta["status"] in states.PROPAGATE_STATES:
+                        _go_on(math.inf, on_interval)
                     if meta["status"] in states.READY_STATES:
                         return meta
                 _go_on(end, on_interval)

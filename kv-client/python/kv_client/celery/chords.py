@@ -68,7 +68,7 @@ class Chords:
     def _task_prefix(self, task_id: object) -> str:
         return f"{self._prefix}tasks/{{{quoted(str(task_id))}}}/"
 
-    def _places_of(self, task_id: str) -> list[list[str]]:
+    def places_of(self, task_id: str) -> list[list[str]]:
         """Each chord that waits for a task, with the task's place in it."""
         return [entry.key.decode().split("/")[-2:] for entry in self._kv.scan(self._task_prefix(task_id))]
 
@@ -89,7 +89,7 @@ class Chords:
 
     def extend(self, running_id: str, result: Any) -> bool:
         """Adds tasks to the chord of a running part, and says whether there is such a chord."""
-        places = self._places_of(running_id)
+        places = self.places_of(running_id)
         for chord, _ in places:
             for task_id in tasks_of(result):
                 # It sorts behind the header's places, and behind earlier additions.
@@ -98,9 +98,9 @@ class Chords:
                 self._kv.transact(steps.put(f"{self._task_prefix(task_id)}{chord}/{place}", b"", ttl=self._ttl))
         return bool(places)
 
-    def end_part(self, task_id: str, state: str, result: Any) -> None:
-        """Counts a task that has ended, if a chord waits for it."""
-        for chord, place in self._places_of(task_id):
+    def end_part(self, task_id: str, places: list[list[str]], state: str, result: Any) -> None:
+        """Counts a task that has ended, in each of its places."""
+        for chord, place in places:
             part = self._backend.encode([str(task_id), state, self._backend.encode_result(result, state)])
             if self._count(chord, place, part):
                 self._finish(chord)

@@ -94,6 +94,17 @@ def test_the_failure_of_an_inner_chord_reaches_the_outer_one(app, work, take):
     assert isinstance(result.result, ChordError)
 
 
+def test_a_wait_for_a_chord_raises_the_error_of_its_part(app, work, take):
+    result = chord([work.s(1)], app=app)(work.s())
+
+    def fail_parts(*_):
+        for part in take():
+            app.backend.mark_as_failure(part.id, KeyError("part"), request=part)
+
+    with pytest.raises(KeyError):
+        result.get(PATIENCE, on_interval=fail_parts)
+
+
 @pytest.mark.parametrize("has_older_worker", [False, True])
 def test_a_chord_is_polled_only_beside_a_worker_of_0_1_3(app, app_kv, producer, work, take, has_older_worker):
     app.control.mailbox.get_queue("new@test")(producer.channel).declare()
