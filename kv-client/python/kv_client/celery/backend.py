@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -13,12 +14,14 @@ from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
-from kv_client import Client, Denied, Entry, Invalid, KvError, events
+from kv_client import Client, Denied, DiskFull, Entry, Invalid, KvError, events
 from kv_client._shared import masked
 from kv_client.celery.chords import Chords, tasks_of
-from kv_client.celery.clients import current_client, patient_in_worker
+from kv_client.celery.clients import current_client, is_in_workers_loop, patient_in_worker
 from kv_client.celery.options import BACKEND_OPTIONS, namespace_of, warn_of_ignored
 from kv_client.celery.queues import Queues, repeatable
+
+logger = logging.getLogger("kv_client.celery")
 
 # The bounds of the timeout of each call within a wait for a result.
 _CALL_SECS_MIN = 1
@@ -40,7 +43,7 @@ class Backend(KeyValueStoreBackend):
         namespace = namespace_of({**self.app.conf.broker_transport_options, **own_options})
 
         self._prefix = f"{namespace}/results/".encode()
-        self._chords = Chords(self, f"{namespace}/results/chords/")
+        self.chords = Chords(self, f"{namespace}/results/chords/")
 
     @property
     def _kv(self) -> Client:
@@ -70,9 +73,20 @@ class Backend(KeyValueStoreBackend):
 
     def set(self, key: bytes, value: bytes | str) -> None:
         try:
-            self._kv.put(self._prefix + key, value, ttl=self.expires or None)
+            if not (is_in_workers_loop() and self._set_without_waiting(key, value)):
+                self._kv.put(self._prefix + key, value, ttl=self.expires or None)
         except Invalid as error:
             raise BackendStoreError(f"the result can't be stored: {error}") from error
+
+    def _set_without_waiting(self, key: bytes, value: bytes | str) -> bool:
+        """Returns false in an outage. A wait for room would stop the worker whose other tasks can make that room."""
+        with _outlasting():
+            try:
+                self._kv.put(self._prefix + key, value, ttl=self.expires or None, timeout=_CALL_SECS_MAX)
+            except DiskFull as error:
+                logger.error("the result %s is lost: %s", key.decode(), error)
+            return True
+        return False
 
     def delete(self, key: bytes) -> None:
         self._kv.delete(self._prefix + key)
@@ -87,9 +101,9 @@ class Backend(KeyValueStoreBackend):
 
         with patient_in_worker():
             # The search comes first, so that the task's signals and its log line closely follow its result.
-            places = self._chords.places_of(task_id) if state in states.READY_STATES and not is_alone else []
+            places = self.chords.places_of(task_id) if state in states.READY_STATES and not is_alone else []
             stored = super().store_result(task_id, result, state, traceback, request, **options)
-            self._chords.end_part(task_id, places, state, result)
+            self.chords.end_part(task_id, places, state, result)
         return stored
 
     def mark_as_failure(self, *arguments: Any, **options: Any) -> None:
@@ -110,7 +124,7 @@ class Backend(KeyValueStoreBackend):
         # Celery passes 1 by default, as the time of the first poll.
         countdown = options.get("countdown") or 0
         with repeatable():
-            self._chords.begin(header, body, not_before=time.time() + countdown if countdown > 1 else 0)
+            self.chords.begin(header, body, not_before=time.time() + countdown if countdown > 1 else 0)
 
     def _has_older_worker(self) -> bool:
         # The broker may be elsewhere, and this user may have rights only for results.
@@ -119,13 +133,13 @@ class Backend(KeyValueStoreBackend):
         return False
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
-        if not self._chords.extend(current_task.request.id, result):
+        if not self.chords.extend(current_task.request.id, result):
             raise NotImplementedError("no task was added: this chord is polled, or has counted the calling task before")
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
         """Counts a part whose result is ignored. `store_result` has counted any other."""
         with patient_in_worker():
-            self._chords.end_part(request.id, self._chords.places_of(request.id), state, result)
+            self.chords.end_part(request.id, self.chords.places_of(request.id), state, result)
 
     # Waiting for results
 

@@ -253,11 +253,15 @@ class Channel(virtual.Channel):
             return
 
         published = delivery.time.timestamp() if delivery.time else 0
-        if headers.get("eta"):
+        has_waited = published < max(feed.began + _CLOCK_SKEW_SECS, time.time() - _LONG_WAIT_SECS)
+        if headers.get("parent_id") or headers.get("retries"):
+            # It had its id, and could be revoked, long before another task published it.
+            revocations.recall(self._queues, headers, 0)
+        elif headers.get("eta"):
             # The tasks of release 0.1.3 lack this field.
             stated = message.properties.get("published")
             revocations.recall(self._queues, headers, stated if isinstance(stated, float) else 0)
-        elif published < max(feed.began + _CLOCK_SKEW_SECS, time.time() - _LONG_WAIT_SECS):
+        elif has_waited or headers.get("stamps"):
             revocations.recall(self._queues, headers, published)
 
     def _receive(self, queue: str, delivery: Delivery, no_ack: bool) -> Any:

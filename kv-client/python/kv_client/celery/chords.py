@@ -21,6 +21,7 @@ import uuid
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
+from urllib.parse import unquote
 
 from celery import states
 from celery.canvas import maybe_signature
@@ -29,9 +30,9 @@ from celery.result import ResultSet
 from kombu import serialization
 from kombu.utils.encoding import ensure_bytes
 
-from kv_client import Client, Conflict, Transaction
-from kv_client.celery.clients import current_client
-from kv_client.celery.queues import quoted
+from kv_client import Client, Conflict, KvError, Transaction
+from kv_client.celery.clients import current_client, patient_in_worker
+from kv_client.celery.queues import Queues, quoted
 
 logger = logging.getLogger("kv_client.celery")
 
@@ -39,6 +40,8 @@ logger = logging.getLogger("kv_client.celery")
 _TTL_SECS = 365 * 24 * 3_600
 # A sender that keeps the lock for so long is alive, and needs no help.
 _LOCK_WAIT_SECS = 60
+# A sweep holds up its worker, so it leaves further parts to the next one.
+_SWEPT_MAX = 256
 
 
 def tasks_of(result: Any) -> list[str]:
@@ -54,6 +57,7 @@ class Chords:
     def __init__(self, backend: Any, prefix: str) -> None:
         self._backend = backend
         self._prefix = prefix
+        self._swept_until: bytes | None = None
 
         expires = backend.app.conf.get("result_chord_expires")
         self._ttl = _TTL_SECS if expires is None else backend.prepare_expires(expires) or None
@@ -105,8 +109,31 @@ class Chords:
             if self._count(chord, place, part):
                 self._finish(chord)
 
-            # Only now, so that the task's next delivery finishes the chord if this process dies.
-            self._kv.delete(f"{self._task_prefix(task_id)}{chord}/{place}")
+            # Only now, so that the task's next delivery finishes the chord if this process dies. The task need not
+            # wait for a sync, since a part that is found again changes nothing.
+            self._kv.delete(f"{self._task_prefix(task_id)}{chord}/{place}", durability="async")
+
+    def sweep(self, queues: Queues) -> bool:
+        """Counts the parts whose workers have stored a result and then died, or are of release 0.1.3.
+
+        Returns whether more parts are left to look at.
+        """
+        entries = list(self._kv.scan(f"{self._prefix}tasks/", after=self._swept_until, limit=_SWEPT_MAX))
+        self._swept_until = entries[-1].key if len(entries) == _SWEPT_MAX else None
+
+        ids = [unquote(entry.key.split(b"/")[-3].strip(b"{}")) for entry in entries]
+        for task_id, value in zip(ids, self._backend.mget(map(self._backend.get_key_for_task, ids)), strict=True):
+            try:
+                if value is not None and (meta := self._backend.decode_result(value))["status"] in states.READY_STATES:
+                    # The count waits out an outage, but must not begin on a full disk.
+                    queues.check_room()
+                    with patient_in_worker():
+                        self.end_part(task_id, self.places_of(task_id), meta["status"], meta["result"])
+            except KvError:
+                raise
+            except Exception:
+                logger.exception("the task %s can't be counted for its chord; a worker tries again", task_id)
+        return self._swept_until is not None
 
     def _count(self, chord: str, place: str, part: bytes | str) -> bool:
         """Stores and counts a part unless it was counted before. Returns whether none is left."""

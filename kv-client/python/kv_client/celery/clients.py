@@ -44,10 +44,19 @@ def patient_in_worker() -> Iterator[None]:
         _is_patient.reset(token)
 
 
+def _is_in_task() -> bool:
+    task = celery.current_task
+    return bool(task) and not task.request.called_directly and not task.request.is_eager
+
+
+def is_in_workers_loop() -> bool:
+    """Whether this is a worker outside of its tasks. While it waits here, it takes and acknowledges no tasks."""
+    return _worker_app is not None and not _is_in_task()
+
+
 def is_patient() -> bool:
     """Whether this thread runs a worker's task, or is inside `patient_in_worker`."""
-    task = celery.current_task
-    return _is_patient.get() or (bool(task) and not task.request.called_directly and not task.request.is_eager)
+    return _is_patient.get() or _is_in_task()
 
 
 def current_client(url: str) -> Client:

@@ -11,7 +11,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+from celery import states
 from celery.app.task import Context
+from celery.backends.base import DisabledBackend
 from celery.exceptions import MaxRetriesExceededError
 from kombu.serialization import prepare_accept_content
 
@@ -71,7 +73,9 @@ def _fail(request: Any, topic: str, dead: Message) -> bool:
     app = worker_app()
     backend = app.tasks.get(request.task, app).backend
     try:
-        backend.mark_as_failure(request.id, MaxRetriesExceededError(text), request=request)
+        # The last attempt may have lost only its acknowledgement.
+        if isinstance(backend, DisabledBackend) or backend.get_state(request.id) != states.SUCCESS:
+            backend.mark_as_failure(request.id, MaxRetriesExceededError(text), request=request)
     except Exception:
         logger.exception("the failure of the task %s can't be recorded for now; a worker tries again", request.id)
         return False

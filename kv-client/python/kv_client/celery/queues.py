@@ -22,6 +22,8 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, unquote
 
+import celery
+
 from kv_client import (
     Client,
     Conflict,
@@ -36,7 +38,7 @@ from kv_client import (
     _native,
 )
 from kv_client._blocking import run
-from kv_client.celery.clients import current_client
+from kv_client.celery.clients import current_client, worker_app
 from kv_client.celery.options import QUEUE_OPTIONS, namespace_of
 
 logger = logging.getLogger("kv_client.celery")
@@ -66,12 +68,13 @@ class Binding:
 
 def is_control(queue: str) -> bool:
     """Whether a queue carries Celery's commands, replies or events. These soon lose their worth, unlike tasks."""
-    return queue.endswith(".pidbox") or queue.startswith("celeryev.")
+    app = worker_app() or celery.current_app
+    return queue.endswith(".pidbox") or queue.startswith(("celeryev.", f"{app.conf.event_queue_prefix}."))
 
 
 def _is_private(queue: str) -> bool:
     """Whether a queue has a random name, as that of a `Broadcast` has. No later process will read it."""
-    return re.search(r"(\.|^amq\.gen-)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}$", queue) is not None
+    return re.fullmatch(r"(bcast\.|amq\.gen-)[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", queue) is not None
 
 
 @contextmanager
@@ -97,6 +100,7 @@ class Queues:
         self._register = f"{self.namespace}/{{temporary}}/"
         self._limits: Any = {name: options[name] for name in QUEUE_OPTIONS if name in options}
         self._found_full_at: float | None = None
+        self._abandoned_since: dict[tuple[str, int], float] = {}
 
     @property
     def kv(self) -> Client:
@@ -121,13 +125,17 @@ class Queues:
 
         try:
             if self._found_full_at is not None:
-                with repeatable():
-                    self.kv.put(f"{self.namespace}/probe", b"", ttl=1, timeout=_PROBE_SECS)
+                self.check_room(_PROBE_SECS)
                 self._found_full_at = None
             yield
         except DiskFull:
             self._found_full_at = time.monotonic()
             raise
+
+    def check_room(self, timeout: float | None = None) -> None:
+        """Raises `DiskFull` if a small write finds no room."""
+        with repeatable():
+            self.kv.put(f"{self.namespace}/probe", b"", ttl=1, timeout=timeout)
 
     def create(self, queue: str, *, is_temporary: bool = False) -> bool:
         """Creates a queue unless it exists, and says whether it did."""
@@ -260,11 +268,17 @@ class Queues:
             else:
                 abandoned[name] = entry.revision
 
-        for name, revision in list(abandoned.items())[:_SWEPT_MAX]:
+        # After a long outage live workers have lost their leases too, so a queue of tasks gets another lease's time.
+        now = time.monotonic()
+        rows = [(unquote(name), revision) for name, revision in abandoned.items()]
+        self._abandoned_since = {row: self._abandoned_since.get(row, now) for row in rows}
+        due = [row for row in rows if is_control(row[0]) or now >= self._abandoned_since[row] + self.lease]
+
+        for queue, revision in due[:_SWEPT_MAX]:
             # An owner that returns writes the row again.
             with suppress(Conflict):
-                self._retire(unquote(name), revision)
-        return len(abandoned) > _SWEPT_MAX
+                self._retire(queue, revision)
+        return len(due) > _SWEPT_MAX
 
     def _retire(self, queue: str, row_revision: int) -> None:
         """Unbinds an abandoned queue, and deletes it unless it has tasks that a later worker can run."""

@@ -14,9 +14,10 @@ from kombu.transport import virtual
 import kv_client
 from kv_client import Delivery, DiskFull, KvError, Overloaded, Timeout, Topic, Unavailable
 from kv_client._shared import masked
+from kv_client.celery.backend import Backend
 from kv_client.celery.calls import Calls, Verdict
 from kv_client.celery.channel import Channel
-from kv_client.celery.clients import is_patient
+from kv_client.celery.clients import is_patient, worker_app
 from kv_client.celery.declarations import Declarations
 from kv_client.celery.options import BROKER_OPTIONS, warn_of_ignored
 from kv_client.celery.queues import FULL_DISK_PAUSE_SECS, Queues
@@ -195,15 +196,20 @@ class Transport(virtual.Transport):
             try:
                 for channel in self.channels:
                     channel.report_dead()
-                self._tend_temporary_queues()
+                self.declarations.restore_lost()
+                self._sweep()
             except KvError as error:
-                logger.warning("temporary queues and dead tasks can't be tended for now: %s", error)
+                logger.warning("temporary queues, chords and dead tasks can't be tended for now: %s", error)
                 pause = FULL_DISK_PAUSE_SECS if isinstance(error, DiskFull) else _TICK_SECS
                 self._paused_until = time.monotonic() + pause
 
-    def _tend_temporary_queues(self) -> None:
-        self.declarations.restore_lost()
-        if time.monotonic() >= self._next_sweep:
-            self._next_sweep = time.monotonic() + self.queues.lease
-            if self.queues.sweep():
-                self._next_sweep = time.monotonic() + _TICK_SECS
+    def _sweep(self) -> None:
+        if time.monotonic() < self._next_sweep:
+            return
+        self._next_sweep = time.monotonic() + self.queues.lease
+
+        has_more = self.queues.sweep()
+        if (app := worker_app()) is not None and isinstance(app.backend, Backend):
+            has_more |= app.backend.chords.sweep(self.queues)
+        if has_more:
+            self._next_sweep = time.monotonic() + _TICK_SECS

@@ -138,9 +138,8 @@ def test_a_result_that_the_main_process_stores_outlasts_an_outage(make_site):
 
         until(site.runs)
         cluster.kill(1)
-        until(lambda: "Hard time limit" in site.log("one"))
-        # Celery tries twice, and each try would get 5 s.
-        time.sleep(12)
+        # After the time limit Celery tries twice, and each try would get 5 s.
+        time.sleep(16)
         cluster.restart(1)
         assert isinstance(result.get(PATIENCE, propagate=False), TimeLimitExceeded)
 

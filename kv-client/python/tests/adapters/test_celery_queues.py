@@ -49,6 +49,12 @@ def test_a_temporary_queue_drops_no_task(app, app_kv, kv_memory, producer, queue
     assert len(topic.consume("workers").claim()) == 1
 
 
+def test_an_event_queue_with_its_own_prefix_drops_old_events(app, app_kv, producer):
+    app.conf.event_queue_prefix = "shop.events"
+    app.events.Receiver(producer.channel, node_id="7").queue(producer.channel).declare()
+    assert app_kv.topic("celery.shop.events.7").describe().options["when_full"] == "drop_oldest"
+
+
 def test_a_publisher_does_not_empty_an_exclusive_queue(app, app_kv, monkeypatch):
     for _ in range(2):
         monkeypatch.setattr("kv_client.celery.declarations._owned", set())
@@ -65,7 +71,12 @@ def test_a_sweep_leaves_the_tasks_that_a_later_worker_can_run(app, app_kv, kv_me
             app.send_task("work", queue=queue, connection=connection)
 
     kv_memory.advance(120)
-    producer.connection.transport.queues.sweep()
+    queues = producer.connection.transport.queues
+    queues.sweep()
+    assert len(app_kv.topics()) == 3, "after an outage, their workers need time to return"
+
+    queues.lease = 0
+    queues.sweep()
     assert app_kv.topics() == ["celery.files"]
     assert depth(app_kv, "files") == 1
     assert list(app_kv.scan("celery/")) == []
@@ -153,6 +164,16 @@ def test_a_new_worker_learns_of_earlier_revocations(app, kv_memory, producer, co
     with producer.connection.Consumer(kombu.Queue("celery"), on_message=received.append):
         drain_until(producer.connection, lambda: len(received) == 4)
     assert [task_id in state.revoked for task_id in ids] == [True, True, False, False]
+
+
+@pytest.mark.usefixtures("in_worker")
+def test_a_later_task_of_a_chain_stays_revoked(app, producer, monkeypatch, name):
+    monkeypatch.setattr("kv_client.celery.channel._CLOCK_SKEW_SECS", -1)
+    app.control.revoke(name)
+    with producer.connection.Consumer(kombu.Queue("celery"), on_message=print):
+        app.send_task("work", task_id=name, parent_id="first")
+        producer.connection.drain_events(timeout=PATIENCE)
+    assert name in state.revoked
 
 
 @pytest.mark.usefixtures("in_worker")

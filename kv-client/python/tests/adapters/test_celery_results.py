@@ -4,13 +4,14 @@ import base64
 import json
 from concurrent.futures import ThreadPoolExecutor
 
+import kombu
 import pytest
 from celery import chord
 from celery.app.task import Context
 from celery.exceptions import ChordError
 from support import PATIENCE
 
-from kv_client import Unavailable
+from kv_client import DiskFull, Unavailable
 
 
 @pytest.fixture
@@ -80,6 +81,24 @@ def test_the_next_delivery_of_the_last_part_finishes_an_interrupted_chord(app, k
 
     succeed(app, part)
     assert [body.args for body in take()] == [[[1]]]
+
+
+@pytest.mark.usefixtures("in_worker")
+def test_a_worker_counts_a_part_that_has_only_stored_its_result(app, app_kv, producer, work, take):
+    chord([work.s(1).set(task_id="a/b")], app=app)(work.s())
+    take()
+    app_kv.put("celery/results/celery-task-meta-a/b", '{"status": "SUCCESS", "result": 5}')
+
+    with producer.connection.Consumer(kombu.Queue("idle")), pytest.raises(TimeoutError):
+        producer.connection.drain_events(timeout=0)
+    assert [body.args for body in take()] == [[[5]]]
+
+
+@pytest.mark.usefixtures("in_worker")
+def test_the_main_process_logs_a_result_that_finds_no_room(app, kv_memory, caplog):
+    kv_memory.fail(DiskFull, only="puts", times=None)
+    app.backend.mark_as_failure("7", KeyError("unknown"))
+    assert "celery-task-meta-7 is lost" in caplog.text
 
 
 def test_the_failure_of_an_inner_chord_reaches_the_outer_one(app, work, take):
