@@ -253,16 +253,19 @@ class Channel(virtual.Channel):
             return
 
         published = delivery.time.timestamp() if delivery.time else 0
-        has_waited = published < max(feed.began + _CLOCK_SKEW_SECS, time.time() - _LONG_WAIT_SECS)
+        listening_since = feed.began + _CLOCK_SKEW_SECS
+        has_waited = published < max(listening_since, time.time() - _LONG_WAIT_SECS)
+
         if headers.get("parent_id") or headers.get("retries"):
             # It had its id, and could be revoked, long before another task published it.
-            revocations.recall(self._queues, headers, 0)
+            published = 0
         elif headers.get("eta"):
             # The tasks of release 0.1.3 lack this field.
             stated = message.properties.get("published")
-            revocations.recall(self._queues, headers, stated if isinstance(stated, float) else 0)
-        elif has_waited or headers.get("stamps"):
-            revocations.recall(self._queues, headers, published)
+            published = stated if isinstance(stated, float) else 0
+        elif not has_waited and not headers.get("stamps"):
+            return
+        revocations.recall(self._queues, headers, published, listening_since)
 
     def _receive(self, queue: str, delivery: Delivery, no_ack: bool) -> Any:
         """The message of kombu for a delivery; `None` if that is no envelope, or this channel has it already."""

@@ -38,14 +38,17 @@ def record(queues: Queues, message: dict[str, Any]) -> None:
             queues.kv.put_many(dict.fromkeys(keys, str(int(time.time()))), ttl=queues.revocation_ttl)
 
 
-def recall(queues: Queues, headers: Mapping[str, Any], published: float) -> None:
+def recall(queues: Queues, headers: Mapping[str, Any], published: float, listening_since: float) -> None:
     """Tells this process's worker if a task was revoked. The worker then discards the task in its usual way."""
     from celery.worker import state  # A program that only publishes starts faster without it.
 
     stamps = headers.get("stamps")
     keys = [_task_key(queues, headers["id"]), *_stamp_keys(queues, stamps if isinstance(stamps, dict) else {})]
     with patient_in_worker():
-        entries = queues.kv.get_many(keys)
+        by_id, *by_stamps = queues.kv.get_many(keys)
+
+    # A worker forgets no stamp, so it needs only those that it has not heard of.
+    entries = [by_id, *(entry for entry in by_stamps if entry is not None and entry.number() < listening_since)]
 
     # An id or a stamp may be used again once Celery would have forgotten its revocation.
     if any(entry is not None and published < entry.number() + state.REVOKE_EXPIRES for entry in entries):

@@ -130,18 +130,18 @@ def test_a_retry_and_a_chord_outlast_the_loss_of_all_nodes(kv_cluster, make_site
     assert result.get(PATIENCE) == [1]
 
 
-def test_a_result_that_the_main_process_stores_outlasts_an_outage(make_site):
-    with kv_client.testing.Cluster(1, shards=1) as cluster:
-        site = make_site(cluster.url)
-        site.start("one")
-        result = site.app.tasks["work"].apply_async((0, 600), time_limit=2)
+def test_a_result_that_the_main_process_stores_outlasts_an_outage(make_site, monkeypatch):
+    with kv_client.testing.Cluster(1, shards=1) as cluster, ThreadPoolExecutor() as threads:
+        app = make_site(cluster.url).app
+        monkeypatch.setattr("kv_client.celery.clients._worker_app", app, raising=False)
 
-        until(site.runs)
         cluster.kill(1)
-        # After the time limit Celery tries twice, and each try would get 5 s.
-        time.sleep(16)
+        storing = threads.submit(app.backend.mark_as_failure, "7", TimeLimitExceeded(2))
+        # Longer than the timeout of an ordinary call.
+        time.sleep(7)
         cluster.restart(1)
-        assert isinstance(result.get(PATIENCE, propagate=False), TimeLimitExceeded)
+        storing.result(PATIENCE)
+        assert app.AsyncResult("7").state == "FAILURE"
 
 
 def test_a_worker_discards_a_revoked_task_extends_a_chord_and_gives_up_a_task(shared_cluster, make_site):
