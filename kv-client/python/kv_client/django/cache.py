@@ -20,7 +20,7 @@ from kv_client import Conflict, KvError
 from kv_client._shared import client_for, delete_all, warn_of_options
 from kv_client.django.keys import KeySet, keys_of_alias, keys_of_pattern, stored_key
 from kv_client.django.lock import Lock
-from kv_client.django.settings import check_session_engine, is_session, url_of
+from kv_client.django.settings import check_session_engine, ignores_outages, is_session, url_of
 from kv_client.django.values import decode, encode, is_counter
 
 _log = logging.getLogger("kv_client.django")
@@ -38,11 +38,11 @@ class Cache(BaseCache):
         super().__init__(params)
         options = params.get("OPTIONS", {})
         warn_of_options("kv_client.django", options, known=("prefix", "timeout", "IGNORE_EXCEPTIONS"))
-        check_session_engine()
+        check_session_engine(type(self))
 
         self._url = url_of(server)
         self._kv = client_for(self._url, options.get("timeout"))
-        self._ignores_outages = bool(options.get("IGNORE_EXCEPTIONS"))
+        self._ignores_outages = bool(options.get("IGNORE_EXCEPTIONS", ignores_outages()))
         self._prefix: str = options.get("prefix", "django/")
         if not self._prefix:
             raise ImproperlyConfigured("the option prefix is empty, so clear() could delete every key; name one")

@@ -60,7 +60,8 @@ def keys_of_alias(prefix: str, cache: BaseCache) -> KeySet:
     parts = os.path.commonprefix(samples).split(str(_SAMPLE_VERSION))  # noqa: RUF071 (these are no paths)
 
     # Django takes any text as a version. But with the KEY_PREFIX `shop`, the `eu` of `shop:eu` must not pass for one.
-    version = r"-?\d+" if cache.key_prefix and isinstance(cache.version, int) else "[^:]*"
+    # A number follows it, which is that site's version.
+    version = r"(?:-?\d+|[^:]*(?!:-?\d+:))" if cache.key_prefix and isinstance(cache.version, int) else "[^:]*"
     return KeySet(parts[0], version.join(map(re.escape, parts)) + "(?P<name>.*)")
 
 

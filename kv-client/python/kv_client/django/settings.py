@@ -10,6 +10,7 @@ from importlib import import_module
 from django.conf import settings
 from django.contrib.sessions.backends import cache as cache_engine
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 
 def url_of(location: str | Sequence[str]) -> str:
@@ -43,11 +44,22 @@ def is_session(key: str) -> bool:
     return issubclass(store, cache_engine.SessionStore) and str(key).startswith(store.cache_key_prefix)
 
 
-def check_session_engine() -> None:
-    """Warns if Django's own engine keeps its sessions in kv."""
+def ignores_outages() -> bool:
+    """The default of the option `IGNORE_EXCEPTIONS`, as in django-redis."""
+    return bool(settings.configured and getattr(settings, "DJANGO_REDIS_IGNORE_EXCEPTIONS", False))
+
+
+def check_session_engine(backend: type) -> None:
+    """Warns if Django's own engine keeps its sessions in this backend."""
     if not settings.configured or cache_engine.__name__ != settings.SESSION_ENGINE:
         return
-    if settings.CACHES.get(settings.SESSION_CACHE_ALIAS, {}).get("BACKEND") == "kv_client.django.Cache":
+
+    try:
+        configured = import_string(settings.CACHES[settings.SESSION_CACHE_ALIAS]["BACKEND"])
+    except (KeyError, ImportError):
+        # Django reports that when a session is used.
+        return
+    if configured is backend:
         warnings.warn(
             f"{cache_engine.__name__} logs out every visitor who comes during an outage; "
             'set SESSION_ENGINE = "kv_client.django", which keeps the existing sessions',

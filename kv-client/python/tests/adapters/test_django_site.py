@@ -167,6 +167,24 @@ def test_only_a_tolerant_alias_serves_pages_without_kv(configure, kv_memory, cap
             call()
 
 
+def test_the_global_setting_of_django_redis_is_the_default(configure, kv_memory):
+    configure()
+    kv_memory.fail(Unavailable, times=None)
+    with override_settings(DJANGO_REDIS_IGNORE_EXCEPTIONS=True):
+        assert Cache("", {}).get("a") is None
+        with pytest.raises(Unavailable):
+            Cache("", {"OPTIONS": {"IGNORE_EXCEPTIONS": False}}).get("a")
+
+
+class OwnCache(Cache):
+    pass
+
+
+def test_a_subclass_warns_of_the_engine_of_django(configure):
+    with pytest.warns(RuntimeWarning, match="SESSION_ENGINE"):
+        configure(ENGINE_OF_DJANGO, default={"BACKEND": f"{__name__}.OwnCache"})
+
+
 def test_a_missing_right_is_never_ignored(configure, kv_memory):
     kv_memory.fail(Denied)
     with pytest.raises(Denied):
@@ -205,6 +223,13 @@ def test_clear_empties_all_versions_of_one_alias(configure, cleared):
         caches[cleared].clear()
     for version in (None, 2):
         assert [alias for alias in ALIASES if not caches[alias].has_key("a", version)] == [cleared]
+
+
+def test_clear_empties_named_versions(configure):
+    cache = configure(default={"KEY_PREFIX": "shop"})
+    cache.set("a", 1, version="v2")
+    cache.clear()
+    assert not cache.has_key("a", "v2")
 
 
 def test_clear_spares_another_site(configure):
