@@ -6,9 +6,11 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from typing import Literal, overload
+from weakref import ref
 
 from kv_client import _native
 from kv_client._blocking import caller, run
+from kv_client._references import count_references
 from kv_client._report import warn
 from kv_client._sync.streams import EndlessStream, Stream
 from kv_client.arguments import Data, Time
@@ -88,6 +90,8 @@ class Lock:
         # Several callers may share this object, and one may enter before another has noticed its loss.
         self._guards: dict[object, Guard] = {}
         self._in_blocks: list[object] = []
+        # Whether the application holds the lock through this object, as in `threading`, and not through its guards.
+        self._is_used_as_holder = False
 
     @overload
     def acquire(self) -> Guard: ...
@@ -111,6 +115,11 @@ class Lock:
         if len(waits) > 1:
             raise Invalid("blocking=False, timeout and blocking_timeout exclude each other; give one")
 
+        if waits:
+            self._is_used_as_holder = True
+        elif self.owned():
+            self._avoid_own_guard()
+
         wait = waits[0] if waits else self._wait
         try:
             guard = Guard(run(_native.lock(self._client, self._name, self._ttl, wait=wait, value=self._value)))
@@ -125,11 +134,24 @@ class Lock:
         self._guards[caller()] = guard
         return guard
 
+    def _avoid_own_guard(self) -> None:
+        """A caller that has dropped its guard in order to release the lock must not wait for itself."""
+        is_dropped = caller() in self._guards and count_references(ref(self._guards[caller()])) == 1
+        if not is_dropped or self._is_used_as_holder or caller() in self._in_blocks:
+            warn(f"the caller waits for the lock {self._name!r}, which it has acquired itself; call release() first")
+            return
+
+        warn(f"the lock {self._name!r} is released and acquired anew, since its guard was dropped; call release()")
+        with suppress(Conflict):
+            self._guards[caller()].release()
+
     def release(self) -> None:
         """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it."""
-        # As in `threading`, one caller may release what another has acquired.
+        self._is_used_as_holder = True
+
+        # As in `threading`, one caller may release what another has acquired. Some of the guards may be lost.
         guards = self._guards.copy()
-        guard = guards.get(caller()) or next(iter(guards.values()), None)
+        guard = guards.get(caller()) or max(guards.values(), key=Guard._is_held, default=None)
         if guard is None or guard._is_released:
             raise Invalid("this object does not hold the lock; release the one whose acquire() has succeeded")
         guard.release()

@@ -72,6 +72,48 @@ def test_a_block_that_has_released_its_lock_leaves_the_next_holder_alone(kv_memo
     asyncio.run(main())
 
 
+def test_a_caller_does_not_wait_for_a_guard_that_it_has_dropped(kv_memory):
+    lock = kv_memory.client().lock("a", wait=0)
+    token = lock.acquire().token
+    with pytest.warns(RuntimeWarning, match="acquired anew"):
+        assert lock.acquire().token > token
+    assert lock.acquire(blocking=False) is False
+    lock.release()
+
+
+def test_a_caller_that_waits_for_itself_is_warned_and_keeps_its_lock(kv_memory):
+    lock = kv_memory.client().lock("a", wait=0)
+
+    def acquire_again():
+        with pytest.warns(RuntimeWarning, match="acquired itself"), pytest.raises(Conflict):
+            lock.acquire()
+
+    with lock:
+        acquire_again()
+
+    guard = lock.acquire()
+    acquire_again()
+    assert not guard.is_lost
+    lock.release()
+
+    lock.acquire()
+    acquire_again()
+    lock.release()
+
+
+def test_a_third_caller_releases_the_guard_that_is_held(kv_memory):
+    async def main():
+        lock = kv_memory.aio_client().lock("a", ttl=3)
+        lost = await asyncio.create_task(lock.acquire())
+        kv_memory.advance(3)
+        await lost.wait_lost(PATIENCE)
+        await asyncio.create_task(lock.acquire())
+        await lock.release()
+        assert not await lock.locked()
+
+    asyncio.run(main())
+
+
 def test_a_lost_lock_is_logged(faulty, kv_memory, caplog):
     guard = faulty.lock("chief", ttl=3).acquire()
     kv_memory.advance(3)
