@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import atexit
 import functools
+import inspect
 import signal
 import sys
 import threading
+from collections.abc import Callable
 
 from kv_client import _native
 from kv_client.errors import KvError
@@ -14,12 +16,30 @@ from kv_client.errors import KvError
 # Handlers of these signals often exit with the status that a shell would report.
 _STATUSES_OF_A_STOP = (None, 0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 
+last_calls: list[Callable[[], None]] = []
+"""What the adapters do at the end of a process, after its threads."""
+
 
 def is_failure(error: BaseException | None) -> bool:
     """Tells a crash from a request to stop, such as Ctrl-C, a cancellation or `sys.exit(0)`."""
     if isinstance(error, SystemExit):
         return error.code not in _STATUSES_OF_A_STOP
     return isinstance(error, Exception)
+
+
+def is_generator_closed(error: BaseException | None) -> bool:
+    """Whether this ends a generator whose caller is gone. It does not tell whether that caller has crashed."""
+    if isinstance(error, GeneratorExit):
+        return True
+
+    # An event loop that ends cancels the closing of its generators, so they get the cancellation at their `yield`.
+    asyncio = sys.modules.get("asyncio")
+    if asyncio is None or error is None or not isinstance(error, asyncio.CancelledError):
+        return False
+    trace = error.__traceback__
+    if trace is None or trace.tb_next is not None:
+        return False
+    return bool(trace.tb_frame.f_code.co_flags & inspect.CO_ASYNC_GENERATOR)
 
 
 @atexit.register
@@ -69,6 +89,14 @@ def _other_threads() -> list[threading.Thread]:
 
 
 def _release_all(has_failed: bool | None) -> None:
+    try:
+        for call in last_calls:
+            call()
+    finally:
+        _stop_clients(has_failed)
+
+
+def _stop_clients(has_failed: bool | None) -> None:
     from kv_client._waiter import Waiter  # That module imports this one.
 
     call = _native.release_all(has_failed)

@@ -66,19 +66,19 @@ enum Stage {
     Left,
     /// A stop has ended its loop, so it is given back at once.
     Returned,
-    /// Its loop has gone on without it, so it times out.
-    Passed,
+    /// A crash has closed its consumer, so the attempt counts. Another thread may still work on it.
+    Counted,
     /// It is settled, or the runtime lets it time out.
     Over,
 }
 
 impl Stage {
     fn is_extended(self) -> bool {
-        matches!(self, Self::Untried | Self::HandedOut | Self::Latest)
+        !matches!(self, Self::Returned | Self::Over)
     }
 
     fn is_final(self) -> bool {
-        matches!(self, Self::Returned | Self::Passed | Self::Over)
+        matches!(self, Self::Returned | Self::Counted | Self::Over)
     }
 }
 
@@ -114,7 +114,7 @@ impl Held {
         let is_given_back = match *stages.borrow() {
             Stage::Untried | Stage::Returned => true,
             Stage::HandedOut | Stage::Latest | Stage::Left => is_clean,
-            Stage::Passed | Stage::Over => false,
+            Stage::Counted | Stage::Over => false,
         };
         if is_given_back {
             let _or_after_its_visibility_time = self.delivery.release().await;
@@ -192,12 +192,6 @@ impl Delivery {
         Ok(Custody(Owned::new(self.0.runtime, held)))
     }
 
-    /// Whether its loop has gone on without it.
-    #[getter]
-    fn is_passed(&self) -> Result<bool> {
-        Ok(*self.0.get()?.0.stage.borrow() == Stage::Passed)
-    }
-
     /// Whether the runtime still extends it.
     #[getter]
     fn is_kept(&self) -> Result<bool> {
@@ -250,12 +244,7 @@ impl Custody {
 impl Custody {
     /// Its consumer is asked for further deliveries.
     fn supersede(&self) {
-        self.change(|stage| if stage == Stage::Left { Stage::Passed } else { Stage::HandedOut });
-    }
-
-    /// Its loop goes on to the next delivery.
-    fn pass_over(&self) {
-        self.change(|_| Stage::Passed);
+        self.change(|_| Stage::HandedOut);
     }
 
     /// Its loop has ended.
@@ -271,11 +260,13 @@ impl Custody {
     }
 
     /// An exception has closed its consumer: a failure, or a request to stop.
-    fn interrupt(&self, has_failed: bool) {
+    ///
+    /// A delivery is shared if code that the exception has not ended may still work on it.
+    fn interrupt(&self, has_failed: bool, is_shared: bool) {
         self.change(|stage| match stage {
+            _ if has_failed && is_shared => Stage::Counted,
             _ if has_failed => Stage::Over,
-            Stage::Left => Stage::Returned,
-            // Another thread may still work on it.
+            Stage::Left if !is_shared => Stage::Returned,
             _ => Stage::Untried,
         });
     }

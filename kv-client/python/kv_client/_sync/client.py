@@ -11,7 +11,7 @@ from typing import Literal, NoReturn, Self, TypeVar, Unpack, overload
 
 from kv_client import _native
 from kv_client._blocking import run
-from kv_client._exit import is_failure
+from kv_client._exit import is_failure, is_generator_closed
 from kv_client._sync.blobs import Bucket
 from kv_client._sync.locks import Election, Lock
 from kv_client._sync.streams import Stream, Watch, WatchedMap
@@ -111,7 +111,7 @@ class Client:
         return self
 
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        closing = self._native.close(has_failed=is_failure(error))
+        closing = self._native.close(has_failed=is_failure(error) or is_generator_closed(error))
         if closing is not None:
             run(closing)
 

@@ -9,10 +9,12 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
+from weakref import ref
 
 from kv_client import _native
 from kv_client._blocking import give_way, run
-from kv_client._exit import is_failure
+from kv_client._exit import is_failure, is_generator_closed
+from kv_client._references import interrupted_variables, is_shared, loop_variables
 from kv_client._report import logger, warn
 from kv_client._sync.streams import Stream
 from kv_client.arguments import Start, Time, listed, native_start
@@ -21,9 +23,11 @@ from kv_client.results import Message, message_fields
 
 # The pause of a loop after a claim that has failed.
 _PAUSE_SECS = 0.5
+# How often a waiting loop checks whether the application has dropped its last job.
+_CHECK_SECS = 1
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, weakref_slot=True)
 class Delivery(Message):
     """A message that one consumer has. Unless it is acknowledged, it is delivered again.
 
@@ -39,7 +43,6 @@ class Delivery(Message):
 
     def ack(self) -> None:
         """Settles the message for this group."""
-        self._warn_if_passed()
         run(self._native.settle("ack", 0))
 
     def fail(self, reason: object, *, retry_after: Time | None = None, dead: bool = False) -> None:
@@ -47,7 +50,6 @@ class Delivery(Message):
 
         After its last attempt, or at once with `dead`, it is dead, and `Group.dead` shows the reason.
         """
-        self._warn_if_passed()
         run(self._native.fail((text_of(reason), retry_after, dead)))
 
     def retry_after(self, pause: Time) -> None:
@@ -65,12 +67,8 @@ class Delivery(Message):
         """
         run(self._native.settle("extend", time))
 
-    def _warn_if_passed(self) -> None:
-        if self._native.is_passed:
-            warn(
-                "the loop has gone on without this job, so the job runs again unless it ends within its visibility "
-                "time; for several jobs at once, use Topic.worker or Consumer.claim"
-            )
+
+_Tracked = tuple[ref[Delivery], _native.Custody]
 
 
 def hand_out(native: _native.Delivery) -> Delivery:
@@ -82,9 +80,9 @@ def hand_out(native: _native.Delivery) -> Delivery:
 class Consumer:
     """An iterator over deliveries. It claims messages only when it is asked for one.
 
-    A `for` loop waits out outages, and keeps each delivery for one turn. A delivery of `next` or `claim` is kept while
-    the application refers to it. None is kept for longer than `hold`. One that is no longer kept comes again after the
-    visibility time, as a further attempt. A clean stop gives the deliveries in hand back untried.
+    A delivery is kept while the application refers to it, for up to `hold`. The variable of a `for` loop counts only
+    until the loop goes on. A delivery that is no longer kept comes again after the visibility time, as a further
+    attempt. A clean stop gives the deliveries in hand back untried. A `for` loop waits out outages.
 
     It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
     """
@@ -94,7 +92,7 @@ class Consumer:
         self._group = group
         self._batch = batch
         self._unread: deque[_native.Delivery] = deque()
-        self._latest: deque[_native.Custody] = deque()
+        self._latest: deque[_Tracked] = deque()
         self._is_closed = False
 
     def next(self, timeout: Time | None = None) -> Delivery | None:
@@ -118,13 +116,13 @@ class Consumer:
         return self._track(self._take(count))
 
     def _begin_read(self) -> None:
-        for custody in _drained(self._latest):
+        for _, custody in _drained(self._latest):
             custody.supersede()
         if self._unread:
             give_way()
 
     def _track(self, deliveries: list[Delivery]) -> list[Delivery]:
-        self._latest.extend([delivery._native.custody() for delivery in deliveries])
+        self._latest.extend([(ref(delivery), delivery._native.custody()) for delivery in deliveries])
         return deliveries
 
     def _claim(self, count: int, wait: Time | None) -> bool:
@@ -147,11 +145,14 @@ class Consumer:
         self._close(sys.exception())
 
     def _close(self, error: BaseException | None) -> None:
-        for custody in _drained(self._latest):
-            if error is None:
+        if error is None:
+            for _, custody in _drained(self._latest):
                 custody.close()
-            else:
-                custody.interrupt(is_failure(error))
+        # After a generator, only the close of the client can tell a stop from a crash.
+        elif self._latest and not is_generator_closed(error):
+            variables = interrupted_variables(Delivery, error)
+            for delivery, custody in _drained(self._latest):
+                custody.interrupt(is_failure(error), _is_in_use(delivery, variables))
 
         self._is_closed = True
         closing = self._native.close()
@@ -166,6 +167,7 @@ class Consumer:
     def __next__(self) -> Delivery:
         while True:
             try:
+                self._wait_beside_last_job()
                 delivery = self.next()
                 break
             except KvError as error:
@@ -177,6 +179,23 @@ class Consumer:
         if delivery is None:
             raise StopIteration
         return delivery
+
+    def _wait_beside_last_job(self) -> None:
+        """Waits for messages while the loop's variable has an unsettled job, which it alone must not keep hidden."""
+        if self._unread:
+            return
+        self._begin_read()
+
+        variables = loop_variables(Delivery)
+        waits = 0
+        while not (self._unread or self._is_closed) and _keep_only_used(variables):
+            if waits == 1:
+                warn(
+                    "the loop has gone on, but its last job stays hidden while anything else refers to it; "
+                    "settle each job in its turn, or use Topic.worker or Consumer.claim for several at once"
+                )
+            self._claim(self._batch, _CHECK_SECS)
+            waits += 1
 
     def __enter__(self) -> Self:
         return self
@@ -198,7 +217,10 @@ class _Loop:
 
     def __next__(self) -> Delivery:
         if self._custody is not None:
-            self._custody.pass_over()
+            self._custody.supersede()
+        self._custody = None
+        self._delivery = None
+
         self._delivery = self._consumer.__next__()
         self._custody = self._delivery._native.custody()
         return self._delivery
@@ -294,7 +316,31 @@ class Group:
         return run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
-def _drained(custodies: deque[_native.Custody]) -> Iterator[_native.Custody]:
+def _keep_only_used(variables: list[ref[Delivery]]) -> bool:
+    """Lets the deliveries time out that only these variables refer to. Says whether any other is still kept."""
+    uses = [_is_in_use(variable, variables) for variable in variables]
+    is_any_kept = False
+    for variable, is_used in zip(variables, uses, strict=True):
+        if (delivery := variable()) is None:
+            continue
+        if not is_used:
+            delivery._native.let_go()
+            continue
+        # The delivery may belong to the parent of a fork.
+        with suppress(Invalid):
+            is_any_kept |= delivery._native.is_kept
+    return is_any_kept
+
+
+def _is_in_use(weak: ref[Delivery], variables: list[ref[Delivery]]) -> bool:
+    if is_shared(weak, variables):
+        return True
+    # A copy, as of `dataclasses.replace`, shares the native object. The field and the argument make two references.
+    delivery = weak()
+    return delivery is not None and sys.getrefcount(delivery._native) > 2
+
+
+def _drained(custodies: deque[_Tracked]) -> Iterator[_Tracked]:
     # Threads may share a consumer.
     with suppress(IndexError):
         while True:

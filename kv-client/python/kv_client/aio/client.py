@@ -10,7 +10,7 @@ from typing import Literal, NoReturn, Self, TypeVar, Unpack, overload
 
 from kv_client import _native
 from kv_client._asyncio import run
-from kv_client._exit import is_failure
+from kv_client._exit import is_failure, is_generator_closed
 from kv_client.aio.blobs import Bucket
 from kv_client.aio.locks import Election, Lock
 from kv_client.aio.streams import Stream, Watch, WatchedMap
@@ -110,7 +110,7 @@ class Client:
         return self
 
     async def __aexit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
-        closing = self._native.close(has_failed=is_failure(error))
+        closing = self._native.close(has_failed=is_failure(error) or is_generator_closed(error))
         if closing is not None:
             await run(closing)
 

@@ -1,10 +1,13 @@
 """What becomes of a job in a worker, and in a loop over a consumer."""
 
 import asyncio
+import copy
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
+from itertools import islice
 
 import pytest
 from support import PATIENCE, finish, start_script, until
@@ -194,15 +197,150 @@ def test_the_block_of_a_consumer_sees_an_error_that_is_caught_later(jobs, kv_mem
     assert next_attempt(jobs) == attempt
 
 
-def test_a_job_that_the_loop_skips_comes_again(jobs):
-    seen = []
-    for job in jobs.consume("g", visibility=0.3):
-        seen.append(job)
-        if job.attempts == 2:
-            break
+def relayed(consumer):
+    for job in consumer:  # noqa: UP028 (a second variable has the job)
+        yield job
 
-    with pytest.warns(RuntimeWarning, match="has gone on"), pytest.raises(kv_client.Conflict):
-        seen[0].ack()
+
+@pytest.fixture
+def consumer(jobs):
+    """Its loops end by themselves if a test fails."""
+    with jobs.consume("g", visibility=1) as consumer:
+        timer = threading.Timer(PATIENCE, consumer.close)
+        timer.start()
+        yield consumer
+        timer.cancel()
+
+
+@pytest.mark.parametrize("read", [iter, relayed])
+def test_a_job_that_the_loop_skips_comes_again(consumer, read):
+    for job in read(consumer):
+        if job.attempts == 1:
+            continue
+        break
+    assert job.attempts == 2
+
+
+def test_a_job_that_an_earlier_loop_has_left_comes_again(consumer):
+    for _ in range(2):
+        for _job in consumer:
+            break
+    assert _job.attempts == 2
+
+
+@pytest.mark.filterwarnings("ignore:the loop has gone on")
+@pytest.mark.parametrize("has_task", [False, True])
+def test_a_job_that_an_async_loop_or_its_task_drops_comes_again(jobs, kv_memory, has_task):
+    async def drop(_job):
+        await asyncio.sleep(0.1)
+
+    async def main():
+        async with asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
+            async for job in await kv_memory.aio_client().topic("jobs").consume("g", visibility=0.3):
+                if job.attempts == 2:
+                    break
+                if has_task:
+                    tasks.create_task(drop(job))
+
+    asyncio.run(main())
+
+
+def assert_hidden(jobs, held):
+    # Three times the visibility.
+    assert not jobs.consume("g").claim(wait=3)
+    assert jobs.group("g").ack(held) == []
+
+
+def test_jobs_that_outlive_their_loops_stay_hidden(jobs, consumer):
+    jobs.publish_batch(["1"] * 6)
+    batch = list(islice(consumer, 2))
+    loop = iter(consumer)
+    first = next(loop)
+    second = next(loop)
+    single = next(iter(consumer))
+
+    earlier = None
+    for job in consumer:
+        if earlier:
+            break
+        earlier = job
+        job = None
+    assert_hidden(jobs, [*batch, first, second, single, earlier, job])
+
+
+@pytest.mark.parametrize("hand_over", [lambda job: job, copy.copy], ids=["itself", "copy"])
+def test_the_job_of_another_thread_stays_hidden_while_the_loop_waits(jobs, consumer, background, hand_over):
+    def handle(job):
+        time.sleep(3)
+        with consumer:
+            job.ack()
+
+    with pytest.warns(RuntimeWarning, match="stays hidden"):
+        for job in consumer:
+            assert job.attempts == 1
+            handled = background(handle, hand_over(job))
+    handled.result(PATIENCE)
+
+
+@pytest.mark.parametrize("error", [OSError, KeyboardInterrupt])
+def test_an_exception_leaves_other_threads_their_jobs(jobs, error):
+    jobs.publish("2")
+    with suppress(error), jobs.consume("g", visibility=1) as consumer:
+        held = consumer.claim()
+        raise error
+    with suppress(error), jobs.consume("g", visibility=1) as consumer:
+        for job in consumer:
+            held.append(job)
+            raise error
+    assert_hidden(jobs, held)
+
+
+@pytest.mark.parametrize(("error", "attempt"), [(KeyboardInterrupt, 1), (OSError, 2)])
+def test_no_variable_hides_the_job_that_an_exception_has_ended(jobs, error, attempt):
+    def handle(_job):
+        raise error
+
+    with pytest.raises(error) as _traceback, jobs.consume("g", visibility=1) as consumer:
+        for job in consumer:
+            handle(job)
+    assert next_attempt(jobs) == attempt
+
+
+def test_a_caught_crash_costs_the_jobs_in_hand_an_attempt(jobs, kv_memory):
+    with kv_memory.client() as kv, suppress(OSError), kv.topic("jobs").consume("g", visibility=600) as consumer:
+        _held = consumer.claim()
+        raise OSError
+    kv_memory.advance(601)
+    assert next_attempt(jobs) == 2
+
+
+@pytest.mark.parametrize("owns_client", [False, True])
+def test_a_crash_behind_a_generator_costs_an_attempt(jobs, kv_memory, owns_client):
+    def read(kv):
+        with kv if owns_client else nullcontext(), kv.topic("jobs").consume("g", visibility=600) as consumer:
+            yield from consumer
+
+    with suppress(OSError), kv_memory.client() as kv:
+        for _job in read(kv):
+            raise OSError
+    kv_memory.advance(601)
+    assert next_attempt(jobs) == 2
+
+
+def test_a_crash_behind_an_async_generator_costs_an_attempt(jobs, kv_memory):
+    async def read():
+        async with kv_memory.aio_client() as kv, await kv.topic("jobs").consume("g", visibility=600) as consumer:
+            async for job in consumer:
+                yield job
+
+    async def main():
+        async for _job in read():
+            raise OSError
+
+    with suppress(OSError):
+        asyncio.run(main())
+    kv_memory.advance(601)
+    assert next_attempt(jobs) == 2
 
 
 def test_the_loop_waits_out_an_outage(jobs, kv_memory, caplog):
