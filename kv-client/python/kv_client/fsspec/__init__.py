@@ -9,7 +9,8 @@ The mode `x` creates a file only if it is absent.
 from __future__ import annotations
 
 import errno
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from typing import Any
 
@@ -18,9 +19,10 @@ from fsspec.core import get_compression
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
-from kv_client import Blob, Bucket, Conflict, Download
+from kv_client import Blob, Bucket
 from kv_client._blocking import chunks_of
 from kv_client._shared import client_for, warn_of_options
+from kv_client.fsspec.changes import BlobTransaction, Changes, Draft, Removal
 from kv_client.fsspec.errors import os_error, os_errors
 from kv_client.fsspec.files import BlobFile, CompressedWriter, TextWriter
 from kv_client.fsspec.moves import plan_move
@@ -40,6 +42,7 @@ class BlobFileSystem(AbstractFileSystem):
     """
 
     protocol = "kvblob"
+    transaction_type = BlobTransaction
 
     def __init__(self, url: str = "", *, endpoints: str = "", timeout: float | None = None, **options: Any) -> None:
         if url and endpoints and url != endpoints:
@@ -52,11 +55,11 @@ class BlobFileSystem(AbstractFileSystem):
     def info(self, path: str, **_: Any) -> Info:
         bucket, name = self._split(path)
         with os_errors(path):
-            if name and (blob := bucket.head(name)) is not None:
+            if name and (blob := self._head(bucket, name)) is not None:
                 return _file_info(bucket, blob)
 
             # A bucket needs no creation, so it always exists.
-            if name and bucket.list(f"{name}/").next() is None:
+            if name and next(self._list(bucket, f"{name}/"), None) is None:
                 raise os_error(errno.ENOENT, path)
         return _directory_info(self._strip_protocol(path))
 
@@ -108,7 +111,7 @@ class BlobFileSystem(AbstractFileSystem):
         prefix = f"{name}/" if name else ""
         found = {}
         with os_errors(path):
-            for blob in bucket.list(prefix):
+            for blob in self._list(bucket, prefix):
                 parts = blob.name.removeprefix(prefix).split("/")
                 if withdirs:
                     for depth in range(1, len(parts))[:maxdepth]:
@@ -127,8 +130,8 @@ class BlobFileSystem(AbstractFileSystem):
                 file.seek(start)
                 return bytes(file.read(max(end - start, 0)))
 
-        with os_errors(path):
-            return self._download(path, start or 0, end).readall()
+        with self._read(path, start or 0, end) as (_blob, chunks):
+            return b"".join(chunks)
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **_: Any) -> None:
         self._write(path, value, if_absent=mode == "create")
@@ -142,43 +145,37 @@ class BlobFileSystem(AbstractFileSystem):
         revisions = {source: self._copy_blob(source, target) for source, target in moves}
 
         for source, revision in revisions.items():
-            removal = _Removal(*self._split(source), revision)
-            if self._intrans:
-                self.transaction.files.append(removal)
+            removal = Removal(*self._split(source), revision)
+            if changes := self._changes:
+                changes.add(removal)
             else:
                 removal.commit()
 
-    def _copy_blob(self, source: str, target: str) -> int:
-        """Returns the revision that it has copied."""
-        pending = self.transaction.files if self._intrans else ()
-        source = self._strip_protocol(source)
-        if any(isinstance(file, BlobFile) and file.path == source for file in pending):
-            raise OSError(errno.EBUSY, "this transaction writes the file; copy or move it afterwards", source)
+    def _copy_blob(self, source: str, target: str) -> int | None:
+        """Returns the revision that it has copied, unless the source is a file of the transaction."""
+        with self._read(source) as (blob, chunks):
+            self._write(target, chunks)
+            return blob.revision
 
-        with os_errors(source), self._download(source) as download:
-            self._write(target, download)
-            return download.blob.revision
-
-    def _write(self, path: str, content: bytes | Download, if_absent: bool = False) -> None:
-        if not self._intrans:
-            bucket, name = self._split(path)
+    def _write(self, path: str, content: bytes | Iterable[bytes], if_absent: bool = False) -> None:
+        bucket, name = self._split(path)
+        if (changes := self._changes) is None:
             with os_errors(path, conflict=errno.EEXIST if if_absent else errno.ESTALE):
                 bucket.put(name, content, if_absent=if_absent)
-            return
-
-        # An open file joins the transaction.
-        with self.open(path, "xb" if if_absent else "wb") as file:
-            for chunk in chunks_of(content):
-                file.write(chunk.encode() if isinstance(chunk, str) else chunk)
+        elif if_absent and self.isfile(path):
+            raise os_error(errno.EEXIST, path)
+        else:
+            changes.write(bucket, name, chunks_of(content), if_absent)
 
     def rm_file(self, path: str) -> None:
         bucket, name = self._split(path)
-        removal = _Removal(bucket, name)
-        has_existed = bool(name) and (self.isfile(path) if self._intrans else removal.commit())
+        removal = Removal(bucket, name)
+        changes = self._changes
+        has_existed = bool(name) and (self.isfile(path) if changes else removal.commit())
         if not has_existed:
             raise os_error(errno.EISDIR if self.isdir(path) else errno.ENOENT, path)
-        if self._intrans:
-            self.transaction.files.append(removal)
+        if changes:
+            changes.add(removal)
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
         # A directory goes with its last file.
@@ -218,12 +215,50 @@ class BlobFileSystem(AbstractFileSystem):
             raise os_error(errno.EEXIST, path)
         return BlobFile(self, path, mode, **options)
 
-    def _download(self, path: str, start: int = 0, end: int | None = None) -> Download:
+    # The store as it looks after the changes of the open transaction.
+
+    @property
+    def _changes(self) -> Changes | None:
+        transaction = self._transaction
+        if not self._intrans or transaction is None:
+            return None
+        changes: Changes = transaction.changes
+        return None if changes.is_inherited else changes
+
+    @property
+    def _pending(self) -> dict[tuple[str, str], Draft | Removal]:
+        return changes.latest if (changes := self._changes) else {}
+
+    def _is_removed(self, bucket: Bucket, name: str) -> bool:
+        return isinstance(self._pending.get((bucket.name, name)), Removal)
+
+    def _head(self, bucket: Bucket, name: str) -> Blob | Draft | None:
+        change = self._pending.get((bucket.name, name))
+        return None if isinstance(change, Removal) else change or bucket.head(name)
+
+    def _list(self, bucket: Bucket, prefix: str) -> Iterator[Blob | Draft]:
+        pending = self._pending.copy()
+        for (bucket_name, name), change in pending.items():
+            if bucket_name == bucket.name and name.startswith(prefix) and isinstance(change, Draft):
+                yield change
+        yield from (blob for blob in bucket.list(prefix) if (bucket.name, blob.name) not in pending)
+
+    @contextmanager
+    def _read(
+        self, path: str, start: int = 0, end: int | None = None
+    ) -> Iterator[tuple[Blob | Draft, Iterable[bytes]]]:
         bucket, name = self._split(path)
-        download = bucket.get(name, start=start, end=end) if name else None
-        if download is None:
-            raise os_error(errno.ENOENT, path)
-        return download
+        change = self._pending.get((bucket.name, name))
+        if isinstance(change, Draft):
+            yield change, change.chunks(start, end)
+            return
+
+        with os_errors(path):
+            download = bucket.get(name, start=start, end=end) if name and change is None else None
+            if download is None:
+                raise os_error(errno.ENOENT, path)
+            with download:
+                yield download.blob, download
 
     def _split(self, path: str) -> tuple[Bucket, str]:
         bucket, _, name = self._strip_protocol(path).partition("/")
@@ -232,31 +267,7 @@ class BlobFileSystem(AbstractFileSystem):
         return self._kv.blobs(bucket), name
 
 
-@dataclass(frozen=True, slots=True)
-class _Removal:
-    """The deletion of a blob, perhaps only at one revision. A transaction commits or discards it like a file."""
-
-    bucket: Bucket
-    name: str
-    revision: int | None = None
-
-    def commit(self) -> bool:
-        """Says whether the blob has existed."""
-        path = f"{self.bucket.name}/{self.name}"
-        with os_errors(path):
-            if self.revision is None:
-                return self.bucket.delete(self.name)
-            try:
-                return self.bucket.delete(self.name, if_revision=self.revision)
-            except Conflict as error:
-                message = "the file was replaced or deleted during its move; the target has the earlier content"
-                raise OSError(errno.ESTALE, message, path) from error
-
-    def discard(self) -> None:
-        pass
-
-
-def _file_info(bucket: Bucket, blob: Blob) -> Info:
+def _file_info(bucket: Bucket, blob: Blob | Draft) -> Info:
     return {
         "name": f"{bucket.name}/{blob.name}",
         "type": "file",

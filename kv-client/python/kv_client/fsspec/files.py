@@ -1,32 +1,33 @@
 """Open files, and what becomes of those that nobody closes.
 
-A binary file that was not closed may be whole, or its writer may have failed halfway. So it is stored only where it
-replaces nothing, and a warning says what has happened.
+A file that was not closed may be whole, or its writer may have failed halfway. So it never replaces another, and a
+warning says what has happened. It is dropped, except for a new text file, which Python closes when it collects it.
 """
 
 from __future__ import annotations
 
-import atexit
 import errno
 import gc
 import io
 import os
-import sys
-import warnings
 import weakref
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from fsspec.spec import AbstractBufferedFile
 
-from kv_client import KvError, Upload
+from kv_client import KvError, Upload, _exit
+from kv_client._report import warn
 from kv_client.fsspec.errors import os_error, os_errors
 
 if TYPE_CHECKING:
     from kv_client.fsspec import BlobFileSystem
+    from kv_client.fsspec.changes import Changes
+
+_DROPPED = "was not closed, so its data is dropped and the old file stays, if there is one"
 
 # By their ids, since fsspec asks the store for the hash of some files.
-_writers: weakref.WeakValueDictionary[int, BlobFile] = weakref.WeakValueDictionary()
+_writers: weakref.WeakValueDictionary[int, BlobFile | Changes] = weakref.WeakValueDictionary()
 
 
 class BlobFile(AbstractBufferedFile):
@@ -35,6 +36,7 @@ class BlobFile(AbstractBufferedFile):
     def __init__(self, fs: BlobFileSystem, path: str, mode: str, **options: Any) -> None:
         self._upload: Upload | None = None
         self._is_pending = False
+        self._is_forgotten = False
         self._process = os.getpid()
         if mode == "rb":
             self.details = fs.info(path)
@@ -44,13 +46,14 @@ class BlobFile(AbstractBufferedFile):
 
         if mode != "rb":
             self._is_pending = True
-            _writers[id(self)] = self
+            abandon_at_exit(self)
 
     def _fetch_range(self, start: int, end: int) -> bytes:
-        with os_errors(self.path), self.fs._download(self.path, start, end) as download:
-            if download.blob.revision != self.details["revision"]:
+        with self.fs._read(self.path, start, end) as (blob, chunks):
+            # A file of a transaction gets its revision only at the commit.
+            if self.details["revision"] not in (None, blob.revision) or self.details["sha256"] != blob.sha256.hex():
                 raise OSError(errno.ESTALE, "the blob was replaced since it was opened; open it again", self.path)
-            return bytes(download.readall())
+            return b"".join(chunks)
 
     def flush(self, force: bool = False) -> None:
         try:
@@ -62,7 +65,9 @@ class BlobFile(AbstractBufferedFile):
 
     def _initiate_upload(self) -> None:
         bucket, name = self.fs._split(self.path)
-        self._upload = bucket.upload(name, if_absent=self.mode == "xb")
+        # The store still has a blob that the transaction has deleted, and would refuse the upload at its start.
+        if_absent = self.mode == "xb" and (self.autocommit or not self.fs._is_removed(bucket, name))
+        self._upload = bucket.upload(name, if_absent=if_absent)
 
     def _upload_chunk(self, final: bool = False) -> None:
         assert self._upload is not None
@@ -95,40 +100,44 @@ class BlobFile(AbstractBufferedFile):
             self.discard()
         self.close()
 
-    def __del__(self) -> None:
-        self._settle(is_exiting=False)
-
-    def _settle(self, is_exiting: bool) -> None:
-        """Stores or discards a file that its writer has left behind."""
-        try:
-            # The child of a fork has only a copy of its parent's file.
-            if self._is_pending and self._process == os.getpid():
-                message = f"kvblob://{self.path} {self._rescue(is_exiting)}; use a `with` block"
-                warnings.warn(message, RuntimeWarning, stacklevel=3)
-        finally:
-            self.discard()
-
-    def _rescue(self, is_exiting: bool) -> str:
-        """Stores the file if it may, and describes the outcome."""
-        if not self.autocommit:
-            return "is not stored, since its transaction never ended"
-        # A prompt keeps the last error of any earlier line.
-        if is_exiting and hasattr(sys, "last_value") and not hasattr(sys, "ps1"):
-            return "was not closed when the program failed, so it is not stored"
-
-        # Python closes each text file that it collects. In an exit it would come too late, after the client is closed.
-        wrappers = _wrappers_of(self) if is_exiting else []
-        is_text = any(isinstance(wrapper, io.TextIOWrapper) for wrapper in wrappers)
-        try:
-            if not is_text:
-                if self.fs.isfile(self.path):
-                    return "was not closed, so its data is dropped and the old file stays"
+    def _dealloc_warn(self, _wrapper: object) -> None:
+        """Python's text and buffered files call this when they are collected, before they flush and close."""
+        if self._is_pending and self.autocommit:
+            self._is_forgotten = True
+            # An upload that has begun can't get a condition any more.
+            if self._upload is None:
                 self.mode = "xb"
-            for file in (*wrappers, self):
-                file.close()
+
+    def close(self) -> None:
+        if not self._is_forgotten or self.closed:
+            super().close()
+        elif self.mode == "xb" and self._process == os.getpid():
+            self._warn(self._store_if_new())
+        else:
+            self._abandon()
+
+    def _store_if_new(self) -> str:
+        """Describes the outcome."""
+        try:
+            super().close()
+        except FileExistsError:
+            return _DROPPED
         except (KvError, OSError, ValueError) as error:
             return f"was not closed, and storing it has raised {error!r}"
         return "was not closed; it is stored, but may be incomplete"
+
+    def __del__(self) -> None:
+        self._abandon()
+
+    def _abandon(self) -> None:
+        # The child of a fork has only a copy of its parent's file.
+        is_lost = self._is_pending and self._process == os.getpid()
+        self.discard()
+        if is_lost:
+            self._warn(_DROPPED if self.autocommit else "is not stored, since its transaction never ended")
+
+    def _warn(self, outcome: str) -> None:
+        warn(f"kvblob://{self.path} {outcome}; use a `with` block")
 
 
 class CompressedWriter(io.BufferedIOBase):
@@ -171,7 +180,13 @@ class CompressedWriter(io.BufferedIOBase):
             self.discard()
         self.close()
 
+    def _dealloc_warn(self, wrapper: object) -> None:
+        self._file._dealloc_warn(wrapper)
+
     def __del__(self) -> None:
+        # Some compressors close their file, which must not pass for the writer's own close.
+        self._dealloc_warn(self)
+
         # The file then settles itself. If it was discarded, it refuses the compressor's last bytes.
         with suppress(ValueError):
             self._compressor.close()
@@ -196,8 +211,15 @@ def _wrappers_of(file: object) -> list[Any]:
     return []
 
 
-# This runs before the clients are closed, since it is registered later.
-@atexit.register
-def _settle_all() -> None:
-    for file in list(_writers.values()):
-        file._settle(is_exiting=True)
+def abandon_at_exit(writer: BlobFile | Changes) -> None:
+    """Has the writer warn of its lost data, even in a process that ends without collecting its objects."""
+    _exit.prepare(os.getpid())
+    _writers[id(writer)] = writer
+
+
+def _abandon_all() -> None:
+    for writer in list(_writers.values()):
+        writer._abandon()
+
+
+_exit.last_calls.append(_abandon_all)

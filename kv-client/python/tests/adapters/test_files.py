@@ -1,8 +1,8 @@
 """fsspec loses no file: in moves, in transactions, and if nobody closes it."""
 
-import gzip
 import pickle
 import warnings
+from contextlib import suppress
 
 import fsspec
 import pytest
@@ -19,6 +19,12 @@ def files(kv_memory, monkeypatch):
     files = fsspec.filesystem("kvblob", skip_instance_cache=True)
     files.pipe(TREE)
     return files
+
+
+@pytest.fixture
+def outsider(files):
+    """The same files, without the transaction."""
+    return fsspec.filesystem("kvblob", skip_instance_cache=True)
 
 
 def tree_of(files, bucket="b"):
@@ -80,7 +86,7 @@ def test_a_move_keeps_a_source_that_was_replaced_meanwhile(files, kv_memory):
     assert tree_of(files) == {**TREE, "b/new": b"1", "b/d/one": b"newer"}
 
 
-def test_every_change_waits_for_its_transaction(files):
+def test_every_change_waits_for_its_transaction(files, outsider):
     def change():
         files.rm("b/d/sub", recursive=True)
         files.pipe("b/d/sub/one", "text")
@@ -88,7 +94,7 @@ def test_every_change_waits_for_its_transaction(files):
         files.copy("b/d/one", "b/copied")
         files.mv("b/d/two", "b/moved")
         files.rm_file("b/d/one")
-        assert tree_of(files) == TREE
+        assert tree_of(outsider) == TREE
 
     with pytest.raises(ZeroDivisionError), files.transaction:
         change()
@@ -100,11 +106,38 @@ def test_every_change_waits_for_its_transaction(files):
     assert tree_of(files) == {"b/d/sub/one": b"text", "b/mapped": b"4", "b/copied": b"1", "b/moved": b"2"}
 
 
-def test_a_transaction_never_copies_what_it_is_replacing(files):
-    with pytest.raises(OSError, match="afterwards"), files.transaction:
-        files.pipe("b/d/one", b"newer")
-        files.copy("b/d/one", "b/new")
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda fs, top: (fs.pipe(f"{top}/t", bytes(range(251)) * 3_000), fs.mv(f"{top}/t", f"{top}/d/one")),
+        lambda fs, top: (fs.pipe(f"{top}/t", b"4"), fs.rm(f"{top}/t")),
+        lambda fs, top: (fs.pipe(f"{top}/d/new", b"4"), fs.mv(f"{top}/d", f"{top}/e", recursive=True)),
+        lambda fs, top: (fs.pipe(f"{top}/d/one", b"4"), fs.copy(f"{top}/d", f"{top}/e", recursive=True)),
+        lambda fs, top: (fs.rm(f"{top}/d/sub", recursive=True), fs.mv(f"{top}/d/two", f"{top}/d/sub")),
+        lambda fs, top: (fs.rm(f"{top}/d/one"), fs.pipe_file(f"{top}/d/one", b"4", mode="create")),
+        lambda fs, top: (fs.rm(f"{top}/d/one"), fs.open(f"{top}/d/one", "xb").close()),
+        lambda fs, top: (fs.pipe(f"{top}/t", b"tea"), fs.pipe(f"{top}/u", fs.cat_file(f"{top}/t", -2))),
+    ],
+)
+def test_a_transaction_sees_its_own_changes(files, change):
+    files.copy("b/d", "plain/d", recursive=True)
+    change(files, "plain")
+
+    with suppress(ZeroDivisionError), files.transaction:
+        change(files, "b")
+        raise ZeroDivisionError
     assert tree_of(files) == TREE
+
+    with files.transaction:
+        change(files, "b")
+    assert dict(files.get_mapper("b")) == dict(files.get_mapper("plain"))
+
+
+def test_the_opened_files_of_a_transaction_come_last(files):
+    with files.transaction:
+        files.write_text("b/d/one", "newer")
+        files.mv("b/d/one", "b/backup")
+    assert tree_of(files) == {**TREE, "b/d/one": b"newer", "b/backup": b"1"}
 
 
 @pytest.mark.parametrize("compression", [None, "gzip"])
@@ -130,43 +163,75 @@ def test_a_block_stores_its_file_unless_it_fails(files, compression, mode, conte
     assert not caught
 
 
-@pytest.mark.parametrize("options", [{}, {"block_size": 1}, {"compression": "gzip"}])
-def test_a_new_file_that_nobody_closes_is_stored(files, options):
+@pytest.mark.parametrize("options", [{}, {"compression": "gzip"}])
+def test_a_new_text_file_that_nobody_closes_is_stored(files, options):
     with pytest.warns(RuntimeWarning, match="b/new was not closed.*is stored"):
-        files.open("b/new", "wb", **options).write(b"tea")
+        files.open("b/new", "w", **options).write("tea")
     assert files.read_text("b/new", **options) == "tea"
+
+
+@pytest.mark.parametrize("options", [{}, {"block_size": 1}, {"compression": "gzip"}, {"compression": "zip"}])
+@pytest.mark.parametrize(("path", "mode", "half"), [("b/new", "wb", b"t"), ("b/d/one", "w", "t")])
+def test_a_writer_that_fails_publishes_nothing(files, options, path, mode, half):
+    def write():
+        file = files.open(path, mode, **options)
+        file.write(half)
+        raise ZeroDivisionError
+
+    with pytest.warns(RuntimeWarning, match="its data is dropped"), suppress(ZeroDivisionError):
+        write()
+    assert tree_of(files) == TREE
+
+
+def test_a_forgotten_text_file_of_fsspec_replaces_nothing(files):
+    with pytest.warns(RuntimeWarning, match="the old file stays"):
+        fsspec.core.OpenFile(files, "b/d/one", "w").open().write("half")
+    assert tree_of(files) == TREE
+
+
+@pytest.mark.parametrize("block_size", [1, None])
+def test_a_forgotten_file_spares_one_that_has_just_appeared(files, monkeypatch, block_size):
+    file = files.open("b/new", "w", block_size=block_size)
+    file.write("half")
+    files.pipe("b/new", b"good")
+    monkeypatch.setattr(files, "isfile", lambda _: False)
+    with pytest.warns(RuntimeWarning, match="the old file stays"):
+        del file
+    assert files.cat("b/new") == b"good"
 
 
 def test_a_failure_to_store_a_forgotten_file_is_told(files, kv_memory):
     kv_memory.fail(DiskFull, times=None)
     with pytest.warns(RuntimeWarning, match="DiskFull"):
-        files.open("b/new", "wb").write(b"tea")
+        files.open("b/new", "w").write("tea")
 
 
-@pytest.mark.parametrize("fails", [False, True])
-def test_only_a_normal_exit_of_their_process_stores_open_files(shared_cluster, name, fails):
-    script = """
+@pytest.mark.parametrize("start", ["write(); sys.exit(1)", "get_context('fork').Process(target=write).start()"])
+def test_the_end_of_a_process_warns_of_its_open_files(shared_cluster, name, start):
+    script = f"""
         import os, sys, fsspec
-        files = fsspec.filesystem("kvblob")
-        files.pipe(f"{sys.argv[1]}/text", b"old")
-        binary = files.open(f"{sys.argv[1]}/binary", "wb")
-        text = fsspec.open(f"kvblob://{sys.argv[1]}/text", "w").open()
-        packed = files.open(f"{sys.argv[1]}/packed", "w", compression="gzip")
-        if os.fork() == 0:
-            sys.exit()
-        os.wait()
+        from multiprocessing import get_context
+        files = fsspec.filesystem("kvblob", timeout=60)
+        files.pipe("{name}/text", b"old")
+        opened = []
 
-        binary.write(b"tea")
-        text.write("tea")
-        packed.write("tea")
-        assert sys.argv[2] == "False"
+        def write():
+            opened.append(files.open("{name}/binary", "wb"))
+            opened.append(fsspec.open("kvblob://{name}/text", "w").open())
+            opened.append(files.open("{name}/packed", "w", compression="gzip"))
+            files.start_transaction()
+            files.pipe("{name}/piped", b"tea")
+            if os.fork() == 0:
+                opened.clear()
+                os._exit(0)
+            os.wait()
+
+        {start}
     """
-    _, errors = start_script(script, shared_cluster.url, name, fails).communicate(timeout=PATIENCE)
+    _, errors = start_script(script, shared_cluster.url).communicate(timeout=PATIENCE)
     assert errors.count("was not closed") == 3, errors
-
-    stored = tree_of(fsspec.filesystem("kvblob", url=shared_cluster.url), name)
-    contents = [gzip.decompress(data) if path.endswith("packed") else data for path, data in stored.items()]
-    assert contents == ([b"old"] if fails else [b"tea"] * 3)
+    assert "transaction never ended" in errors
+    assert tree_of(fsspec.filesystem("kvblob", url=shared_cluster.url), name) == {f"{name}/text": b"old"}
 
 
 def test_the_option_endpoints_passes_through_the_functions_of_fsspec(shared_cluster, name):
