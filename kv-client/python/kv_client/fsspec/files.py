@@ -1,7 +1,7 @@
 """Open files, and what becomes of those that nobody closes.
 
-A file that was not closed may be whole, or its writer may have failed halfway. So it never replaces another, and a
-warning says what has happened. It is dropped, except for a new text file, which Python closes when it collects it.
+A file that was not closed may be whole, or its writer may have failed halfway. So a warning says what has happened
+to it. It is dropped, except for a text file, which Python closes when it collects it.
 """
 
 from __future__ import annotations
@@ -104,19 +104,16 @@ class BlobFile(AbstractBufferedFile):
         """Python's text and buffered files call this when they are collected, before they flush and close."""
         if self._is_pending and self.autocommit:
             self._is_forgotten = True
-            # An upload that has begun can't get a condition any more.
-            if self._upload is None:
-                self.mode = "xb"
 
     def close(self) -> None:
         if not self._is_forgotten or self.closed:
             super().close()
-        elif self.mode == "xb" and self._process == os.getpid():
-            self._warn(self._store_if_new())
+        elif self._process == os.getpid():
+            self._warn(self._store())
         else:
             self._abandon()
 
-    def _store_if_new(self) -> str:
+    def _store(self) -> str:
         """Describes the outcome."""
         try:
             super().close()

@@ -171,11 +171,11 @@ def test_a_new_text_file_that_nobody_closes_is_stored(files, options):
 
 
 @pytest.mark.parametrize("options", [{}, {"block_size": 1}, {"compression": "gzip"}, {"compression": "zip"}])
-@pytest.mark.parametrize(("path", "mode", "half"), [("b/new", "wb", b"t"), ("b/d/one", "w", "t")])
-def test_a_writer_that_fails_publishes_nothing(files, options, path, mode, half):
+@pytest.mark.parametrize("path", ["b/new", "b/d/one"])
+def test_a_binary_writer_that_fails_publishes_nothing(files, options, path):
     def write():
-        file = files.open(path, mode, **options)
-        file.write(half)
+        file = files.open(path, "wb", **options)
+        file.write(b"t")
         raise ZeroDivisionError
 
     with pytest.warns(RuntimeWarning, match="its data is dropped"), suppress(ZeroDivisionError):
@@ -183,15 +183,15 @@ def test_a_writer_that_fails_publishes_nothing(files, options, path, mode, half)
     assert tree_of(files) == TREE
 
 
-def test_a_forgotten_text_file_of_fsspec_replaces_nothing(files):
-    with pytest.warns(RuntimeWarning, match="the old file stays"):
-        fsspec.core.OpenFile(files, "b/d/one", "w").open().write("half")
-    assert tree_of(files) == TREE
+def test_a_forgotten_text_file_replaces_the_old_one_with_a_warning(files):
+    with pytest.warns(RuntimeWarning, match="it is stored"):
+        files.open("b/d/one", "w").write("new")
+    assert files.cat("b/d/one") == b"new"
 
 
 @pytest.mark.parametrize("block_size", [1, None])
-def test_a_forgotten_file_spares_one_that_has_just_appeared(files, monkeypatch, block_size):
-    file = files.open("b/new", "w", block_size=block_size)
+def test_a_forgotten_exclusive_file_spares_one_that_has_just_appeared(files, monkeypatch, block_size):
+    file = files.open("b/new", "x", block_size=block_size)
     file.write("half")
     files.pipe("b/new", b"good")
     monkeypatch.setattr(files, "isfile", lambda _: False)
