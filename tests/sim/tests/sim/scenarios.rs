@@ -1,4 +1,5 @@
-//! Plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses` and `--troubles` play them with many more seeds.
+//! Plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses` and `--troubles` play them with many
+//! more seeds.
 
 use kv_sim::simulator::{
     self,
