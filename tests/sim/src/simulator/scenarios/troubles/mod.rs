@@ -27,7 +27,7 @@ use crate::{
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
 
 const SCENARIOS: &[Scenario] = &[
-    ("one node has one trouble after the other", changing_members, |stage| one_node::troubles(stage, 1)),
+    ("one node has one trouble after the other", honest_users, |stage| one_node::troubles(stage, 1)),
     ("one node has two troubles at a time", changing_members, |stage| one_node::troubles(stage, 2)),
     ("busy clients meet keys that are due", busy_clients, no_faults),
     ("delayed messages come due while some disks are nearly full", full_disks::small_log, full_disks::due_messages),
@@ -90,6 +90,12 @@ fn changing_members(plan: &mut Plan) {
         has_zones: true,
         ..Members::default()
     };
+}
+
+/// All delayed messages are small then, and must be on time even beside a full node.
+fn honest_users(plan: &mut Plan) {
+    changing_members(plan);
+    plan.data.forge_millis = 0;
 }
 
 fn busy_clients(plan: &mut Plan) {

@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
     /// Its links lose long messages.
     LongLoss,
@@ -67,13 +67,18 @@ pub(super) fn troubles(stage: &mut Stage, at_once: usize) -> Reached {
         for trouble in &troubles {
             victim.begin(world, *trouble, end);
         }
+
+        // A forged timer may claim a megabyte, which takes up the trickle of a full node for over half a minute.
+        progress.lacks_room = troubles.contains(&Trouble::FullDisk) && world.plan.data.forge_millis > 0;
         while world.now < end && world.failure.is_none() {
             for trouble in &troubles {
                 victim.repeat(world, *trouble);
             }
             progress.watch(world, LOOK_MICROS);
         }
+
         victim.heal(world);
+        progress.lacks_room = false;
     }
     Ok(())
 }
