@@ -11,7 +11,7 @@ from typing import Any
 
 from celery import current_task, states
 from celery.backends.base import KeyValueStoreBackend
-from celery.exceptions import BackendStoreError
+from celery.exceptions import BackendStoreError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 
 from kv_client import Client, Denied, DiskFull, Entry, Invalid, KvError, events
@@ -106,10 +106,20 @@ class Backend(KeyValueStoreBackend):
             self.chords.end_part(task_id, places, state, result)
         return stored
 
-    def mark_as_failure(self, *arguments: Any, **options: Any) -> None:
+    def mark_as_failure(
+        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, *arguments: Any, **options: Any
+    ) -> None:
         """It also sends the task's errbacks."""
         with patient_in_worker():
-            super().mark_as_failure(*arguments, **options)
+            super().mark_as_failure(task_id, exc, traceback, request, *arguments, **options)
+            self.chords.break_chain(getattr(request, "chain", None), exc)
+
+    def mark_as_revoked(
+        self, task_id: str, reason: str = "", request: Any = None, *arguments: Any, **options: Any
+    ) -> None:
+        with patient_in_worker():
+            super().mark_as_revoked(task_id, reason, request, *arguments, **options)
+            self.chords.break_chain(getattr(request, "chain", None), TaskRevokedError(reason))
 
     # Chords
 

@@ -113,6 +113,14 @@ class Chords:
             # wait for a sync, since a part that is found again changes nothing.
             self._kv.delete(f"{self._task_prefix(task_id)}{chord}/{place}", durability="async")
 
+    def break_chain(self, steps: Any, error: BaseException) -> None:
+        """Counts the remaining steps of a chain as failed, since they will never run.
+
+        Celery does not do that after a revocation. Before 5.7, it also misses the steps that follow a group.
+        """
+        for task_id in _ids_of(steps or ()):
+            self.end_part(task_id, self.places_of(task_id), states.FAILURE, error)
+
     def sweep(self, queues: Queues) -> bool:
         """Counts the parts whose workers have stored a result and then died, or are of release 0.1.3.
 
@@ -182,6 +190,7 @@ class Chords:
             logger.exception("the chord with the body %s has failed", body.id)
             failure = error if isinstance(error, ChordError) else ChordError(f"the body can't be sent: {error!r}")
             self._backend.chord_error_from_stack(body, failure)
+            self.break_chain([body, *(body.options.get("chain") or ())], failure)
 
     def _result_of(self, part: bytes) -> Any:
         task_id, state, result = self._backend.decode(part)
@@ -190,6 +199,18 @@ class Chords:
             # Programs find the failed task by these words, which all of Celery's backends use.
             raise ChordError(f"Dependency {task_id} raised {cause!r}") from cause
         return result
+
+
+def _ids_of(signatures: Any) -> Iterator[str]:
+    """The tasks that an outer chord may wait for. Of an inner chord, that is only the body."""
+    for signature in signatures:
+        match signature:
+            case {"subtask_type": "chord", "kwargs": {"body": body}}:
+                yield from _ids_of([body])
+            case {"subtask_type": "chain" | "group", "kwargs": {"tasks": tasks}}:
+                yield from _ids_of(tasks)
+            case {"options": {"task_id": task_id}}:
+                yield task_id
 
 
 def _shape_of(result: Any) -> Any:

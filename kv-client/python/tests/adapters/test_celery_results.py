@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import kombu
 import pytest
-from celery import chord
+from celery import chain, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError
 from support import PATIENCE
@@ -150,3 +150,18 @@ def test_on_message_gets_each_state_once(app, is_group):
     result = app.GroupResult("all", [app.AsyncResult("7")]) if is_group else app.AsyncResult("7")
     assert result.get(PATIENCE, interval=0.01, on_message=on_message) == ([3] if is_group else 3)
     assert seen == [(1, "PROGRESS"), (2, "PROGRESS"), (3, "SUCCESS")]
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+@pytest.mark.parametrize("group_at", [None, 0, 1])
+def test_a_chain_that_breaks_fails_its_chord(app, app_kv, work, take, is_revoked, group_at):
+    steps = [group(work.s(), work.s()) if step == group_at else work.s() for step in range(4)]
+    result = chord([chain(*steps)], app=app)(work.s())
+
+    for request in take():
+        if is_revoked:
+            app.backend.mark_as_revoked(request.id, "expired", request)
+        else:
+            app.backend.mark_as_failure(request.id, KeyError("tea"), request=request)
+    assert result.state == "FAILURE"
+    assert list(app_kv.scan("celery/results/chords/")) == []
