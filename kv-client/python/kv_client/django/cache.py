@@ -142,6 +142,18 @@ class Cache(BaseCache):
         ttl = None if ignore_key_check else self._ttl(DEFAULT_TIMEOUT)
         return self._kv.increment(stored, delta, ttl=1 if ttl == 0 else ttl)
 
+    def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        """Keeps the key's timeout, as django-redis does. Django's own method deletes the key even if `set` fails."""
+        version = self.version if version is None else version
+        entry = self._kv.ttl(self._key(key, version))
+        if entry is None or entry.ttl == 0:
+            raise ValueError(f"Key {key!r} not found")
+
+        if delta:
+            self._kv.put(self._key(key, version + delta), entry.value, ttl=entry.ttl)
+            self._kv.delete(self._key(key, version))
+        return version + delta
+
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         keys = list(keys)
         with self._tolerance():
@@ -212,6 +224,9 @@ class Cache(BaseCache):
 
     async def aincr(self, key: str, delta: int = 1, version: int | None = None) -> int:
         return await sync_to_async(self.incr)(key, delta, version)
+
+    async def aincr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
+        return await sync_to_async(self.incr_version)(key, delta, version)
 
     async def aget_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         return await sync_to_async(self.get_many)(keys, version)

@@ -360,3 +360,21 @@ def test_a_lock_survives_a_lost_answer_and_a_failed_release(cache, kv_memory):
     with ThreadPoolExecutor() as threads:
         threads.submit(lock.release).result()
     assert not lock.locked()
+
+
+@pytest.mark.parametrize("timeout", [None, 86_400])
+def test_a_new_version_keeps_the_timeout(cache, timeout):
+    cache.set("a", "tea", timeout)
+    assert cache.incr_version("a") == 2
+    assert asyncio.run(cache.aincr_version("a", version=2)) == 3
+    assert [cache.get("a", version=version) for version in (1, 2, 3)] == [None, None, "tea"]
+    assert cache.ttl("a", version=3) == pytest.approx(timeout, abs=600)
+
+
+def test_a_new_version_without_room_loses_no_value(configure, kv_memory):
+    cache = configure(default=TOLERANT)
+    cache.set("a", "tea")
+    kv_memory.fail(DiskFull, only="puts")
+    with pytest.raises(DiskFull):
+        cache.incr_version("a")
+    assert cache.get("a") == "tea"
