@@ -25,7 +25,7 @@ from kv_client._shared import client_for, warn_of_options
 from kv_client.fsspec.changes import BlobTransaction, Changes, Draft, Removal
 from kv_client.fsspec.errors import os_error, os_errors
 from kv_client.fsspec.files import BlobFile, CompressedWriter, TextWriter
-from kv_client.fsspec.moves import plan_move
+from kv_client.fsspec.moves import plan_move, refuse_ambiguous
 
 __all__ = ["BlobFile", "BlobFileSystem"]
 
@@ -141,7 +141,8 @@ class BlobFileSystem(AbstractFileSystem):
             self._copy_blob(path1, path2)
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **_: Any) -> None:
-        moves = plan_move(self, stringify_path(path1), stringify_path(path2), recursive, maxdepth)
+        origin = list(path1) if isinstance(path1, Iterator) else stringify_path(path1)
+        moves = plan_move(self, origin, stringify_path(path2), recursive, maxdepth)
         revisions = {source: self._copy_blob(source, target) for source, target in moves}
 
         for source, revision in revisions.items():
@@ -178,8 +179,12 @@ class BlobFileSystem(AbstractFileSystem):
             changes.add(removal)
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
+        path = stringify_path(path)
+        given = path if isinstance(path, str) else list(path)
+        refuse_ambiguous(self, given)
+
         # A directory goes with its last file.
-        paths = self.expand_path(path, recursive=recursive, maxdepth=maxdepth)
+        paths = self.expand_path(given, recursive=recursive, maxdepth=maxdepth)
         for file in [one for one in paths if not (recursive and self.isdir(one))]:
             self.rm_file(file)
 

@@ -27,6 +27,20 @@ class _DryRun:
         return getattr(self._files, name)
 
 
+def refuse_ambiguous(files: AbstractFileSystem, given: str | list[str]) -> None:
+    """fsspec reads the name `a[1]` as a pattern, so it would delete or move `a1` instead."""
+    paths = {files._strip_protocol(path) for path in ([given] if isinstance(given, str) else given)}
+    for path in paths:
+        # Whoever writes only a star means the pattern.
+        if ("[" in path or "?" in path) and files.exists(path):
+            matches = set(files.glob(path))
+            if path not in matches or matches - paths:
+                raise ValueError(
+                    f"{path!r} exists and is also a pattern, so nothing was changed; "
+                    "use rm(glob.escape(path)), or mv([source], [target]) for each file"
+                )
+
+
 def plan_move(
     files: AbstractFileSystem, origin: str | list[str], goal: str | list[str], recursive: bool, maxdepth: int | None
 ) -> list[tuple[str, str]]:
@@ -37,6 +51,8 @@ def plan_move(
     are_pairs = isinstance(origin, list) and isinstance(goal, list)
     if are_pairs and len(origin) != len(goal):
         raise ValueError("the lists differ in length, so nothing was moved; give a target for each source")
+    if not are_pairs:
+        refuse_ambiguous(files, origin)
 
     # A copy would pass over these directories without a word.
     if are_pairs or not recursive:

@@ -1,5 +1,6 @@
 """fsspec loses no file: in moves, in transactions, and if nobody closes it."""
 
+import glob
 import pickle
 import warnings
 from contextlib import suppress
@@ -241,3 +242,20 @@ def test_the_option_endpoints_passes_through_the_functions_of_fsspec(shared_clus
 
     with pytest.raises(ValueError, match="only endpoints"):
         fsspec.filesystem("kvblob", url="kv://", endpoints=shared_cluster.url)
+
+
+@pytest.mark.parametrize("path", ["b/d/on[e]", "b/d/on?"])
+def test_a_name_that_looks_like_a_pattern_costs_no_other_file(files, path):
+    files.pipe_file(path, b"4")
+    for given in (path, [f"kvblob://{path}"]):
+        with pytest.raises(ValueError, match="also a pattern"):
+            files.rm(given)
+        with pytest.raises(ValueError, match="also a pattern"):
+            files.mv(given, "b/new")
+
+    files.mv([path], [f"{path}.old"])
+    files.rm(glob.escape(f"{path}.old"))
+    assert tree_of(files) == TREE
+
+    files.rm(path)
+    assert not files.exists("b/d/one")
