@@ -63,6 +63,9 @@ impl Plan {
         self.draw_forger();
         self.settings.watch_history_bytes = [4 << 10, 64 << 10, 64 << 20][rng.usize(..3)];
         self.keep_altered_states_from_spreading();
+
+        // Each watch keeps a request waiting. After a split it needs a further one, which a full shard rightly refuses.
+        self.settings.waiting_requests_max = self.settings.waiting_requests_max.max(self.data.watches + 1);
     }
 
     /// A quarter of the runs with a topic also have a forger.
