@@ -75,7 +75,9 @@ fn backups_under_faults_are_complete_and_tear_no_transaction() {
 fn topics_under_faults_keep_their_promises() {
     let mut unseen = vec!["appended", "redelivered", "acknowledged", "late", "full", "dead"];
     unseen.extend(["delayed", "fired", "duplicate", "failed", "pinned", "returned", "rewound", "purged"]);
-    for seed in 1..=8 {
+
+    // Few runs purge a message.
+    for seed in (1..=8).chain([23]) {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_topics();
         let (report, _) = simulator::run(plan, Trace::new(None));
