@@ -16,13 +16,15 @@
 //! | A read is no older than it says, and than was asked | [`age`] |
 //! | A list loses and doubles nothing, a counter counts | [`values`] |
 //!
-//! Histories of one register from other stores are judged by [`register`].
+//! Histories of one register from other stores are judged by [`register`], and reads of several keys at one moment
+//! by [`cycles`].
 //!
 //! A broken promise is shown by the smallest set of operations that proves it. If a search is given up, its promise is
 //! *undecided*. An undecided run has not passed, and neither has a run without any answer. Judging a million operations
 //! takes a few seconds.
 
 pub mod age;
+pub mod cycles;
 pub mod durable;
 pub mod generate;
 pub mod once;

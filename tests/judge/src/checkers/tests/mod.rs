@@ -2,6 +2,7 @@
 //! prove it.
 
 mod anomalies;
+mod cycles;
 mod edn;
 
 use super::*;
