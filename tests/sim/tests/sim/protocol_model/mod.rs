@@ -1,5 +1,6 @@
 //! An exhaustive model of transactions over shards. It shares no code with kv-core, so it checks the rules and not their
-//! implementation. A change of the rules in kv-core needs the same change in `rules.rs`.
+//! implementation. A change of the rules in kv-core needs the same change in `rules.rs`. The cut of snapshots and backups
+//! has a model of its own in `cut/`.
 //!
 //! # The protocol
 //!
@@ -35,7 +36,9 @@
 //! `cargo test --workspace --test sim protocol_model` walks the small scenarios and plants the faults. With `-- --nocapture` it prints
 //! the shortest trace of each fault. With `--release` and `-- --ignored --test-threads 1` it walks the large scenarios.
 
+mod cut;
 mod faults;
+mod hashing;
 mod judge;
 mod rules;
 mod scenario;

@@ -7,12 +7,9 @@
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
     fmt,
-    hash::{Hash, Hasher},
 };
 
-use xxhash_rust::xxh3::xxh3_64;
-
-use super::{Model, judge::Violation, scenario::TRANSACTIONS_MAX, state::State, steps::Step};
+use super::{Model, hashing, judge::Violation, scenario::TRANSACTIONS_MAX, state::State, steps::Step};
 
 /// The result of a search that found nothing.
 pub(super) struct Coverage {
@@ -103,33 +100,5 @@ impl fmt::Display for Trace {
 }
 
 fn hash_of(state: &State) -> u64 {
-    let mut bytes = StateBytes { bytes: [0; _], length: 0 };
-    state.hash(&mut bytes);
-    bytes.finish()
-}
-
-/// Collects a state's fields and hashes them in one go. Hashing each by itself would cost more than the step.
-struct StateBytes {
-    bytes: [u8; 2 * size_of::<State>()],
-    length: usize,
-}
-
-impl Hasher for StateBytes {
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|&byte| self.write_u8(byte));
-    }
-
-    fn write_u8(&mut self, byte: u8) {
-        self.bytes[self.length] = byte;
-        self.length += 1;
-    }
-
-    /// Only the lengths of arrays and the tags of enums come here. They fit in a byte.
-    fn write_usize(&mut self, small: usize) {
-        self.write_u8(small as u8);
-    }
-
-    fn finish(&self) -> u64 {
-        xxh3_64(&self.bytes[..self.length])
-    }
+    hashing::hash_of::<{ 2 * size_of::<State>() }>(state)
 }

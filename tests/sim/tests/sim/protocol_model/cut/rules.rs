@@ -1,0 +1,207 @@
+//! The rules of the cut. A step that can't happen in a state returns `None`, and leaves the state as it was.
+
+use super::{
+    Model,
+    scenario::{Fault, Key, Mode},
+    state::{Entry, Leader, Log, Operation, Stage, State, require},
+};
+
+impl Model {
+    /// A caller shares the cut if it arrives before the first `Hold` leaves.
+    pub(super) fn join(&self, state: &mut State) -> Option<()> {
+        require(!state.is_called(Operation::SecondCaller) && !state.is_answered(Operation::FirstCaller))?;
+        require(state.participants().next().is_none() || self.has(Fault::CallerJoinsLate))?;
+
+        state.call(Operation::SecondCaller);
+        Some(())
+    }
+
+    pub(super) fn hold(&self, state: &mut State, shard: usize) -> Option<()> {
+        let mode = self.scenario.modes[shard];
+        let is_on_the_map = shard < self.scenario.child() || (self.exists(state, shard) && !state.is_hold_answered);
+        require(is_on_the_map && state.shards[shard].addressee().stage == Stage::Free)?;
+        require(!self.waits_for_no_cut(shard))?;
+
+        state.call(Operation::FirstCaller);
+        state.shards[shard].ticket += 1;
+
+        let leader = state.shards[shard].addressee();
+        if mode == Mode::Backup {
+            leader.log.append(Entry::Mark);
+        }
+        leader.is_holding = true;
+        leader.cut_index = leader.log.last_index();
+        leader.stage = if mode.is_direct() { Stage::AwaitsMark } else { Stage::Held };
+        if !mode.is_direct() && !self.has(Fault::ReadsIgnoreTheCutIndex) {
+            leader.read_index = leader.cut_index;
+        }
+        Some(())
+    }
+
+    /// Whether a leader is at level 5 while the meta shard's leader is not. It answers the client's `Hold` at once.
+    fn waits_for_no_cut(&self, shard: usize) -> bool {
+        self.scenario.modes[0].is_direct() && !self.scenario.modes[shard].is_direct()
+    }
+
+    pub(super) fn lapse(state: &mut State, shard: usize) -> Option<()> {
+        require(std::mem::take(&mut state.shards[shard].leader.is_holding))
+    }
+
+    /// The leader forgets the cut, or its successor gets the messages from now on. Its answers are still under way.
+    pub(super) fn abandon(state: &mut State, shard: usize) -> Option<()> {
+        let shard = &mut state.shards[shard];
+        require(shard.ticket == 1)?;
+
+        shard.deposed = None;
+        shard.leader = Leader { stage: Stage::Free, cut_index: 0, is_holding: false, ..shard.leader };
+        Some(())
+    }
+
+    /// The deposed leader leads again, with its successor's log. Its new term must end its part in the cut.
+    pub(super) fn reelect(&self, state: &mut State, shard: usize) -> Option<()> {
+        let shard = &mut state.shards[shard];
+        require(shard.ticket == 0 || self.has(Fault::AnyTermPasses))?;
+
+        let Leader { stage, cut_index, .. } = shard.deposed.take()?;
+        shard.leader = Leader { stage, cut_index, ..shard.leader };
+        Some(())
+    }
+
+    /// All leaders on the map have answered `Hold`. The map may lack the child of a split.
+    pub(super) fn collect_holds(&self, state: &mut State) -> Option<()> {
+        require(!state.is_hold_answered || self.has(Fault::ReleaseLeavesTwice))?;
+        for shard in 0..state.shards.len() {
+            let is_on_the_map = shard < self.scenario.child() || state.shards[shard].ticket > 0;
+            require(!is_on_the_map || self.has_answered_hold(state, shard) || self.has(Fault::ReleaseLeavesEarly))?;
+        }
+
+        state.is_hold_answered = true;
+        for shard in &mut state.shards {
+            shard.echoed_ticket = shard.ticket.max(1);
+        }
+        Some(())
+    }
+
+    fn has_answered_hold(&self, state: &mut State, shard: usize) -> bool {
+        if !self.scenario.modes[shard].is_direct() {
+            return state.shards[shard].ticket > 0 || self.waits_for_no_cut(shard);
+        }
+
+        // Such a leader refuses the `Hold` of a meta shard's leader that is at level 5.
+        let leader = state.shards[shard].addressee();
+        let is_applied = leader.commit >= leader.cut_index;
+        self.scenario.modes[0].is_direct() && leader.stage == Stage::AwaitsMark && is_applied
+    }
+
+    /// The client's `Mark` in a direct backup.
+    pub(super) fn mark(&self, state: &mut State, shard: usize) -> Option<()> {
+        let leader = state.shards[shard].addressee();
+        require(state.is_hold_answered && leader.stage == Stage::AwaitsMark && self.has_held(shard, leader))?;
+
+        leader.log.append(Entry::Mark);
+        leader.cut_index = leader.log.last_index();
+        leader.stage = Stage::Held;
+        Some(())
+    }
+
+    /// A hold that has lapsed still counts if nothing was proposed since.
+    fn has_held(&self, shard: usize, leader: &Leader) -> bool {
+        match self.scenario.modes[shard] {
+            Mode::OlderBackup => leader.is_holding,
+            _ => leader.log.last_index() == leader.cut_index || self.has(Fault::GrownLogPasses),
+        }
+    }
+
+    /// `Release` arrives, or in a direct backup the client's `Prove`.
+    pub(super) fn release(&self, state: &mut State, shard: usize) -> Option<()> {
+        require(state.is_hold_answered)?;
+        if self.scenario.modes[shard].is_direct() {
+            require(self.have_all_reported(state))?;
+        } else {
+            let is_echoed = state.shards[shard].echoed_ticket == state.shards[shard].ticket;
+            require(is_echoed || self.has(Fault::AnyTicketPasses))?;
+        }
+
+        let leader = state.shards[shard].addressee();
+        require(leader.stage == Stage::Held && self.has_held(shard, leader))?;
+
+        leader.stage = Stage::Released;
+        leader.is_holding = false;
+        Some(())
+    }
+
+    /// A read round that began after the release succeeds. An older node commits an empty entry, which proves the same.
+    pub(super) fn prove(&self, state: &mut State, shard: usize) -> Option<()> {
+        let shard = &mut state.shards[shard];
+        require(shard.addressee().stage == Stage::Released)?;
+        require(shard.deposed.is_none() || self.has(Fault::NoProof))?;
+
+        shard.addressee().stage = Stage::Proven;
+        Some(())
+    }
+
+    /// A leader reports its pin after the proof, but answers a backup's `Mark` without one.
+    pub(super) fn report(&self, state: &mut State, shard: usize) -> Option<()> {
+        let is_snapshot = self.scenario.modes[shard] == Mode::Snapshot;
+        let leader = *state.shards[shard].addressee();
+        require(state.is_hold_answered && state.shards[shard].reported.is_none())?;
+        require(leader.stage >= if is_snapshot { Stage::Proven } else { Stage::Held })?;
+
+        let index = match self.fault {
+            Some(Fault::PinsBeforeTheCutIndex) => leader.cut_index.min(leader.commit),
+            Some(Fault::PinsAfterTheCutIndex) => leader.cut_index.max(leader.commit),
+            _ => leader.cut_index,
+        };
+        require(leader.commit >= index || self.has(Fault::PinsUncommittedEntries))?;
+
+        state.shards[shard].reported = Some(leader.log.up_to(index));
+        state.shards[shard].is_confirmed = is_snapshot;
+        self.complete(state);
+        Some(())
+    }
+
+    /// A leader answers a backup's `Prove`.
+    pub(super) fn confirm(&self, state: &mut State, shard: usize) -> Option<()> {
+        let needed = if self.has(Fault::ProveOvertakesRelease) { Stage::Held } else { Stage::Proven };
+        require(!state.shards[shard].is_confirmed && state.shards[shard].addressee().stage >= needed)?;
+        require(self.have_all_reported(state))?;
+
+        state.shards[shard].is_confirmed = true;
+        self.complete(state);
+        Some(())
+    }
+
+    fn have_all_reported(&self, state: &State) -> bool {
+        let first_shards = &state.shards[..self.scenario.child()];
+        first_shards.iter().chain(state.participants()).all(|shard| shard.reported.is_some())
+    }
+
+    fn complete(&self, state: &mut State) {
+        if !self.have_all_reported(state) || !state.participants().all(|shard| shard.is_confirmed) {
+            return;
+        }
+
+        let covers_the_ring = self.scenario.keys().all(|key| self.reports_with(state, key).count() == 1);
+        if covers_the_ring || self.has(Fault::GapInTheRingPasses) {
+            state.answer(Operation::FirstCaller);
+            if state.is_called(Operation::SecondCaller) {
+                state.answer(Operation::SecondCaller);
+            }
+        }
+    }
+
+    fn reports_with(&self, state: &State, key: Key) -> impl Iterator<Item = Log> {
+        let shards = state.shards.iter().enumerate();
+        shards.filter_map(move |(number, shard)| shard.reported.filter(|&log| self.owns(number, log, key)))
+    }
+
+    /// Whether the complete cut has the write of a key, once its locks are settled.
+    pub(super) fn cut_has(&self, state: &State, key: Key) -> bool {
+        let is_listed = || match self.fault {
+            Some(Fault::NoLockCommits) => false,
+            Some(Fault::EveryLockCommits) => true,
+            _ => self.reports_with(state, Key::A).any(|log| log.has(Entry::Decide) && !log.has(Entry::Forget)),
+        };
+        self.reports_with(state, key).any(|log| log.has(Entry::writing(key)) || (log.is_locked(key) && is_listed()))
+    }
+}
