@@ -51,7 +51,7 @@ pub use self::{
     membership::{founding, placement},
     model::{
         cluster_settings, codec, command, configuration, counter, error, leap, level, policy, range, refusal, ring,
-        shard_map, types,
+        shard_map, snapshot, types,
     },
     routing::{parallel, router, scan, totals, watch},
     storage::disk,

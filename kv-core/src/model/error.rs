@@ -52,6 +52,8 @@ pub enum ErrorKind {
     Corrupt,
     /// Report it. This is a bug.
     Internal,
+    /// Open a new snapshot, and read from the start. This one has ended.
+    HistoryLost,
 }
 
 impl ErrorKind {
@@ -60,7 +62,7 @@ impl ErrorKind {
     pub const NotOwner: Self = Self::NotLeader;
 
     /// All kinds.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::NotLeader,
         Self::StaleEpoch,
         Self::NoQuorum,
@@ -73,6 +75,7 @@ impl ErrorKind {
         Self::WrongCluster,
         Self::Corrupt,
         Self::Internal,
+        Self::HistoryLost,
     ];
 
     /// The name in metrics and in saved histories. It never changes, because programs match it.
@@ -91,6 +94,7 @@ impl ErrorKind {
             Self::WrongCluster => "WrongCluster",
             Self::Corrupt => "Corrupt",
             Self::Internal => "Internal",
+            Self::HistoryLost => "HistoryLost",
         }
     }
 }

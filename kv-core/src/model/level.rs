@@ -10,7 +10,7 @@
 //! | 2 | entries that change the members of a group, or the cluster; batches of commands and state headers of format 2; blocks of the log of version 2; nodes that joined after the founding; users, and sessions that belong to them |
 //! | 3 | batches of commands of format 3; generations in state headers; blocks of the log of version 3; writes that keep or remove a deadline, and their locks; read-only `Prepare`s and their refusal; reports of a shard's time; `Drop`, and dropped children in state headers; the policy, with the settings of the cluster; topics, and increments in transactions; hosts with several members; more than 100 members or 4,096 shards |
 //! | 4 | batches of commands of format 4; blocks of the log of version 4; timers of topics, with delays, fair retries, deduplication and order; no expiry during a restore; pings; the settings `slow-ms`, `leader-zone` and `leaders`; leaders that an operator has chosen; checkpoint files of format 2, with compressed blocks |
-//! | 5 | batches of commands of format 5; blocks of the log of version 5; retries whose messages stay in their partition; expiry that no lock or timer holds up |
+//! | 5 | batches of commands of format 5; blocks of the log of version 5; retries whose messages stay in their partition; expiry that no lock or timer holds up; the messages of cuts, for snapshots and for backups of one moment |
 //!
 //! Invariant: nothing that needs a level is written or sent before the cluster has it. A build of a lower level is
 //! refused from then on: it could not read the entries that it would get.
@@ -98,6 +98,8 @@ impl Level {
     pub const LISTED_RETRIES: Self = Self(5);
     /// The level from which on no lock and no timer holds up the expiry of other keys.
     pub const FAIR_EXPIRY: Self = Self(5);
+    /// The level from which on the nodes run cuts, for snapshots and for backups of one moment.
+    pub const SNAPSHOTS: Self = Self(5);
 
     /// The level of this build.
     pub const NEWEST: Self = Self(5);

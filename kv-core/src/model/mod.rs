@@ -17,6 +17,7 @@ pub mod range;
 pub mod refusal;
 pub mod ring;
 pub mod shard_map;
+pub mod snapshot;
 pub(crate) mod topic;
 pub mod transaction;
 pub mod types;

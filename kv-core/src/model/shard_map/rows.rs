@@ -54,6 +54,12 @@ impl Arc {
     pub const fn contains(&self, position: Position) -> bool {
         self.first.0 <= position.0 && position.0 <= self.last.0
     }
+
+    /// Whether both arcs have a position in common.
+    #[must_use]
+    pub fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
 }
 
 /// The description of a node, as recorded in the meta shard.

@@ -31,7 +31,11 @@ impl Remedy {
             ErrorKind::StaleEpoch => Self::FreshMap,
             ErrorKind::Overloaded | ErrorKind::DiskFull => Self::Time,
             ErrorKind::SessionExpired => Self::NewSession,
-            ErrorKind::Conflict | ErrorKind::Invalid | ErrorKind::WrongCluster | ErrorKind::Internal => Self::Nothing,
+            ErrorKind::Conflict
+            | ErrorKind::Invalid
+            | ErrorKind::WrongCluster
+            | ErrorKind::Internal
+            | ErrorKind::HistoryLost => Self::Nothing,
         }
     }
 }
