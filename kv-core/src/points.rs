@@ -330,6 +330,25 @@ points! {
     TimeoutWhileInstalling: "an election timeout passed while a snapshot was being installed",
     TimeoutNowWhileInstalling: "a replica was told to campaign at once while it installed a snapshot",
 
+    // Cuts and pins.
+    CutShared: "several snapshots shared a cut",
+    CutWaitedForARest: "a node refused a cut because it had held its writes too recently",
+    CutTookADetour: "a third node passed a message of a cut on",
+    CutMetAGrownLog: "a cut failed because a log had grown since its hold",
+    CutMetASplit: "a cut failed because its pins left a gap in the ring",
+    CutLostALeader: "a cut failed because a leader was deposed after its hold",
+    DistantNodeHeldFirst: "a distant node held its writes before the near ones",
+    HoldLapsed: "a node proposed again before the release of a cut came",
+    HoldGaveWayToWrites: "a leader ended its hold because many writes waited",
+    PinnedWithoutACut: "a leader alone opened a snapshot within one hash tag",
+    LockedTagNeededACut: "a snapshot within one hash tag needed a cut because of a lock",
+    SealedRecordReplaced: "a write replaced a record that a pin had sealed",
+    PinSettledALock: "a pin took the write of a lock whose transaction had committed",
+    PinWaitedForAFetch: "a read of a pin waited for the disk",
+    PinLostItsReplica: "a pin was dropped because its replica's state was gone or closed",
+    PinGaveUpMemory: "a pin was dropped because the memtables needed its memory",
+    PinGaveUpDisk: "a pin was dropped because the disk needed the room of its files",
+
     // Founding.
     BoundAnew: "a member was asked to bind to another incarnation, and drew a new one for itself",
     FoundedOtherwise: "a member gave way to another that was started with other settings",

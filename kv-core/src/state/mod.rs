@@ -14,6 +14,7 @@
 //! | [`entries`] | writes, deadlines and pages of the users' keys |
 //! | [`transactions`] | locks, and the steps of two-phase commit |
 //! | [`meta`] | nodes, shards and users, in the meta shard only |
+//! | [`pin`] | the entries at one index, for snapshots |
 //!
 //! Sessions, locks and the meta shard's records are completely in memory. [`ShardState::freeze`] returns the records
 //! that changed since the last freeze, with the [`StateHeader`], and the checkpoint worker writes these. The replica
@@ -25,6 +26,7 @@ mod full_digest;
 pub mod memtable;
 pub mod meta;
 mod old_records;
+pub mod pin;
 mod queries;
 pub mod record;
 pub mod sessions;

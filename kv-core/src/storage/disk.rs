@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub use super::{
     lookup::{Lookup, NotRead, OwnedSpan},
     span::{Scanned, Span, StoreError},
-    store::{Change, StateStore},
+    store::{Change, Replaced, StateStore},
 };
 
 /// The kind of a disk error.

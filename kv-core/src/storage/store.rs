@@ -14,6 +14,17 @@ pub type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 /// Number of records that are read at once if their sizes are not known. Values may have 1 MiB each.
 const LOOKUP_RECORDS_MAX: usize = 16;
 
+/// Files that merges have replaced, and that only pinned trees still keep.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Replaced {
+    /// The memory of their indexes.
+    pub memory_bytes: u64,
+    /// Their size on the disk.
+    pub file_bytes: u64,
+    /// Their number. Each takes a file descriptor.
+    pub files: u64,
+}
+
 /// The key index: one ordered tree for each replica. It is a cache that can be rebuilt from files and log; nothing
 /// durable depends on it.
 ///
@@ -107,6 +118,27 @@ pub trait StateStore {
     /// If the tree does not exist or can't be written.
     fn write(&self, _tree: ReplicaId, _changes: &[Change<'_>]) -> Result<(), StoreError> {
         Err(StoreError("a tree of files takes no single records".to_owned()))
+    }
+
+    /// Registers the present records of a tree under the new id `pin`, until that is [removed](Self::remove). Later
+    /// checkpoints and merges don't change the pin. Its reads may fail once `tree` is reset or removed.
+    ///
+    /// A turn calls it, so it must not wait for the disk.
+    ///
+    /// # Errors
+    /// If the tree does not exist, or the store has no pins.
+    fn pin(&self, _tree: ReplicaId, _pin: ReplicaId) -> Result<(), StoreError> {
+        Err(StoreError("this store has no pins".to_owned()))
+    }
+
+    /// The replaced files of these pins, each counted once. A turn calls it at each tick while there are pins.
+    fn replaced(&self, _pins: &[ReplicaId]) -> Replaced {
+        Replaced::default()
+    }
+
+    /// The most replaced files that all pins together may keep open.
+    fn replaced_files_max(&self) -> u64 {
+        u64::MAX
     }
 
     /// Makes an empty tree, in place of an existing one.

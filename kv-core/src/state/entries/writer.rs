@@ -43,6 +43,33 @@ pub(crate) fn stored(memtables: &Memtables, tree: &Tree<'_>, key: &Key) -> Resul
     record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
 }
 
+/// Stores an entry. No other function does, so this one keeps entries out of the gaps that scans skip.
+#[inline]
+pub(crate) fn store(
+    memtables: &mut Memtables,
+    key: &Key,
+    revision: Revision,
+    value: &Value,
+    deadline: Option<LogTime>,
+) {
+    let key = entry_key(key);
+    memtables.gaps.get_mut().cut(&key);
+    memtables.active.set_joined(&key, Some([&record_head(revision, deadline), value.as_bytes()]));
+}
+
+/// The deadline after a put, of a key that had the deadline `held`.
+pub(crate) fn deadline_of(lifetime: Lifetime, held: Option<LogTime>, now: LogTime) -> Option<LogTime> {
+    match lifetime {
+        Lifetime::Forever => None,
+        Lifetime::For(ttl) => Some(deadline_after(ttl, now)),
+        Lifetime::Kept => held,
+    }
+}
+
+fn deadline_after(ttl: Ttl, now: LogTime) -> LogTime {
+    LogTime(now.0.saturating_add(ttl.millis() * 1_000))
+}
+
 /// Runs a rule of topics on the entries. If a lookup fails, the rule sees absent keys, and its result is dropped.
 pub(crate) fn look<T>(
     memtables: &Memtables,
@@ -86,12 +113,14 @@ impl Writer<'_> {
         let revision = match (&write.action, &old) {
             (Action::Put(value), _) => self.put(key, held, value, None),
             (Action::PutWithTtl(value, _), _) => self.put(key, held, value, deadline),
-            (Action::PutKeepingTtl(value), _) => self.put(key, held, value, self.deadline_of(Lifetime::Kept, held)),
+            (Action::PutKeepingTtl(value), _) => {
+                self.put(key, held, value, deadline_of(Lifetime::Kept, held, self.header.time))
+            }
             (Action::Delete, _) => self.delete(key, old.as_ref()),
             (Action::Renew(_) | Action::Persist, None) => return Ok(Remembered::Conflict { current }),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
                 // Only the deadline changes, so the key keeps its revision.
-                self.hold(key, current, &old.entry.value, deadline);
+                store(self.memtables, key, current, &old.entry.value, deadline);
                 self.deadlines.move_row(self.memtables, key, held, deadline);
                 current
             }
@@ -183,7 +212,7 @@ impl Writer<'_> {
             revisions.push(match &mutation.put {
                 Some((value, lifetime)) => {
                     let held = old.and_then(|old| old.deadline);
-                    self.put(&mutation.key, held, value, self.deadline_of(*lifetime, held))
+                    self.put(&mutation.key, held, value, deadline_of(*lifetime, held, self.header.time))
                 }
                 None => self.delete(&mutation.key, old.as_ref()),
             });
@@ -202,16 +231,7 @@ impl Writer<'_> {
 
     /// The deadline of a key that gets this time to live now.
     pub(super) fn deadline_after(&self, ttl: Ttl) -> LogTime {
-        LogTime(self.header.time.0.saturating_add(ttl.millis() * 1_000))
-    }
-
-    /// The deadline after a put, of a key that had the deadline `held`.
-    fn deadline_of(&self, lifetime: Lifetime, held: Option<LogTime>) -> Option<LogTime> {
-        match lifetime {
-            Lifetime::Forever => None,
-            Lifetime::For(ttl) => Some(self.deadline_after(ttl)),
-            Lifetime::Kept => held,
-        }
+        deadline_after(ttl, self.header.time)
     }
 
     /// Deletes a key if it still has this deadline. Returns the revision of the delete, and the entry that is gone.
@@ -241,8 +261,8 @@ impl Writer<'_> {
         };
 
         let held = old.and_then(|old| old.deadline);
-        let deadline = self.deadline_of(lifetime, held);
-        self.hold(&key, revision, &value, deadline);
+        let deadline = deadline_of(lifetime, held, self.header.time);
+        store(self.memtables, &key, revision, &value, deadline);
         self.deadlines.move_row(self.memtables, &key, held, deadline);
         *self.read_bytes += value.as_bytes().len();
         // The client was told the lock's revision. Watches may have passed that one, so the change draws another as its
@@ -260,19 +280,11 @@ impl Writer<'_> {
         deadline: Option<LogTime>,
     ) -> Revision {
         let revision = self.header.next_revision();
-        self.hold(key, revision, value, deadline);
+        store(self.memtables, key, revision, value, deadline);
         if held != deadline {
             self.deadlines.move_row(self.memtables, key, held, deadline);
         }
         revision
-    }
-
-    /// Stores an entry. No other function does, so this one keeps entries out of the gaps that scans skip.
-    #[inline]
-    fn hold(&mut self, key: &Key, revision: Revision, value: &Value, deadline: Option<LogTime>) {
-        let key = entry_key(key);
-        self.memtables.gaps.get_mut().cut(&key);
-        self.memtables.active.set_joined(&key, Some([&record_head(revision, deadline), value.as_bytes()]));
     }
 
     /// Deletes a key at the next revision. Returns 0 if it is absent.

@@ -9,7 +9,12 @@
 //! A long value has an allocation of its own, which readers share, because copying it would cost more than counting
 //! references.
 //!
+//! A pin *seals* the full chunks and the long values, and shares them. Sealed bytes never change, and count for the
+//! memtable until it is dropped. A sealed record is replaced as one that does not fit, but gets no more room.
+//!
 //! [`Memtable`](super::table::Memtable) finds records by their keys.
+
+use std::{ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 
@@ -39,13 +44,41 @@ pub(crate) struct Point {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Arena {
-    /// Only the last one grows, up to its initial capacity.
-    chunks: Vec<Vec<u8>>,
+    /// Only the last one grows, up to its initial capacity. It is never sealed.
+    chunks: Vec<Chunk>,
     chunk_bytes: usize,
     longs: Vec<Bytes>,
     /// Positions in `longs` that are free.
     free_longs: Vec<u32>,
+    /// So many of the first long values are sealed.
+    sealed_longs: usize,
     bytes: usize,
+}
+
+#[derive(Clone, Debug)]
+enum Chunk {
+    Open(Vec<u8>),
+    Sealed(Arc<Vec<u8>>),
+}
+
+impl Deref for Chunk {
+    type Target = [u8];
+
+    #[inline]
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Open(bytes) => bytes,
+            Self::Sealed(bytes) => bytes,
+        }
+    }
+}
+
+impl Chunk {
+    #[inline]
+    fn open(&mut self) -> &mut Vec<u8> {
+        let Self::Open(bytes) = self else { unreachable!("nothing is written into a sealed chunk") };
+        bytes
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -71,6 +104,21 @@ impl Arena {
         self.bytes
     }
 
+    /// Seals all records but those of the last chunk, so that a clone shares them.
+    pub(crate) fn seal(&mut self) {
+        for chunk in self.chunks.iter_mut().rev().skip(1) {
+            let Chunk::Open(bytes) = chunk else { break };
+            *chunk = Chunk::Sealed(Arc::new(std::mem::take(bytes)));
+        }
+        self.free_longs.clear();
+        self.sealed_longs = self.longs.len();
+    }
+
+    /// The bytes that a clone copies after a [seal](Self::seal).
+    pub(crate) fn copied_bytes(&self) -> usize {
+        size_of_val(&self.chunks[..]) + size_of_val(&self.longs[..]) + self.chunks.last().map_or(0, |last| last.len())
+    }
+
     /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
     pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
         let short = value.map_or(0, bytes_of);
@@ -81,7 +129,9 @@ impl Arena {
     pub(crate) fn replace(&mut self, place: Place, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
         let head = self.head(place);
         let room = usize::from(head.room);
-        if let ValueKind::Long(number) = head.kind {
+        if let ValueKind::Long(number) = head.kind
+            && number as usize >= self.sealed_longs
+        {
             let old = std::mem::take(&mut self.longs[number as usize]);
             self.bytes -= old.len();
             self.free_longs.push(number);
@@ -90,6 +140,11 @@ impl Arena {
         let short = value.map_or(0, bytes_of);
         if short <= SHORT_BYTES_MAX && short > room {
             return self.add_with_room(key, short.max(2 * room).min(SHORT_BYTES_MAX), value);
+        }
+
+        if matches!(self.chunks[split(place).0], Chunk::Sealed(_)) {
+            point!(SealedRecordReplaced);
+            return self.add(key, value);
         }
 
         let kind = self.store(value);
@@ -162,7 +217,7 @@ impl Arena {
         self.bytes += bytes;
 
         let number = self.chunk_with_room(bytes);
-        let chunk = &mut self.chunks[number];
+        let chunk = self.chunks[number].open();
         let at = chunk.len();
         chunk.extend_from_slice(&head.to_bytes());
         chunk.extend_from_slice(key);
@@ -200,11 +255,11 @@ impl Arena {
 
     /// The number of a chunk that has room for this many bytes.
     fn chunk_with_room(&mut self, bytes: usize) -> usize {
-        let held = self.chunks.last().map_or(0, Vec::len);
+        let held = self.chunks.last().map_or(0, |last| last.len());
         if self.chunks.is_empty() || held + bytes > self.chunk_bytes {
-            let before: usize = self.chunks.iter().map(Vec::len).sum();
+            let before: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
             self.chunk_bytes = before.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES).max(bytes);
-            self.chunks.push(Vec::with_capacity(self.chunk_bytes));
+            self.chunks.push(Chunk::Open(Vec::with_capacity(self.chunk_bytes)));
         }
         self.chunks.len() - 1
     }
@@ -221,7 +276,7 @@ impl Arena {
 
     fn record_mut(&mut self, place: Place) -> &mut [u8] {
         let (chunk, at) = split(place);
-        &mut self.chunks[chunk][at..]
+        &mut self.chunks[chunk].open()[at..]
     }
 }
 

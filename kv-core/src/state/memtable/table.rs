@@ -104,6 +104,16 @@ impl Memtable {
         self.records.bytes()
     }
 
+    /// The bytes that a clone copies once the records are sealed.
+    pub(super) fn copied_bytes(&self) -> usize {
+        size_of_val(&self.slots[..]) + self.records.copied_bytes()
+    }
+
+    /// The bytes of its [order](super::order), about.
+    pub(super) fn order_bytes(&self) -> usize {
+        self.count * size_of::<Place>()
+    }
+
     /// The places of its records, ascending by key, for [`Memtable::record`].
     #[must_use]
     pub fn order(&self) -> Vec<Place> {

@@ -60,9 +60,28 @@ impl Visited<'_> {
     }
 }
 
+/// The memory of a pin's memtables.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Footprint {
+    /// The active and the frozen memtable, each with its number within its state and the bytes of its records.
+    pub(crate) shared: [Option<(u64, usize)>; 2],
+    /// The bytes that the pin shares with nobody.
+    pub(crate) copied_bytes: usize,
+}
+
+impl Footprint {
+    /// The same without the memtables that a later footprint of the state still has.
+    pub(crate) fn without(self, later: Self) -> Self {
+        let is_gone = |number: u64| later.shared.iter().flatten().all(|(other, _)| *other != number);
+        Self { shared: self.shared.map(|table| table.filter(|(number, _)| is_gone(*number))), ..self }
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Memtables {
     seed: u64,
+    /// The number of the active memtable: how many were frozen before it.
+    number: u64,
     pub(crate) active: Memtable,
     pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
     active_order: Order,
@@ -121,6 +140,7 @@ impl Memtables {
         assert!(self.frozen.is_none(), "the previous frozen table is in the tree");
         let table = Arc::new(std::mem::replace(&mut self.active, Memtable::with_seed(self.seed)));
         self.frozen = Some((index, Arc::clone(&table)));
+        self.number += 1;
         self.frozen_order = std::mem::take(&mut self.active_order);
         table
     }
@@ -129,6 +149,24 @@ impl Memtables {
         let (_, table) = self.frozen.take_if(|(frozen, _)| *frozen == index)?;
         self.frozen_order = Order::default();
         Some(table)
+    }
+
+    /// Memtables with the same records, which later writes to either side don't reach.
+    pub(crate) fn pin(&mut self) -> Self {
+        self.active.records.seal();
+        let mut pinned = self.clone();
+        pinned.forget_gathered();
+        pinned
+    }
+
+    /// The memory of a pin that is made now.
+    pub(crate) fn footprint(&self) -> Footprint {
+        let frozen = self.frozen.as_ref().map(|(_, table)| &**table);
+        let order_bytes = self.active.order_bytes() + frozen.map_or(0, Memtable::order_bytes);
+        Footprint {
+            shared: [Some((self.number, self.active.bytes())), frozen.map(|table| (self.number - 1, table.bytes()))],
+            copied_bytes: self.active.copied_bytes() + order_bytes,
+        }
     }
 
     /// Orders the memtables further, until the budget of bytes is used up. Returns whether they are ordered.

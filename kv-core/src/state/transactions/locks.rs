@@ -115,7 +115,7 @@ impl KeyLock {
         Ok(Self { key: Key::new(name).map_err(|_| NO_LOCK)?, owner, revision, intent })
     }
 
-    fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let value = if let Intent::Put(value, _) = &self.intent { value.as_bytes().len() } else { 0 };
         LOCK_BYTES + self.key.as_bytes().len() + value
     }

@@ -1,0 +1,154 @@
+//! A pin: a shard's entries at one index, which stay readable while the shard goes on.
+//!
+//! A pin shares the records of the memtables and the files of the key index with its replica. It copies only what finds
+//! records in the active memtable. So it costs little until checkpoints and merges replace what it shares.
+
+use std::collections::BTreeSet;
+
+use super::{
+    ShardState,
+    entries::{pages, writer},
+    memtable::tables::{Footprint, Memtables, RECORD_COST_BYTES, Tree},
+    record::codec::entry_key,
+    transactions::locks::{Intent, KeyLock},
+};
+use crate::{
+    model::{
+        command::{Lifetime, two_phase::LockId},
+        range::KeyRange,
+        shard_map::Arc,
+        types::{Entry, Key, LogIndex, LogTime, Position, ReplicaId, Revision},
+    },
+    routing::scan::{Page, PageRequest},
+    storage::disk::StoreError,
+};
+
+/// The entries of a shard at one index.
+#[derive(Clone, Debug)]
+pub struct Pin {
+    /// Its id in the key index.
+    tree: ReplicaId,
+    pub(crate) arc: Arc,
+    pub(crate) index: LogIndex,
+    pub(crate) revision: Revision,
+    /// Times to live count from here.
+    time: LogTime,
+    memtables: Memtables,
+    /// The footprint when it was made.
+    footprint: Footprint,
+    /// The locks with writes whose fate is not known. Their keys must not be read.
+    in_doubt: Vec<KeyLock>,
+    /// The locks of committed transactions whose writes are not in the memtables yet.
+    committed: Vec<KeyLock>,
+    /// The shard's commit list, until the pin is settled.
+    pub(crate) listed: Vec<(Position, LockId)>,
+}
+
+impl ShardState {
+    /// Pins the entries. The key index must have pinned the replica's tree as `tree`, in this turn.
+    pub(crate) fn pin(&mut self, tree: ReplicaId, arc: Arc, time: LogTime) -> Pin {
+        let in_doubt: Vec<_> = self.locks().filter(|lock| lock.intent != Intent::Keep).cloned().collect();
+        let mut footprint = self.footprint();
+        footprint.copied_bytes += in_doubt.iter().map(KeyLock::bytes).sum::<usize>();
+        Pin {
+            tree,
+            arc,
+            index: self.header.index,
+            revision: self.header.revision,
+            time,
+            memtables: self.memtables.pin(),
+            footprint,
+            in_doubt,
+            committed: Vec::new(),
+            listed: self.listed().collect(),
+        }
+    }
+
+    /// The memory that a pin of this state could keep.
+    pub(crate) fn footprint(&self) -> Footprint {
+        self.memtables.footprint()
+    }
+
+    /// Whether a transaction over shards may have written a key of this range, without this shard knowing.
+    pub(crate) fn is_in_doubt(&self, range: &KeyRange) -> bool {
+        self.locks_within(range, Arc::RING).any(|lock| lock.intent != Intent::Keep)
+    }
+}
+
+impl Pin {
+    /// Its id in the key index.
+    #[must_use]
+    pub fn tree(&self) -> ReplicaId {
+        self.tree
+    }
+
+    pub(crate) fn footprint(&self) -> Footprint {
+        // The writes of settled locks may have doubled the slots.
+        let copied_bytes = self.footprint.copied_bytes.max(self.memtables.footprint().copied_bytes);
+        Footprint { copied_bytes, ..self.footprint }
+    }
+
+    /// The locks in doubt, as a commit list would name them.
+    pub(crate) fn locks(&self) -> impl Iterator<Item = (Position, LockId)> {
+        self.in_doubt.iter().map(|lock| (lock.owner.primary, lock.id()))
+    }
+
+    /// Whether a key of this range is in doubt.
+    pub(crate) fn is_in_doubt(&self, range: &KeyRange) -> bool {
+        self.in_doubt.iter().any(|lock| range.contains(lock.key.as_bytes()))
+    }
+
+    /// Ends all doubt: these locks were committed at the moment of the cut, and no others.
+    pub(crate) fn settle(&mut self, committed: &BTreeSet<LockId>) {
+        let locks = std::mem::take(&mut self.in_doubt);
+        self.committed.extend(locks.into_iter().filter(|lock| committed.contains(&lock.id())));
+        self.listed = Vec::new();
+    }
+
+    /// Whether [`Self::write_next_lock`] must be called before any read.
+    pub(crate) fn has_locks_to_write(&self) -> bool {
+        !self.committed.is_empty()
+    }
+
+    /// Does the write of one committed lock, and returns the bytes of work. A lookup that fails changes nothing.
+    pub(crate) fn write_next_lock(&mut self, tree: &Tree<'_>) -> Result<usize, StoreError> {
+        let Some(lock) = self.committed.last() else { return Ok(0) };
+        let mut cost = RECORD_COST_BYTES + lock.bytes();
+
+        if let Intent::Put(value, lifetime) = &lock.intent {
+            let is_kept = *lifetime == Lifetime::Kept;
+            let old = if is_kept { writer::stored(&self.memtables, tree, &lock.key)? } else { None };
+            cost += old.as_ref().map_or(0, |old| old.entry.value.as_bytes().len());
+
+            let deadline = writer::deadline_of(*lifetime, old.and_then(|old| old.deadline), self.time);
+            writer::store(&mut self.memtables, &lock.key, lock.revision, value, deadline);
+        } else {
+            self.memtables.active.set(&entry_key(&lock.key), None);
+        }
+
+        point!(PinSettledALock);
+        self.committed.pop();
+        Ok(cost)
+    }
+
+    /// Whether [`Self::page`] may be called.
+    pub(crate) fn is_ordered(&mut self) -> bool {
+        self.order(&mut 0)
+    }
+
+    /// As [`ShardState::order`].
+    pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
+        self.memtables.order(budget)
+    }
+
+    /// As [`ShardState::get`].
+    pub(crate) fn get(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Entry>, StoreError> {
+        Ok(writer::stored(&self.memtables, tree, key)?.map(|stored| stored.entry))
+    }
+
+    /// As [`ShardState::page`]. The request's arc must begin in the pin's.
+    pub(crate) fn page(&self, tree: &Tree<'_>, request: &PageRequest) -> Result<(Page, usize), StoreError> {
+        let arc = Arc { last: request.arc.last.min(self.arc.last), ..request.arc };
+        pages::page(&self.memtables, tree, request, arc, self.time)
+    }
+}
