@@ -147,6 +147,10 @@ impl<H: Hooks> LockStep<H> {
             CheckpointJob::Confirmed { shard, replica, index, .. } => {
                 CheckpointEvent::Confirmed { shard, replica, index }
             }
+            CheckpointJob::Unpin { pins } => {
+                pins.iter().for_each(|pin| store.remove(pin.tree()).expect("the key index does not fail"));
+                CheckpointEvent::Unpinned { first: pins[0].tree() }
+            }
             CheckpointJob::Free { .. } | CheckpointJob::Scrub { .. } => return,
             job => match self.hooks.do_file_job(job, &store) {
                 Some(event) => event,
@@ -259,6 +263,12 @@ impl StateStore for MemoryTrees {
                 };
             }
         })
+    }
+
+    fn pin(&self, tree: ReplicaId, pin: ReplicaId) -> Result<(), StoreError> {
+        let records = self.with(tree, |records| records.clone())?;
+        self.0.borrow_mut().insert(pin, records);
+        Ok(())
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {

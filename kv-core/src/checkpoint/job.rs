@@ -15,6 +15,7 @@ use crate::{
     },
     state::{
         memtable::FrozenMemtable,
+        pin::Pin,
         record::{Footer, SplitChild, StateHeader},
     },
     storage::log::record::{Install, StagingId},
@@ -97,8 +98,13 @@ pub enum CheckpointJob {
     /// Frees a memtable whose records are in the tree, so that no turn has to spend time on it. Has no event. At most
     /// one follows each `Inserted`. The memtable no longer counts as memory of memtables.
     Free {
-        /// The memtable. This is the last reference to it.
+        /// The memtable. This is the last reference to it, unless a pin shares it.
         table: FrozenMemtable,
+    },
+    /// Frees the pins of a snapshot, and removes their trees. Ends with [`CheckpointEvent::Unpinned`].
+    Unpin {
+        /// The pins; at least one.
+        pins: Vec<Pin>,
     },
     /// Removes all checkpoints of a replica, because a majority has another state. Files of an install in staging are
     /// kept.
@@ -476,6 +482,11 @@ pub enum CheckpointEvent {
         keys: Vec<Bytes>,
         /// The key from which on others may follow; `None` at the end.
         next: Option<Bytes>,
+    },
+    /// The pins of a job are freed.
+    Unpinned {
+        /// The tree of the first.
+        first: ReplicaId,
     },
     /// The room that merges need on the disk has changed.
     MergeRoom {

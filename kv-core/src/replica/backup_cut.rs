@@ -1,66 +1,74 @@
-//! A leader's part in the [cut](crate::model::backup) of a backup.
+//! A leader's part in a [backup](crate::model::backup).
 //!
 //! It is in memory only. It ends with the leader's term or its state, after a time, and before it would make the shard
-//! refuse writes. Each later step of that cut fails then.
+//! refuse writes for lack of checkpoints. Each later step of that backup fails then.
+//!
+//! From level 5 on, a [cut](super::cut) appends the mark, holds the writes and asks for the proof. The client's steps
+//! only collect the results. Below that level the client's steps do all three.
 
-use bytes::Bytes;
-
-use super::Replica;
+use super::{Replica, requests::Proof};
 use crate::{
     model::{
         backup::{
             AppliedState, BackupAnswer, BackupStep, CutId, HOLD_MICROS_MAX, HOLD_MICROS_MIN, PREPARE_ANSWER_MICROS,
         },
-        command::{Command, two_phase::Step},
-        error::{Error, ErrorKind, RETRY_SOON_MS},
-        types::{Durability, LogIndex, RequestId, Term, Time},
+        error::{Error, ErrorKind},
+        level::Level,
+        types::{LogIndex, RequestId, Term, Time},
     },
-    turn::{
-        Context,
-        io::{Answer, Operation, Request},
-    },
+    turn::{Context, io::Answer},
 };
 
-/// Before and after the hold, a leader proposes no marks of its own for so many microseconds after the cut's last step.
+/// Before and after the hold, a leader proposes no marks of its own for so many microseconds after the last step.
 const PAUSE_MICROS: u64 = 30_000_000;
 /// A pause that has lasted so long ends when the node needs checkpoints to take writes.
 const PRESSED_PAUSE_MICROS: u64 = 10_000_000;
-/// Most bytes of the steps that a leader holds back. It refuses further ones, and their coordinators send them again.
-const HELD_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// The cut in which a leader takes part.
-pub(super) struct LeaderCut {
+/// The backup in which a leader takes part.
+pub(super) struct LeaderBackup {
     id: CutId,
     term: Term,
+    /// Whether the meta shard's leader runs the cut, and not the client.
+    is_coordinated: bool,
     stage: Stage,
     /// The stage has begun at this time of the steady clock.
     since: Time,
-    /// The cut ends at this time.
+    /// The backup ends at this time.
     until: Time,
     /// The last request for the stage and the time of its arrival, until it is answered.
     waiting: Option<(RequestId, Time)>,
-    held: Vec<Request>,
-    held_bytes: usize,
+    /// The index of the mark, once that is proposed.
+    mark: Option<LogIndex>,
+    /// The state at the mark, once that is applied.
+    marked: Option<AppliedState>,
+    /// The proof that no other replica has led until the end of the hold.
+    proof: Option<Proof>,
 }
 
+/// The client's last step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Prepare,
-    /// With the last entry that may decide a transaction, once all earlier commands are proposed.
-    Hold(Option<LogIndex>),
-    /// With the mark, once it is applied.
-    Mark(Option<LogIndex>),
-    /// The commit of the entry at `proof` shows that no other replica has led before it was proposed.
-    Prove {
-        mark: LogIndex,
-        proof: LogIndex,
-    },
+    /// With the last entry that must be applied before the answer.
+    Hold(LogIndex),
+    Mark,
+    Prove,
 }
 
-impl LeaderCut {
-    fn new(id: CutId, term: Term, now: Time) -> Self {
-        let until = now.plus_micros(PAUSE_MICROS);
-        Self { id, term, stage: Stage::Prepare, since: now, until, waiting: None, held: Vec::new(), held_bytes: 0 }
+impl LeaderBackup {
+    fn new(id: CutId, term: Term, cx: &Context<'_>) -> Self {
+        Self {
+            id,
+            term,
+            is_coordinated: cx.map.map().members.level >= Level::SNAPSHOTS,
+            stage: Stage::Prepare,
+            since: cx.steady,
+            until: cx.steady.plus_micros(PAUSE_MICROS),
+            waiting: None,
+            mark: None,
+            marked: None,
+            proof: None,
+        }
     }
 
     fn begin(&mut self, stage: Stage, now: Time, micros: u64) {
@@ -69,22 +77,9 @@ impl LeaderCut {
         self.until = now.plus_micros(micros);
     }
 
-    /// Whether an operation must wait for the end of the hold.
-    pub(super) fn holds_back(&self, operation: &Operation) -> bool {
-        let (Stage::Hold(_) | Stage::Mark(_), Operation::Step(step)) = (self.stage, operation) else { return false };
-        matches!(**step, Step::Decide(_) | Step::Forget(_))
-    }
-
-    /// Keeps such a request until then.
-    #[cold]
-    pub(super) fn hold(&mut self, request: Request, cx: &mut Context<'_>) {
-        match &request.operation {
-            Operation::Step(step) if self.held_bytes < HELD_BYTES_MAX => {
-                self.held_bytes += step.bytes_about();
-                self.held.push(request);
-            }
-            _ => cx.reply(request.id, Err(Error::overloaded("a backup holds transactions back", RETRY_SOON_MS))),
-        }
+    /// Whether the client's steps keep the leader from proposing.
+    pub(super) fn holds_writes(&self) -> bool {
+        !self.is_coordinated && matches!(self.stage, Stage::Hold(_) | Stage::Mark)
     }
 
     fn answer(&mut self, answer: BackupAnswer, cx: &mut Context<'_>) {
@@ -96,137 +91,163 @@ impl LeaderCut {
 
 impl Replica {
     /// Takes one of the four steps that a leader does.
-    pub(crate) fn cut_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
-        // The cut may have run out of time or lost its leader since the last turn, and must take no further step then.
-        self.advance_cut(cx);
+    pub(crate) fn backup_step(&mut self, request: RequestId, id: CutId, step: BackupStep, cx: &mut Context<'_>) {
+        // The backup may have run out of time or lost its leader since the last turn, and must take no step then.
+        self.advance_backup(cx);
         match self.begin_stage(id, step, cx) {
-            Ok(cut) => cut.waiting = Some((request, cx.steady)),
+            Ok(backup) => backup.waiting = Some((request, cx.steady)),
             Err(error) => cx.reply(request, Err(error)),
         }
     }
 
-    fn begin_stage(&mut self, id: CutId, step: BackupStep, cx: &mut Context<'_>) -> Result<&mut LeaderCut, Error> {
+    fn begin_stage(&mut self, id: CutId, step: BackupStep, cx: &mut Context<'_>) -> Result<&mut LeaderBackup, Error> {
         self.requests.check_backup(&self.consensus, &self.machine, cx)?;
-        // A leader takes part in one cut at a time, and the newest wins. Its own marks pause, so that no replica is
-        // still busy with a checkpoint when the cut's mark comes.
-        if step == BackupStep::Prepare && self.cut.as_ref().is_none_or(|cut| cut.id != id) {
-            self.end_cut("another backup has begun", cx);
+        // A leader takes part in one backup at a time, and the newest wins. Its own marks pause, so that no replica is
+        // still busy with a checkpoint when the backup's mark comes.
+        if step == BackupStep::Prepare && self.backup.as_ref().is_none_or(|backup| backup.id != id) {
+            self.end_backup("another backup has begun", cx);
             self.machine.marks.is_paused = true;
-            let cut = LeaderCut::new(id, self.term(), cx.steady);
-            return Ok(self.cut.insert(Box::new(cut)));
+            let backup = LeaderBackup::new(id, self.term(), cx);
+            return Ok(self.backup.insert(Box::new(backup)));
         }
 
         let is_over = || failed("the cut took too long, the leader has changed, or another backup has begun");
-        let cut = self.cut.as_mut().filter(|cut| cut.id == id).ok_or_else(is_over)?;
+        let backup = self.backup.as_mut().filter(|backup| backup.id == id).ok_or_else(is_over)?;
 
         // The steps must come in their order, and each only after the last one was answered.
-        match (cut.stage, step) {
-            (Stage::Prepare, BackupStep::Prepare) => {
+        match (backup.stage, step, backup.is_coordinated) {
+            (Stage::Prepare, BackupStep::Prepare, _) => {
                 // The caller has given the earlier request up.
-                cut.answer(BackupAnswer::Pending, cx);
-                cut.until = cx.steady.plus_micros(PAUSE_MICROS);
+                backup.answer(BackupAnswer::Pending, cx);
+                backup.until = cx.steady.plus_micros(PAUSE_MICROS);
             }
-            _ if cut.waiting.is_some() => return Err(is_over()),
-            (Stage::Prepare, BackupStep::Hold { micros }) => {
-                cut.begin(Stage::Hold(None), cx.steady, micros.clamp(HOLD_MICROS_MIN, HOLD_MICROS_MAX));
+            _ if backup.waiting.is_some() => return Err(is_over()),
+
+            (Stage::Prepare, BackupStep::Hold { .. }, true) => {
+                // The cut holds the writes, so this step waits for no entry.
+                backup.begin(Stage::Hold(LogIndex(0)), cx.steady, PAUSE_MICROS);
             }
-            (Stage::Hold(_), BackupStep::Mark) if self.requests.queue_own(Command::Mark) => {
-                cut.stage = Stage::Mark(None)
+            // The meta shard's `Hold` goes to the coordinator, so that shard comes here from `Prepare`.
+            (Stage::Prepare | Stage::Hold(_), BackupStep::Mark, true) if backup.mark.is_some() => {
+                backup.begin(Stage::Mark, cx.steady, PAUSE_MICROS);
             }
-            (Stage::Mark(Some(mark)), BackupStep::Prove) if !self.consensus.is_handing_over() => {
-                let proof = self.consensus.propose(Bytes::new()).map_err(|_| failed("the leader is overloaded"))?;
-                cut.begin(Stage::Prove { mark, proof }, cx.steady, PAUSE_MICROS);
-                // All marks are applied, so transactions need not wait for the proof.
-                let held = std::mem::take(&mut cut.held);
-                self.admit_held(held, cx);
+            (Stage::Mark, BackupStep::Prove, true) => backup.begin(Stage::Prove, cx.steady, PAUSE_MICROS),
+
+            (Stage::Prepare, BackupStep::Hold { micros }, false) => {
+                let stage = Stage::Hold(self.consensus.last_index());
+                backup.begin(stage, cx.steady, micros.clamp(HOLD_MICROS_MIN, HOLD_MICROS_MAX));
+            }
+            (Stage::Hold(_), BackupStep::Mark, false) => {
+                backup.stage = Stage::Mark;
+                if !self.append_mark(cx) {
+                    self.release_backup(id, cx);
+                }
+            }
+            (Stage::Mark, BackupStep::Prove, false) => {
+                // All marks are applied, so writes need not wait for the proof.
+                backup.begin(Stage::Prove, cx.steady, PAUSE_MICROS);
+                self.prove_backup(id);
             }
             _ => return Err(is_over()),
         }
-        self.cut.as_deref_mut().ok_or_else(is_over)
+        self.backup.as_deref_mut().ok_or_else(is_over)
     }
 
-    /// Answers the step whose wait is over, and ends a cut that can't go on.
+    /// Whether this leader has prepared this backup, and waits for a cut to append its mark.
+    pub(crate) fn awaits_cut_of(&self, id: CutId) -> bool {
+        self.backup.as_ref().is_some_and(|backup| backup.id == id && backup.is_coordinated && backup.mark.is_none())
+    }
+
+    /// Appends the backup's mark, ahead of all queued commands. False if the log takes none now.
+    pub(super) fn append_mark(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(backup) = &mut self.backup else { return false };
+        backup.mark = self.requests.propose_mark(&mut self.consensus, &self.machine, cx);
+        backup.mark.is_some()
+    }
+
+    /// The hold of this backup has lasted for as long as it had to.
+    pub(super) fn prove_backup(&mut self, id: CutId) {
+        if let Some(backup) = self.backup.as_mut().filter(|backup| backup.id == id) {
+            backup.proof = Some(self.requests.ask_for_proof());
+        }
+    }
+
+    /// Answers the step whose wait is over, and ends a backup that can't go on.
     #[cold]
-    pub(super) fn advance_cut(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn advance_backup(&mut self, cx: &mut Context<'_>) {
         let state = self.applied_state(cx);
-        let Self { consensus, machine, requests, cut: Some(cut), .. } = self else { return };
-        let Some(state) = state.filter(|_| consensus.leads() && consensus.term() == cut.term) else {
-            return self.end_cut("the leader has changed", cx);
+        let Self { consensus, machine, requests, backup: Some(backup), .. } = self else { return };
+        let Some(state) = state.filter(|_| consensus.leads() && consensus.term() == backup.term) else {
+            return self.end_backup("the leader has changed", cx);
         };
 
         // A backup gives way to writes. Its pause keeps back the checkpoints that free memtables and log.
         let is_pressed = cx.pressure.are_memtables_full() || cx.pressure.is_log_full();
-        let holds_up_writes = is_pressed && cx.steady.micros_since(cut.since) >= PRESSED_PAUSE_MICROS;
-        if cx.steady >= cut.until || holds_up_writes || machine.marks.is_unconfirmed_full() {
-            return self.end_cut("the cut took too long; disks or links are slow, or writes are too many", cx);
+        let holds_up_writes = is_pressed && cx.steady.micros_since(backup.since) >= PRESSED_PAUSE_MICROS;
+        if cx.steady >= backup.until || holds_up_writes || machine.marks.is_unconfirmed_full() {
+            return self.end_backup("the cut took too long; disks or links are slow, or writes are too many", cx);
         }
 
-        // Decisions that were admitted before the hold may still be queued. Only when all are proposed does the log's
-        // last index cover them.
-        if cut.stage == Stage::Hold(None) && !requests.has_queued() {
-            cut.stage = Stage::Hold(Some(consensus.last_index()));
-        }
-
-        // A replica that is still writing a checkpoint would skip the cut's mark, so Prepare waits until the last mark
-        // is settled.
+        // A replica that is still writing a checkpoint would skip the backup's mark, so Prepare waits until the last
+        // mark is settled.
         let is_ready = || !machine.is_busy() && !requests.has_mark() && machine.marks.is_last_mark_settled(consensus);
-        let has_waited = cut.waiting.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= PREPARE_ANSWER_MICROS);
-        match cut.stage {
-            Stage::Prepare if state.term == cut.term && is_ready() => cut.answer(BackupAnswer::Applied(state), cx),
-            Stage::Prepare if has_waited => cut.answer(BackupAnswer::Pending, cx),
-            Stage::Hold(Some(last)) if state.index >= last => cut.answer(BackupAnswer::Done, cx),
-            Stage::Prove { mark, proof } if state.index >= proof => {
-                cut.answer(BackupAnswer::Done, cx);
-                if !machine.is_busy() && machine.checkpoint_index() != Some(mark) {
+        let has_waited = backup.waiting.is_some_and(|(_, at)| cx.steady.micros_since(at) >= PREPARE_ANSWER_MICROS);
+        let is_proven = backup.proof.is_some_and(|proof| requests.is_proven(proof, machine));
+        match (backup.stage, backup.marked) {
+            (Stage::Prepare, _) if state.term == backup.term && is_ready() => {
+                backup.answer(BackupAnswer::Applied(state), cx);
+            }
+            (Stage::Prepare, _) if has_waited => backup.answer(BackupAnswer::Pending, cx),
+            (Stage::Hold(last), _) if state.index >= last => backup.answer(BackupAnswer::Done, cx),
+            (Stage::Mark, Some(marked)) => backup.answer(BackupAnswer::Applied(marked), cx),
+            (Stage::Prove, Some(marked)) if is_proven => {
+                backup.answer(BackupAnswer::Done, cx);
+                if !machine.is_busy() && machine.checkpoint_index() != Some(marked.index) {
                     // The checkpoint of the mark is neither being written nor the newest one, so the backup would wait
                     // for it in vain.
-                    self.end_cut("the leader has skipped the mark", cx);
+                    self.end_backup("the leader has skipped the mark", cx);
                 }
             }
             _ => {}
         }
     }
 
-    /// A mark was just applied. During the hold only the cut proposes one.
-    pub(super) fn cut_marked(&mut self, cx: &mut Context<'_>) {
-        if let (Some(state), Some(cut)) = (self.applied_state(cx), &mut self.cut)
-            && (cut.stage, cut.term) == (Stage::Mark(None), state.term)
+    /// A mark was just applied, which may be the backup's.
+    pub(super) fn mark_applied(&mut self, cx: &mut Context<'_>) {
+        if let (Some(state), Some(backup)) = (self.applied_state(cx), &mut self.backup)
+            && (backup.mark, backup.term) == (Some(state.index), state.term)
         {
-            cut.stage = Stage::Mark(Some(state.index));
-            cut.answer(BackupAnswer::Applied(state), cx);
+            backup.marked = Some(state);
+            // No further entry need follow, and the followers begin their checkpoints only when they hear of the commit.
+            self.consensus.tell_commit();
         }
     }
 
-    /// Whether this leader is in the pause before or after the hold of a cut.
+    /// Whether this leader pauses its marks for this backup, and holds no writes for it.
     pub(crate) fn pauses_for(&self, id: CutId) -> bool {
-        self.cut.as_ref().is_some_and(|cut| cut.id == id && matches!(cut.stage, Stage::Prepare | Stage::Prove { .. }))
+        self.backup.as_ref().is_some_and(|backup| backup.id == id && !backup.holds_writes())
     }
 
     /// Lengthens that pause.
     pub(crate) fn renew_pause(&mut self, id: CutId, now: Time) {
         if self.pauses_for(id)
-            && let Some(cut) = &mut self.cut
+            && let Some(backup) = &mut self.backup
         {
-            cut.until = now.plus_micros(PAUSE_MICROS);
+            backup.until = now.plus_micros(PAUSE_MICROS);
         }
     }
 
-    /// Ends this cut, if the replica still takes part in it.
-    pub(crate) fn release_cut(&mut self, id: CutId, cx: &mut Context<'_>) {
-        if self.cut.as_ref().is_some_and(|cut| cut.id == id) {
-            self.end_cut("the backup was given up", cx);
+    /// Ends this backup, if the replica still takes part in it.
+    pub(crate) fn release_backup(&mut self, id: CutId, cx: &mut Context<'_>) {
+        if self.backup.as_ref().is_some_and(|backup| backup.id == id) {
+            self.end_backup("the cut has failed, or the backup was given up", cx);
         }
     }
 
-    pub(super) fn end_cut(&mut self, reason: &'static str, cx: &mut Context<'_>) {
-        let Some(cut) = self.cut.take() else { return };
+    pub(super) fn end_backup(&mut self, reason: &'static str, cx: &mut Context<'_>) {
+        let Some(backup) = self.backup.take() else { return };
         self.machine.marks.is_paused = false;
-        cut.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
-        self.admit_held(cut.held, cx);
-    }
-
-    fn admit_held(&mut self, held: Vec<Request>, cx: &mut Context<'_>) {
-        held.into_iter().for_each(|request| self.request(request, Durability::Sync, cx));
+        backup.waiting.into_iter().for_each(|(request, _)| cx.reply(request, Err(failed(reason))));
     }
 
     /// Whether the checkpoint at a mark is the confirmed one here, or may still become it.

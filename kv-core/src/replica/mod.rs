@@ -14,13 +14,15 @@
 //! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
 //!
 //! This file has the turn. [`events`] has the replica's other inputs, [`status`] the queries on it, and
-//! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys, and [`backup_cut`] is its part in a backup.
+//! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys, [`cut`] is its part in a cut, and
+//! [`backup_cut`] in a backup.
 //!
 //! A replica that has lost its state takes a confirmed checkpoint. If too few replicas have a state to confirm one, the
 //! replica waits five seconds, and then takes the checkpoint on which all of them agree.
 
 mod backup_cut;
 pub(crate) mod consensus;
+pub(crate) mod cut;
 mod events;
 mod expiry;
 pub(crate) mod machine;
@@ -65,7 +67,8 @@ pub(crate) struct Replica {
     machine: Machine,
     requests: Requests,
     search: expiry::Search,
-    cut: Option<Box<backup_cut::LeaderCut>>,
+    cut: Option<Box<cut::LeaderCut>>,
+    backup: Option<Box<backup_cut::LeaderBackup>>,
     /// The size of the newest checkpoint.
     size: ShardSize,
 }
@@ -95,6 +98,7 @@ impl Replica {
             requests: Requests::new(shard, id),
             search: expiry::Search::default(),
             cut: None,
+            backup: None,
             size: ShardSize::default(),
         })
     }
@@ -104,11 +108,6 @@ impl Replica {
 impl Replica {
     /// Takes a request; it is answered now, or later, exactly once.
     pub(crate) fn request(&mut self, request: Request, default: Durability, cx: &mut Context<'_>) {
-        // Between the marks of a backup no transaction may commit, and no lock may leave its list. Otherwise the backup
-        // could hold a transaction's writes in one shard and lack them in another.
-        if let Some(cut) = self.cut.as_mut().filter(|cut| cut.holds_back(&request.operation)) {
-            return cut.hold(request, cx);
-        }
         let admitted = self.requests.admit(request, default, &mut self.consensus, &self.machine, cx);
         self.check(admitted, cx);
     }
@@ -121,7 +120,7 @@ impl Replica {
 
     /// Queues a command of the node's own, unless too many wait or it would disturb a backup. No request waits for it.
     pub(crate) fn queue_own(&mut self, command: Command) -> bool {
-        !(self.cut.is_some() && command.is_mark()) && self.requests.queue_own(command)
+        !(self.backup.is_some() && command.is_mark()) && self.requests.queue_own(command)
     }
 
     /// Takes a message of the group from another node.
@@ -207,9 +206,9 @@ impl Replica {
                 self.queue_due(cx);
                 self.propose(cx);
             }
-            if self.cut.is_some() {
-                self.advance_cut(cx);
-                // The cut may have released steps that it held back.
+            if self.backup.is_some() {
+                self.advance_backup(cx);
+                // The backup may have ended, and its hold with it.
                 self.propose(cx);
             }
 
@@ -230,10 +229,12 @@ impl Replica {
         }
     }
 
-    /// Proposes all commands that were queued, and seeks a proof for all reads that wait.
+    /// Proposes all commands that were queued, unless they are held, and seeks a proof for all reads that wait.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
-            self.requests.propose(&mut self.consensus, &self.machine, cx);
+            let is_held = (self.cut.is_some() && self.hold_or_give_way(cx))
+                || self.backup.as_ref().is_some_and(|backup| backup.holds_writes());
+            self.requests.propose(is_held, &mut self.consensus, &self.machine, cx);
         }
     }
 
@@ -322,7 +323,10 @@ impl Replica {
             // The state must freeze before the next entry is applied, so that all replicas compare the same index.
             if is_mark {
                 self.machine.pass_mark(index, &self.consensus, cx);
-                self.cut_marked(cx);
+                self.mark_applied(cx);
+            }
+            if self.cut.is_some() {
+                self.pin_if_at_cut(cx);
             }
             answered?;
         }
@@ -389,7 +393,8 @@ impl Replica {
     /// The replica was removed from its group: it answers all that waits, and takes part in nothing any more.
     pub(crate) fn retire(&mut self, cx: &mut Context<'_>) {
         self.machine.retire();
-        self.end_cut("the replica has moved", cx);
+        self.end_backup("the replica has moved", cx);
+        self.end_cut(cx);
         self.consensus.take_out_of_service();
         self.requests.give_up_proposals(&self.consensus, cx);
         self.requests.refuse_all(&self.machine, cx);

@@ -49,7 +49,7 @@ impl Replica {
 
     /// Whether only raft may have something to do.
     fn has_no_work(&self, cx: &Context<'_>) -> bool {
-        self.cut.is_none()
+        self.backup.is_none()
             && !self.consensus.has_successor()
             && self.requests.is_idle()
             && self.machine.is_idle(&self.consensus, cx)

@@ -104,10 +104,10 @@ impl Cut {
         self.held_micros >= self.hold_micros && self.hold_micros < HOLD_MICROS_MAX
     }
 
-    /// No leader has held transactions back for longer in this attempt.
+    /// No leader has held writes back for longer in this attempt.
     #[must_use]
     pub fn held_micros(&self) -> u64 {
-        self.held_micros.min(self.hold_micros)
+        self.held_micros.min(HOLD_MICROS_MAX)
     }
 
     /// The parts, once the cut is complete.

@@ -116,6 +116,10 @@ impl DiskRoom {
         !self.is_full() && self.merge_reserve != MergeReserve::Kept && self.free_bytes() < needed_bytes
     }
 
+    pub(super) fn bytes_wanted(&self, tables_bytes: usize, settings: &Settings) -> u64 {
+        reserve_bytes(tables_bytes, settings).saturating_add(self.merge_bytes.unwrap_or(0))
+    }
+
     pub(crate) fn keep_room_for_merges(&mut self) {
         if self.merge_reserve == MergeReserve::Off {
             self.merge_reserve = MergeReserve::Wanted;
@@ -141,9 +145,7 @@ impl DiskRoom {
     pub(super) fn note_free(&mut self, free_bytes: u64, tables_bytes: usize, settings: &Settings) {
         self.free_bytes = Some(free_bytes);
 
-        // Writes that were accepted must still find room.
-        let unwritten_bytes = (tables_bytes as u64).saturating_mul(MEMTABLE_COPIES);
-        let reserve_bytes = settings.disk_reserve_bytes.saturating_add(unwritten_bytes);
+        let reserve_bytes = reserve_bytes(tables_bytes, settings);
         let has_room_for = |bytes: u64| free_bytes >= reserve_bytes.saturating_add(bytes);
 
         // The room for a merge is kept only from the time at which the disk first has it. Otherwise an upgrade would
@@ -167,6 +169,11 @@ impl DiskRoom {
             Room::ForDeletes
         };
     }
+}
+
+/// The reserve, with the room that accepted writes must still find.
+fn reserve_bytes(tables_bytes: usize, settings: &Settings) -> u64 {
+    settings.disk_reserve_bytes.saturating_add((tables_bytes as u64).saturating_mul(MEMTABLE_COPIES))
 }
 
 #[cfg(test)]

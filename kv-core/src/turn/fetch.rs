@@ -10,7 +10,10 @@
 //! most [`TURN_WAITS_MAX`] do so in a turn.
 
 use crate::{
-    model::types::{ReplicaId, ShardId},
+    model::{
+        error::{Error, RETRY_SOON_MS},
+        types::{ReplicaId, ShardId},
+    },
     storage::disk::Lookup,
 };
 
@@ -23,6 +26,8 @@ const READ_FETCHES_MAX: usize = 8_192;
 pub(crate) const KEY_MISSES_MAX: u8 = 2;
 /// The same for a page or a search for due keys. Either may read span after span, and miss once in each.
 pub(crate) const SPAN_MISSES_MAX: u8 = 16;
+/// Bytes of work for which the read of a range or of a pin counts if it has missed.
+pub(crate) const MISS_COST_BYTES: usize = 64 * 1024;
 
 /// A lookup whose bytes are to be brought into memory. The shell gives each back exactly once, also if it fails.
 #[derive(Clone, Debug)]
@@ -75,4 +80,9 @@ impl ReadFetches {
     pub(crate) fn end(&mut self, fetch: &Fetch) {
         self.under_way -= usize::from(fetch.is_for_a_read());
     }
+}
+
+/// The refusal of a read that gets no fetch.
+pub(crate) fn too_many_fetches() -> Error {
+    Error::overloaded("too many reads wait for the node's disk", RETRY_SOON_MS)
 }

@@ -20,7 +20,9 @@ use crate::{
         },
         error::Error,
         level::Level,
+        range::KeyRange,
         shard_map::{NodeDescription, ShardMap},
+        snapshot::{Loss, SnapshotAnswer, SnapshotId},
         topic::Wait,
         types::{Entry, Epoch, Key, NodeId, ReplicaId, RequestId, Revision, SessionId, ShardId, Time, Token, UserId},
         users::{Need, Users},
@@ -197,11 +199,28 @@ pub enum Operation {
     ChangeCluster(Box<ClusterCommand>),
     /// A request of a backup or a restore.
     Backup(Box<BackupRequest>),
+    /// A request about a snapshot.
+    Snapshot(Box<SnapshotRequest>),
     /// Hands the shard's leadership to another node.
     TransferLeader {
         /// The node that is to lead.
         to: NodeId,
     },
+}
+
+/// A request about a [snapshot](crate::snapshot).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SnapshotRequest {
+    /// Opens a snapshot of a range, for this user.
+    Open(KeyRange, UserId),
+    /// Keeps a snapshot for another minute, and gets its table.
+    Renew(SnapshotId),
+    /// Ends a snapshot of this user.
+    Close(SnapshotId, UserId),
+    /// Reads a key. The answer is [`Answer::Got`].
+    Get(SnapshotId, Key),
+    /// Reads the first keys of a range. The answer is [`Answer::Page`].
+    Page(SnapshotId, PageRequest),
 }
 
 impl Operation {
@@ -221,6 +240,12 @@ impl Operation {
                 BackupRequest::Note(note) if note.closes() => Need::Restore,
                 BackupRequest::Note(_) => Need::Admin,
                 BackupRequest::Put(_, puts) => Need::Transact(puts),
+            },
+            Self::Snapshot(request) => match &**request {
+                SnapshotRequest::Open(range, _) => Need::ReadRange(range),
+                SnapshotRequest::Renew(_) | SnapshotRequest::Close(..) => Need::Any,
+                SnapshotRequest::Get(_, key) => Need::Read(key.as_bytes()),
+                SnapshotRequest::Page(_, page) => Need::ReadRange(&page.scan.range),
             },
             Self::Step(_) | Self::ChangeCluster(_) | Self::TransferLeader { .. } => Need::Admin,
         }
@@ -254,6 +279,12 @@ impl Operation {
                 BackupRequest::Put(_, puts) => puts.bytes(),
                 _ => 0,
             },
+            Self::Snapshot(request) => match &**request {
+                SnapshotRequest::Open(range, _) => range.bytes(),
+                SnapshotRequest::Renew(_) | SnapshotRequest::Close(..) => 0,
+                SnapshotRequest::Get(_, key) => key.as_bytes().len(),
+                SnapshotRequest::Page(_, page) => page.scan.range.bytes(),
+            },
             Self::Step(_)
             | Self::OpenSession(..)
             | Self::WaitDurable { .. }
@@ -262,12 +293,17 @@ impl Operation {
         }
     }
 
-    /// Names the user whose session it opens or uses.
+    /// Names the user whose session or snapshot it opens or uses.
     pub fn set_user(&mut self, caller: UserId) {
         match self {
             Self::OpenSession(user, _) => *user = caller,
             Self::Write { write: Write { session: Some(stamp), .. }, .. } => stamp.user = caller,
             Self::Transact(transaction) => transaction.session.iter_mut().for_each(|stamp| stamp.user = caller),
+            Self::Snapshot(request) => {
+                if let SnapshotRequest::Open(_, user) | SnapshotRequest::Close(_, user) = &mut **request {
+                    *user = caller;
+                }
+            }
             _ => {}
         }
     }
@@ -358,6 +394,8 @@ pub enum Answer {
     Forgotten,
     /// To `Backup`.
     Backup(Box<BackupAnswer>),
+    /// To `Snapshot`.
+    Snapshot(Box<SnapshotAnswer>),
     /// To `ChangeCluster`.
     ClusterChanged(ClusterOutcome),
     /// To `TransferLeader`: the transfer has begun. The status shows whether it succeeds.
@@ -457,6 +495,15 @@ pub enum Notice {
         /// The reason.
         reason: MessageRefusal,
     },
+    /// The node's leaders have held their writes for a cut, and propose again.
+    WritesHeld {
+        /// The length of the hold.
+        micros: u64,
+        /// Whether the cut was a backup's. Only readers must leave writers 95 % of the time.
+        is_for_backup: bool,
+    },
+    /// A snapshot that this node coordinates has ended before its user closed it.
+    SnapshotLost(Loss),
     /// The log's disk has not answered for an election timeout. The node hands over its leaderships.
     LogStalled,
     /// The log's disk answers again.

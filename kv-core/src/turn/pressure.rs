@@ -39,6 +39,8 @@ pub(crate) struct WritePressure {
     is_slow: bool,
     /// Bytes of the memtables of all shards, as of the start of the turn.
     tables_bytes: usize,
+    /// Memory that only pins keep. Checkpoints are due at half of the rest, and pins go before a write is refused.
+    pinned_bytes: usize,
     memtables: MemtableRoom,
     /// The even share of a replica in half of `tables_bytes_max`.
     table_share_bytes: usize,
@@ -70,7 +72,7 @@ pub(crate) struct ShardPressure {
     pub(crate) is_log_full: bool,
     /// Too much of its log lies above the last confirmed checkpoint.
     pub(crate) is_unconfirmed_full: bool,
-    /// Too many commands wait for the end of a hand-over.
+    /// Too many commands wait for the end of a hand-over, or of a backup's hold.
     pub(crate) is_queue_full: bool,
 }
 
@@ -104,7 +106,8 @@ impl WritePressure {
         }
 
         if shard.is_queue_full {
-            let message = "the shard's leadership is being handed over, and enough waits for its end";
+            let message =
+                "the shard's leadership is being handed over or a backup begins, and enough writes wait already";
             return Err(Error::overloaded(message, RETRY_SOON_MS));
         }
         if self.is_leaving() {
@@ -118,12 +121,22 @@ impl WritePressure {
     /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
     pub(crate) fn begin_turn(&mut self, tables_bytes: usize, replicas: usize, settings: &Settings) {
         self.tables_bytes = tables_bytes;
-        self.table_share_bytes = settings.tables_bytes_max / 2 / replicas.max(1);
+        let due_bytes = settings.tables_bytes_max.saturating_sub(self.pinned_bytes) / 2;
+        self.table_share_bytes = due_bytes / replicas.max(1);
         self.memtables = match tables_bytes {
-            bytes if bytes < settings.tables_bytes_max / 2 => MemtableRoom::Enough,
+            bytes if bytes < due_bytes => MemtableRoom::Enough,
             bytes if bytes < settings.tables_bytes_max => MemtableRoom::LessThanHalf,
             _ => MemtableRoom::Spent,
         };
+    }
+
+    pub(crate) fn note_pinned_bytes(&mut self, bytes: usize) {
+        self.pinned_bytes = bytes;
+    }
+
+    /// The free space on the disk with which the node takes all writes, and has room for any merge.
+    pub(crate) fn disk_bytes_wanted(&self, settings: &Settings) -> u64 {
+        self.disk.bytes_wanted(self.tables_bytes, settings)
     }
 
     /// Notes the free space on the disk. Returns a notice if that ends puts, or allows them again.

@@ -154,6 +154,7 @@ impl Worker {
             | CheckpointJob::Keep { .. }
             | CheckpointJob::ReadPiece { .. }
             | CheckpointJob::Release { .. }
+            | CheckpointJob::Unpin { .. }
             | CheckpointJob::Confirmed { .. } => &mut self.offer_jobs,
             CheckpointJob::Stage { .. }
             | CheckpointJob::WritePiece { .. }
@@ -309,6 +310,11 @@ impl Worker {
                 self.note_confirmed(shard, replica, (index, digest), step)?;
             }
             CheckpointJob::Release { stream } => cx.offers.release(cx.files.as_mut(), stream)?,
+            CheckpointJob::Unpin { pins } => {
+                // An index that fails has lost these trees anyway.
+                pins.iter().for_each(|pin| _ = cx.store.remove(pin.tree()));
+                step.events.extend(pins.first().map(|pin| CheckpointEvent::Unpinned { first: pin.tree() }));
+            }
             _ => unreachable!("submit puts only these here"),
         }
         Ok(true)

@@ -1,18 +1,19 @@
 //! The requests of a backup to the nodes, and their answers.
 //!
-//! A backup is one checkpoint of each shard. Their marks form a *cut*, which tears no transaction:
+//! A backup is one checkpoint of each shard. Their marks form a *cut*. A step begins when all shards have answered the
+//! one before.
 //!
-//! | step | to | effect |
-//! |---|---|---|
-//! | `Prepare` | each replica; the leader accepts | It proposes no marks or splits of its own, and waits for its last checkpoint. |
-//! | `Hold` | the leader | It holds back `Decide` and `Forget`, and waits until it has applied its log. |
-//! | `Mark` | the leader | It proposes a mark, and waits until it has applied that. |
-//! | `Prove` | the leader | It checks that it still holds, ends the hold, and proves that it still leads. |
-//! | `Offer` | each replica | It waits until the mark's checkpoint is confirmed, and keeps its files. |
+//! | step | to | from level 5 on | below |
+//! |---|---|---|---|
+//! | `Prepare` | each replica; the leader accepts | It proposes no marks or splits of its own, and waits for its last checkpoint. | The same. |
+//! | `Hold` | the leader | The meta shard's leader runs a cut as for a [snapshot](crate::snapshot), which appends all marks. | It proposes nothing more, and waits until it has applied its log. |
+//! | `Mark` | the leader | It waits until it has applied its mark. | It proposes the mark first. |
+//! | `Prove` | the leader | It waits until its hold and its leadership are proven. | It checks that it still holds, ends the hold, and proves that it still leads. |
+//! | `Offer` | each replica | It waits until the mark's checkpoint is confirmed, and keeps its files. | The same. |
 //!
-//! A step begins when all shards have answered the one before. So no transaction is decided or forgotten between the
-//! first mark and the last. Each lock of a committed one was granted before the first mark. In the backup it is either
-//! finished, or still on the list of its primary shard.
+//! From level 5 on the marks are one moment. Below it, leaders of older releases hold back only `Decide` and `Forget`.
+//! That still tears no transaction: each lock of a committed one was granted before the first mark, and in the backup
+//! it is either finished, or still on the list of its primary shard.
 //!
 //! No step has a fixed time. A replica that still waits for a checkpoint says so, and gets the same step again, while `Renew`
 //! keeps the cut alive at the others. The caller measures its way to the leaders, and asks for a hold that fits it.
@@ -30,7 +31,7 @@ use super::{
     types::{Digest, LogIndex, LogTime, Revision, Term},
 };
 
-/// A leader may hold back transactions for so many microseconds, unless the caller asks for more. Then the cut fails.
+/// A leader may hold back writes for so many microseconds, unless the caller asks for more. Then the cut fails.
 pub const HOLD_MICROS_MIN: u64 = 500_000;
 /// No caller gets a longer hold.
 pub const HOLD_MICROS_MAX: u64 = 10_000_000;
@@ -61,7 +62,7 @@ pub enum BackupRequest {
 pub enum BackupStep {
     /// Stops the leader's own marks. It ends any earlier cut there.
     Prepare,
-    /// Holds back the decisions of transactions.
+    /// Holds back writes.
     Hold {
         /// The longest time for that; it is brought between [`HOLD_MICROS_MIN`] and [`HOLD_MICROS_MAX`].
         micros: u64,

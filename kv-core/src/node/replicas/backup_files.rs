@@ -63,7 +63,7 @@ impl BackupFiles {
     ) {
         let taken = match step {
             BackupStep::Prepare | BackupStep::Hold { .. } | BackupStep::Mark | BackupStep::Prove => {
-                replicas.work_on(shard, cx, |replica, cx| replica.cut_step(request, id, step, cx)).ok_or_else(gone)
+                replicas.work_on(shard, cx, |replica, cx| replica.backup_step(request, id, step, cx)).ok_or_else(gone)
             }
             BackupStep::Offer(index) => self.offer(request, (shard, id), index, replicas, cx),
             BackupStep::Read { file, offset } => self.read(request, (shard, id), file, offset, cx),
@@ -71,7 +71,7 @@ impl BackupFiles {
                 self.renew((shard, id), replicas, cx).map(|()| answer(request, BackupAnswer::Done, cx))
             }
             BackupStep::Release => {
-                replicas.work_on(shard, cx, |replica, cx| replica.release_cut(id, cx));
+                replicas.work_on(shard, cx, |replica, cx| replica.release_backup(id, cx));
                 self.release((shard, id), cx);
                 return answer(request, BackupAnswer::Done, cx);
             }
@@ -179,7 +179,7 @@ impl BackupFiles {
             cx.start_job(CheckpointJob::Keep { shard, replica: replica.id(), stream });
 
             // The files are kept, so a later checkpoint can't take their place. The leader may propose marks again.
-            replicas.work_on(shard, cx, |replica, cx| replica.release_cut(id, cx));
+            replicas.work_on(shard, cx, |replica, cx| replica.release_backup(id, cx));
         }
 
         // The checkpoint may take longer than the caller's deadline, so the request is answered as pending in between.

@@ -202,6 +202,11 @@ impl Replicas {
         self.tables_bytes
     }
 
+    /// The bytes of all memtables.
+    pub(super) fn tables_bytes(&self) -> usize {
+        self.tables_bytes
+    }
+
     pub(super) fn end_turn(&mut self) {
         debug_assert!(self.changed.is_empty(), "a turn ends once");
         in_order(&mut self.touched);

@@ -30,6 +30,8 @@ pub(super) struct Loads {
     install: Option<Install>,
     /// Loads that have not ended; only the last one counts.
     running: u32,
+    /// All loads since the replica was opened.
+    pub(super) begun: u64,
     /// Ticks until a load that was put off begins again.
     retry_in_ticks: Option<u64>,
     /// The length of the last such pause.
@@ -38,7 +40,7 @@ pub(super) struct Loads {
 
 impl Loads {
     pub(super) fn new(install: Option<Install>) -> Self {
-        Self { install, running: 0, retry_in_ticks: None, pause_ticks: 0 }
+        Self { install, running: 0, begun: 0, retry_in_ticks: None, pause_ticks: 0 }
     }
 
     /// Whether no load runs or waits.
@@ -53,6 +55,7 @@ impl Loads {
     /// Counts a load that begins, and returns the install whose files it may have to switch.
     fn begin(&mut self) -> Option<Install> {
         self.running += 1;
+        self.begun += 1;
         self.retry_in_ticks = None;
         self.install.clone()
     }

@@ -43,10 +43,13 @@ use self::{
 use super::consensus::Consensus;
 use crate::{
     model::types::{Digest, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
-    state::{Due, ShardState, Tree, record::StateHeader},
+    state::{Due, ShardState, Tree, pin::Pin, record::StateHeader},
     storage::{disk::StoreError, log::record::Install},
     turn::{Context, message::TimeReport},
 };
+
+/// The bit that sets the ids of pinned trees apart from those of replicas.
+const PINNED_TREE: u64 = 1 << 63;
 
 /// The state of one replica, with its checkpoints.
 pub(crate) struct Machine {
@@ -145,6 +148,25 @@ impl Machine {
     pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
         let Phase::Live(state) = &mut self.phase else { return false };
         state.order(budget)
+    }
+
+    /// Pins the state and its tree; `None` if there is no state with keys, or the key index fails.
+    pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<Pin> {
+        let time = self.time(cx);
+        let Phase::Live(state) = &mut self.phase else { return None };
+        let arc = state.arc()?;
+
+        // The checkpoint thread may have added the frozen memtable to the tree already, but nothing newer.
+        let tree = ReplicaId(cx.unique.next_number() | PINNED_TREE);
+        cx.store.pin(self.replica, tree).ok()?;
+        let pin = state.pin(tree, arc, time);
+        cx.budget.take_apply_bytes(pin.footprint().copied_bytes);
+        Some(pin)
+    }
+
+    /// A number that grows with each load of the state.
+    pub(crate) fn load_number(&self) -> u64 {
+        self.loads.begun
     }
 
     pub(crate) fn phase(&self) -> &Phase {

@@ -215,6 +215,7 @@ impl Requests {
                     let index = Some(proven.index);
                     cx.send(*from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe: *probe, index });
                 }
+                Waiter::Own(proof) => self.reads.given_proof = self.reads.given_proof.max((*proof, proven.index)),
                 Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(proven.as_of)) {
                     Some(age) => failed = self.answer_read(read, Some(age), consensus, machine, cx),
                     None => {

@@ -58,11 +58,6 @@ impl Requests {
         check_open(machine).map_err(|_| Error::invalid(RESTORING))
     }
 
-    /// Whether commands wait to be proposed.
-    pub(crate) fn has_queued(&self) -> bool {
-        self.proposals.has_queued()
-    }
-
     /// Whether a mark or a split waits to be proposed or applied.
     pub(crate) fn has_mark(&self) -> bool {
         self.proposals.has_mark() || self.proposals.has_split()

@@ -7,15 +7,12 @@ use std::collections::BTreeMap;
 
 use super::reads::Read;
 use crate::{
-    model::{
-        error::{Error, RETRY_SOON_MS},
-        types::{LogIndex, Time},
-    },
+    model::types::{LogIndex, Time},
     replica::consensus::Consensus,
     storage::disk::Lookup,
     turn::{
         Context,
-        fetch::{FetchNumber, Purpose},
+        fetch::{FetchNumber, Purpose, too_many_fetches},
         io::Consistency,
     },
 };
@@ -63,7 +60,7 @@ pub(super) fn begin_fetch(
     cx: &mut Context<'_>,
 ) -> Option<FetchNumber> {
     let Some(number) = cx.outbox.fetches.begin() else {
-        cx.reply(read.request, Err(Error::overloaded("too many reads wait for the node's disk", RETRY_SOON_MS)));
+        cx.reply(read.request, Err(too_many_fetches()));
         return None;
     };
     read.misses = read.misses.saturating_add(1);

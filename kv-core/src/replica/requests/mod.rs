@@ -18,6 +18,7 @@ mod answers;
 pub(super) mod backups;
 mod blocked;
 mod cold;
+pub(super) mod cuts;
 mod proposals;
 mod ranges;
 mod reads;
@@ -25,6 +26,7 @@ mod refusals;
 mod topic_waits;
 
 pub use self::admission::OWN_COMMANDS_MAX;
+pub(crate) use self::reads::Proof;
 use self::{
     blocked::Blocked,
     cold::ColdGets,
@@ -169,7 +171,7 @@ impl Requests {
                     point!(ReadMovedToAFollower);
                     self.reads.follower.waiting.push(read);
                 }
-                Waiter::Probe { .. } => {}
+                Waiter::Probe { .. } | Waiter::Own(_) => {}
             }
         }
         self.reads.forget_probes();
@@ -301,10 +303,18 @@ impl Requests {
 
 /// What a turn sends to the log and to other replicas, and their answers.
 impl Requests {
-    /// Proposes the commands that were queued, and seeks a proof for the reads that wait: a round at the leader, a
-    /// probe elsewhere.
-    pub(crate) fn propose(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) {
-        self.proposals.propose(consensus, machine, cx);
+    /// Proposes the commands that were queued, unless they are held, and seeks a proof for the reads that wait: a round
+    /// at the leader, a probe elsewhere.
+    pub(crate) fn propose(
+        &mut self,
+        is_held: bool,
+        consensus: &mut Consensus,
+        machine: &Machine,
+        cx: &mut Context<'_>,
+    ) {
+        if !is_held {
+            self.proposals.propose(consensus, machine, cx);
+        }
         if consensus.leads() {
             self.ranges.watches.tell_commit(consensus);
             self.reads.begin_round(self.proposals.acknowledged_up_to(), consensus, cx);

@@ -10,6 +10,7 @@
 //! [`REPLICAS_MAX`](crate::model::configuration::REPLICAS_MAX) replicas of a kind.
 
 mod consensus;
+mod cuts;
 mod pings;
 
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 
 pub use self::{
     consensus::{Heartbeat, RaftMessage, RaftMessageKind, SnapshotMark},
+    cuts::{CUT_ITEMS_MAX, CutMessage, CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader},
     pings::{Ping, Pong, SlowReason},
 };
 pub use crate::checkpoint::transfer::offers::CHUNK_BYTES_MAX;
@@ -197,6 +199,8 @@ pub enum PeerMessage {
         /// The result.
         result: Box<Result<StepAnswer, StepFailure>>,
     },
+    /// A message of a cut, for a snapshot or a backup. It needs level 5.
+    Cut(Box<CutMessage>),
     /// Tells the version of the sender's table of users; 0 if it has none.
     UsersVersion(u64),
     /// Tells the cluster's settings, in answer to [`Self::DiskUsage`].
@@ -304,7 +308,9 @@ impl PeerMessage {
     pub fn lane(&self) -> Lane {
         match self {
             Self::Raft { message, .. } if message.payload_bytes() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
-            Self::Step { .. } | Self::StepAnswer { .. } if self.bytes_about() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
+            Self::Step { .. } | Self::StepAnswer { .. } | Self::Cut(_) if self.bytes_about() > MAIN_LANE_BYTES_MAX => {
+                Lane::Bulk
+            }
             Self::SnapshotOffer { .. }
             | Self::SnapshotWant { .. }
             | Self::SnapshotChunk { .. }
@@ -344,6 +350,7 @@ impl PeerMessage {
             | Self::UsersTell { .. }
             | Self::ClusterTell(_)
             | Self::StepAnswer { .. }
+            | Self::Cut(_)
             | Self::Unheard { .. } => None,
         }
     }
@@ -369,6 +376,7 @@ impl PeerMessage {
             Self::DiskUsage(usage) => 48 * usage.shards.len(),
             Self::Step { step, .. } => step.bytes_about(),
             Self::StepAnswer { result, .. } => (**result).as_ref().map_or(0, StepAnswer::bytes_about),
+            Self::Cut(message) => message.bytes_about(),
             Self::Settings(_) => size_of::<ClusterSettings>(),
             Self::Unheard { nodes } => 8 * nodes.len(),
             _ => 0,

@@ -119,6 +119,7 @@ impl Requests {
                 let queued = self.queue_backup(waiting, *request, consensus, machine, cx);
                 queued.unwrap_or_else(|error| cx.reply(id, Err(error)));
             }
+            Operation::Snapshot(_) => unreachable!("the node takes the requests of snapshots"),
             Operation::WaitDurable { token } => {
                 // The write may be decided already, and then no further entry need come to end the wait.
                 self.durable_waits.push(DurableWait { request: id, token, deadline });
@@ -161,7 +162,7 @@ impl Requests {
         match &request.operation {
             // A leader without a usable state must still be able to give its leadership away.
             Operation::TransferLeader { .. } => Ok(()),
-            Operation::Backup(_) => check_leading(consensus, machine, cx),
+            Operation::Backup(_) | Operation::Snapshot(_) => check_leading(consensus, machine, cx),
             Operation::Get { consistency: Consistency::Linearizable, .. }
             | Operation::GetTtl { consistency: Consistency::Linearizable, .. }
             | Operation::Page { consistency: Consistency::Linearizable, .. } => check_leading(consensus, machine, cx),

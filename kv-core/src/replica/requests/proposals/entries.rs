@@ -69,6 +69,22 @@ impl Proposals {
         }
     }
 
+    /// Proposes a mark alone. Returns its index, unless the log takes no entry now.
+    pub(in crate::replica::requests) fn propose_mark(
+        &mut self,
+        consensus: &mut Consensus,
+        machine: &Machine,
+        cx: &mut Context<'_>,
+    ) -> Option<LogIndex> {
+        let owes_generation = self.generation != OwnGeneration::Applied;
+        if consensus.is_handing_over() || (owes_generation && !self.propose_generation(consensus, machine, cx)) {
+            return None;
+        }
+        let index = consensus.last_index().next();
+        self.propose_group(vec![Queued::own(Command::Mark)], consensus, machine, cx);
+        (consensus.last_index() == index).then_some(index)
+    }
+
     /// Proposes a generation before the first command of this term, once the cluster has them. False if raft has no
     /// room.
     fn propose_generation(&mut self, consensus: &mut Consensus, machine: &Machine, cx: &mut Context<'_>) -> bool {

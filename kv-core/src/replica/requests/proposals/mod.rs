@@ -27,7 +27,7 @@ use crate::{
         ShardState,
         sessions::{self, sequences::SequenceMap},
     },
-    turn::io::Durability,
+    turn::{io::Durability, settings::Settings},
 };
 
 /// Bytes of commands that wait to be proposed, about. One turn brings far fewer; they gather while a hand-over is under
@@ -105,7 +105,7 @@ enum OwnGeneration {
 /// The writes of one replica that are not applied yet.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
-    /// Of this turn, or waiting for a hand-over to end.
+    /// Of this turn, or waiting for a hand-over or a hold to end.
     queued: Vec<Queued>,
     /// Their bytes, about.
     queued_bytes: usize,
@@ -115,7 +115,7 @@ pub(super) struct Proposals {
     count: usize,
     /// Entries with writes acknowledged early, and when the first of each was; `None` if the clock has gone back since.
     early: VecDeque<(LogIndex, Option<Time>)>,
-    /// The last index with a write that this leader acknowledged early.
+    /// The last index with a write that this leader acknowledged early, or that a cut contains.
     acknowledged: LogIndex,
     /// The last index that has left the totals. A state that is loaded again may be behind it.
     taken: LogIndex,
@@ -191,6 +191,11 @@ impl Proposals {
         self.queued_bytes < QUEUED_BYTES_MAX
     }
 
+    /// Whether the queue has so many bytes that a further turn could fill it, or that raft might not take them at once.
+    pub(super) fn has_many_queued_bytes(&self, settings: &Settings) -> bool {
+        self.queued_bytes >= (QUEUED_BYTES_MAX / 8 * 3).min(settings.uncommitted_bytes_max / 2)
+    }
+
     /// Takes out all commands that are not proposed yet.
     pub(super) fn take_queued(&mut self) -> Vec<Queued> {
         self.count -= self.queued.len();
@@ -211,6 +216,11 @@ impl Proposals {
     /// The last index that holds a write acknowledged early: reads wait for it, so that callers read their own.
     pub(super) fn acknowledged_up_to(&self) -> LogIndex {
         self.acknowledged
+    }
+
+    /// Has reads wait for this index too.
+    pub(super) fn acknowledge_up_to(&mut self, index: LogIndex) {
+        self.acknowledged = self.acknowledged.max(index);
     }
 
     /// Whether writes acknowledged early are still uncommitted.

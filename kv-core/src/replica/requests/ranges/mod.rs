@@ -36,15 +36,13 @@ use crate::{
     storage::disk::StoreError,
     turn::{
         Context,
-        fetch::{FetchNumber, SPAN_MISSES_MAX},
+        fetch::{FetchNumber, MISS_COST_BYTES, SPAN_MISSES_MAX},
         io::Answer,
     },
 };
 
 /// A replica whose reads have had no turn for so many ticks makes one even if other shards have used the budget up.
 const STARVED_TICKS: u64 = 2;
-/// Bytes of work for which a read counts that has missed.
-const MISS_COST_BYTES: usize = 64 * 1024;
 /// An answer ends when it has looked at so many changes.
 const CHANGES_LOOKED_AT_MAX: usize = 16_384;
 /// Most entries that one answer lists. A watch has answers of several shards under way.

@@ -73,7 +73,13 @@ pub(super) enum Waiter {
     Read(Read),
     /// Another replica's probe.
     Probe { from: NodeId, probe: u64 },
+    /// The replica's own request, for a snapshot or a backup. No lease proves it.
+    Own(Proof),
 }
+
+/// The number of such a request. The proof of a later one holds for it too.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Proof(u64);
 
 /// The reads of one replica.
 #[derive(Debug, Default)]
@@ -99,6 +105,9 @@ pub(super) struct Reads {
     term: Term,
     /// At a replica that does not lead.
     pub(super) follower: FollowerReads,
+    asked_proof: Proof,
+    /// The last of the replica's own requests that is proven, with the proven index.
+    pub(super) given_proof: (Proof, LogIndex),
 }
 
 /// A round under way.
@@ -136,7 +145,7 @@ impl Reads {
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         let mut waiter = |waiter: &Waiter| match waiter {
             Waiter::Read(read) => keep(read),
-            Waiter::Probe { .. } => true,
+            Waiter::Probe { .. } | Waiter::Own(_) => true,
         };
         self.waiting.retain(&mut waiter);
         for round in &mut self.rounds {
@@ -154,7 +163,7 @@ impl Reads {
         self.start_again();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
             Waiter::Read(read) => Some(read),
-            Waiter::Probe { .. } => None,
+            Waiter::Probe { .. } | Waiter::Own(_) => None,
         });
         for read in reads.chain(&mut self.follower.waiting).chain(&mut self.too_late) {
             read.deadline = read.deadline.minus_micros(micros);
@@ -190,7 +199,7 @@ impl Reads {
                 Waiter::Probe { from, probe } => {
                     self.probes.entry(from).or_insert(probe);
                 }
-                Waiter::Read(_) => self.waiting.push(waiter),
+                Waiter::Read(_) | Waiter::Own(_) => self.waiting.push(waiter),
             }
         }
     }
@@ -208,6 +217,14 @@ impl Reads {
             self.probes.insert(from, probe);
         }
         has_room
+    }
+
+    /// At the leader: has a request of its own wait for the next round.
+    pub(super) fn ask_for_proof(&mut self) -> Proof {
+        self.asked_proof.0 += 1;
+        self.waiting.retain(|waiter| !matches!(waiter, Waiter::Own(_)));
+        self.waiting.push(Waiter::Own(self.asked_proof));
+        self.asked_proof
     }
 
     /// Whether a probe of this replica is under way.
@@ -263,7 +280,8 @@ impl Reads {
 
         // Under a lease no other replica can have been elected, so the commit index is current without a round.
         let left = self.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
-        if left != Left::Nothing && consensus.term() == self.term {
+        let needs_round = || waiters.iter().any(|waiter| matches!(waiter, Waiter::Own(_)));
+        if left != Left::Nothing && consensus.term() == self.term && !needs_round() {
             point!(ReadByLease);
             cx.outbox.rounds.count_leased(waiters.len());
             debug_assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
