@@ -15,21 +15,22 @@ use super::{
     Node,
     members::{levels, map_sync, meta},
     replicas::{read_rounds, upkeep},
+    snapshots::Snapshots,
     surroundings::{Surroundings, refusal::refuse, view::NodeView},
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
-        backup::BackupRequest,
+        backup::{BackupRequest, BackupStep, CutId},
         command::{ClusterCommand, NotChanged},
-        error::Error,
+        error::{Error, ErrorKind, RETRY_LATER_MS},
         level::Level,
         shard_map::Standing,
-        types::{NodeId, ShardId},
+        types::{META_SHARD, NodeId, ShardId},
     },
     replica::Replica,
     turn::{
-        io::{Fetch, Input, LogReport, MessageRefusal, Operation, Output, Request},
+        io::{Fetch, Input, LogReport, MessageRefusal, Operation, Output, Request, SnapshotRequest},
         message::{PeerMessage, RaftMessageKind},
     },
 };
@@ -39,7 +40,7 @@ const MEMBERS_TICKS: u64 = 10;
 
 impl Node {
     pub(super) fn take(&mut self, input: Input, outputs: &mut Vec<Output>) {
-        let Surroundings { pressure, settings, .. } = &mut self.surroundings;
+        let pressure = &mut self.surroundings.pressure;
         match input {
             Input::Tick => self.tick(outputs),
             Input::Peer { from, message } => self.peer_message(from, message, outputs),
@@ -51,7 +52,7 @@ impl Node {
                 self.replicas.undelivered(to, shard, &mut self.surroundings.lend(outputs))
             }
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
-            Input::DiskFree { bytes } => outputs.extend(pressure.note_disk_free(bytes, settings).map(Output::Notice)),
+            Input::DiskFree { bytes } => self.disk_free(bytes, outputs),
             Input::KeepRoomForMerges => pressure.disk.keep_room_for_merges(),
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
@@ -66,6 +67,17 @@ impl Node {
                 self.replicas.wake_all(Replica::prepare_to_stop);
             }
         }
+    }
+
+    /// Pins give their files up before the node refuses a write or lacks the room for a merge.
+    fn disk_free(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
+        let lacking = self.surroundings.pressure.disk_bytes_wanted(&self.surroundings.settings).saturating_sub(bytes);
+        let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(lacking, scope));
+
+        // The checkpoint thread closes those files in a moment. Until then the node needs room that is really free.
+        let Surroundings { pressure, settings, .. } = &mut self.surroundings;
+        let expected = bytes.saturating_add(freed.unwrap_or(0).min(bytes));
+        outputs.extend(pressure.note_disk_free(expected, settings).map(Output::Notice));
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output>) {
@@ -109,6 +121,7 @@ impl Node {
 
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         coordinator.tick(&mut shards, &mut cx);
+        self.if_snapshots_are_active(outputs, Snapshots::tick);
 
         self.surroundings.pressure.tick_full_log(&mut self.surroundings.outbox.batcher);
         self.upkeep.scrub(&self.replicas, &self.surroundings.pressure.disk, outputs);
@@ -146,6 +159,10 @@ impl Node {
             PeerMessage::StepAnswer { number, result } => {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
                 coordinator.step_answered(from, number, *result, &mut shards, &mut cx);
+            }
+            PeerMessage::Cut(message) => {
+                let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
+                snapshots.message(from, *message, &mut scope);
             }
 
             PeerMessage::Ping(ping) => {
@@ -279,8 +296,14 @@ impl Node {
         if let Operation::Backup(backup) = &request.operation
             && let (&BackupRequest::Step(cut, step), Some(_)) = (&**backup, self.replicas.get(request.shard))
         {
-            let cx = &mut self.surroundings.lend(outputs);
-            return self.backup_files.step(request.id, (request.shard, cut), step, &mut self.replicas, cx);
+            return self.backup_step(&request, cut, step, outputs);
+        }
+
+        // Only the opening of a snapshot needs a replica. Pins and tables belong to the node.
+        if let Operation::Snapshot(operation) = &request.operation
+            && (!matches!(**operation, SnapshotRequest::Open(..)) || self.replicas.get(request.shard).is_some())
+        {
+            return self.snapshot_request(&request, operation, outputs);
         }
 
         // A transaction with several hash tags may span shards, and the node of its primary shard coordinates it. At
@@ -294,6 +317,37 @@ impl Node {
             }
             _ => shards.submit(request, &mut cx),
         }
+    }
+
+    #[cold]
+    fn backup_step(&mut self, request: &Request, id: CutId, step: BackupStep, outputs: &mut Vec<Output>) {
+        if let (BackupStep::Hold { micros }, META_SHARD) = (step, request.shard)
+            && self.replicas.leading(META_SHARD).is_some_and(|meta| meta.awaits_cut_of(id))
+        {
+            let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
+            return snapshots.cut_for_backup(request.id, id, micros, &mut scope);
+        }
+        let cx = &mut self.surroundings.lend(outputs);
+        self.backup_files.step(request.id, (request.shard, id), step, &mut self.replicas, cx);
+    }
+
+    #[cold]
+    fn snapshot_request(&mut self, request: &Request, operation: &SnapshotRequest, outputs: &mut Vec<Output>) {
+        if matches!(operation, SnapshotRequest::Open(..)) && self.map().members.level < Level::SNAPSHOTS {
+            return outputs.push(Output::Reply { request: request.id, result: Err(self.lacks_level_for_snapshots()) });
+        }
+        let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
+        snapshots.request(request.id, request.shard, request.deadline, operation.clone(), &mut scope);
+    }
+
+    fn lacks_level_for_snapshots(&self) -> Error {
+        let needed = Level::SNAPSHOTS;
+        let lack = format!("snapshots need level {needed}, and the cluster is at level {}", self.map().members.level);
+        if self.levels.is_held(&self.replicas) || self.peers.check_level(needed, self.map()).is_err() {
+            return Error::invalid(format!("{lack}; upgrade all nodes, and end any hold with `kv upgrade finish`"));
+        }
+        let message = format!("{lack}; it rises when all nodes run, and a minute after the last was upgraded");
+        Error::not_applied(ErrorKind::NoQuorum, message).with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))
     }
 
     /// Refuses an operation for which the cluster is not ready, whichever shard it is for.
@@ -348,6 +402,7 @@ impl Node {
 
     fn fetched(&mut self, fetch: &Fetch, outputs: &mut Vec<Output>) {
         self.surroundings.outbox.fetches.end(fetch);
+        self.snapshots.fetched(fetch);
         // The replica that began the fetch may have been removed meanwhile, and replaced by another one of its shard.
         if self.replicas.get(fetch.shard).is_some_and(|replica| replica.id() == fetch.replica) {
             let cx = &mut self.surroundings.lend(outputs);
@@ -356,6 +411,10 @@ impl Node {
     }
 
     fn checkpoint_event(&mut self, event: CheckpointEvent, outputs: &mut Vec<Output>) {
+        if matches!(event, CheckpointEvent::Inserted { .. }) {
+            self.snapshots.note_checkpoint();
+        }
+
         let replicas = &mut self.replicas;
         let cx = &mut self.surroundings.lend(outputs);
         let replica = match &event {
@@ -394,6 +453,7 @@ impl Node {
             }
 
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
+            CheckpointEvent::Unpinned { first } => return self.snapshots.unpinned(*first),
             CheckpointEvent::MergeRoom { bytes } => return self.surroundings.pressure.disk.note_merge_bytes(*bytes),
             // The shell stops the process; nothing may be done on the strength of this disk any more.
             CheckpointEvent::DiskFailed { .. } => return,

@@ -17,6 +17,7 @@
 //! - [`members`]: peers, the map, users, replicas that come and go, repair and planning.
 //! - [`splits`]: this node's steps in the split of a shard.
 //! - [`local_shards`] and [`coordinator`]: requests, and transactions over shards.
+//! - [`snapshots`]: cuts, pins, and reads at one moment.
 //!
 //! [`recovery`] stands apart: it works on the directories of nodes that do not run.
 //!
@@ -34,6 +35,7 @@ mod open;
 mod peer_watch;
 pub mod recovery;
 mod replicas;
+mod snapshots;
 mod splits;
 mod status;
 mod surroundings;
@@ -53,6 +55,7 @@ use self::{
         snapshot_sender::SnapshotSender,
         upkeep::{self, Upkeep},
     },
+    snapshots::{Loopback, Scope, Snapshots},
     splits::{SplitScope, Splits},
     surroundings::Surroundings,
 };
@@ -60,6 +63,7 @@ pub use self::{
     first_start::{OpenLogError, open_log},
     members::{planning::PlannerStatus, repair::RepairHold, setting_sync::SettingSync},
     open::{OpenError, Opening},
+    snapshots::SnapshotStatus,
     status::NodeStatus,
     surroundings::clock::STEADY_STEP_MICROS_MAX,
 };
@@ -98,6 +102,8 @@ pub struct Node {
     planning: Planning,
     splits: Splits,
     coordinator: Coordinator,
+    snapshots: Snapshots,
+    loopback: Loopback,
 }
 
 impl Node {
@@ -129,8 +135,10 @@ impl Node {
         }
 
         // The rounds leave after the last pass, when every shard has added its claim.
+        self.if_snapshots_are_active(outputs, Snapshots::before_pass);
         self.advance_replicas(outputs);
         self.go_on_with_replies(first_output, outputs);
+        self.if_snapshots_are_active(outputs, Snapshots::after_pass);
         self.surroundings.outbox.rounds.emit(outputs);
 
         if self.surroundings.budget.has_applied(&self.surroundings.settings) {
@@ -144,6 +152,9 @@ impl Node {
             self.replicas.checkpoint_touched(&mut self.surroundings.lend(outputs));
         }
         self.follow_meta(outputs);
+        if let Some(pinned_bytes) = self.if_snapshots_are_active(outputs, Snapshots::give_way) {
+            self.surroundings.pressure.note_pinned_bytes(pinned_bytes);
+        }
 
         // The level is required first: the block may hold entries that older builds must not be sent.
         self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
@@ -228,6 +239,25 @@ impl Node {
     ) -> (&'a mut Coordinator, LocalShards<'a>, Context<'a>) {
         let shards = LocalShards { replicas: &mut self.replicas, peers: &self.peers, map_sync: &mut self.map_sync };
         (&mut self.coordinator, shards, self.surroundings.lend(outputs))
+    }
+
+    /// The snapshots, and what they borrow.
+    fn lend_to_snapshots<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Snapshots, Scope<'a>) {
+        let Self { snapshots, replicas, peers, loopback, surroundings, .. } = self;
+        (snapshots, Scope { replicas, peers, loopback, cx: surroundings.lend(outputs) })
+    }
+
+    /// Runs `work`, unless the node has nothing to do for any snapshot.
+    #[inline]
+    fn if_snapshots_are_active<T>(
+        &mut self,
+        outputs: &mut Vec<Output>,
+        work: impl FnOnce(&mut Snapshots, &mut Scope<'_>) -> T,
+    ) -> Option<T> {
+        self.snapshots.is_active().then(|| {
+            let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
+            work(snapshots, &mut scope)
+        })
     }
 
     /// The splits, and what they borrow.

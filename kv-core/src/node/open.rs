@@ -10,6 +10,7 @@ use super::{
         repair::Repair, setting_sync::SettingSync, user_sync::UserSync,
     },
     replicas::{Replicas, backup_files::BackupFiles, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
+    snapshots::{Loopback, Snapshots},
     splits::Splits,
     surroundings::{Surroundings, clock::Clock},
 };
@@ -147,6 +148,8 @@ impl Node {
             planning: Planning::new(&record),
             splits: Splits::default(),
             coordinator: Coordinator::default(),
+            snapshots: Snapshots::default(),
+            loopback: Loopback::new(),
         };
 
         start_replicas(&campaigning, &mut opened.replicas, &mut opened.surroundings.lend(outputs));

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Node, SettingSync, members::planning::PlannerStatus, surroundings::Surroundings};
+use super::{Node, SettingSync, SnapshotStatus, members::planning::PlannerStatus, surroundings::Surroundings};
 use crate::{
     membership::placement::Tolerance,
     model::{
@@ -113,6 +113,12 @@ impl Node {
         }
     }
 
+    /// The snapshots that it coordinates, and the pins that it keeps.
+    #[must_use]
+    pub fn snapshot_status(&self) -> SnapshotStatus {
+        self.snapshots.status()
+    }
+
     /// One replica as it stands.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
@@ -161,7 +167,10 @@ impl Node {
     /// without.
     #[must_use]
     pub fn has_more(&self) -> bool {
-        self.replicas.has_unfinished() || self.coordinator.has_replies()
+        self.replicas.has_unfinished()
+            || self.coordinator.has_replies()
+            || self.snapshots.has_more()
+            || !self.loopback.is_empty()
     }
 
     /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its

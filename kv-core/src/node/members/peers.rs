@@ -92,7 +92,8 @@ impl Peers {
         if map.members.level >= Level::NEWEST { Ok(()) } else { self.check_level(operation.level(), map) }
     }
 
-    fn check_level(&self, needed: Level, map: &ShardMap) -> Result<(), Error> {
+    /// The same for anything that needs this level.
+    pub(crate) fn check_level(&self, needed: Level, map: &ShardMap) -> Result<(), Error> {
         if needed <= map.members.level {
             return Ok(());
         }

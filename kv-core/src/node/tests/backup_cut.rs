@@ -3,7 +3,10 @@
 use super::*;
 use crate::{
     checkpoint::job::Manifest,
-    model::backup::{BackupAnswer, BackupRequest, BackupStep, CutId, HOLD_MICROS_MAX},
+    model::{
+        backup::{BackupAnswer, BackupRequest, BackupStep, CutId, HOLD_MICROS_MAX},
+        level::Level,
+    },
     routing::backup_cut::Cut,
 };
 
@@ -24,6 +27,12 @@ struct Operator {
 impl Operator {
     fn new() -> Self {
         Self { cluster: Cluster::start(1, 6, &Settings::default()), delay: |_| 0, checkpoint_seconds: 1, seconds: 0 }
+    }
+
+    /// The same below the level at which the nodes run the cut, so that the operator's steps hold the writes.
+    fn with_delay(delay: fn(BackupStep) -> u64) -> Self {
+        let settings = Settings { level: Level::FOURTH, ..Settings::default() };
+        Self { cluster: Cluster::start(1, 6, &settings), delay, ..Self::new() }
     }
 
     fn with_slow_disk(checkpoint_seconds: u64) -> Self {
@@ -107,13 +116,13 @@ fn a_cut_fails_when_no_checkpoint_ends_and_the_next_one_waits_for_those_that_it_
 
 #[test]
 fn the_hold_fits_the_round_trip() {
-    let mut operator = Operator { delay: |_| 1, ..Operator::new() };
+    let mut operator = Operator::with_delay(|_| 1);
     operator.run(&mut operator.begin(), 1).unwrap();
 }
 
 #[test]
 fn a_hold_that_runs_out_is_lengthened_up_to_its_bound() {
-    let mut operator = Operator { delay: |step| if step == BackupStep::Mark { 2 } else { 0 }, ..Operator::new() };
+    let mut operator = Operator::with_delay(|step| if step == BackupStep::Mark { 2 } else { 0 });
     let mut first = operator.begin();
     operator.run(&mut first, 1).unwrap_err();
     assert!(first.may_hold_longer());
@@ -127,4 +136,11 @@ fn a_hold_that_runs_out_is_lengthened_up_to_its_bound() {
     operator.run(&mut longest, 4).unwrap_err();
     assert_eq!(longest.held_micros(), HOLD_MICROS_MAX);
     assert!(!longest.may_hold_longer());
+}
+
+#[test]
+fn a_cut_that_the_nodes_run_needs_no_quick_operator() {
+    let delay = |step| if step == BackupStep::Mark { HOLD_MICROS_MAX / SECOND + 1 } else { 0 };
+    let mut operator = Operator { delay, ..Operator::new() };
+    operator.run(&mut operator.begin(), 1).unwrap();
 }

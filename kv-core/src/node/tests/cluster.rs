@@ -10,7 +10,7 @@ use std::{
 use super::*;
 use crate::{
     model::level::Level,
-    storage::disk::{NotRead, StateStore},
+    storage::disk::{NotRead, Replaced, StateStore},
     testing::{Hooks, Inboxes, LockStep, MemoryTrees},
     turn::io::Fetch,
 };
@@ -25,6 +25,8 @@ pub(super) struct Memory {
     pub(super) is_cold: Rc<Cell<bool>>,
     /// Lookups of keys that would have waited for the disk.
     pub(super) waits: Rc<Cell<usize>>,
+    /// The replaced files that pins are said to keep.
+    pub(super) replaced: Rc<Cell<Replaced>>,
 }
 
 impl StateStore for Memory {
@@ -50,6 +52,18 @@ impl StateStore for Memory {
 
     fn write(&self, tree: ReplicaId, changes: &[crate::storage::disk::Change<'_>]) -> Result<(), StoreError> {
         self.trees.write(tree, changes)
+    }
+
+    fn pin(&self, tree: ReplicaId, pin: ReplicaId) -> Result<(), StoreError> {
+        self.trees.pin(tree, pin)
+    }
+
+    fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
+        if pins.is_empty() { Replaced::default() } else { self.replaced.get() }
+    }
+
+    fn replaced_files_max(&self) -> u64 {
+        100
     }
 
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {

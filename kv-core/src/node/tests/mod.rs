@@ -50,6 +50,7 @@ mod probes;
 mod quiescence;
 mod rounds;
 mod sessions;
+mod snapshots;
 mod step_sender;
 mod stopping;
 mod timeouts;

@@ -1,0 +1,194 @@
+//! The queue of a coordinator: it runs one attempt at a time, first for a backup, and then for all readers together.
+//!
+//! Invariant: a caller shares a cut only if it has come before the cut's first `Hold` left. The moment of an earlier
+//! cut may lie before a write that the caller has seen.
+
+use super::{
+    attempt::{Attempt, HoldLimit, Stage},
+    scope::{Caller, INTERVAL_MICROS, Scope, distinct},
+    tables::Tables,
+};
+use crate::{
+    model::{
+        backup::{BackupAnswer, CutId, HOLD_MICROS_MIN},
+        error::{Error, ErrorKind},
+        snapshot::CutName,
+        types::{NodeId, RequestId, Time},
+    },
+    turn::{
+        io::Answer,
+        message::{CutPurpose, CutRefusal, CutStep},
+    },
+};
+
+/// A caller that has waited for so many microseconds hears of the next failure. So it can name the cause when its
+/// deadline passes.
+const QUIET_MICROS: u64 = 1_000_000;
+/// So many doublings take the shortest hold to the longest.
+const DOUBLINGS_MAX: u32 = 6;
+
+#[derive(Default)]
+pub(super) struct Cuts {
+    /// The readers that wait for the next `Hold`.
+    waiting: Vec<Caller>,
+    /// The readers that share the attempt.
+    sharing: Vec<Caller>,
+    waiting_backup: Option<Backup>,
+    /// The backup that the attempt is for.
+    running_backup: Option<Backup>,
+    /// The last backup that has asked for a cut. With a second cut, its marks could be of two moments.
+    last_backup: Option<CutId>,
+    attempt: Option<Attempt>,
+    /// No attempt begins before this time.
+    next_at: Time,
+    /// No attempt for readers begins before this time, since a node rests.
+    rested_at: Time,
+    /// The number of times that recent lapses double the hold.
+    doublings: u32,
+}
+
+/// The `Hold` of a backup's client.
+struct Backup {
+    request: RequestId,
+    id: CutId,
+    hold_micros: u64,
+    since: Time,
+}
+
+impl Cuts {
+    pub(super) fn queue(&mut self, caller: Caller) {
+        self.waiting.push(caller);
+    }
+
+    pub(super) fn queue_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut Scope<'_>) {
+        if self.last_backup.replace(id) == Some(id) {
+            return scope
+                .cx
+                .reply(request, Err(Error::not_applied(ErrorKind::NoQuorum, "this backup has had its cut")));
+        }
+        let backup = Backup { request, id, hold_micros: micros.max(HOLD_MICROS_MIN), since: scope.now() };
+        if let Some(older) = self.waiting_backup.replace(backup) {
+            scope.cx.reply(older.request, Err(Error::not_applied(ErrorKind::NoQuorum, "another backup has begun")));
+        }
+    }
+
+    pub(super) fn callers(&self) -> impl Iterator<Item = &Caller> {
+        self.waiting.iter().chain(&self.sharing)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.attempt.is_none() && self.waiting.is_empty() && self.waiting_backup.is_none()
+    }
+
+    pub(super) fn begin_if_due(&mut self, scope: &mut Scope<'_>) {
+        let now = scope.now();
+        if self.attempt.is_some() || now < self.next_at {
+            return;
+        }
+
+        self.running_backup = self.waiting_backup.take();
+        let limit = match &self.running_backup {
+            Some(backup) => HoldLimit::AtLeast(backup.hold_micros),
+            None if self.waiting.is_empty() || now < self.rested_at => return,
+            None => HoldLimit::Doubled(self.doublings),
+        };
+        self.next_at = now.plus_micros(INTERVAL_MICROS);
+        self.attempt = Some(Attempt::begin(self.purpose(), limit, scope));
+    }
+
+    fn purpose(&self) -> CutPurpose {
+        match &self.running_backup {
+            Some(backup) => CutPurpose::Backup(backup.id),
+            None => CutPurpose::Snapshots(distinct(self.callers().map(|caller| caller.user))),
+        }
+    }
+
+    /// Takes a node's answer to a step.
+    pub(super) fn answered(
+        &mut self,
+        cut: CutName,
+        from: NodeId,
+        answer: CutStep,
+        tables: &mut Tables,
+        scope: &mut Scope<'_>,
+    ) {
+        let Some(mut attempt) = self.attempt.take_if(|attempt| attempt.name == cut) else { return };
+        match attempt.take(from, answer, scope) {
+            Ok(false) => self.attempt = Some(attempt),
+            Ok(true) => self.go_on(attempt, tables, scope),
+            Err(refusal) => self.fail(&attempt, refusal, scope),
+        }
+    }
+
+    /// Goes on from a stage that is complete.
+    fn go_on(&mut self, mut attempt: Attempt, tables: &mut Tables, scope: &mut Scope<'_>) {
+        match attempt.stage {
+            Stage::Ready => {
+                if self.running_backup.is_none() {
+                    self.sharing = std::mem::take(&mut self.waiting);
+                }
+                attempt.hold(self.purpose(), scope);
+            }
+            Stage::Hold => {
+                attempt.release(scope);
+                if let Some(backup) = self.running_backup.take() {
+                    return scope.cx.reply(backup.request, Ok(Answer::Backup(Box::new(BackupAnswer::Done))));
+                }
+            }
+            Stage::Release => {
+                let needed: Vec<_> = self.sharing.iter().map(|caller| caller.range.arc()).collect();
+                if let Err(refusal) = attempt.settle(&needed, scope) {
+                    return self.fail(&attempt, refusal, scope);
+                }
+            }
+            Stage::Settle => {
+                point!(CutShared if self.sharing.len() > 1);
+                self.doublings = self.doublings.saturating_sub(1);
+                return tables.open(attempt.name, attempt.parts(), std::mem::take(&mut self.sharing), scope);
+            }
+        }
+        self.attempt = Some(attempt);
+    }
+
+    fn fail(&mut self, attempt: &Attempt, refusal: CutRefusal, scope: &mut Scope<'_>) {
+        attempt.abandon(scope);
+        let now = scope.now();
+        let has_waited = |since: Time| now.micros_since(since) >= QUIET_MICROS;
+
+        // A leader appends one mark for a backup, so only the client can repeat an attempt that has sent `Hold`.
+        if let Some(backup) = self.running_backup.take() {
+            if attempt.stage == Stage::Ready && !has_waited(backup.since) && self.waiting_backup.is_none() {
+                self.waiting_backup = Some(backup);
+            } else {
+                scope.refuse(backup.request, refusal);
+            }
+            return;
+        }
+
+        match refusal {
+            CutRefusal::Lapsed => self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX),
+            CutRefusal::Resting(micros) => self.rested_at = now.plus_micros(micros.min(QUIET_MICROS)),
+            _ => {}
+        }
+
+        // A node has judged its room only for the users that `Ready` has named. It may make room for another.
+        let has_no_room = |caller: &Caller| refusal == CutRefusal::NoRoom && caller.since <= attempt.began;
+        self.waiting.append(&mut self.sharing);
+        for caller in self.waiting.extract_if(.., |caller| has_waited(caller.since) || has_no_room(caller)) {
+            scope.refuse(caller.request, refusal);
+        }
+    }
+
+    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+        if let Some(refusal) = self.attempt.as_ref().and_then(|attempt| attempt.overdue(scope))
+            && let Some(attempt) = self.attempt.take()
+        {
+            self.fail(&attempt, refusal, scope);
+        }
+
+        let now = scope.now();
+        for callers in [&mut self.waiting, &mut self.sharing] {
+            callers.extract_if(.., |caller| caller.deadline <= now).for_each(|caller| scope.time_out(caller.request));
+        }
+    }
+}

@@ -1,0 +1,234 @@
+//! Takes the leaders of a node through the steps of one cut at a time.
+//!
+//! Invariant: after a hold for readers, even a failed one, the node grants none for [`REST_FACTOR`] times as long.
+//! The node sees to that itself, whatever coordinators ask.
+
+use super::{
+    attempt::{PIN_PATIENCE, READER_HOLD_MICROS_MAX},
+    pins::Pins,
+    scope::{REST_FACTOR, Scope},
+};
+use crate::{
+    model::{
+        backup::HOLD_MICROS_MAX,
+        snapshot::{CutName, Loss},
+        types::{ShardId, Time},
+    },
+    turn::{
+        io::Notice,
+        message::{CutPurpose, CutRefusal, CutStep},
+    },
+};
+
+#[derive(Default)]
+pub(super) struct Holds {
+    current: Option<Hold>,
+    /// The last cut that has sent `Hold`. A repetition of that message is ignored.
+    last: Option<CutName>,
+    /// The end of the rest.
+    rested_at: Time,
+}
+
+struct Hold {
+    cut: CutName,
+    purpose: CutPurpose,
+    ticket: u64,
+    /// The leaders that have not finished their part.
+    shards: Vec<ShardId>,
+    stage: Stage,
+    /// The end of the stage.
+    due: Time,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Writes have waited since this time.
+    Holding(Time),
+    /// Writes go on. The cut can still succeed if none comes.
+    Lapsed,
+    /// The leaders make their pins and proofs.
+    Released,
+}
+
+impl Holds {
+    pub(super) fn is_idle(&self) -> bool {
+        self.current.is_none()
+    }
+
+    /// Tells the coordinator which leaders can take part.
+    pub(super) fn ready(&self, cut: CutName, purpose: &CutPurpose, pins: &mut Pins, scope: &mut Scope<'_>) {
+        let leaders: Vec<_> = scope.replicas.iter().filter_map(|own| own.ready_for_cut(purpose.backup())).collect();
+        let shards: Vec<_> = leaders.iter().map(|leader| leader.shard).collect();
+        if let CutPurpose::Snapshots(users) = purpose
+            && !shards.is_empty()
+            && let Err(refusal) = self.check_rested(scope.now()).and_then(|()| pins.make_room(users, &shards, scope))
+        {
+            return scope.report(cut, CutStep::Refused(refusal));
+        }
+
+        // Quiescent replicas wake now, while no write waits for that.
+        for shard in shards {
+            let _awake = scope.replicas.get_mut(shard);
+        }
+        scope.report(cut, CutStep::Leaders(leaders));
+    }
+
+    fn check_rested(&self, now: Time) -> Result<(), CutRefusal> {
+        let is_holding = self.current.as_ref().is_some_and(|hold| matches!(hold.stage, Stage::Holding(_)));
+        if is_holding || now < self.rested_at {
+            point!(CutWaitedForARest);
+            return Err(CutRefusal::Resting(self.rested_at.micros_since(now)));
+        }
+        Ok(())
+    }
+
+    /// Has these leaders hold their writes, for at most so many microseconds.
+    pub(super) fn hold(
+        &mut self,
+        cut: CutName,
+        purpose: CutPurpose,
+        shards: Vec<ShardId>,
+        micros: u64,
+        pins: &mut Pins,
+        scope: &mut Scope<'_>,
+    ) {
+        let now = scope.now();
+        let backup = purpose.backup();
+        if self.last.replace(cut) == Some(cut) || pins.has(cut) {
+            return;
+        }
+        if backup.is_none()
+            && let Err(refusal) = self.check_rested(now)
+        {
+            return scope.report(cut, CutStep::Refused(refusal));
+        }
+
+        // An earlier cut is still here if its end was lost, or if the meta shard has a new leader.
+        self.fail(CutRefusal::NoLeader, pins, scope);
+
+        let Scope { replicas, cx, .. } = scope;
+        let holds =
+            |shard: &ShardId| replicas.work_on(*shard, cx, |replica, cx| replica.hold(backup, cx)) == Some(true);
+        let do_all_hold = !shards.is_empty() && shards.is_sorted_by(|a, b| a < b) && shards.iter().all(holds);
+
+        let ticket = scope.cx.unique.next_number();
+        let micros_max = if backup.is_some() { HOLD_MICROS_MAX } else { READER_HOLD_MICROS_MAX };
+        let due = now.plus_micros(micros.min(micros_max));
+        self.current = Some(Hold { cut, purpose, ticket, shards, stage: Stage::Holding(now), due });
+        if do_all_hold {
+            scope.report(cut, CutStep::Held(ticket));
+        } else {
+            self.fail(CutRefusal::NoLeader, pins, scope);
+        }
+    }
+
+    /// Lets a hold lapse, or gives a cut up, if its time is over or its coordinator is lost.
+    pub(super) fn check_time(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
+        let is_over = |hold: &&Hold| hold.due <= scope.now() || scope.cx.health.is_lost(hold.cut.coordinator);
+        match self.current.as_ref().filter(is_over).map(|hold| hold.stage) {
+            Some(Stage::Holding(_)) => {
+                point!(HoldLapsed);
+                self.stop_holding(scope);
+            }
+            Some(Stage::Lapsed | Stage::Released) => self.fail(CutRefusal::Silent, pins, scope),
+            None => {}
+        }
+    }
+
+    fn stop_holding(&mut self, scope: &mut Scope<'_>) {
+        let Some(hold) = &mut self.current else { return };
+        let Stage::Holding(since) = hold.stage else { return };
+        for shard in &hold.shards {
+            scope.replicas.work_on(*shard, &mut scope.cx, |replica, _| replica.stop_holding());
+        }
+
+        // A node that runs notices a lapse within a tick. Any further time is its own pause, and no reader's doing.
+        let now = scope.now();
+        let micros = now.min(hold.due.plus_micros(scope.cx.settings.tick_micros)).micros_since(since);
+        let is_for_backup = hold.purpose.backup().is_some();
+        scope.cx.notice(Notice::WritesHeld { micros, is_for_backup });
+        if !is_for_backup {
+            self.rested_at = self.rested_at.max(now.plus_micros(REST_FACTOR * micros));
+        }
+
+        hold.stage = Stage::Lapsed;
+        hold.due = now.plus_micros(scope.patience_micros());
+    }
+
+    /// The moment of the cut has passed.
+    pub(super) fn release(&mut self, cut: CutName, ticket: u64, pins: &mut Pins, scope: &mut Scope<'_>) {
+        let is_awaited = |hold: &Hold| (hold.cut, hold.ticket) == (cut, ticket) && hold.stage != Stage::Released;
+        if self.current.as_ref().is_some_and(is_awaited) {
+            self.stop_holding(scope);
+            self.release_leaders(pins, scope).unwrap_or_else(|refusal| self.fail(refusal, pins, scope));
+        }
+    }
+
+    fn release_leaders(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+        let Some(hold) = &mut self.current else { return Ok(()) };
+        hold.stage = Stage::Released;
+        hold.due = scope.now().plus_micros(PIN_PATIENCE * scope.patience_micros());
+
+        // The copies that pins make hold up writers too.
+        if let CutPurpose::Snapshots(users) = &hold.purpose {
+            let copy_micros = pins.admit(hold.cut, users.clone(), &hold.shards, scope)?;
+            self.rested_at = self.rested_at.max(scope.now()).plus_micros(REST_FACTOR * copy_micros);
+        }
+        for shard in &hold.shards {
+            let released = scope.replicas.work_on(*shard, &mut scope.cx, |replica, cx| replica.release_hold(cx));
+            released.unwrap_or(Err(CutRefusal::NoLeader))?;
+        }
+
+        self.current.take_if(|hold| hold.purpose.backup().is_some());
+        Ok(())
+    }
+
+    /// Collects the pins, and reports them once all leaders are proven.
+    pub(super) fn collect(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
+        self.try_to_collect(pins, scope).unwrap_or_else(|refusal| self.fail(refusal, pins, scope));
+    }
+
+    fn try_to_collect(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+        let Some(hold) = self.current.as_mut().filter(|hold| hold.stage == Stage::Released) else { return Ok(()) };
+        let mut unproven = Vec::new();
+        for &shard in &hold.shards {
+            let replica = scope.replicas.get_mut(shard).ok_or(CutRefusal::NoLeader)?;
+            let is_proven = replica.is_cut_proven()?;
+            if let Some((origin, pin)) = replica.take_pin() {
+                pins.add(hold.cut, shard, origin, pin, scope);
+            }
+            if is_proven {
+                scope.replicas.work_on(shard, &mut scope.cx, |replica, cx| replica.end_cut(cx));
+            } else {
+                unproven.push(shard);
+            }
+        }
+
+        // A leader that could not pin its state leaves a gap in the ring, which the coordinator finds.
+        hold.shards = unproven;
+        if hold.shards.is_empty() {
+            let report = pins.report(hold.cut, scope.cx.node)?;
+            scope.report(hold.cut, CutStep::Pinned(report));
+            self.current = None;
+        }
+        Ok(())
+    }
+
+    /// Gives the current cut up, and tells its coordinator.
+    fn fail(&mut self, refusal: CutRefusal, pins: &mut Pins, scope: &mut Scope<'_>) {
+        let Some(cut) = self.current.as_ref().map(|hold| hold.cut) else { return };
+        self.end(cut, scope);
+        pins.remove(cut, Loss::Unknown, scope);
+        scope.report(cut, CutStep::Refused(refusal));
+    }
+
+    /// Ends this cut, if it is the current one.
+    pub(super) fn end(&mut self, cut: CutName, scope: &mut Scope<'_>) {
+        if self.current.as_ref().is_some_and(|hold| hold.cut == cut) {
+            self.stop_holding(scope);
+            for shard in self.current.take().into_iter().flat_map(|hold| hold.shards) {
+                scope.replicas.work_on(shard, &mut scope.cx, |replica, cx| replica.end_cut(cx));
+            }
+        }
+    }
+}

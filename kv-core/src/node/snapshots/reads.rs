@@ -1,0 +1,191 @@
+//! Gets and pages from pins. They share each turn's budget with plain scans, and leave the disk to fetches as those do.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{pins::Pins, scope::Scope};
+use crate::{
+    model::{
+        error::{Error, RETRY_SOON_MS},
+        range::KeyRange,
+        ring,
+        snapshot::{CutName, Loss, SnapshotAnswer, outside_the_range},
+        types::{Key, RequestId, Time},
+    },
+    routing::scan::PageRequest,
+    state::{Tree, memtable::tables::RECORD_COST_BYTES, pin::Pin},
+    storage::disk::StoreError,
+    turn::{
+        fetch::{Fetch, FetchNumber, KEY_MISSES_MAX, MISS_COST_BYTES, Purpose, SPAN_MISSES_MAX, too_many_fetches},
+        io::Answer,
+    },
+};
+
+/// Most reads that wait at a node. A further one is refused as overloaded.
+const READS_MAX: usize = 16_384;
+
+#[derive(Default)]
+pub(super) struct PinReads {
+    /// Those that wait only for their turn, oldest first.
+    queue: VecDeque<PinRead>,
+    /// Those that wait for a fetch.
+    cold: BTreeMap<FetchNumber, PinRead>,
+}
+
+struct PinRead {
+    request: RequestId,
+    deadline: Time,
+    cut: CutName,
+    target: Target,
+    /// How often its present lookup has missed.
+    misses: u8,
+}
+
+pub(super) enum Target {
+    Key(Key),
+    Page(PageRequest),
+}
+
+/// The result of one piece of work for a read.
+enum Progress {
+    Done(Result<Answer, Error>),
+    /// The pin is not ready for the read yet.
+    Prepared,
+    Missed(FetchNumber),
+}
+
+impl PinReads {
+    pub(super) fn queue(
+        &mut self,
+        request: RequestId,
+        deadline: Time,
+        cut: CutName,
+        target: Target,
+    ) -> Result<(), Error> {
+        if self.queue.len() + self.cold.len() >= READS_MAX {
+            return Err(Error::overloaded("too many reads of snapshots wait at this node", RETRY_SOON_MS));
+        }
+        self.queue.push_back(PinRead { request, deadline, cut, target, misses: 0 });
+        Ok(())
+    }
+
+    /// A read whose fetch has ended comes first, while its bytes are in memory.
+    pub(super) fn fetched(&mut self, fetch: &Fetch) {
+        if let Purpose::Read(number) = fetch.purpose
+            && let Some(read) = self.cold.remove(&number)
+        {
+            self.queue.push_front(read);
+        }
+    }
+
+    pub(super) fn has_more(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.queue.is_empty() && self.cold.is_empty()
+    }
+
+    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+        let mut has_time = |read: &PinRead| {
+            let has_time = scope.now() < read.deadline;
+            if !has_time {
+                scope.time_out(read.request);
+            }
+            has_time
+        };
+        self.queue.retain(&mut has_time);
+        self.cold.retain(|_, read| has_time(read));
+    }
+
+    /// Answers reads as far as the turn's budget allows.
+    pub(super) fn answer(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
+        // Plain scans come first, and may use up the budget of every turn.
+        scope.cx.budget.allow_one_scan();
+
+        while scope.cx.budget.may_scan()
+            && let Some(mut read) = self.queue.pop_front()
+        {
+            scope.cx.budget.take_scan_bytes(RECORD_COST_BYTES);
+            match read.work(pins, scope) {
+                Ok(Progress::Done(result)) => scope.cx.reply(read.request, result),
+                Ok(Progress::Prepared) => self.queue.push_front(read),
+                Ok(Progress::Missed(number)) => _ = self.cold.insert(number, read),
+                Err(loss) => {
+                    if loss != Loss::Unknown && pins.has(read.cut) {
+                        pins.lose(read.cut, loss, scope);
+                    }
+                    scope.answer(read.request, SnapshotAnswer::Lost(loss));
+                }
+            }
+        }
+    }
+}
+
+impl PinRead {
+    fn work(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<Progress, Loss> {
+        let (position, keys) = match &self.target {
+            Target::Key(key) => (ring::position(key.as_bytes()), KeyRange::key(key)),
+            Target::Page(page) => (page.arc.first, page.scan.range.clone()),
+        };
+        let Some(pinned) = pins.find(self.cut, position)?.filter(|pinned| !pinned.pin.is_in_doubt(&keys)) else {
+            return Ok(Progress::Done(Err(outside_the_range())));
+        };
+        pinned.live_state(scope.replicas)?;
+
+        let Scope { replicas, cx, .. } = scope;
+        let pin = &mut pinned.pin;
+        let is_page = matches!(self.target, Target::Page(_)) && !pin.has_locks_to_write();
+        if is_page && !pin.is_ordered() {
+            // The replica sorts along, or each further snapshot would sort the same records again.
+            cx.budget.allow_one_scan();
+            replicas.work_on(pinned.shard, cx, |replica, cx| replica.order(*cx.budget.scan_bytes_mut()));
+            pin.order(cx.budget.scan_bytes_mut());
+            return Ok(Progress::Prepared);
+        }
+
+        let misses_max = if is_page { SPAN_MISSES_MAX } else { KEY_MISSES_MAX };
+        let may_wait = self.misses >= misses_max && cx.budget.take_wait_of_read();
+        let looked_up = Tree::attempt(cx.store, pin.tree(), may_wait, |tree| self.target.look_up(pin, tree));
+
+        // A damaged file ends only the snapshot. If the replica has that file too, its own reads or its scrub find it.
+        match looked_up.map_err(|_| Loss::Replica)? {
+            Ok((progress, cost)) => {
+                self.misses = 0;
+                cx.budget.take_scan_bytes(cost);
+                Ok(progress)
+            }
+            Err(miss) => {
+                point!(PinWaitedForAFetch);
+                self.misses = self.misses.saturating_add(1);
+                cx.budget.take_scan_bytes(MISS_COST_BYTES.max(miss.record_bytes));
+                let Some(number) = cx.outbox.fetches.begin() else {
+                    return Ok(Progress::Done(Err(too_many_fetches())));
+                };
+                cx.fetch(pinned.shard, pin.tree(), miss.lookup, Purpose::Read(number));
+                Ok(Progress::Missed(number))
+            }
+        }
+    }
+}
+
+impl Target {
+    /// Does the next lookup that the read needs, and also returns the bytes of work.
+    fn look_up(&self, pin: &mut Pin, tree: &Tree<'_>) -> Result<(Progress, usize), StoreError> {
+        if pin.has_locks_to_write() {
+            return Ok((Progress::Prepared, pin.write_next_lock(tree)?));
+        }
+
+        let (answer, cost) = match self {
+            Self::Key(key) => {
+                let entry = pin.get(tree, key)?;
+                let cost = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
+                (Answer::Got { entry, revision: pin.revision, age_micros: None }, cost)
+            }
+            Self::Page(request) => {
+                let (page, cost) = pin.page(tree, request)?;
+                (Answer::Page(Box::new(page)), cost)
+            }
+        };
+        Ok((Progress::Done(Ok(answer)), cost))
+    }
+}

@@ -1,0 +1,167 @@
+//! Snapshots of a range within one hash tag. The tag's leader pins its state where it would answer a linearizable page,
+//! and no write waits.
+//!
+//! That fails while a transaction over shards has a write locked in the range, since only another shard knows its fate.
+
+use std::collections::BTreeMap;
+
+use super::{
+    pins::Pins,
+    scope::{Caller, INTERVAL_MICROS, REST_FACTOR, Scope, distinct},
+    tables::Tables,
+};
+use crate::{
+    model::{
+        snapshot::{Loss, SnapshotAnswer, SnapshotPart},
+        types::{ShardId, Time},
+    },
+    replica::{cut::Origin, requests::Proof},
+    turn::message::CutRefusal,
+};
+
+/// A caller waits for so many microseconds for a state without such a lock. Then it needs a cut.
+const LOCKED_MICROS_MAX: u64 = 20_000;
+
+#[derive(Default)]
+pub(super) struct SingleShard {
+    /// In the order of their arrival.
+    waiting: Vec<Waiting>,
+    /// The shards that were pinned lately, each with the time from which it may be pinned again.
+    next_at: BTreeMap<ShardId, Time>,
+    /// No shard is pinned before this time, so that the copies leave the node to writers.
+    rested_at: Time,
+}
+
+struct Waiting {
+    caller: Caller,
+    shard: ShardId,
+    origin: Origin,
+    proof: Proof,
+    locked_since: Option<Time>,
+}
+
+impl SingleShard {
+    /// Takes a caller for a shard that leads here.
+    pub(super) fn queue(&mut self, caller: Caller, shard: ShardId, scope: &mut Scope<'_>) {
+        let arc = caller.range.arc();
+        let Some(replica) = scope.replicas.get_mut(shard).filter(|_| arc.first == arc.last) else {
+            return scope.answer(caller.request, SnapshotAnswer::NeedsCut);
+        };
+        let proof = replica.ask_for_proof();
+        self.waiting.push(Waiting { caller, shard, origin: replica.origin(), proof, locked_since: None });
+        scope.replicas.touch(shard);
+    }
+
+    pub(super) fn callers(&self) -> impl Iterator<Item = &Caller> {
+        self.waiting.iter().map(|waiting| &waiting.caller)
+    }
+
+    /// Pins the shards whose callers can have their snapshots now. The callers of one shard share the pin.
+    pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut Tables, scope: &mut Scope<'_>) {
+        let now = scope.now();
+        self.next_at.retain(|_, next_at| now < *next_at);
+        if now < self.rested_at {
+            return;
+        }
+
+        let mut ready: Vec<(ShardId, Vec<Waiting>)> = Vec::new();
+        for mut waiting in std::mem::take(&mut self.waiting) {
+            let is_resting = self.next_at.contains_key(&waiting.shard);
+            match if is_resting { Progress::Waits } else { waiting.check(scope) } {
+                Progress::Answered => {}
+                Progress::Waits => self.waiting.push(waiting),
+                Progress::Ready => match ready.iter_mut().find(|(shard, _)| *shard == waiting.shard) {
+                    Some((_, others)) => others.push(waiting),
+                    None => ready.push((waiting.shard, vec![waiting])),
+                },
+            }
+        }
+
+        // Small pins go together, or each would wait for another turn.
+        for (shard, group) in ready {
+            if self.rested_at < now.plus_micros(INTERVAL_MICROS) {
+                self.pin(shard, group.into_iter().map(|waiting| waiting.caller).collect(), pins, tables, scope);
+            } else {
+                self.waiting.extend(group);
+            }
+        }
+        self.waiting.sort_by_key(|waiting| waiting.caller.since);
+    }
+
+    fn pin(
+        &mut self,
+        shard: ShardId,
+        callers: Vec<Caller>,
+        pins: &mut Pins,
+        tables: &mut Tables,
+        scope: &mut Scope<'_>,
+    ) {
+        let now = scope.now();
+        let cut = scope.new_cut();
+        self.next_at.insert(shard, now.plus_micros(INTERVAL_MICROS));
+
+        let users = distinct(callers.iter().map(|caller| caller.user));
+        let pinned = pins.admit(cut, users, &[shard], scope).and_then(|copy_micros| {
+            self.rested_at = self.rested_at.max(now).plus_micros(REST_FACTOR * copy_micros);
+            scope
+                .replicas
+                .work_on(shard, &mut scope.cx, |replica, cx| replica.pin(cx))
+                .flatten()
+                .ok_or(CutRefusal::NoLeader)
+        });
+
+        match pinned {
+            Ok((origin, mut pin)) => {
+                point!(PinnedWithoutACut);
+                let part = SnapshotPart { shard, node: scope.cx.node, arc: pin.arc, index: pin.index };
+                pin.listed = Vec::new();
+                pins.add(cut, shard, origin, pin, scope);
+                pins.open_unsettled(cut);
+                tables.open(cut, vec![part], callers, scope);
+            }
+            Err(refusal) => {
+                pins.remove(cut, Loss::Unknown, scope);
+                callers.iter().for_each(|caller| scope.refuse(caller.request, refusal));
+            }
+        }
+    }
+}
+
+enum Progress {
+    Waits,
+    /// The present state is the caller's snapshot.
+    Ready,
+    /// The caller was sent away.
+    Answered,
+}
+
+impl Waiting {
+    fn check(&mut self, scope: &mut Scope<'_>) -> Progress {
+        let now = scope.now();
+        let Caller { request, range, deadline, .. } = &self.caller;
+        if *deadline <= now {
+            scope.time_out(*request);
+            return Progress::Answered;
+        }
+        let Some(replica) = scope.replicas.get(self.shard).filter(|replica| replica.origin() == self.origin) else {
+            scope.refuse(*request, CutRefusal::NoLeader);
+            return Progress::Answered;
+        };
+        if let Err(error) = replica.check_snapshot(Some(range.arc().first), &scope.cx) {
+            scope.cx.reply(*request, Err(error));
+            return Progress::Answered;
+        }
+
+        // Any state from the proven one on will do, so each turn tries again.
+        let Some(state) = replica.state().filter(|_| replica.is_proven(self.proof)) else { return Progress::Waits };
+        if !state.is_in_doubt(range) {
+            return Progress::Ready;
+        }
+        if now.micros_since(*self.locked_since.get_or_insert(now)) < LOCKED_MICROS_MAX {
+            return Progress::Waits;
+        }
+        point!(LockedTagNeededACut);
+        scope.answer(*request, SnapshotAnswer::NeedsCut);
+        Progress::Answered
+    }
+}

@@ -1,0 +1,159 @@
+//! The open snapshots of a coordinator. It renews their pins, and ends those when the last snapshot of a cut has ended.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use super::{
+    pins::{ENDED_MAX, SILENT_MICROS_MAX},
+    scope::{Caller, Scope, distinct},
+};
+use crate::{
+    model::{
+        error::Error,
+        range::KeyRange,
+        snapshot::{
+            AGE_MICROS_MAX, CutName, IDLE_MICROS_MAX, Loss, SnapshotAnswer, SnapshotId, SnapshotPart, SnapshotTable,
+        },
+        types::{NodeId, Time, UserId},
+    },
+    turn::{io::Notice, message::CutStep},
+};
+
+/// The pins of a cut are renewed after so many microseconds.
+const KEEP_MICROS: u64 = 3_000_000;
+
+#[derive(Default)]
+pub(super) struct Tables {
+    cuts: BTreeMap<CutName, OpenCut>,
+    /// The last snapshots that have ended, so that their users hear why.
+    ended: VecDeque<(SnapshotId, Loss)>,
+}
+
+struct OpenCut {
+    parts: Vec<SnapshotPart>,
+    /// By the numbers in their ids.
+    snapshots: BTreeMap<u64, OpenSnapshot>,
+    opened: Time,
+    /// The time of the last `Keep`.
+    asked: Time,
+    /// The time at which each node has last confirmed its pins.
+    confirmed: BTreeMap<NodeId, Time>,
+}
+
+struct OpenSnapshot {
+    range: KeyRange,
+    user: UserId,
+    renewed: Time,
+}
+
+impl Tables {
+    /// Gives each caller a snapshot on these pins.
+    pub(super) fn open(&mut self, cut: CutName, parts: Vec<SnapshotPart>, callers: Vec<Caller>, scope: &mut Scope<'_>) {
+        let now = scope.now();
+        let mut snapshots = BTreeMap::new();
+        for Caller { request, range, user, .. } in callers {
+            let id = SnapshotId { cut, number: scope.random() };
+            scope.answer(request, table(id, &range, &parts));
+            snapshots.insert(id.number, OpenSnapshot { range, user, renewed: now });
+        }
+
+        let confirmed = parts.iter().map(|part| (part.node, now)).collect();
+        self.cuts.insert(cut, OpenCut { parts, snapshots, opened: now, asked: now, confirmed });
+        // All callers may have timed out.
+        self.end_pins_if_unused(cut, Loss::Closed, scope);
+    }
+
+    /// The user of each open snapshot.
+    pub(super) fn users(&self) -> impl Iterator<Item = UserId> {
+        self.cuts.values().flat_map(|cut| cut.snapshots.values()).map(|snapshot| snapshot.user)
+    }
+
+    pub(super) fn has(&self, cut: CutName) -> bool {
+        self.cuts.contains_key(&cut)
+    }
+
+    pub(super) fn renew(&mut self, id: SnapshotId, now: Time) -> SnapshotAnswer {
+        if let Some(cut) = self.cuts.get_mut(&id.cut)
+            && let Some(snapshot) = cut.snapshots.get_mut(&id.number)
+        {
+            snapshot.renewed = now;
+            return table(id, &snapshot.range, &cut.parts);
+        }
+        let ended = self.ended.iter().find(|(other, _)| *other == id);
+        SnapshotAnswer::Lost(ended.map_or(Loss::Unknown, |(_, loss)| *loss))
+    }
+
+    pub(super) fn close(
+        &mut self,
+        id: SnapshotId,
+        user: UserId,
+        scope: &mut Scope<'_>,
+    ) -> Result<SnapshotAnswer, Error> {
+        // A snapshot that was opened before authentication was switched on belongs to nobody.
+        let snapshot = self.cuts.get(&id.cut).and_then(|cut| cut.snapshots.get(&id.number));
+        if snapshot.is_some_and(|snapshot| ![user, UserId::NOBODY].contains(&snapshot.user)) {
+            return Err(Error::denied("only the user that has opened a snapshot may close it"));
+        }
+        self.end(id.cut, Loss::Closed, |number, _| number == id.number, scope);
+        Ok(SnapshotAnswer::Closed)
+    }
+
+    /// A node still has its pins of a cut.
+    pub(super) fn confirm(&mut self, cut: CutName, node: NodeId, now: Time) {
+        if let Some(confirmed) = self.cuts.get_mut(&cut).and_then(|cut| cut.confirmed.get_mut(&node)) {
+            *confirmed = now;
+        }
+    }
+
+    /// Ends all snapshots of a cut.
+    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut Scope<'_>) {
+        self.end(cut, loss, |_, _| true, scope);
+    }
+
+    /// Ends the snapshots of a cut that `picks` picks, and the cut's pins if no snapshot is left.
+    fn end(&mut self, name: CutName, loss: Loss, picks: impl Fn(u64, &OpenSnapshot) -> bool, scope: &mut Scope<'_>) {
+        let Some(cut) = self.cuts.get_mut(&name) else { return };
+        cut.snapshots.retain(|&number, snapshot| {
+            if !picks(number, snapshot) {
+                return true;
+            }
+            self.ended.push_front((SnapshotId { cut: name, number }, loss));
+            if loss != Loss::Closed {
+                scope.cx.notice(Notice::SnapshotLost(loss));
+            }
+            false
+        });
+        self.ended.truncate(ENDED_MAX);
+        self.end_pins_if_unused(name, loss, scope);
+    }
+
+    fn end_pins_if_unused(&mut self, name: CutName, loss: Loss, scope: &mut Scope<'_>) {
+        if let Some(cut) = self.cuts.get(&name).filter(|cut| cut.snapshots.is_empty()) {
+            cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::End(loss)));
+            self.cuts.remove(&name);
+        }
+    }
+
+    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+        let now = scope.now();
+        for name in self.cuts.keys().copied().collect::<Vec<_>>() {
+            self.end(name, Loss::Idle, |_, snapshot| now.micros_since(snapshot.renewed) >= IDLE_MICROS_MAX, scope);
+            let Some(cut) = self.cuts.get_mut(&name) else { continue };
+
+            if now.micros_since(cut.opened) >= AGE_MICROS_MAX {
+                self.lose(name, Loss::Age, scope);
+            } else if cut.confirmed.values().any(|at| now.micros_since(*at) >= SILENT_MICROS_MAX) {
+                self.lose(name, Loss::Silence, scope);
+            } else if now.micros_since(cut.asked) >= KEEP_MICROS {
+                cut.asked = now;
+                let users = distinct(cut.snapshots.values().map(|snapshot| snapshot.user));
+                cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::Keep(users.clone())));
+            }
+        }
+    }
+}
+
+fn table(id: SnapshotId, range: &KeyRange, parts: &[SnapshotPart]) -> SnapshotAnswer {
+    let arc = range.arc();
+    let parts = parts.iter().filter(|part| part.arc.overlaps(arc)).copied().collect();
+    SnapshotAnswer::Table(SnapshotTable { id, range: range.clone(), parts })
+}

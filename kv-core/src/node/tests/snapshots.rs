@@ -1,0 +1,193 @@
+//! The limits of snapshots: how long they hold writes, how many a node keeps, and when they give way.
+
+use super::*;
+use crate::{
+    model::{
+        range::KeyRange,
+        ring,
+        snapshot::{Loss, SnapshotAnswer, SnapshotTable},
+    },
+    storage::disk::Replaced,
+    turn::{io::SnapshotRequest, message::CutStep},
+};
+
+const ADA: UserId = UserId(1);
+const BOB: UserId = UserId(2);
+const TICKS_IN_A_SECOND: u64 = 20;
+
+/// Three nodes, and a key with the value "old" whose leader is not the coordinator.
+struct Scene {
+    cluster: Cluster,
+    coordinator: NodeId,
+    name: String,
+    shard: ShardId,
+    leader: NodeId,
+}
+
+impl Scene {
+    fn new() -> Self {
+        let mut cluster = Cluster::start(3, 3, &Settings::default());
+        cluster.raise_level();
+        let coordinator = cluster.leader(META_SHARD);
+        let mut names = (0..100).map(|number| format!("k{number}"));
+        let name = names.find(|name| cluster.place(&key(name)).1 != coordinator).unwrap();
+        let (shard, leader) = cluster.place(&key(&name));
+
+        let mut scene = Self { cluster, coordinator, name, shard, leader };
+        scene.put("old");
+        scene
+    }
+
+    /// Sends a put, and lets all happen that needs no tick.
+    fn put(&mut self, value: &str) -> RequestId {
+        let id = self.cluster.ask(self.leader, self.shard, put(write(&self.name, value), Durability::Sync));
+        self.cluster.settle();
+        id
+    }
+
+    fn has_succeeded(&self, id: RequestId) -> bool {
+        self.cluster.hooks.replies.get(&id).is_some_and(Result::is_ok)
+    }
+
+    fn call(&mut self, node: NodeId, request: SnapshotRequest) -> Result<Answer, Error> {
+        self.cluster.answer(node, META_SHARD, Operation::Snapshot(Box::new(request)))
+    }
+
+    fn open(&mut self, user: UserId) -> Result<SnapshotTable, Error> {
+        let answer = self.call(self.coordinator, SnapshotRequest::Open(KeyRange::default(), user))?;
+        let SnapshotAnswer::Table(table) = snapshot_answer(answer) else { panic!("a cut gives a table") };
+        Ok(table)
+    }
+
+    /// Begins a cut whose release never arrives.
+    fn hold(&mut self) {
+        let is_release = |step: &CutStep| matches!(step, CutStep::Release(_));
+        self.cluster.delay(move |_, message| matches!(message, PeerMessage::Cut(cut) if is_release(&cut.step)));
+        let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::default(), ADA)));
+        self.cluster.ask(self.coordinator, META_SHARD, open);
+        self.cluster.settle();
+    }
+
+    fn read(&mut self, table: &SnapshotTable) -> Result<String, Loss> {
+        let node = table.part_at(ring::position(self.name.as_bytes())).unwrap().node;
+        match self.call(node, SnapshotRequest::Get(table.id, key(&self.name))) {
+            Ok(answer @ Answer::Snapshot(_)) => Err(loss_in(answer).unwrap()),
+            other => Ok(value_of(&other).unwrap()),
+        }
+    }
+
+    fn renew(&mut self, table: &SnapshotTable) -> Option<Loss> {
+        loss_in(self.call(self.coordinator, SnapshotRequest::Renew(table.id)).unwrap())
+    }
+
+    fn pinned_cuts(&self) -> usize {
+        self.cluster.nodes.values().map(|node| node.snapshot_status().pinned_cuts).sum()
+    }
+}
+
+fn snapshot_answer(answer: Answer) -> SnapshotAnswer {
+    let Answer::Snapshot(answer) = answer else { panic!("{answer:?} is no answer about a snapshot") };
+    *answer
+}
+
+fn loss_in(answer: Answer) -> Option<Loss> {
+    if let SnapshotAnswer::Lost(loss) = snapshot_answer(answer) { Some(loss) } else { None }
+}
+
+#[test]
+fn a_snapshot_keeps_its_values_until_its_own_user_closes_it() {
+    let mut scene = Scene::new();
+    let table = scene.open(ADA).unwrap();
+    scene.put("new");
+    assert!(scene.call(scene.coordinator, SnapshotRequest::Close(table.id, BOB)).unwrap_err().is_denial());
+    assert_eq!(scene.read(&table).unwrap(), "old");
+
+    scene.call(scene.coordinator, SnapshotRequest::Close(table.id, ADA)).unwrap();
+    assert_eq!(scene.read(&table), Err(Loss::Closed));
+    assert_eq!(scene.pinned_cuts(), 0);
+}
+
+#[test]
+fn a_hold_lapses_and_the_node_then_rests_nineteen_times_as_long() {
+    let mut scene = Scene::new();
+    scene.hold();
+    let write = scene.put("new");
+    assert!(!scene.has_succeeded(write));
+    scene.cluster.run_ticks(1);
+    assert!(scene.has_succeeded(write));
+
+    scene.cluster.end_delay();
+    let began = scene.cluster.now;
+    let ticks = (0..40).find(|_| {
+        scene.cluster.run_ticks(1);
+        scene.pinned_cuts() > 0
+    });
+    assert!(ticks.is_some(), "the next attempt succeeds");
+    assert!(scene.cluster.now.micros_since(began) >= 19 * 50_000);
+}
+
+#[test]
+fn a_hold_ends_before_its_queue_is_full() {
+    let mut scene = Scene::new();
+    scene.hold();
+    let writes: Vec<_> = (0..10).map(|_| scene.put(&"x".repeat(1_000_000))).collect();
+    assert!(writes.into_iter().all(|write| scene.has_succeeded(write)));
+}
+
+#[test]
+fn at_the_limit_the_user_with_the_most_snapshots_loses_its_newest() {
+    let mut scene = Scene::new();
+    let tables: Vec<_> = (0..64).map(|_| scene.open(ADA).unwrap()).collect();
+    assert_eq!(scene.open(ADA).unwrap_err().kind(), ErrorKind::Overloaded);
+
+    scene.open(BOB).unwrap();
+    assert_eq!(scene.renew(&tables[63]), Some(Loss::Fairness));
+    assert_eq!(scene.renew(&tables[62]), None);
+}
+
+#[test]
+fn pins_give_way_for_memory_files_and_disk_space() {
+    let reserve_bytes = Settings::default().disk_reserve_bytes;
+    let cases = [
+        (Replaced { memory_bytes: 1 << 30, ..Replaced::default() }, 2 * reserve_bytes, Loss::Memory),
+        (Replaced { files: 101, ..Replaced::default() }, 2 * reserve_bytes, Loss::Files),
+        (Replaced { file_bytes: 1 << 30, ..Replaced::default() }, reserve_bytes - 1, Loss::Disk),
+    ];
+    for (replaced, free_bytes, loss) in cases {
+        let mut scene = Scene::new();
+        let table = scene.open(ADA).unwrap();
+        scene.cluster.stores[&scene.leader].replaced.set(replaced);
+        scene.cluster.give(scene.leader, Input::DiskFree { bytes: free_bytes });
+        scene.cluster.run_ticks(1);
+
+        let write = scene.put("new");
+        assert!(scene.has_succeeded(write), "{loss}");
+        assert_eq!(scene.read(&table), Err(loss));
+        assert_eq!(scene.renew(&table), Some(loss));
+        assert_eq!(scene.pinned_cuts(), 0);
+    }
+}
+
+#[test]
+fn a_cut_gets_past_a_broken_link_and_its_snapshot_ends_with_a_silent_node() {
+    let mut scene = Scene::new();
+    scene.cluster.hooks.cut = Some([scene.coordinator, scene.leader]);
+    scene.cluster.give(scene.coordinator, Input::Contact { peer: scene.leader, level: None });
+    scene.cluster.give(scene.leader, Input::Contact { peer: scene.coordinator, level: None });
+    scene.cluster.run_ticks(2 * TICKS_IN_A_SECOND);
+    let table = scene.open(ADA).unwrap();
+    assert!(table.parts.iter().any(|part| part.node == scene.leader));
+
+    scene.cluster.hooks.silent = Some(scene.leader);
+    scene.cluster.run_ticks(31 * TICKS_IN_A_SECOND);
+    assert_eq!(scene.renew(&table), Some(Loss::Silence));
+    assert_eq!(scene.pinned_cuts(), 0);
+}
+
+#[test]
+fn below_its_level_the_refusal_names_the_level() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::default(), ADA)));
+    let error = cluster.answer(cluster.leader(META_SHARD), META_SHARD, open).unwrap_err();
+    assert!(error.message().contains("need level 5"), "{error}");
+}
