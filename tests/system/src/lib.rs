@@ -28,6 +28,11 @@ pub struct RustClient;
 #[doc = include_str!("../../../docs/parallel-scans.md")]
 pub struct ParallelScans;
 
+/// Compiles the code of the page on snapshots.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/snapshots.md")]
+pub struct Snapshots;
+
 /// Compiles the code of the page on blobs.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/blobs.md")]

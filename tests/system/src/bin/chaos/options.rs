@@ -52,6 +52,11 @@ pub(crate) struct Options {
     /// Also publish, subscribe and consume, with a judge of its own. Not with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) topics: bool,
+    /// Also check that snapshots show one moment: by sums over 5,000 accounts, by one order of snapshots, gets and writes,
+    /// and by prefixes of numbered keys. Plain scans must fail each check. Backups must hold such prefixes too, unless the
+    /// nemesis `backup` takes its own. Not with --older.
+    #[arg(long, conflicts_with = "older")]
+    pub(crate) snapshots: bool,
     /// Number of concurrent tasks of the clients.
     #[arg(long, default_value_t = 12)]
     pub(crate) tasks: usize,

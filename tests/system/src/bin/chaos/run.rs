@@ -182,7 +182,13 @@ async fn run_in(
         key_secs: KEY_SECS,
         seed: options.seed,
     };
-    let data = DataLoad::start(&clients, Chosen { data: options.data, topics: options.topics }, options.seed).await?;
+    let chosen = Chosen {
+        data: options.data,
+        topics: options.topics,
+        snapshots: options.snapshots,
+        backups: !nemeses.contains(&Nemesis::Backup),
+    };
+    let data = DataLoad::start(&clients, chosen, options.seed).await?;
     *world.data.borrow_mut() = data;
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
 
@@ -316,6 +322,7 @@ fn finish(
                 options.workload.as_str(),
                 if options.data { ",data" } else { "" },
                 if options.topics { ",topics" } else { "" },
+                if options.snapshots { ",snapshots" } else { "" },
             ]
             .concat(),
             secs: world.recorder.micros() / 1_000_000,

@@ -86,7 +86,8 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
     for _ in 0..CLIENTS {
         clients.push(connected(connect(DEADLINE)).await?);
     }
-    let data = DataLoad::start(&clients, Chosen { data: arguments.data, topics: arguments.topics }, shape.seed).await?;
+    let chosen = Chosen { data: arguments.data, topics: arguments.topics, ..Chosen::default() };
+    let data = DataLoad::start(&clients, chosen, shape.seed).await?;
     crate::say(&format!("check: {TASKS} tasks for {secs} s"));
     let mut load = Load::start(&clients, &recorder, shape);
     tokio::select! {

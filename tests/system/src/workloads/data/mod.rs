@@ -1,4 +1,5 @@
-//! Workloads for transactions, counters, watches, scans, locks, expiry and topics on a real cluster, each with its own judge.
+//! Workloads for transactions, counters, watches, scans, locks, expiry, topics and snapshots on a real cluster, each with
+//! its own judge.
 //!
 //! | Workload | Its judge demands |
 //! |---|---|
@@ -7,6 +8,7 @@
 //! | [`locks`] | tokens rise, and no fenced write commits once a later holder has the lock |
 //! | [`deadlines`] | no key goes early, and all are gone in the end |
 //! | [`topics`] | no message is lost or doubled, and each group counts each once |
+//! | [`snapshots`] | each snapshot and each backup shows one moment |
 //!
 //! Each workload keeps a record in memory, and its judge is a function of that record. No call enters the saved history.
 //! The keys begin with `kv-check/` and a random name of the run, so they meet neither those of the other workloads nor
@@ -18,6 +20,7 @@
 mod deadlines;
 mod finding;
 mod locks;
+mod snapshots;
 mod topics;
 mod transfers;
 mod watches;
@@ -55,12 +58,16 @@ pub struct DataLoad {
 }
 
 /// The workloads to run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct Chosen {
-    /// All but that of topics.
+    /// All but those of topics and snapshots.
     pub data: bool,
     /// That of topics, which needs newer nodes, and rights on other keys.
     pub topics: bool,
+    /// Those of snapshots, which need level 5.
+    pub snapshots: bool,
+    /// Whether those of snapshots also take backups. That makes any other backup of the cluster fail.
+    pub backups: bool,
 }
 
 /// The state that all tasks share.
@@ -79,7 +86,7 @@ impl DataLoad {
     /// # Errors
     /// If the cluster commits no transaction, for example because a node runs release 0.1.0.
     pub async fn start(clients: &[Client], chosen: Chosen, seed: u64) -> Result<Option<Self>, String> {
-        if !(chosen.data || chosen.topics) {
+        if !(chosen.data || chosen.topics || chosen.snapshots) {
             return Ok(None);
         }
         if clients.is_empty() {
@@ -101,6 +108,15 @@ impl DataLoad {
                 .await
                 .map_err(|error| format!("--topics can't create its topics: {error}"))?;
             workloads.push(tokio::spawn(topics::run(task("topics"))));
+        }
+        if chosen.snapshots {
+            let opened = snapshots::sums::open(&mut task("sums")).await;
+            opened.map_err(|error| format!("--snapshots can't open its accounts: {error}"))?;
+            workloads.extend([
+                tokio::spawn(snapshots::sums::run(task("sums"))),
+                tokio::spawn(snapshots::forks::run(task("forks"))),
+                tokio::spawn(snapshots::prefixes::run(task("prefixes"), chosen.backups)),
+            ]);
         }
         if chosen.data {
             let opened = transfers::open(&mut task("transfers")).await;
@@ -191,6 +207,16 @@ impl Task {
     async fn goes_on(&mut self) -> bool {
         sleep(Duration::from_millis(self.random.u64(1..=PAUSE_MILLIS_MAX))).await;
         !self.stops()
+    }
+
+    /// The same after so many pauses, for calls that cost more.
+    async fn goes_on_after(&mut self, pauses: usize) -> bool {
+        for _ in 0..pauses {
+            if !self.goes_on().await {
+                return false;
+            }
+        }
+        true
     }
 
     /// Counts a failure, and passes the result on. A conflict is a regular answer.

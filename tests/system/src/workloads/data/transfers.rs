@@ -16,7 +16,7 @@ const BANKS: usize = 3;
 /// Number of accounts of each bank.
 const ACCOUNTS: usize = 5;
 /// Each account's balance at the start. Balances may become negative.
-const BALANCE: i64 = 100;
+pub(super) const BALANCE: i64 = 100;
 /// The sum of the accounts of a bank.
 const SUM: i64 = BALANCE * ACCOUNTS as i64;
 /// Number of tasks that transfer within each bank, and of those that raise each counter.
@@ -74,21 +74,26 @@ fn accounts(task: &Task, bank: usize) -> Vec<String> {
 pub(super) async fn open(task: &mut Task) -> Result<(), String> {
     for bank in 0..BANKS {
         let accounts = accounts(task, bank);
-        // The requirement keeps a late copy from resetting the accounts.
-        let opening = Transaction::new().require_absent(&accounts[0]);
-        let opening = accounts.iter().fold(opening, |opening, key| opening.put(key, BALANCE.to_string()));
-        let open = |client: Client| -> kv_client::Call<kv_client::Result<()>> {
-            let opened = client.transact(opening.clone());
-            Box::pin(async move {
-                match opened.await {
-                    Err(error) if error.kind() != kv_client::ErrorKind::Conflict => Err(error),
-                    _ => Ok(()),
-                }
-            })
-        };
-        task.insist(open).await?;
+        open_accounts(task, &accounts).await?;
     }
     Ok(())
+}
+
+/// Gives these accounts their balance, in one transaction.
+pub(super) async fn open_accounts(task: &mut Task, accounts: &[String]) -> Result<(), String> {
+    // The requirement keeps a late copy from resetting the accounts.
+    let opening = Transaction::new().require_absent(&accounts[0]);
+    let opening = accounts.iter().fold(opening, |opening, key| opening.put(key, BALANCE.to_string()));
+    let open = |client: Client| -> kv_client::Call<kv_client::Result<()>> {
+        let opened = client.transact(opening.clone());
+        Box::pin(async move {
+            match opened.await {
+                Err(error) if error.kind() != kv_client::ErrorKind::Conflict => Err(error),
+                _ => Ok(()),
+            }
+        })
+    };
+    task.insist(open).await
 }
 
 pub(super) async fn run(mut task: Task) -> Finding {
@@ -125,23 +130,28 @@ async fn transfer(mut task: Task, mover: usize) -> Tally {
         task.random.shuffle(&mut accounts);
         let amount = task.random.i64(1..=20);
         let steps = [(accounts[0].clone(), -amount), (accounts[1].clone(), amount), (tally.key.clone(), 1)];
-        let transaction = task.client().transaction(move |txn| {
-            let steps = steps.clone();
-            async move {
-                let mut sum = 0;
-                for (key, by) in steps {
-                    // An account that is lost or garbled counts as 0, which the next audit shows.
-                    let held: Option<Entry> = txn.get(&key).await?;
-                    sum = held.and_then(|entry| number(&entry.value)).unwrap_or(0).saturating_add(by);
-                    txn.put(key, sum.to_string());
-                }
-                Ok(sum)
-            }
-        });
-        let result = transaction.await;
+        let result = add_to_each(task.client(), steps.to_vec()).await;
         tally.add(task.noted(result));
     }
     tally
+}
+
+/// Adds an amount to each key in one transaction, and returns the new value of the last.
+pub(super) async fn add_to_each(client: Client, steps: Vec<(String, i64)>) -> kv_client::Result<i64> {
+    let transaction = client.transaction(move |txn| {
+        let steps = steps.clone();
+        async move {
+            let mut sum = 0;
+            for (key, by) in steps {
+                // An account that is lost or garbled counts as 0, which the next audit shows.
+                let held: Option<Entry> = txn.get(&key).await?;
+                sum = held.and_then(|entry| number(&entry.value)).unwrap_or(0).saturating_add(by);
+                txn.put(key, sum.to_string());
+            }
+            Ok(sum)
+        }
+    });
+    transaction.await
 }
 
 async fn count(mut task: Task, counter: usize) -> Tally {

@@ -1,0 +1,101 @@
+//! Three workloads that check that a snapshot shows one moment.
+//!
+//! | Workload | Its judge demands |
+//! |---|---|
+//! | [`sums`] | 5,000 accounts always have the same sum, with and without a hash tag |
+//! | [`forks`] | one order explains all snapshots, gets and writes |
+//! | [`prefixes`] | snapshots and backups have a prefix of each writer's numbered keys |
+//!
+//! Each workload also makes its reads without a snapshot, and some of these must fail its check. Otherwise the writers
+//! were too slow to expose a wrong snapshot, and the run proves nothing.
+
+pub(super) mod forks;
+pub(super) mod prefixes;
+pub(super) mod sums;
+
+use kv_client::{Client, Entry, KeyEntry, Keys, Result, Snapshot};
+
+use super::Finding;
+
+/// Plain scans cost as much as snapshots, so a reader gives them up once so many were wrong.
+const WRONG_SCANS_MAX: usize = 10;
+
+/// Where a reader reads.
+enum Source {
+    Snapshot(Snapshot),
+    Plain(Client),
+}
+
+impl Source {
+    async fn get(&self, key: &str) -> Result<Option<Entry>> {
+        match self {
+            Self::Snapshot(snapshot) => snapshot.get(key).await,
+            Self::Plain(client) => client.get(key).await,
+        }
+    }
+
+    async fn scan(&self, keys: Keys) -> Result<Vec<KeyEntry>> {
+        match self {
+            Self::Snapshot(snapshot) => snapshot.scan(keys).await,
+            Self::Plain(client) => client.scan(keys).await,
+        }
+    }
+}
+
+/// The reads of one kind that have succeeded.
+#[derive(Debug, Default)]
+struct Checked {
+    count: usize,
+    /// The evidence against each that failed the check.
+    wrong: Vec<String>,
+}
+
+impl Checked {
+    /// Takes the result of a read: its flaw, if it has one. A read that failed shows nothing.
+    fn add(&mut self, read: Result<Option<String>>) {
+        if let Ok(flaw) = read {
+            self.count += 1;
+            self.wrong.extend(flaw);
+        }
+    }
+
+    fn must_be_right(&self, what: &str, finding: &mut Finding) {
+        self.summarize(what, finding);
+        finding.needs(self.count, &format!("no {what} succeeded"));
+        for flaw in &self.wrong {
+            finding.violated(format!("one of the {what} is wrong: {flaw}"));
+        }
+    }
+
+    fn must_fail(&self, what: &str, finding: &mut Finding) {
+        self.summarize(what, finding);
+        finding.needs(self.wrong.len(), &format!("no {what} failed the check"));
+    }
+
+    fn summarize(&self, what: &str, finding: &mut Finding) {
+        finding.summary.push_str(&format!(", {} of {} {what} wrong", self.wrong.len(), self.count));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::checkers::Verdict;
+
+    use super::*;
+
+    fn verdict(snapshots: usize, wrong_snapshots: usize, wrong_scans: usize) -> Verdict {
+        let checked = |count, wrong| Checked { count, wrong: vec![String::new(); wrong] };
+        let mut finding = Finding::new("sums", String::new());
+        checked(snapshots, wrong_snapshots).must_be_right("snapshots", &mut finding);
+        checked(9, wrong_scans).must_fail("plain scans", &mut finding);
+        finding.verdict()
+    }
+
+    #[test]
+    fn a_run_passes_only_with_right_snapshots_and_a_wrong_plain_scan() {
+        assert_eq!(verdict(9, 0, 1), Verdict::Ok);
+        assert_eq!(verdict(9, 1, 1), Verdict::Violated);
+        assert_eq!(verdict(0, 0, 1), Verdict::Undecided);
+        assert_eq!(verdict(9, 0, 0), Verdict::Undecided);
+    }
+}
