@@ -252,15 +252,18 @@ class Cluster:
         if self.is_secure and not (self.directory / "ca.pem").exists():
             output(self.server, "certificates", self.directory, "--host", "127.0.0.1")
 
-        founders = ",".join(f"{number}={peer}" for number, peer in enumerate(self.peers, 1))
         for number, zone in enumerate(self.zones, 1):
-            self.add(f"--node {number} --cluster {founders} {flags}", zone)
+            self.add(f"--node {number} {self.address_flags(number)} {flags}", zone)
 
         if not self.is_secure:
             for node in self.nodes:
                 self.until(node.is_proven)
         self.until_placed()
         self.until(lambda: self.kv("node list")["level"] >= 2)
+
+    def address_flags(self, number: int) -> str:
+        """Tells a founder where the founders are."""
+        return "--cluster " + ",".join(f"{other}={peer}" for other, peer in enumerate(self.peers, 1))
 
     def add(self, flags: str, zone: str = "") -> Node:
         command = [str(self.server), "serve", *flags.split(), *self.flags.split()]
