@@ -1,11 +1,12 @@
 //! Concurrent transfers between accounts. Each is a transaction, so the sum stays the same and no account is overdrawn.
+//! Meanwhile an auditor adds up all accounts in a snapshot.
 //!
 //! `cargo run -p kv-client --example bank_transfer [URL]`
 
 mod common;
 
 use common::Failed;
-use kv_client::{Client, Transaction, Txn};
+use kv_client::{Client, Keys, Transaction, Txn};
 
 // The accounts may lie in different shards.
 const ADA: &str = "example/bank/ada";
@@ -25,11 +26,25 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: u64) -> Result<
     transfer.await
 }
 
+/// A plain count could see money that has left one account and not yet reached the other.
+async fn audit(client: &Client) -> Result<(), Failed> {
+    let accounts = Keys::prefix("example/bank/");
+    let snapshot = client.snapshot(accounts.clone()).await?;
+    let totals = snapshot.count(accounts).await?;
+    println!("the auditor finds {} in {} accounts", totals.sum, totals.keys);
+    Ok(snapshot.close().await?)
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Failed> {
     let client = common::client().await?;
     client.transact(Transaction::new().put(ADA, "100").put(BOB, "100")).await?;
-    tokio::try_join!(transfer(&client, ADA, BOB, 30), transfer(&client, BOB, ADA, 5), transfer(&client, ADA, BOB, 20))?;
+    tokio::try_join!(
+        transfer(&client, ADA, BOB, 30),
+        transfer(&client, BOB, ADA, 5),
+        transfer(&client, ADA, BOB, 20),
+        audit(&client)
+    )?;
     if let Err(error) = transfer(&client, ADA, BOB, 1_000).await {
         println!("refused: {error}");
     }

@@ -19,6 +19,7 @@
 //! |---|---|
 //! | ranges of keys, in order | [`Client::scan`] |
 //! | whole ranges, in parallel | [`Client::count`], [`Client::map_reduce`], [`Client::partitions`], [`Client::delete_prefix`] |
+//! | a whole range at one moment | [`Client::snapshot`] |
 //! | keys that expire | [`Put::ttl`], [`Client::renew`], [`Client::ttl`] |
 //! | counters | [`Client::increment`] |
 //! | several keys at one moment | [`Client::transact`], [`Client::transaction`] |
@@ -115,6 +116,7 @@ pub use api::{
             guard::LockGuard,
         },
         scan::{Entries, Scan},
+        snapshot::{OpenSnapshot, Snapshot},
         transaction::{
             Committed, Transact, Transaction,
             interactive::{Interactive, Txn},

@@ -1,4 +1,5 @@
-//! The place where a client's operations run: a cluster with the client's near-cache before it, or a store in this process.
+//! The place where a client's operations run: a cluster with the client's near-cache before it, a store in this process,
+//! or a snapshot of either.
 
 use std::{
     fmt::Debug,
@@ -8,7 +9,9 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use kv_core::{error::Error as CoreError, level::Level, shard_map::ShardMap, topic::Wait, watch::WatchToken};
+use kv_core::{
+    error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, topic::Wait, watch::WatchToken,
+};
 use kv_proto::{limits, v1};
 use tokio::{sync::OnceCell, time::Instant};
 
@@ -17,12 +20,13 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Result},
         operation::{Answer, Feed, Operation, Subscription},
+        snapshot::{View, check_read},
         types::{Consistency, Durability},
     },
     net::{
         claim::Claim,
         cluster::Cluster,
-        convert, dial,
+        convert, dial, snapshot,
         watch::{connections::Connections, follower::follow},
     },
 };
@@ -63,6 +67,9 @@ pub(crate) trait LocalStore: Debug + Send + Sync {
 
     /// Starts a watch. Returns its first token, and its news from there on.
     fn subscribe(&self, subscription: Subscription) -> Result<(WatchToken, Feed)>;
+
+    /// Opens a snapshot.
+    fn snapshot(&self, range: &KeyRange) -> Result<Box<dyn View>>;
 
     /// Waits until a partition has messages.
     fn await_messages(&self, wait: Wait) -> BoxFuture<'_, Result<Answer>>;
@@ -134,6 +141,12 @@ enum Store {
     Cluster(OnceCell<Connected>),
     Local(Box<dyn LocalStore>),
     Relayed(Box<dyn Relay>),
+    Snapshot {
+        view: Box<dyn View>,
+        range: KeyRange,
+        /// The backend that has opened it, which stays connected and has the map.
+        origin: Backend,
+    },
 }
 
 impl Backend {
@@ -198,7 +211,28 @@ impl Backend {
                     relay.call(convert::operation(&operation, None), deadline.unwrap_or(self.deadline())).await?;
                 Ok(convert::answer(&operation, Some(result))?)
             }
+            Store::Snapshot { view, range, .. } => {
+                check_read(range, &operation)?;
+                view.read(operation, self.end_of_call(deadline)).await
+            }
         }
+    }
+
+    /// Opens a snapshot, and returns the backend for its reads.
+    pub(super) async fn open_snapshot(self, range: KeyRange, deadline: Option<Duration>) -> Result<Self> {
+        let deadline = self.end_of_call(deadline);
+        let view = match &self.shared.store {
+            Store::Local(store) => store.snapshot(&range)?,
+            _ => snapshot::open(self.cluster(deadline).await?, range.clone(), deadline).await?,
+        };
+        let settings = Settings { deadline: self.deadline(), ..Settings::default() };
+        Ok(Self::new(Store::Snapshot { view, range, origin: self }, settings))
+    }
+
+    /// Closes the snapshot, if this is the backend of one.
+    pub(super) async fn close_snapshot(&self) -> Result<()> {
+        let Store::Snapshot { view, .. } = &self.shared.store else { return Ok(()) };
+        view.close().await
     }
 
     /// Starts a watch. Returns its first token, and its news from there on.
@@ -215,13 +249,14 @@ impl Backend {
             }
             Store::Local(store) => store.subscribe(watch),
             Store::Relayed(_) => Err(Error::not_applied(ErrorKind::Invalid, "a relayed client has no watches")),
+            Store::Snapshot { .. } => Err(Error::not_applied(ErrorKind::Invalid, "a snapshot has no watches")),
         }
     }
 
     /// The level of the cluster, as far as the client has heard. Levels only rise.
     pub(super) async fn level(&self) -> Result<Level> {
         match &self.shared.store {
-            Store::Cluster(_) => self.with_map(None, |map| map.members.level).await,
+            Store::Cluster(_) | Store::Snapshot { .. } => self.with_map(None, |map| map.members.level).await,
             Store::Local(_) => Ok(Level::NEWEST),
             Store::Relayed(relay) => Ok(relay.level()),
         }
@@ -229,11 +264,12 @@ impl Backend {
 
     /// Looks at the map of the shards. That of a local store is empty.
     pub(super) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
-        let router = match &self.shared.store {
+        let backend = if let Store::Snapshot { origin, .. } = &self.shared.store { origin } else { self };
+        let router = match &backend.shared.store {
             Store::Cluster(cell) => {
-                Some(self.connected(cell, self.end_of_call(deadline)).await?.cluster.routing.router())
+                Some(backend.connected(cell, self.end_of_call(deadline)).await?.cluster.routing.router())
             }
-            Store::Local(_) | Store::Relayed(_) => None,
+            Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => None,
         };
         Ok(look(router.as_ref().and_then(|router| router.map()).unwrap_or(&ShardMap::default())))
     }
@@ -245,7 +281,7 @@ impl Backend {
     pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
         match &self.shared.store {
             Store::Cluster(cell) => Ok(&self.connected(cell, deadline).await?.cluster),
-            Store::Local(_) | Store::Relayed(_) => {
+            Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => {
                 Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster"))
             }
         }

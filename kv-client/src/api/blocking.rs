@@ -10,12 +10,15 @@
 //! ```
 //!
 //! One thread in the background serves the connections and renews locks, also between calls. It ends with the last clone of
-//! the client, and of its iterators and guards. Each method has the promises and errors of its async namesake.
+//! the client, and of its iterators, snapshots and guards.
+//!
+//! Each method has the promises and errors of its async namesake.
 //!
 //! # Panics
 //! A call panics within an async task, whose thread it would block, and within the closure of an update or a transaction.
 
 use std::{
+    collections::BTreeMap,
     io,
     ops::Deref,
     pin::Pin,
@@ -23,7 +26,9 @@ use std::{
     thread,
 };
 
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
+use kv_core::totals::Totals;
 use tokio::{
     runtime::{Builder, Handle},
     sync::oneshot,
@@ -35,6 +40,7 @@ use super::{
     operations::{
         lock::guard,
         scan::Entries,
+        snapshot,
         transaction::{Committed, Transaction, interactive},
         update::Next,
         watch::Watching,
@@ -43,7 +49,7 @@ use super::{
 use crate::model::{
     error::{Error, ErrorKind, Result},
     keys::{KeyOrKeys, Keys},
-    types::{Entry, Receipt},
+    types::{Entry, KeyEntry, Receipt},
     value::IntoValue,
 };
 
@@ -124,6 +130,11 @@ impl Client {
         self.iterate(self.client.scan(keys).stream())
     }
 
+    /// As [`AsyncClient::snapshot`].
+    pub fn snapshot(&self, keys: impl Into<Keys>) -> Result<Snapshot> {
+        Ok(Snapshot { snapshot: self.run(|client| client.snapshot(keys))?, runtime: self.runtime.clone() })
+    }
+
     /// As [`AsyncClient::watch`].
     pub fn watch(&self, keys: impl KeyOrKeys) -> Result<Iter<Watching>> {
         self.run(|client| client.watch(keys)).map(|watching| self.iterate(watching))
@@ -175,6 +186,58 @@ impl<S> Deref for Iter<S> {
 
     fn deref(&self) -> &S {
         &self.stream
+    }
+}
+
+/// The keys of a range as they were at one moment. It has the promises of the [async one](snapshot::Snapshot).
+///
+/// Dropping it closes it in the background. If the client ends right afterwards, call [`Snapshot::close`].
+#[derive(Clone, Debug)]
+#[must_use = "the snapshot is closed when it is dropped"]
+pub struct Snapshot {
+    snapshot: snapshot::Snapshot,
+    runtime: Runtime,
+}
+
+impl Snapshot {
+    /// Makes any call of the async snapshot, with all its options, and waits for its result.
+    pub fn run<'a, Call: IntoFuture>(&'a self, call: impl FnOnce(&'a snapshot::Snapshot) -> Call) -> Call::Output {
+        self.runtime.handle.block_on(async { call(&self.snapshot).await })
+    }
+
+    /// As [`snapshot::Snapshot::get`].
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
+        self.run(|snapshot| snapshot.get(key))
+    }
+
+    /// As [`snapshot::Snapshot::scan`], entry by entry.
+    pub fn scan(&self, keys: impl Into<Keys>) -> Iter<Entries> {
+        Iter { stream: Box::pin(self.snapshot.scan(keys).stream()), runtime: self.runtime.clone() }
+    }
+
+    /// As [`snapshot::Snapshot::count`].
+    pub fn count(&self, keys: impl Into<Keys>) -> Result<Totals> {
+        self.run(|snapshot| snapshot.count(keys))
+    }
+
+    /// As [`snapshot::Snapshot::count_by`].
+    pub fn count_by(&self, prefix: impl AsRef<[u8]>, separator: impl AsRef<[u8]>) -> Result<BTreeMap<Bytes, Totals>> {
+        self.run(|snapshot| snapshot.count_by(prefix, separator))
+    }
+
+    /// As [`snapshot::Snapshot::map_reduce`]. The closures run on the client's thread, so they must not block.
+    pub fn map_reduce<T: Send + 'static>(
+        &self,
+        keys: impl Into<Keys>,
+        map: impl Fn(KeyEntry) -> T + Send + Sync + 'static,
+        reduce: impl Fn(T, T) -> T + Send + Sync + 'static,
+    ) -> Result<Option<T>> {
+        self.run(|snapshot| snapshot.map_reduce(keys, map, reduce))
+    }
+
+    /// As [`snapshot::Snapshot::close`].
+    pub fn close(&self) -> Result<()> {
+        self.run(|snapshot| snapshot.close())
     }
 }
 

@@ -49,6 +49,7 @@ pub enum ErrorKind {
     /// Wait for the topic's consumers, or raise its limits. It takes no further message.
     Full,
     /// Subscribe from the start, or from now. The position is from before a deletion or a restore of the topic.
+    /// After a read of a [snapshot](crate::Snapshot) that has ended: open a new one, and read from the start.
     HistoryLost,
 }
 
@@ -221,6 +222,7 @@ impl From<kv_core::error::Error> for Error {
             Core::Invalid => ErrorKind::Invalid,
             Core::WrongCluster => ErrorKind::WrongCluster,
             Core::Corrupt => ErrorKind::Corrupt,
+            Core::HistoryLost => ErrorKind::HistoryLost,
             _ => ErrorKind::Internal,
         };
         let outcome = match error.outcome() {

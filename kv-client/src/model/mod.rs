@@ -5,6 +5,7 @@ pub(crate) mod keys;
 pub(crate) mod operation;
 pub(crate) mod partition;
 pub(crate) mod poison;
+pub(crate) mod snapshot;
 pub(crate) mod types;
 pub(crate) mod value;
 pub(crate) mod watch_token;

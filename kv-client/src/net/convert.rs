@@ -10,14 +10,15 @@ use kv_core::{
     command::{Action, Condition, explain_older_refusal},
     error::{Error as CoreError, ErrorKind as CoreKind, Outcome},
     scan::Found,
+    snapshot::SnapshotAnswer,
     types::{ClusterId, Revision, Ttl, Value},
     watch::{Changes, ChangesRequest, News, WatchToken},
 };
 use kv_proto::{
     convert::{
         changes_from_wire, entry_from_wire, error_from_wire, id_from_wire, news_from_wire, page_from_wire,
-        page_request_to_wire, token_from_wire, token_to_wire, transacted_from_wire, transaction_to_operation,
-        wait_to_wire,
+        page_request_to_wire, snapshot_answer_from_wire, token_from_wire, token_to_wire, transacted_from_wire,
+        transaction_to_operation, wait_to_wire,
     },
     v1,
 };
@@ -132,6 +133,7 @@ pub(crate) fn bytes_about(operation: &v1::op::Operation) -> usize {
         }
         Operation::Execute(request) => request.encoded_len() + 64 * items_in(request),
         Operation::AwaitMessages(wait) => wait.encoded_len(),
+        Operation::Snapshot(request) => request.encoded_len(),
         Operation::GetTtl(get) => get.key.len(),
         Operation::PutWithTtl(timed) => timed.put.as_ref().map_or(0, |put| put.key.len() + put.value.len()),
         Operation::Renew(renew) => renew.key.len(),
@@ -203,6 +205,7 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             | Wire::Write(_)
             | Wire::WaitDurable(_)
             | Wire::OpenSession(_)
+            | Wire::Snapshot(_)
             | Wire::Changes(_),
             _,
         ) => None,
@@ -251,6 +254,18 @@ pub(crate) fn changes(
 pub(crate) fn session(result: Option<v1::result::Result>) -> Result<u64, CoreError> {
     match result {
         Some(v1::result::Result::OpenSession(response)) => Ok(response.session),
+        Some(v1::result::Result::Error(detail)) => Err(error_from_wire(detail)),
+        _ => Err(mismatch()),
+    }
+}
+
+/// The state of a snapshot.
+///
+/// # Errors
+/// As [`answer`].
+pub(crate) fn snapshot(result: Option<v1::result::Result>) -> Result<SnapshotAnswer, CoreError> {
+    match result {
+        Some(v1::result::Result::Snapshot(result)) => snapshot_answer_from_wire(result),
         Some(v1::result::Result::Error(detail)) => Err(error_from_wire(detail)),
         _ => Err(mismatch()),
     }

@@ -59,6 +59,8 @@ pub(super) enum Target<'a> {
     Operation(&'a Operation),
     /// The start of a watch.
     Watch(&'a KeyRange),
+    /// The opening of a snapshot.
+    Snapshot(&'a KeyRange),
 }
 
 impl Target<'_> {
@@ -89,7 +91,7 @@ impl Target<'_> {
             },
             Self::Operation(Operation::Transact(_)) => Which::Transactions,
             Self::Operation(Operation::Page { .. }) => Which::Scans,
-            Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) => Which::All,
+            Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) | Self::Snapshot(_) => Which::All,
             Self::Watch(_) => Which::Watches,
         }
     }
@@ -102,7 +104,7 @@ impl Target<'_> {
             Self::Operation(Operation::Transact(transaction)) => transaction.keys().any(|key| key.as_bytes() == wanted),
             Self::Operation(Operation::Page { request, .. }) => request.scan.range.contains(wanted),
             Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) => false,
-            Self::Watch(range) => range.contains(wanted),
+            Self::Watch(range) | Self::Snapshot(range) => range.contains(wanted),
         }
     }
 }
@@ -176,7 +178,7 @@ impl Failure {
         self.only(Which::StoringWrites)
     }
 
-    /// Only operations on this key fail: also transactions that name it, and scans and watches whose range has it.
+    /// Only operations on this key fail: also transactions that name it, and scans, snapshots and watches that cover it.
     pub fn key(mut self, key: impl AsRef<[u8]>) -> Self {
         self.key = Some(Bytes::copy_from_slice(key.as_ref()));
         self

@@ -8,6 +8,7 @@
 //! last 16 MiB of changes, or those since [`MemoryKv::forget_history`].
 
 mod failure;
+mod snapshot;
 mod store;
 mod watcher;
 
@@ -18,9 +19,9 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use kv_core::{topic::Wait, watch::WatchToken};
+use kv_core::{range::KeyRange, topic::Wait, watch::WatchToken};
 
-use self::{failure::Target, store::Store};
+use self::{failure::Target, snapshot::CopiedRange, store::Store};
 use crate::{
     api::{
         backend::{Backend, LocalStore},
@@ -30,6 +31,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome, Result},
         operation::{Answer, Feed, Operation, Subscription},
         poison::lock,
+        snapshot::View,
     },
 };
 
@@ -152,18 +154,16 @@ impl MemoryKv {
     }
 
     /// Forgets all changes so far. A watch that has not read up to here gets
-    /// [`Event::HistoryLost`](crate::Event::HistoryLost).
+    /// [`Event::HistoryLost`](crate::Event::HistoryLost), and all open snapshots are lost.
     pub fn forget_history(&self) {
         self.lock().store.forget_history();
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
-    }
-}
-
-impl LocalStore for MemoryKv {
-    fn run(&self, operation: Operation) -> Result<Answer> {
+    fn run_with_faults(
+        &self,
+        operation: Operation,
+        apply: impl FnOnce(&mut Store, Operation) -> Result<Answer>,
+    ) -> Result<Answer> {
         let mut state = self.lock();
         if let Some(due) = state.interruption.take_if(|next| next.operations_left == 0) {
             drop(state);
@@ -173,14 +173,32 @@ impl LocalStore for MemoryKv {
             next.operations_left -= 1;
         }
         match state.failure(Target::Operation(&operation)) {
-            None => state.store.apply(operation),
+            None => apply(&mut state.store, operation),
             Some((error, happens)) => {
                 // The caller never sees this answer, not even an error.
                 if happens {
-                    let _answer = state.store.apply(operation);
+                    let _answer = apply(&mut state.store, operation);
                 }
                 Err(error)
             }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+}
+
+impl LocalStore for MemoryKv {
+    fn run(&self, operation: Operation) -> Result<Answer> {
+        self.run_with_faults(operation, Store::apply)
+    }
+
+    fn snapshot(&self, range: &KeyRange) -> Result<Box<dyn View>> {
+        let mut state = self.lock();
+        match state.failure(Target::Snapshot(range)) {
+            None => Ok(Box::new(CopiedRange::new(self.clone(), &mut state.store, range))),
+            Some((error, _)) => Err(error),
         }
     }
 

@@ -39,18 +39,19 @@ pub(super) struct Store {
     pub(super) cluster: ClusterId,
     entries: BTreeMap<bytes::Bytes, Held>,
     pub(super) revision: Revision,
-    /// The store's clock is the time since `born`, plus `advanced`.
-    born: Instant,
+    /// The store's clock is the time since `born`, plus `advanced`. A snapshot's copy has no `born`.
+    born: Option<Instant>,
     pub(super) advanced: Duration,
     deadlines: BTreeSet<(Duration, Key)>,
     /// The last changes, up to `revision`, without a gap.
     pub(super) history: VecDeque<Event>,
     history_bytes: usize,
+    pub(super) histories_forgotten: u64,
     /// Notified when a watch may have news, or an earlier deadline to wait for.
     pub(super) changed: Arc<Notify>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Held {
     key: Key,
     entry: types::Entry,
@@ -63,11 +64,12 @@ impl Default for Store {
             cluster: ClusterId(fastrand::u128(1..)),
             entries: BTreeMap::new(),
             revision: Revision(0),
-            born: Instant::now(),
+            born: Some(Instant::now()),
             advanced: Duration::ZERO,
             deadlines: BTreeSet::new(),
             history: VecDeque::new(),
             history_bytes: 0,
+            histories_forgotten: 0,
             changed: Arc::default(),
         }
     }
@@ -127,6 +129,17 @@ impl Store {
     pub(super) fn forget_history(&mut self) {
         self.history = VecDeque::new();
         self.history_bytes = 0;
+        self.histories_forgotten += 1;
+    }
+
+    /// A store with the entries of a range, whose clock stands still.
+    pub(super) fn copy(&mut self, range: &KeyRange) -> Self {
+        let now = self.now();
+        self.expire();
+
+        let within = self.entries.range(range.from.clone()..).take_while(|(key, _)| range.contains(key));
+        let entries = within.map(|(key, held)| (key.clone(), held.clone())).collect();
+        Self { entries, revision: self.revision, born: None, advanced: now, ..Self::default() }
     }
 
     /// A page of entries, also for a count: the client adds them up, as it does for an older node.
@@ -291,7 +304,7 @@ impl Store {
     }
 
     fn now(&self) -> Duration {
-        self.born.elapsed().saturating_add(self.advanced)
+        self.born.map_or(Duration::ZERO, |born| born.elapsed()).saturating_add(self.advanced)
     }
 
     fn deadline(&self, ttl: Option<Ttl>) -> Option<Duration> {

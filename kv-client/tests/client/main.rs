@@ -18,3 +18,4 @@ mod fake;
 mod forged_topics;
 mod newcomer;
 mod routing;
+mod snapshots;

@@ -1,4 +1,4 @@
-//! The methods of the client that work through a whole range: counts, parallel scans, and the deletion of a prefix.
+//! The methods of the client that work through a whole range: snapshots, counts, parallel scans, and deletions.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,38 @@ use crate::{
     api::operations::{
         bulk::{count::Count, delete_prefix::DeletePrefix, map_reduce::MapReduce},
         scan::{self, Scan},
+        snapshot::OpenSnapshot,
     },
     model::{error::Result, keys::Keys, partition::Partition, types::KeyEntry},
 };
 
 impl Client {
+    /// Opens a [`Snapshot`](crate::Snapshot): the keys of a range as they are at one moment during this call. It has
+    /// every write that was acknowledged before the call, and each transaction completely or not at all.
+    ///
+    /// The opening pauses the writes of all shards for about one round trip between the nodes. A range within one hash
+    /// tag usually needs no pause.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let accounts = kv_client::Keys::prefix("account/");
+    /// client.put("account/ada", "100").await?;
+    /// let snapshot = client.snapshot(accounts.clone()).await?;
+    /// client.put("account/bob", "50").await?;
+    /// assert_eq!(snapshot.count(accounts).await?.sum, 100);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Overloaded` if too many snapshots are open. Below level 5 the error is `Invalid`, or `Unsupported` from a node
+    /// of an older release. Otherwise as [`Client::scan`].
+    pub fn snapshot(&self, keys: impl Into<Keys>) -> OpenSnapshot {
+        OpenSnapshot::new(self.backend.clone(), keys.into())
+    }
+
     /// Counts the keys of a range and their bytes, and adds up the counters among them. The shards read the entries and
-    /// send only totals. Like a [scan](Client::scan), a count is no snapshot.
+    /// send only totals. Like a [scan](Client::scan), a count is no [snapshot](Client::snapshot).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

@@ -196,7 +196,7 @@ impl Client {
     }
 
     /// Reads many keys at once. The results are in the order of the keys. Each key is read separately, so together they
-    /// are not a snapshot.
+    /// are not a [snapshot](Client::snapshot).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

@@ -24,7 +24,9 @@ impl Client {
     /// bounded memory.
     ///
     /// A key that exists during the whole scan comes exactly once. Each entry was current at some moment of the scan, but
-    /// not all at the same moment. A range within one hash tag asks one shard, and every other range asks all.
+    /// not all at the same moment: for that, scan a [snapshot](Client::snapshot).
+    ///
+    /// A range within one hash tag asks one shard, and every other range asks all.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {

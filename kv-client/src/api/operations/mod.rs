@@ -6,6 +6,7 @@ pub(crate) mod get;
 pub(crate) mod lock;
 pub(crate) mod rounds;
 pub(crate) mod scan;
+pub(crate) mod snapshot;
 pub(crate) mod transaction;
 pub(crate) mod update;
 pub(crate) mod watch;

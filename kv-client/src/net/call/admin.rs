@@ -107,7 +107,7 @@ impl Cluster {
 }
 
 /// The error for a deadline, with the last refusal: an attempt that the deadline cut short explains nothing.
-fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
+pub(super) fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
     match refusal {
         Some(refusal) if error.is_transient() && !error.message().contains(refusal) => {
             let message = format!("{}; before that: {refusal}", error.message());

@@ -8,6 +8,7 @@
 mod admin;
 mod changes;
 mod fenced;
+mod snapshot;
 
 pub(crate) use admin::AdminOperation;
 
@@ -211,6 +212,9 @@ fn route(operation: &Operation) -> (OperationKind, Destination) {
 /// Deadlines below this are too short to judge a node by.
 const ANSWER_MIN: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
 
+/// The further time for the opening of a snapshot. A second attempt would leave the first one's snapshot open for a minute.
+const CUT_WAIT: Duration = Duration::from_secs(2);
+
 /// One attempt, as the router has planned it.
 struct Sending {
     node: NodeId,
@@ -347,11 +351,12 @@ impl<'a> Execution<'a> {
     ) -> Option<Option<v1::result::Result>> {
         let (lane, wait) = match &operation {
             v1::op::Operation::AwaitMessages(wait) => (Lane::Waits, Duration::from_millis(wait.wait_ms)),
+            v1::op::Operation::Snapshot(_) => (Lane::Calls, CUT_WAIT),
             _ => (Lane::Calls, Duration::ZERO),
         };
         let now = Instant::now();
         let until = (now + (sending.answer_max + wait)).min(self.deadline);
-        // A node is rightly silent while a consumer waits for messages.
+        // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
         let ends_at_silence = wait.is_zero() && self.attempt.ends_at_silence();
         let patience = Patience::new(now, until, ends_at_silence).during_transfers(self.deadline);
 

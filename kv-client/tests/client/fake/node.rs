@@ -132,6 +132,10 @@ impl Kv for Service {
         Err(Status::unimplemented("the client uses the stream"))
     }
 
+    async fn snapshot(&self, _: Request<v1::SnapshotRequest>) -> Result<Response<v1::SnapshotResponse>, Status> {
+        Err(Status::unimplemented("the client uses the stream"))
+    }
+
     async fn watch(
         &self,
         request: Request<Streaming<v1::WatchRequest>>,

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use kv_core::types::ShardId;
 use kv_proto::v1::{self, op::Operation, result::Result as Answer};
 
 use super::members::Members;
@@ -48,6 +49,8 @@ pub enum Verdict {
     Break,
 }
 
+type SnapshotAnswers = Box<dyn FnMut(ShardId, &v1::snapshot_request::Action) -> Answer + Send>;
+
 pub struct Store {
     pub id: u8,
     pub map: v1::ShardMap,
@@ -74,6 +77,8 @@ pub struct Store {
     pub keeps_watches_open: bool,
     /// The requests for watches, with their nodes.
     pub watched: Vec<(u64, v1::WatchRequest)>,
+    /// Answers the requests about snapshots, at any node. Without it, the nodes know no snapshots.
+    pub snapshots: Option<SnapshotAnswers>,
     entries: BTreeMap<Bytes, (u64, Bytes)>,
     revision: u64,
     sessions: BTreeMap<u64, BTreeMap<u64, Answer>>,
@@ -97,6 +102,7 @@ impl Store {
             watches: VecDeque::new(),
             keeps_watches_open: false,
             watched: Vec::new(),
+            snapshots: None,
             entries: BTreeMap::new(),
             revision: 0,
             sessions: BTreeMap::new(),
@@ -148,6 +154,9 @@ impl Store {
         self.seen.push(Seen { node, op: op.clone() });
         if matches!(&op.operation, Some(Operation::Get(get)) if Some(&get.key) == self.silent_key.as_ref()) {
             return Verdict::Silence;
+        }
+        if let (Some(Operation::Snapshot(request)), Some(answer)) = (&op.operation, &mut self.snapshots) {
+            return Verdict::Answer(answer(ShardId(op.shard), request.action.as_ref().expect("an action")));
         }
 
         let leader = *self.leaders.get(&op.shard).unwrap_or(&1);

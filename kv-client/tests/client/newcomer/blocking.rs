@@ -54,3 +54,22 @@ fn tasks_run_between_calls_and_end_with_the_client() {
     drop(client);
     assert_eq!(told.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected));
 }
+
+#[test]
+fn a_snapshot_outlives_its_client() -> kv_client::Result<()> {
+    let client = Client::new(MemoryKv::new().client())?;
+    client.put("a/1", "1")?;
+    let snapshot = client.snapshot(..)?;
+    client.put("b/1", "2")?;
+    drop(client);
+
+    assert_eq!(snapshot.get("b/1")?, None);
+    assert_eq!(snapshot.scan(..).collect::<kv_client::Result<Vec<_>>>()?.len(), 1);
+    assert_eq!(snapshot.count(..)?.sum, 1);
+    assert_eq!(snapshot.count_by("", "/")?.len(), 1);
+    assert_eq!(snapshot.map_reduce(.., |_| 1, |a, b| a + b)?, Some(1));
+
+    snapshot.close()?;
+    assert_eq!(snapshot.get("a/1").unwrap_err().kind(), ErrorKind::HistoryLost);
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! The calls of snapshots. The router finds the leader for an opening. All other calls have one node that can answer.
+
+use std::time::Duration;
+
+use kv_core::{
+    error::ErrorKind as CoreKind,
+    range::KeyRange,
+    router::{Destination, OperationKind},
+    snapshot::{SnapshotAnswer, SnapshotTable},
+    types::{Epoch, META_SHARD, NodeId, ShardId, UserId},
+};
+use kv_proto::{
+    convert::{error_from_wire, snapshot_open_to_wire},
+    v1,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{Execution, Failure, Next, admin::with_refusal, congested};
+use crate::{
+    model::error::{Error, ErrorKind, Outcome, Result},
+    net::{
+        cluster::{Cluster, Lane},
+        convert,
+        link::{LinkError, Ordinal, Patience},
+    },
+};
+
+/// The pause between two attempts at one node doubles from the first of these times to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+impl Cluster {
+    /// Opens a snapshot, which the caller must close. No further attempt begins once it `is_abandoned`.
+    pub(crate) async fn open_snapshot(
+        &self,
+        range: &KeyRange,
+        deadline: Instant,
+        is_abandoned: impl Fn() -> bool,
+    ) -> Result<SnapshotTable> {
+        let at = |destination| Execution::new(self, OperationKind::Read, destination, deadline);
+        let arc = range.arc();
+        let mut is_at_tag = arc.first == arc.last;
+        let mut execution =
+            at(if is_at_tag { Destination::Position(arc.first) } else { Destination::Shard(META_SHARD) });
+
+        let mut refusal = None;
+        loop {
+            let next = execution.next().await.map_err(|error| explain_opening(error, refusal.as_deref()))?;
+            let Next::Send(sending) = next else { continue };
+            if is_abandoned() {
+                return Err(execution.failure(ErrorKind::Timeout, "the caller no longer waits for the snapshot"));
+            }
+            let Some(result) = execution.send(&sending, snapshot_open_to_wire(range)).await else { continue };
+
+            match convert::snapshot(result) {
+                Ok(SnapshotAnswer::Table(table)) => {
+                    execution.succeeded();
+                    return Ok(table);
+                }
+                Ok(SnapshotAnswer::NeedsCut) if is_at_tag => {
+                    execution.succeeded();
+                    is_at_tag = false;
+                    execution = at(Destination::Shard(META_SHARD));
+                }
+                Ok(_) => execution.refused(convert::mismatch()),
+                // The router would slow down all of this client's calls to the node, although only snapshots are at a limit.
+                Err(error) if error.kind() == CoreKind::Overloaded => {
+                    refusal = Some(error.message().to_owned());
+                    execution.last = Some(Failure::HeldHere(error));
+                }
+                Err(error) => {
+                    if error.kind() == CoreKind::NoQuorum {
+                        refusal = Some(error.message().to_owned());
+                    }
+                    execution.refused(error);
+                }
+            }
+        }
+    }
+
+    /// Asks one node until it has a result, an error that won't pass, or the deadline is near.
+    pub(crate) async fn ask_node(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        request: v1::op::Operation,
+        deadline: Instant,
+    ) -> Result<Option<v1::result::Result>> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let error = match self.ask_node_once(node, shard, request.clone(), deadline).await {
+                Ok(Some(v1::result::Result::Error(detail))) => error_from_wire(detail).into(),
+                Ok(result) => return Ok(result),
+                Err(error) => error,
+            };
+
+            let wait = pause.mul_f64(0.5 + fastrand::f64() / 2.0).max(error.retry_after().unwrap_or_default());
+            if !error.is_transient() || wait >= deadline.saturating_duration_since(Instant::now()) {
+                return Err(error.with_outcome(Outcome::NotApplied));
+            }
+            sleep(wait).await;
+            pause = (2 * pause).min(PAUSE_MAX);
+        }
+    }
+
+    async fn ask_node_once(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        request: v1::op::Operation,
+        deadline: Instant,
+    ) -> Result<Option<v1::result::Result>> {
+        let unreachable = |reason: &str| {
+            self.routing.map_wanted.notify_one();
+            let message = format!("node {node}, which keeps the snapshot, can't be reached ({reason})");
+            Error::not_applied(ErrorKind::Unavailable, message)
+        };
+        let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
+
+        let patience = Patience::new(Instant::now(), deadline, false);
+        let answered = link.call(UserId::NOBODY, (shard, Epoch(0)), request, Ordinal::ANY, deadline, patience).await;
+        answered.map_err(|failure| match failure {
+            LinkError::NotSent(reason) => unreachable(&self.could_not_reach(node, link.address(), reason)),
+            LinkError::Broken(reason) => unreachable(&reason),
+            LinkError::Denied(reason) | LinkError::TurnedAway(reason) => {
+                Error::not_applied(ErrorKind::Denied, reason.to_string())
+            }
+            LinkError::TimedOut | LinkError::Silent { .. } => {
+                let message = format!("node {node}, which keeps the snapshot, did not answer in time");
+                Error::not_applied(ErrorKind::Timeout, message)
+            }
+            LinkError::Full | LinkError::Congested | LinkError::NewStream => {
+                congested("too many operations wait for one node").into()
+            }
+        })
+    }
+}
+
+fn explain_opening(error: Error, refusal: Option<&str>) -> Error {
+    match error.kind() {
+        ErrorKind::Unsupported => {
+            let message = "snapshots need level 5, and a node runs an older version; upgrade all nodes first";
+            Error::not_applied(ErrorKind::Unsupported, message)
+        }
+        _ => with_refusal(error, refusal),
+    }
+}

@@ -1,0 +1,176 @@
+//! Keeps a snapshot of a cluster open, and reads from the nodes that have its pins.
+//!
+//! One task opens the snapshot, renews it, and closes it. So a caller that is cancelled leaves nothing open.
+//!
+//! Invariant: once a snapshot has ended for any reason, all its reads fail with that reason.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use kv_core::{
+    error::Error as CoreError,
+    range::KeyRange,
+    ring,
+    snapshot::{IDLE_MICROS_MAX, Loss, SnapshotAnswer, SnapshotTable, outside_the_range},
+    types::META_SHARD,
+};
+use kv_proto::{
+    convert::{snapshot_close_to_wire, snapshot_get_to_wire, snapshot_page_to_wire, snapshot_renew_to_wire},
+    v1,
+};
+use tokio::{
+    sync::{Notify, OnceCell, oneshot, watch},
+    time::{Instant, sleep, timeout},
+};
+
+use super::{cluster::Cluster, convert};
+use crate::model::{
+    error::{Error, ErrorKind, Outcome, Result},
+    operation::{Answer, Operation},
+    snapshot::{View, lost},
+};
+
+/// The time between two renewals. Several may fail before the snapshot expires.
+const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
+/// While a read waits, renewals come this often, since their answers tell whether its node was given up.
+const DOUBT_PERIOD: Duration = Duration::from_secs(1);
+/// The deadline of a renewal, and of the close.
+const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
+
+/// Opens a snapshot.
+pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
+    let (caller, opened) = oneshot::channel();
+    cluster.runtime.spawn(keep(Arc::clone(cluster), range, deadline, caller));
+    let owner = opened.await.map_err(|_| Error::not_applied(ErrorKind::Unavailable, "the runtime shuts down"))??;
+    Ok(Box::new(owner))
+}
+
+async fn keep(cluster: Arc<Cluster>, range: KeyRange, deadline: Instant, caller: oneshot::Sender<Result<Owner>>) {
+    let table = match cluster.open_snapshot(&range, deadline, || caller.is_closed()).await {
+        Ok(table) => table,
+        Err(error) => return drop(caller.send(Err(error))),
+    };
+    let pins = Pins { cluster, table, loss: watch::Sender::new(None), doubt: Notify::new(), closed: OnceCell::new() };
+    let pins = Arc::new(pins);
+    drop(caller.send(Ok(Owner(Arc::clone(&pins)))));
+
+    tokio::select! {
+        _ = pins.ended() => {}
+        loss = pins.renew_until_lost() => pins.end(loss),
+    }
+    // Also after a loss, since the other nodes may still keep their pins.
+    let _or_it_expires = pins.close().await;
+}
+
+/// The application's share of a snapshot.
+#[derive(Debug)]
+struct Owner(Arc<Pins>);
+
+impl View for Owner {
+    fn read(&self, operation: Operation, deadline: Instant) -> BoxFuture<'_, Result<Answer>> {
+        Box::pin(async move {
+            let mut read = std::pin::pin!(self.0.read(&operation, deadline));
+            loop {
+                tokio::select! {
+                    biased;
+                    loss = self.0.ended() => return Err(lost(loss)),
+                    answer = &mut read => return answer,
+                    () = sleep(DOUBT_PERIOD) => self.0.doubt.notify_one(),
+                }
+            }
+        })
+    }
+
+    fn close(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.0.close())
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        self.0.end(Loss::Closed);
+    }
+}
+
+#[derive(Debug)]
+struct Pins {
+    cluster: Arc<Cluster>,
+    table: SnapshotTable,
+    /// The first reason for which the snapshot has ended.
+    loss: watch::Sender<Option<Loss>>,
+    /// Asks for an early renewal.
+    doubt: Notify,
+    closed: OnceCell<Result<()>>,
+}
+
+impl Pins {
+    async fn read(&self, operation: &Operation, deadline: Instant) -> Result<Answer> {
+        let id = self.table.id;
+        let (position, request) = match operation {
+            Operation::Get { key, .. } => (ring::position(key.as_bytes()), snapshot_get_to_wire(id, key)),
+            Operation::Page { request, .. } => (request.arc.first, snapshot_page_to_wire(id, request)),
+            _ => return Err(Error::not_applied(ErrorKind::Invalid, "a snapshot can only be read")),
+        };
+        let part = self.table.part_at(position).ok_or_else(outside_the_range)?;
+
+        let result = self.cluster.ask_node(part.node, part.shard, request, deadline).await?;
+        if !matches!(result, Some(v1::result::Result::Snapshot(_))) {
+            return convert::answer(operation, result).map_err(not_applied);
+        }
+        let Ok(SnapshotAnswer::Lost(mut loss)) = convert::snapshot(result) else {
+            return Err(not_applied(convert::mismatch()));
+        };
+
+        // A node forgets its pin when the snapshot is lost elsewhere. The coordinator knows why.
+        if loss == Loss::Unknown {
+            let deadline = deadline.min(Instant::now() + COORDINATOR_WAIT);
+            if let Ok(SnapshotAnswer::Lost(reason)) = self.ask_coordinator(snapshot_renew_to_wire(id), deadline).await {
+                loss = reason;
+            }
+        }
+        self.end(loss);
+        Err(lost(self.ended().await))
+    }
+
+    async fn renew_until_lost(&self) -> Loss {
+        let mut renewed = Instant::now();
+        loop {
+            sleep(DOUBT_PERIOD).await;
+            let _or_it_is_due = timeout(RENEWAL_PERIOD.saturating_sub(renewed.elapsed()), self.doubt.notified()).await;
+
+            match self.ask_coordinator(snapshot_renew_to_wire(self.table.id), Instant::now() + COORDINATOR_WAIT).await {
+                Ok(SnapshotAnswer::Table(_)) => renewed = Instant::now(),
+                Ok(SnapshotAnswer::Lost(loss)) => return loss,
+                _ if renewed.elapsed() < Duration::from_micros(IDLE_MICROS_MAX) => {}
+                Err(error) if error.kind() == ErrorKind::Denied => return Loss::Idle,
+                _ => return Loss::Silence,
+            }
+        }
+    }
+
+    async fn close(&self) -> Result<()> {
+        self.end(Loss::Closed);
+        let request = snapshot_close_to_wire(self.table.id);
+        let tell = async { self.ask_coordinator(request, Instant::now() + COORDINATOR_WAIT).await.map(drop) };
+        self.closed.get_or_init(|| tell).await.clone()
+    }
+
+    async fn ask_coordinator(&self, request: v1::op::Operation, deadline: Instant) -> Result<SnapshotAnswer> {
+        let result = self.cluster.ask_node(self.table.id.cut.coordinator, META_SHARD, request, deadline).await?;
+        convert::snapshot(result).map_err(not_applied)
+    }
+
+    fn end(&self, loss: Loss) {
+        self.loss.send_modify(|first| *first = first.or(Some(loss)));
+    }
+
+    async fn ended(&self) -> Loss {
+        let mut changes = self.loss.subscribe();
+        let loss = changes.wait_for(Option::is_some).await.ok().and_then(|loss| *loss);
+        loss.expect("the wait ends only with a loss, since `self` has the sender")
+    }
+}
+
+fn not_applied(error: CoreError) -> Error {
+    Error::from(error).with_outcome(Outcome::NotApplied)
+}
