@@ -104,7 +104,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         Command::Subscribe(wanted) => subscribe::run(args.common.connect().await?, wanted, &output).await,
         Command::Consume(wanted) => consume::run(args.common.connect().await?, wanted, &output).await,
 
-        Command::Export(range) => export::run(args.common.connect().await?, range, &output).await,
+        Command::Export(wanted) => export::run(args.common.connect().await?, wanted, &output).await,
         Command::Import(wanted) => {
             let source = import::open(&wanted)?;
             import::run(args.common.connect().await?, wanted, source, &output).await

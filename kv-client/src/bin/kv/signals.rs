@@ -29,9 +29,14 @@ pub(crate) async fn ctrl_c() {
 
 /// Waits for SIGINT or SIGTERM.
 pub(crate) async fn interrupted() {
+    exit_code().await;
+}
+
+/// Waits for SIGINT or SIGTERM, and returns the code that a shell reports for a process which that signal has ended.
+pub(crate) async fn exit_code() -> u8 {
     tokio::select! {
-        () = ctrl_c() => {}
-        () = received(SignalKind::terminate()) => {}
+        () = ctrl_c() => 130,
+        () = received(SignalKind::terminate()) => 143,
     }
 }
 

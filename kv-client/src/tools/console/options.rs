@@ -3,7 +3,7 @@
 use std::{ffi::OsString, time::Duration};
 
 use crate::{
-    api::client::Client,
+    api::{client::Client, operations::scan},
     model::{error::Result, keys::Keys, types::Revision, watch_token::WatchToken},
     text,
 };
@@ -68,8 +68,12 @@ impl Scan {
     ///
     /// # Errors
     /// As [`Range::keys`].
-    pub fn call(&self, client: &Client) -> std::result::Result<crate::api::operations::scan::Scan, String> {
-        let mut scan = client.scan(self.range.keys()?);
+    pub fn call(&self, client: &Client) -> std::result::Result<scan::Scan, String> {
+        Ok(self.apply_to(client.scan(self.range.keys()?)))
+    }
+
+    /// Gives a scan of the range the other options.
+    pub fn apply_to(&self, mut scan: scan::Scan) -> scan::Scan {
         if self.reverse {
             scan = scan.reverse();
         }
@@ -79,7 +83,7 @@ impl Scan {
         if self.keys_only {
             scan = scan.keys_only();
         }
-        Ok(scan)
+        scan
     }
 }
 

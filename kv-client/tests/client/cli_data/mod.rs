@@ -10,6 +10,7 @@ mod leaders;
 mod operating;
 mod published_lines;
 mod running;
+mod snapshots;
 mod topics;
 mod values;
 

@@ -24,6 +24,7 @@ use crate::{
         data::{
             blob::BlobCommand,
             count::Count,
+            export::Export,
             import::Import,
             keys::{Del, Get, Put},
             lock::LockCommand,
@@ -112,7 +113,9 @@ pub(crate) enum Command {
     /// --batch, a reader such as `head` reads more than it prints.
     Consume(Consume),
     /// Write keys to standard output as JSON lines
-    Export(options::Range),
+    ///
+    /// If a read fails with --snapshot, the last line has only the field `incomplete`, which `kv import` refuses.
+    Export(Export),
     /// Write the keys of an export to the cluster
     ///
     /// If a key has several entries, the last one wins. Unknown fields are refused.

@@ -161,6 +161,7 @@ fn advice(error: &Error) -> &'static str {
         }
         ErrorKind::NotFound => "`kv topic list` shows the topics, and `kv topic show` the groups of one.",
         ErrorKind::Full => "`kv topic show` has its limits and groups, and `kv topic change` sets the limits.",
+        ErrorKind::HistoryLost if error.message().starts_with("the snapshot ") => "Run the command again.",
         ErrorKind::HistoryLost => "Subscribe with --from start or --from now.",
         _ => "This is a bug: please report it, with the versions of kv and of the nodes.",
     }

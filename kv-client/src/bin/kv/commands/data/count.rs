@@ -3,9 +3,10 @@
 use std::{collections::BTreeMap, ffi::OsString};
 
 use bytes::Bytes;
-use kv_client::{Client, Consistency, Totals, admin::format::size, console::options::Range};
+use kv_client::{Client, Consistency, Keys, Totals, admin::format::size, console::options::Range};
 use serde_json::json;
 
+use super::source::{self, Source};
 use crate::{
     options::consistency,
     output::{self, Format, Output, exit::Exit, json_bytes, json_line, progress, shown},
@@ -22,26 +23,39 @@ pub(crate) struct Count {
     /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms
     #[arg(long, default_value = "linearizable", value_parser = consistency)]
     consistency: Consistency,
+    /// Read all keys as they are at one moment; this pauses writes for a round trip between the nodes
+    #[arg(long)]
+    snapshot: bool,
 }
 
-pub(crate) async fn run(client: Client, Count { range, by, consistency }: Count, output: &Output) -> Result<(), Exit> {
-    let keys = range.keys().map_err(Exit::Usage)?;
+pub(crate) async fn run(client: Client, wanted: Count, output: &Output) -> Result<(), Exit> {
+    let keys = wanted.range.keys().map_err(Exit::Usage)?;
+    source::read(client, wanted.snapshot.then(|| keys.clone()), async |source| {
+        count(source, keys, wanted, output).await
+    })
+    .await
+}
+
+async fn count(source: Source, keys: Keys, wanted: Count, output: &Output) -> Result<(), Exit> {
+    let Count { range, by, consistency, .. } = wanted;
     let prefix = Bytes::from(range.prefix.unwrap_or_default().into_encoded_bytes());
 
     let bar = progress::bar("counting", None);
     let report = |keys| bar.set_position(keys);
     let groups = match &by {
-        Some(by) => client.count_by(prefix, by.as_encoded_bytes()).consistency(consistency).on_progress(report).await?,
-        None => BTreeMap::from([(prefix, client.count(keys).consistency(consistency).on_progress(report).await?)]),
+        Some(by) => {
+            source.count_by(&prefix, by.as_encoded_bytes()).consistency(consistency).on_progress(report).await?
+        }
+        None => BTreeMap::from([(prefix, source.count(keys).consistency(consistency).on_progress(report).await?)]),
     };
     bar.finish_and_clear();
 
     let mut text = Vec::new();
     match output.format {
-        Format::Table if groups.is_empty() => return output.line("no keys"),
+        Format::Table if groups.is_empty() => text.extend(b"no keys\n"),
         Format::Table => {
             let header = ["PREFIX", "KEYS", "SIZE", "COUNTERS", "SUM", "MIN", "MAX"];
-            return output.line(output::table(header, groups.iter().map(row).collect()));
+            text.extend((output::table(header, groups.iter().map(row).collect()) + "\n").bytes());
         }
         Format::Json => groups.iter().for_each(|group| json_line(&mut text, &as_json(group))),
         Format::Raw => {
@@ -50,7 +64,7 @@ pub(crate) async fn run(client: Client, Count { range, by, consistency }: Count,
             }
         }
     }
-    output.bytes(&text)
+    output.part(text).await
 }
 
 fn row((prefix, totals): (&Bytes, &Totals)) -> [String; 7] {

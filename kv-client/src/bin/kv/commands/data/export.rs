@@ -7,13 +7,39 @@ use kv_client::{
     Client,
     console::{counted, options::Range},
 };
+use serde_json::json;
 
-use super::{record, scan::Parts};
+use super::{record, scan::Parts, source};
 use crate::output::{Output, exit::Exit, json_line, progress};
 
+/// Exports keys.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Export {
+    #[command(flatten)]
+    range: Range,
+    /// Read all keys as they are at one moment; this pauses writes for a round trip between the nodes
+    #[arg(long)]
+    snapshot: bool,
+}
+
 /// Writes the entries of a range to standard output, whatever the format.
-pub(crate) async fn run(client: Client, range: Range, output: &Output) -> Result<(), Exit> {
-    let mut parts = Parts::new(client.scan(range.keys().map_err(Exit::Usage)?).stream());
+pub(crate) async fn run(client: Client, Export { range, snapshot }: Export, output: &Output) -> Result<(), Exit> {
+    let keys = range.keys().map_err(Exit::Usage)?;
+    source::read(client, snapshot.then(|| keys.clone()), async |source| {
+        let ended = write_all(Parts::new(source.scan(keys).stream()), output).await;
+
+        // A pipeline hides the exit code, and a part of a snapshot must not pass for the whole.
+        if snapshot && let Err(Exit::Stopped(error, _)) = &ended {
+            let mut text = Vec::new();
+            json_line(&mut text, &json!({ "incomplete": error.to_string() }));
+            let _or_the_reader_is_gone = output.part(text).await;
+        }
+        ended
+    })
+    .await
+}
+
+async fn write_all(mut parts: Parts, output: &Output) -> Result<(), Exit> {
     // On one terminal the bar would stand between the lines.
     let bar = if io::stdout().is_terminal() { ProgressBar::hidden() } else { progress::bar("exporting", None) };
     let incomplete =

@@ -10,5 +10,6 @@ pub(crate) mod keys;
 pub(crate) mod lock;
 mod record;
 pub(crate) mod scan;
+mod source;
 pub(crate) mod txn;
 pub(crate) mod watch;

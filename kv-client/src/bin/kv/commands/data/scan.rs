@@ -8,6 +8,7 @@ use kv_client::{
 };
 use serde_json::json;
 
+use super::source;
 use crate::{
     input,
     options::consistency,
@@ -23,6 +24,9 @@ pub(crate) struct Scan {
     /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms
     #[arg(long, default_value = "linearizable", value_parser = consistency)]
     pub(crate) consistency: Consistency,
+    /// Read all keys as they are at one moment; this pauses writes for a round trip between the nodes
+    #[arg(long)]
+    snapshot: bool,
 }
 
 /// Entries are written when they have this many bytes together, or at the end.
@@ -67,8 +71,15 @@ impl Parts {
 
 /// Lists keys.
 pub(crate) async fn scan(client: Client, scan: Scan, output: &Output) -> Result<(), Exit> {
-    let mut parts = Parts::new(scan.options.call(&client).map_err(Exit::Usage)?.consistency(scan.consistency).stream());
-    let mut list = List::new(scan.options.keys_only, output);
+    let keys = scan.options.range.keys().map_err(Exit::Usage)?;
+    source::read(client, scan.snapshot.then(|| keys.clone()), async |source| {
+        let entries = scan.options.apply_to(source.scan(keys)).consistency(scan.consistency).stream();
+        write_all(Parts::new(entries), List::new(scan.options.keys_only, output)).await
+    })
+    .await
+}
+
+async fn write_all(mut parts: Parts, mut list: List<'_>) -> Result<(), Exit> {
     loop {
         match parts.next().await {
             Ok(Some(part)) => list.write(&part).await?,
