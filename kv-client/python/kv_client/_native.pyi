@@ -8,6 +8,7 @@ _T_co = TypeVar("_T_co", covariant=True)
 
 _Entry: TypeAlias = tuple[bytes, int]
 _Bounds: TypeAlias = tuple[Data, Data | None, Data | None]
+_InnerBounds: TypeAlias = tuple[Data | None, Data | None, Data | None]
 _Start: TypeAlias = str | int | tuple[float]
 _Names: TypeAlias = tuple[str, str]
 _Bucket: TypeAlias = tuple[str, Time | None]
@@ -130,6 +131,25 @@ class WatchedMap:
     def changed(self, time: Time | None) -> Call[bool]: ...
     def mark_seen(self) -> None: ...
     def close(self) -> None: ...
+
+# snapshots.rs
+
+def snapshot(client: Client, bounds: _Bounds, timeout: Time | None) -> Call[Snapshot]: ...
+
+@final
+class Snapshot:
+    def get(self, key: Data, timeout: Time | None) -> Call[_Entry | None]: ...
+    def scan(
+        self,
+        bounds: _InnerBounds,
+        after: Data | None,
+        reverse: bool,
+        limit: int | None,
+        keys_only: bool,
+        timeout: Time | None,
+    ) -> Stream: ...
+    def count(self, bounds: _InnerBounds, timeout: Time | None) -> Call[Any]: ...
+    def close(self) -> Call[None] | None: ...
 
 # locks.rs
 

@@ -116,4 +116,4 @@ class Full(KvError):
 
 
 class HistoryLost(KvError):
-    """The cluster has forgotten what was asked for, such as a position from before a restore."""
+    """The cluster has forgotten what was asked for, such as a snapshot, or a position from before a restore."""

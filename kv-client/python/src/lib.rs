@@ -38,6 +38,7 @@ mod ranges;
 mod testing;
 mod topics;
 
+mod snapshots;
 mod transactions;
 mod worker;
 
@@ -53,6 +54,7 @@ mod _native {
         keys::{delete, delete_many, get, get_many, increment, put, put_many, renew, ttl, wait_durable},
         locks::{Guard, lock, observe},
         ranges::{WatchedMap, count, delete_prefix, scan, watch, watched_map},
+        snapshots::{Snapshot, snapshot},
         stream::Stream,
         testing::MemoryKv,
         topics::{

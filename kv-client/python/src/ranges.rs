@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
-use kv_client::{Entries, Event, Keys, Scan, Watch, WatchToken, Watching};
+use kv_client::{Count, Entries, Event, Keys, Scan, Watch, WatchToken, Watching};
 use pyo3::prelude::*;
 
 use crate::{
@@ -19,10 +19,14 @@ use crate::{
 };
 
 /// A prefix, and within it the first key and the end.
-type Bounds = (Key, Option<Key>, Option<Key>);
+pub(crate) type Bounds = (Key, Option<Key>, Option<Key>);
 
-fn keys_of((prefix, start, end): Bounds) -> Keys {
-    Keys::prefix(prefix.0).with(start, |keys, start| keys.from(start.0)).with(end, |keys, end| keys.to(end.0))
+pub(crate) fn keys_of((prefix, start, end): Bounds) -> Keys {
+    narrowed(Keys::prefix(prefix.0), start, end)
+}
+
+pub(crate) fn narrowed(keys: Keys, start: Option<Key>, end: Option<Key>) -> Keys {
+    keys.with(start, |keys, start| keys.from(start.0)).with(end, |keys, end| keys.to(end.0))
 }
 
 #[pyfunction]
@@ -45,10 +49,17 @@ pub(crate) fn scan(
         .when(keys_only, Scan::keys_only)
         .with(consistency, |scan, consistency| scan.consistency(consistency.0))
         .with(timeout, |scan, timeout| scan.deadline(timeout.0));
+    Ok(Stream::start(&connection, None, items_of_scan(scan, after, limit)))
+}
 
+pub(crate) fn items_of_scan(
+    scan: Scan,
+    after: Option<Key>,
+    limit: Option<Unsigned>,
+) -> impl futures_util::Stream<Item = kv_client::Result<Item>> {
     let after = after.map(|key| key.0).unwrap_or_default();
     let scanning = Scanning { scan, after, left: limit.map(|limit| limit.0), entries: None };
-    Ok(Stream::start(&connection, None, stream::unfold(scanning, Scanning::next)))
+    stream::unfold(scanning, Scanning::next)
 }
 
 /// A scan that goes on behind its last key after an error that may pass. The client's own scan ends there.
@@ -83,15 +94,17 @@ pub(crate) fn count(
     consistency: Option<Consistency>,
     timeout: Option<Time>,
 ) -> Result<Call> {
-    let count = client
-        .get()?
-        .count(keys_of(bounds))
-        .with(consistency, |count, consistency| count.consistency(consistency.0))
-        .with(timeout, |count, timeout| count.deadline(timeout.0));
-    Ok(Call::new(async {
+    let count =
+        client.get()?.count(keys_of(bounds)).with(consistency, |count, consistency| count.consistency(consistency.0));
+    Ok(totals(count, timeout))
+}
+
+pub(crate) fn totals(count: Count<'static>, timeout: Option<Time>) -> Call {
+    let count = count.with(timeout, |count, timeout| count.deadline(timeout.0));
+    Call::new(async {
         let totals = count.await?;
         Ok((totals.keys, totals.key_bytes, totals.value_bytes, totals.counters, totals.sum, totals.min, totals.max))
-    }))
+    })
 }
 
 #[pyfunction]

@@ -14,6 +14,7 @@ from kv_client._blocking import run
 from kv_client._exit import is_failure, is_generator_closed
 from kv_client._sync.blobs import Bucket
 from kv_client._sync.locks import Election, Lock
+from kv_client._sync.snapshots import Snapshot
 from kv_client._sync.streams import Stream, Watch, WatchedMap
 from kv_client._sync.topics import Topic
 from kv_client._sync.transactions import Txn, run_transaction
@@ -101,7 +102,7 @@ class Client:
         return self
 
     def close(self) -> None:
-        """Releases its locks and unsettled deliveries, and ends its streams. The end of the program does the same.
+        """Releases its locks, snapshots and unsettled deliveries, and ends its streams. So does the program's end.
 
         During a crash, as in a `finally`, the deliveries time out instead, which counts as a failed attempt.
         """
@@ -324,6 +325,15 @@ class Client:
     ) -> Totals:
         """Counts the keys of a scan and their bytes, and adds up their counters. The shards send only totals."""
         return Totals(*run(_native.count(self._native, (prefix, start, end), consistency, timeout)))
+
+    def snapshot(
+        self, prefix: Data = b"", *, start: Data | None = None, end: Data | None = None, timeout: Time | None = None
+    ) -> Snapshot:
+        """A snapshot of the keys with a prefix, from `start` to before `end`, for a `with` block or `Snapshot.open`.
+
+        The opening pauses writes for about one round trip between the nodes. `timeout` is that of the opening.
+        """
+        return Snapshot(functools.partial(_native.snapshot, self._native, (prefix, start, end), timeout))
 
     def delete_prefix(self, prefix: Data, *, allow_all_keys: bool = False) -> int:
         """Deletes the keys with a prefix one by one, and returns their number. After an error, call it again."""

@@ -62,5 +62,5 @@ class MemoryKv:
         self._native.advance(time)
 
     def forget_history(self) -> None:
-        """Forgets all changes so far. A watch that begins after an older token gets `HistoryLost`."""
+        """Forgets all changes so far. Open snapshots, and watches from an older token, get `HistoryLost`."""
         self._native.forget_history()

@@ -1,0 +1,105 @@
+//! Snapshots.
+
+use std::sync::Arc;
+
+use futures_util::{FutureExt, StreamExt};
+use kv_client::{Keys, Scan};
+use pyo3::prelude::*;
+
+use crate::{
+    arguments::{Key, Time, Unsigned, With},
+    client::Client,
+    connection::{Connection, Resource},
+    errors::{Error, Result},
+    ranges::{Bounds, items_of_scan, keys_of, narrowed, totals},
+    results::entry,
+    runtime::Owned,
+    stream::Stream,
+    waiter::Call,
+};
+
+/// Without a prefix, the first key and the end lie within the snapshot's own range.
+type InnerBounds = (Option<Key>, Option<Key>, Option<Key>);
+
+#[pyfunction]
+pub(crate) fn snapshot(client: &Client, bounds: Bounds, timeout: Option<Time>) -> Result<Call> {
+    let connection = client.connection()?;
+    let keys = keys_of(bounds);
+    let opening = connection.client.snapshot(keys.clone()).with(timeout, |open, timeout| open.deadline(timeout.0));
+
+    Ok(Call::new(async move {
+        let close = |snapshot: kv_client::Snapshot| async move { snapshot.close().map(drop).await };
+        let snapshot = Resource::new(&connection, opening.await?, close);
+        Ok(Snapshot(connection.own(Open { connection: Arc::clone(&connection), keys, snapshot })))
+    }))
+}
+
+/// If Python collects it, it is closed in the background once its scans have ended.
+#[pyclass(frozen, module = "kv_client._native")]
+pub(crate) struct Snapshot(Owned<Open>);
+
+struct Open {
+    connection: Arc<Connection>,
+    keys: Keys,
+    snapshot: Resource<kv_client::Snapshot>,
+}
+
+impl Open {
+    fn snapshot(&self) -> Result<kv_client::Snapshot> {
+        self.snapshot.peek(|snapshot| snapshot.clone()).ok_or_else(|| {
+            Error::invalid("the snapshot or its client is closed; read inside its `with` block, or open a new one")
+        })
+    }
+
+    fn keys(&self, (prefix, start, end): InnerBounds) -> Keys {
+        narrowed(prefix.map_or_else(|| self.keys.clone(), |prefix| Keys::prefix(prefix.0)), start, end)
+    }
+}
+
+#[pymethods]
+impl Snapshot {
+    fn get(&self, key: Key, timeout: Option<Time>) -> Result<Call> {
+        let get = self.0.get()?.snapshot()?.get(&key.0).with(timeout, |get, timeout| get.deadline(timeout.0));
+        Ok(Call::with_bytes(key.0.len(), async { Ok(get.await?.map(entry)) }))
+    }
+
+    fn scan(
+        &self,
+        bounds: InnerBounds,
+        after: Option<Key>,
+        reverse: bool,
+        limit: Option<Unsigned>,
+        keys_only: bool,
+        timeout: Option<Time>,
+    ) -> Result<Stream> {
+        let open = self.0.get()?;
+        let scan = open
+            .snapshot()?
+            .scan(open.keys(bounds))
+            .when(reverse, Scan::reverse)
+            .when(keys_only, Scan::keys_only)
+            .with(timeout, |scan, timeout| scan.deadline(timeout.0));
+
+        let lifeline = open.snapshot.lifeline.clone();
+        let items = items_of_scan(scan, after, limit).inspect(move |_| {
+            let _keeps_the_snapshot_open = &lifeline;
+        });
+        Ok(Stream::start(&open.connection, None, items))
+    }
+
+    fn count(&self, bounds: InnerBounds, timeout: Option<Time>) -> Result<Call> {
+        let open = self.0.get()?;
+        Ok(totals(open.snapshot()?.count(open.keys(bounds)), timeout))
+    }
+
+    /// `None` in the child of a fork, which leaves its parent's snapshot open.
+    fn close(&self) -> Option<Call> {
+        let lifeline = self.0.get().ok()?.snapshot.lifeline.clone();
+        // It is closed even if the call is cancelled before it starts.
+        lifeline.cut();
+        Some(Call::done(async move {
+            lifeline.close().await;
+            Ok(())
+        }))
+    }
+}
