@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{CLEAN_UP_WAIT, error::Result};
 
-/// The patience begins anew after so many attempts that came as far as the hold. Each has held transactions up.
+/// The patience begins anew after so many attempts that came as far as the hold. Each has held writes up.
 const HELD_ATTEMPTS_MAX: usize = 8;
 
 /// A complete cut. The nodes keep its files for a minute.
@@ -88,7 +88,7 @@ impl Cuts {
         nodes.run(id, calls, CLEAN_UP_WAIT).await;
     }
 
-    /// No cut has held transactions back for longer.
+    /// No cut has held writes back for longer.
     pub(super) fn longest_hold(&self) -> Duration {
         *lock(&self.longest_hold)
     }

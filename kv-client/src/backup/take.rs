@@ -103,7 +103,7 @@ pub struct Taken {
     pub backup: Backup,
     /// Bytes that were read from the nodes.
     pub sent_bytes: u64,
-    /// No cut has held transactions over shards back for longer.
+    /// No cut has held writes back for longer.
     pub pause: Duration,
     /// The number of older backups that were removed, or why that has failed.
     pub removed: Result<usize>,
@@ -149,9 +149,9 @@ impl Store {
     /// It goes on as long as it makes progress. It fails when the nodes make none for a minute, or for the client's
     /// deadline if that is longer.
     ///
-    /// Transactions over several shards pause briefly. If the caller dies meanwhile, the nodes end the pause after
-    /// eight round trips, but within 0.5 to 10 s. An attempt that runs out of this time asks for more in the next
-    /// attempt.
+    /// Writes pause briefly. At level 5 the nodes end the pause by themselves, and the backup is of one moment. Below
+    /// that level the caller ends it. If the caller dies meanwhile, the nodes do so after eight round trips, but within
+    /// 0.5 to 10 s. An attempt that runs out of this time asks for more in the next attempt.
     ///
     /// Files are copied as the nodes store them, so compressed files stay compressed. Up to eight parts of 8 MiB are
     /// uploaded at once, with the checksums that Object Lock needs. Without the right to delete, a backup succeeds with
@@ -370,7 +370,7 @@ impl Run<'_> {
         state.manifest_format = state.manifest_format.max(needed);
     }
 
-    /// Another cut would hold transactions up again, and begin this file anew. So one lost answer does not bring it.
+    /// Another cut would hold writes up again, and begin this file anew. So one lost answer does not bring it.
     async fn read(&self, cut: CutId, calls: Vec<Call>) -> std::result::Result<Vec<Bytes>, CoreError> {
         let mut retries = self.nodes.retries();
         let mut attempts = 0;

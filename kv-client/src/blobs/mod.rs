@@ -18,7 +18,7 @@
 //! * A commit requires its registration unchanged, and a collector changes or deletes it before it deletes a piece. So only one
 //!   of them wins.
 //! * Pieces are written and deleted sync. Manifests and registrations change only in transactions with several hash tags, whose
-//!   decisions a backup holds back. So a backup has all pieces of each manifest, although it marks its shards at different moments.
+//!   decisions a backup holds back. So a backup has all pieces of each manifest, even below level 5, where it is not of one moment.
 
 mod collector;
 mod delete;
