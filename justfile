@@ -96,6 +96,12 @@ python:
     target/python/bin/python kv-client/python/develop.py target/dist/libkv_python.so
     target/python/bin/python -B tests/bench/scripts/python_cost.py
 
+# What snapshots cost their readers and the writers: `just snapshots`, or `just snapshots --rows shards scan`.
+snapshots *args:
+    .ci/python
+    cargo build --profile dist -p kv-server -p kv-client
+    target/python/bin/python -B tests/bench/scripts/snapshots.py target/dist {{args}}
+
 # The cost of TLS and users, and the latency beside a burst of handshakes or another user's flood.
 security:
     cargo build --profile dist -p kv-server -p kv-client
