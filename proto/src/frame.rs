@@ -177,6 +177,8 @@ without_long_lists!(
     RenewRequest,
     ScanRequest,
     ScanResponse,
+    SnapshotRequest,
+    SnapshotResponse,
     TransactResponse,
     WatchRequest,
     WatchResponse,

@@ -3,7 +3,7 @@
 
 use kv_core::users::Need;
 
-use crate::v1::op::Operation;
+use crate::v1::{op::Operation, snapshot_request::Action};
 
 /// Makes [`Method`] and its table from one list, so that no method can lack its row.
 macro_rules! methods {
@@ -70,6 +70,8 @@ methods! {
     OpenSession { path: "/kv.v1.Kv/OpenSession", label: "open_session", effect: Write, need: Any, peers: Never }
     /// Reads a range over all shards.
     Scan { path: "/kv.v1.Kv/Scan", label: "scan", effect: Read, need: Any, peers: Never }
+    /// Opens, renews or closes a snapshot. Its reads count as gets and pages.
+    Snapshot { path: "/kv.v1.Kv/Snapshot", label: "snapshot", effect: Read, need: Any, peers: Never }
     /// Follows a range over all shards.
     Watch { path: "/kv.v1.Kv/Watch", label: "watch", effect: Read, need: Any, peers: Never }
 
@@ -212,6 +214,11 @@ impl Method {
             Some(Operation::Changes(_)) => Self::Changes,
             Some(Operation::Execute(_)) => Self::Execute,
             Some(Operation::AwaitMessages(_)) => Self::AwaitMessages,
+            Some(Operation::Snapshot(request)) => match request.action {
+                Some(Action::Get(_)) => Self::Get,
+                Some(Action::Page(_)) => Self::Page,
+                Some(Action::Open(_) | Action::Renew(_) | Action::Close(_)) | None => Self::Snapshot,
+            },
             None => Self::Other,
         }
     }

@@ -28,6 +28,7 @@ fn generate() -> Vec<(&'static str, Vec<u8>)> {
     let services = tonic_prost_build::configure().bytes(".").codec_path("crate::frame::FrameCodec");
     // Every operation of a stream would be as large as these.
     let services = services.boxed(".kv.v1.Op.operation.execute").boxed(".kv.v1.Committed.topic");
+    let services = services.boxed(".kv.v1.Op.operation.snapshot");
     services.out_dir(out.path()).compile_fds(full).expect("code from the protos");
     vec![
         ("kv.v1.rs", fs::read(out.path().join("kv.v1.rs")).expect("the generated code")),

@@ -67,6 +67,7 @@ fn kind_to_wire(kind: ErrorKind) -> v1::ErrorKind {
         ErrorKind::Invalid => v1::ErrorKind::Invalid,
         ErrorKind::WrongCluster => v1::ErrorKind::WrongCluster,
         ErrorKind::Corrupt => v1::ErrorKind::Corrupt,
+        ErrorKind::HistoryLost => v1::ErrorKind::HistoryLost,
         _ => v1::ErrorKind::Internal,
     }
 }

@@ -8,9 +8,10 @@ mod backup;
 mod error;
 mod map;
 mod scan;
+mod snapshot;
 mod topic;
 mod transaction;
 mod values;
 mod watch;
 
-pub use self::{backup::*, error::*, map::*, scan::*, topic::*, transaction::*, values::*, watch::*};
+pub use self::{backup::*, error::*, map::*, scan::*, snapshot::*, topic::*, transaction::*, values::*, watch::*};

@@ -2661,7 +2661,7 @@ pub struct Op {
     /// The operation itself.
     #[prost(
         oneof = "op::Operation",
-        tags = "5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 16, 17, 20, 21"
+        tags = "5, 6, 7, 8, 9, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22"
     )]
     pub operation: ::core::option::Option<op::Operation>,
 }
@@ -2712,6 +2712,9 @@ pub mod op {
         /// Waits for messages in one partition of a topic.
         #[prost(message, tag = "21")]
         AwaitMessages(super::AwaitMessagesRequest),
+        /// Opens, renews, closes or reads a snapshot. The result of a read is `get` or `page`, unless the snapshot is lost.
+        #[prost(message, tag = "22")]
+        Snapshot(::prost::alloc::boxed::Box<super::SnapshotRequest>),
     }
 }
 /// The result of one operation.
@@ -2724,7 +2727,7 @@ pub struct Result {
     #[prost(bool, tag = "7")]
     pub denied: bool,
     /// The outcome.
-    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12, 15")]
+    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12, 15, 16")]
     pub result: ::core::option::Option<result::Result>,
 }
 /// Nested message and enum types in `Result`.
@@ -2765,6 +2768,9 @@ pub mod result {
         /// The end of a wait for messages: true if the caller should look, false if the time is over.
         #[prost(bool, tag = "15")]
         Awaited(bool),
+        /// The state of a snapshot.
+        #[prost(message, tag = "16")]
+        Snapshot(super::SnapshotResult),
     }
 }
 /// Reads a key.
@@ -2994,7 +3000,8 @@ pub struct KeyRange {
     pub to: ::prost::bytes::Bytes,
 }
 /// Reads a range. A key that exists during the whole scan comes exactly once. Each entry was current at some moment of the
-/// scan, but not all at the same moment. A range within one hash tag asks one shard, and every other range asks all.
+/// scan, and only with CONSISTENCY_SNAPSHOT all at the same moment. A range within one hash tag asks one shard, and every
+/// other range asks all.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ScanRequest {
     /// The keys.
@@ -3018,6 +3025,10 @@ pub struct ScanRequest {
     /// The scan begins behind this key, in its direction; empty = absent.
     #[prost(bytes = "bytes", tag = "7")]
     pub after: ::prost::bytes::Bytes,
+    /// The id of the snapshot to read. It needs CONSISTENCY_SNAPSHOT, which an older node refuses. With that consistency and
+    /// no id, the scan opens a snapshot of its own, and closes it at its end. Such a scan can't be continued after a failure.
+    #[prost(string, tag = "8")]
+    pub snapshot: ::prost::alloc::string::String,
 }
 /// A page of a scan: 1 to 1,000 entries, of at most 1 MiB together unless it is a single one.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -3135,6 +3146,113 @@ pub struct PageResponse {
     /// Instead of entries, if `totals` was set: the totals of each prefix that has keys in the page.
     #[prost(message, repeated, tag = "5")]
     pub groups: ::prost::alloc::vec::Vec<PrefixTotals>,
+}
+/// A request about a snapshot: the keys of a range as they were at one moment of its opening.
+///
+/// A snapshot ends when it is closed, 60 seconds after its last renewal, or after six hours. It is lost sooner if one of
+/// its nodes fails, or needs the room for writes. Calls then fail with ERROR_KIND_HISTORY_LOST. A unary `get` renews the
+/// snapshot, and so does a Scan while its pages are taken.
+///
+/// On a stream only `renew` renews, and the caller routes by hand:
+///
+/// * `open` goes to the leader of the meta shard. For a range within one hash tag, first ask the leader of that tag's shard.
+/// * `renew` and `close` go to the node whose id is the first 16 hexadecimal digits of the snapshot's id.
+/// * `get` and `page` go to the node that the SnapshotTable names. The caller must keep to the table's range.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotRequest {
+    /// The snapshot; empty for `open`. An id grants no right to keys.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// One of these.
+    #[prost(oneof = "snapshot_request::Action", tags = "2, 3, 4, 5, 6")]
+    pub action: ::core::option::Option<snapshot_request::Action>,
+}
+/// Nested message and enum types in `SnapshotRequest`.
+pub mod snapshot_request {
+    /// One of these.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Action {
+        /// Opens a snapshot of these keys.
+        #[prost(message, tag = "2")]
+        Open(super::KeyRange),
+        /// Keeps the snapshot for another 60 seconds. It must be true.
+        #[prost(bool, tag = "3")]
+        Renew(bool),
+        /// Ends a snapshot that the caller has opened. It must be true. It succeeds too if the snapshot has ended before.
+        #[prost(bool, tag = "4")]
+        Close(bool),
+        /// Reads this key.
+        #[prost(bytes, tag = "5")]
+        Get(::prost::bytes::Bytes),
+        /// Only on a stream: reads a part of a range. Leave its consistency out.
+        #[prost(message, tag = "6")]
+        Page(super::PageRequest),
+    }
+}
+/// The result of the call Snapshot.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotResponse {
+    /// The snapshot's id, which any node takes.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Of `get`: the key's entry; not set if the key is absent.
+    #[prost(message, optional, tag = "2")]
+    pub entry: ::core::option::Option<Entry>,
+}
+/// The state of a snapshot, as a result on a stream.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotResult {
+    /// One of these.
+    #[prost(oneof = "snapshot_result::State", tags = "1, 2, 3, 4")]
+    pub state: ::core::option::Option<snapshot_result::State>,
+}
+/// Nested message and enum types in `SnapshotResult`.
+pub mod snapshot_result {
+    /// One of these.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum State {
+        /// Of `open` and `renew`: it is open.
+        #[prost(message, tag = "1")]
+        Table(super::SnapshotTable),
+        /// Of `open` at one shard: transactions keep keys of the range locked. Ask the leader of the meta shard.
+        #[prost(bool, tag = "2")]
+        NeedsCut(bool),
+        /// Of `close`.
+        #[prost(bool, tag = "3")]
+        Closed(bool),
+        /// It has ended for good. This is the reason, as in the metric kv_snapshots_lost_total.
+        #[prost(string, tag = "4")]
+        Lost(::prost::alloc::string::String),
+    }
+}
+/// An open snapshot, with the nodes that keep it.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SnapshotTable {
+    /// Its id.
+    #[prost(string, tag = "1")]
+    pub id: ::prost::alloc::string::String,
+    /// Its keys.
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The parts that may have such keys, ascending by arc.
+    #[prost(message, repeated, tag = "3")]
+    pub parts: ::prost::alloc::vec::Vec<SnapshotPart>,
+}
+/// One shard's part of a snapshot.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SnapshotPart {
+    /// The shard.
+    #[prost(uint64, tag = "1")]
+    pub shard: u64,
+    /// The node that keeps the part, whoever leads the shard by now.
+    #[prost(uint64, tag = "2")]
+    pub node: u64,
+    /// The shard's arc at the snapshot's moment.
+    #[prost(message, optional, tag = "3")]
+    pub arc: ::core::option::Option<Arc>,
+    /// The last entry of the shard's log that the part contains.
+    #[prost(uint64, tag = "4")]
+    pub index: u64,
 }
 /// Writes a key that is deleted after a time: never early, and within 2 seconds while its shard has a leader. A later
 /// write without a time to live makes the key permanent again.
@@ -3772,6 +3890,8 @@ pub enum Consistency {
     Bounded = 2,
     /// The replica's current state, however old. Any replica answers.
     Stale = 3,
+    /// Only for Scan: all entries are of one moment. See ScanRequest's `snapshot`.
+    Snapshot = 4,
 }
 impl Consistency {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -3784,6 +3904,7 @@ impl Consistency {
             Self::Linearizable => "CONSISTENCY_LINEARIZABLE",
             Self::Bounded => "CONSISTENCY_BOUNDED",
             Self::Stale => "CONSISTENCY_STALE",
+            Self::Snapshot => "CONSISTENCY_SNAPSHOT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -3793,6 +3914,7 @@ impl Consistency {
             "CONSISTENCY_LINEARIZABLE" => Some(Self::Linearizable),
             "CONSISTENCY_BOUNDED" => Some(Self::Bounded),
             "CONSISTENCY_STALE" => Some(Self::Stale),
+            "CONSISTENCY_SNAPSHOT" => Some(Self::Snapshot),
             _ => None,
         }
     }
@@ -4019,6 +4141,8 @@ pub enum ErrorKind {
     Corrupt = 11,
     /// Report it: this is a bug.
     Internal = 12,
+    /// Open a new snapshot, and read from the start: this one has ended.
+    HistoryLost = 13,
 }
 impl ErrorKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -4040,6 +4164,7 @@ impl ErrorKind {
             Self::WrongCluster => "ERROR_KIND_WRONG_CLUSTER",
             Self::Corrupt => "ERROR_KIND_CORRUPT",
             Self::Internal => "ERROR_KIND_INTERNAL",
+            Self::HistoryLost => "ERROR_KIND_HISTORY_LOST",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -4058,6 +4183,7 @@ impl ErrorKind {
             "ERROR_KIND_WRONG_CLUSTER" => Some(Self::WrongCluster),
             "ERROR_KIND_CORRUPT" => Some(Self::Corrupt),
             "ERROR_KIND_INTERNAL" => Some(Self::Internal),
+            "ERROR_KIND_HISTORY_LOST" => Some(Self::HistoryLost),
             _ => None,
         }
     }
@@ -4126,7 +4252,7 @@ pub mod kv_client {
     /// |----|---------------------|----------|
     /// |UNAVAILABLE|no|Ask again: the shard has no leader that reaches a majority, or none was found in time.|
     /// |RESOURCE_EXHAUSTED|no|Wait and ask again: the node is overloaded, or its disk is full.|
-    /// |FAILED_PRECONDITION|not by this call|Read again and decide, open a new session, or check the addresses: see the detail's kind.|
+    /// |FAILED_PRECONDITION|not by this call|Read again and decide, open a new session or snapshot, or check the addresses: see the detail's kind.|
     /// |INVALID_ARGUMENT|no|Correct the request.|
     /// |UNAUTHENTICATED|no|Show a valid token or certificate.|
     /// |PERMISSION_DENIED|no|Ask an administrator for the right.|
@@ -4372,6 +4498,28 @@ pub mod kv_client {
             req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Scan"));
             self.inner.server_streaming(req, path, codec).await
         }
+        /// Opens, renews or closes a snapshot, or reads one of its keys. Scan reads its ranges. It needs a cluster at level 5.
+        pub async fn snapshot(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::frame::FrameCodec::default();
+            let path = http::uri::PathAndQuery::from_static("/kv.v1.Kv/Snapshot");
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("kv.v1.Kv", "Snapshot"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Writes one key that is deleted after a time, or that keeps its deadline. It is a call of its own, so that an older node refuses it.
         pub async fn put_with_ttl(
             &mut self,
@@ -4591,6 +4739,14 @@ pub mod kv_server {
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<Self::ScanStream>, tonic::Status>;
+        /// Opens, renews or closes a snapshot, or reads one of its keys. Scan reads its ranges. It needs a cluster at level 5.
+        async fn snapshot(
+            &self,
+            request: tonic::Request<super::SnapshotRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SnapshotResponse>,
+            tonic::Status,
+        >;
         /// Writes one key that is deleted after a time, or that keeps its deadline. It is a call of its own, so that an older node refuses it.
         async fn put_with_ttl(
             &self,
@@ -4667,7 +4823,7 @@ pub mod kv_server {
     /// |----|---------------------|----------|
     /// |UNAVAILABLE|no|Ask again: the shard has no leader that reaches a majority, or none was found in time.|
     /// |RESOURCE_EXHAUSTED|no|Wait and ask again: the node is overloaded, or its disk is full.|
-    /// |FAILED_PRECONDITION|not by this call|Read again and decide, open a new session, or check the addresses: see the detail's kind.|
+    /// |FAILED_PRECONDITION|not by this call|Read again and decide, open a new session or snapshot, or check the addresses: see the detail's kind.|
     /// |INVALID_ARGUMENT|no|Correct the request.|
     /// |UNAUTHENTICATED|no|Show a valid token or certificate.|
     /// |PERMISSION_DENIED|no|Ask an administrator for the right.|
@@ -5035,6 +5191,49 @@ pub mod kv_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/kv.v1.Kv/Snapshot" => {
+                    #[allow(non_camel_case_types)]
+                    struct SnapshotSvc<T: Kv>(pub Arc<T>);
+                    impl<T: Kv> tonic::server::UnaryService<super::SnapshotRequest>
+                    for SnapshotSvc<T> {
+                        type Response = super::SnapshotResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SnapshotRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Kv>::snapshot(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SnapshotSvc(inner);
+                        let codec = crate::frame::FrameCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)
@@ -6379,7 +6578,7 @@ pub struct PeerMessage {
     /// The content.
     #[prost(
         oneof = "peer_message::Body",
-        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29"
+        tags = "2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28, 29, 30"
     )]
     pub body: ::core::option::Option<peer_message::Body>,
 }
@@ -6472,6 +6671,9 @@ pub mod peer_message {
         /// Answers a Ping.
         #[prost(message, tag = "29")]
         Pong(super::Pong),
+        /// About a cut for snapshots or a backup, or about its pins, in kv-core's own encoding. From level 5 on.
+        #[prost(bytes, tag = "30")]
+        Cut(::prost::bytes::Bytes),
     }
 }
 /// Measures the round trip to a node with which the sender shares a shard.
