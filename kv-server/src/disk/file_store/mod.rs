@@ -6,6 +6,7 @@
 
 mod meters;
 mod page_cache;
+mod pins;
 mod readers;
 mod reads;
 mod section_cache;
@@ -26,13 +27,13 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{NotRead, Scanned, Span, StateStore, StoreError},
+    disk::{NotRead, Replaced, Scanned, Span, StateStore, StoreError},
     file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, SECTION_BYTES},
     types::ReplicaId,
 };
 use lru::LruCache;
 
-use self::{meters::Meters, readers::Readers, section_cache::SectionCache, stalls::Stalls};
+use self::{meters::Meters, pins::Pins, readers::Readers, section_cache::SectionCache, stalls::Stalls};
 use super::{bytes_below, patiently, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
@@ -49,6 +50,7 @@ const SHORT_BYTES_PER_MIB: u64 = 10 * 1024;
 pub(crate) struct KeyIndex {
     /// Never locked during a read, so that a turn does not wait for the checkpoint thread.
     trees: Arc<Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>>,
+    pins: Arc<Pins>,
     share: Arc<Share>,
     faults: Faults,
 }
@@ -74,6 +76,8 @@ struct Share {
     /// By the numbers of the [`TreeFile`]s.
     open: Mutex<LruCache<u64, Arc<File>>>,
     next_number: AtomicU64,
+    /// The number of [replaced](pins) files that a pin or a reader still holds.
+    replaced_files: AtomicU64,
     readers: Readers,
     sections: SectionCache,
     stalls: Mutex<Stalls>,
@@ -83,7 +87,7 @@ struct Share {
     too_large: LogRateLimit,
 }
 
-/// The sums over all files that a tree or a reader holds.
+/// The sums over all files in the trees of replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Used {
     memory_bytes: u64,
@@ -99,6 +103,8 @@ struct TreeFile {
     number: u64,
     /// Present once the path may name another file, or none.
     kept: OnceLock<Arc<File>>,
+    /// Whether it has left its replica's tree.
+    is_replaced: AtomicBool,
     /// The offset of the last section that the event loop has read.
     last_read: AtomicU64,
     used: Used,
@@ -128,6 +134,14 @@ impl Share {
         drop(used);
         self.sections.set_extra_bytes(extra_bytes);
     }
+
+    /// Closes the files that were read least recently, to leave a descriptor for each replaced file.
+    fn close_surplus(&self) {
+        let room = self.limits.open_max.saturating_sub(self.replaced_files.load(Ordering::Relaxed)).max(1);
+        while lock(&self.open).len() as u64 > room {
+            let _closed_without_the_lock = lock(&self.open).pop_lru();
+        }
+    }
 }
 
 impl TreeFile {
@@ -148,16 +162,35 @@ impl TreeFile {
         let file = Arc::new(file?);
         page_cache::expect_random_reads(&file);
         let _closed_without_the_lock = lock(&self.share.open).push(self.number, Arc::clone(&file));
+        self.share.close_surplus();
         Ok(file)
+    }
+
+    /// Notes that the file has left its replica's tree.
+    fn mark_replaced(&self) {
+        self.share.replaced_files.fetch_add(1, Ordering::Relaxed);
+        self.is_replaced.store(true, Ordering::Relaxed);
+        self.stop_counting();
+        if self.kept.get().is_some() {
+            lock(&self.share.open).pop(&self.number);
+        }
+    }
+
+    fn stop_counting(&self) {
+        self.share.count(self.used, u64::saturating_sub);
+        let mut at_start = lock(&self.share.file_bytes_at_start);
+        *at_start = at_start.saturating_sub(self.used.file_bytes);
     }
 }
 
 impl Drop for TreeFile {
     fn drop(&mut self) {
         let _closed_without_the_lock = lock(&self.share.open).pop(&self.number);
-        self.share.count(self.used, u64::saturating_sub);
-        let mut at_start = lock(&self.share.file_bytes_at_start);
-        *at_start = at_start.saturating_sub(self.used.file_bytes);
+        if *self.is_replaced.get_mut() {
+            self.share.replaced_files.fetch_sub(1, Ordering::Relaxed);
+        } else {
+            self.stop_counting();
+        }
     }
 }
 
@@ -181,6 +214,7 @@ impl KeyIndex {
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,
             open: Mutex::new(LruCache::sparse(open_max)),
             next_number: AtomicU64::new(0),
+            replaced_files: AtomicU64::new(0),
             readers: Readers::default(),
             sections: SectionCache::new(),
             stalls: Mutex::default(),
@@ -191,7 +225,7 @@ impl KeyIndex {
             stored,
             meters,
         };
-        Self { trees: Arc::default(), share: Arc::new(share), faults: Faults::default() }
+        Self { trees: Arc::default(), pins: Arc::default(), share: Arc::new(share), faults: Faults::default() }
     }
 
     /// The same index with injected faults, for replicas but not for the checkpoint thread.
@@ -210,18 +244,24 @@ impl KeyIndex {
     }
 
     fn tree(&self, tree: ReplicaId) -> Result<Arc<FileTree<TreeFile>>, StoreError> {
-        lock(&self.trees).get(&tree).cloned().ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
+        let own = lock(&self.trees).get(&tree).cloned();
+        own.or_else(|| self.pins.get(tree)).ok_or_else(|| StoreError(format!("replica {tree} has no tree")))
     }
 
     /// Replaces or removes a tree. The old one is dropped without the lock, since closing a removed file may take long.
     fn set(&self, tree: ReplicaId, files: Option<FileTree<TreeFile>>) {
+        let staying: Vec<_> = files.iter().flat_map(FileTree::files).map(|file| file.number).collect();
         let mut trees = lock(&self.trees);
         let old = match files {
             Some(files) => trees.insert(tree, Arc::new(files)),
             None => trees.remove(&tree),
         };
         drop(trees);
+
+        let old_files = old.iter().flat_map(|old| old.files());
+        old_files.filter(|file| !staying.contains(&file.number)).for_each(TreeFile::mark_replaced);
         drop(old);
+        self.share.close_surplus();
     }
 }
 
@@ -277,6 +317,7 @@ impl FileTrees for KeyIndex {
             path: path.to_owned(),
             number,
             kept: OnceLock::new(),
+            is_replaced: AtomicBool::new(false),
             last_read: AtomicU64::new(u64::MAX),
             used,
             share,
@@ -354,12 +395,27 @@ impl StateStore for KeyIndex {
         self.tree(tree)?.scan_in_turn(span)
     }
 
+    fn pin(&self, tree: ReplicaId, pin: ReplicaId) -> Result<(), StoreError> {
+        self.pins.add(pin, self.tree(tree)?)
+    }
+
+    fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
+        let has_any = self.share.replaced_files.load(Ordering::Relaxed) > 0;
+        if has_any { self.pins.replaced(pins) } else { Replaced::default() }
+    }
+
+    /// The other half of the descriptors serves reads, and the merges that end before the core has dropped a pin.
+    fn replaced_files_max(&self) -> u64 {
+        self.share.limits.open_max / 2
+    }
+
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.set(tree, Some(FileTree::default()));
         Ok(())
     }
 
     fn remove(&self, tree: ReplicaId) -> Result<(), StoreError> {
+        self.pins.remove(tree);
         self.set(tree, None);
         Ok(())
     }

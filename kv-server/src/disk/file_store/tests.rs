@@ -261,3 +261,64 @@ fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
     file.write_all_at(b"rot", 30).unwrap();
     assert!(bench.store.get(replica, &key(0)).unwrap_err().0.contains("base-2 has changed"));
 }
+
+const PINS: [ReplicaId; 2] = [ReplicaId(1 << 63), ReplicaId(1 << 63 | 1)];
+
+#[test]
+fn pins_keep_the_files_that_merges_replace_and_the_index_does_not_count_them() {
+    let replica = ReplicaId(1);
+    let merged_under = |pins: &[ReplicaId]| {
+        let mut bench = Bench::new(1 << 20, 1);
+        bench.load(replica);
+        bench.write(replica, 2, 0..500);
+        bench.write(replica, 3, 0..10);
+        let pinned = bench.used();
+        pins.iter().for_each(|pin| bench.store.pin(replica, *pin).unwrap());
+        assert_eq!(bench.store.replaced(pins), Replaced::default());
+        (4..12).for_each(|index| bench.write(replica, index, 0..600));
+        (bench, pinned)
+    };
+    let (plain, _) = merged_under(&[]);
+    let (bench, pinned) = merged_under(&PINS);
+    let store = &bench.store;
+
+    assert!(!bench.directory.path().join("checkpoints/r1/set-1/base-2").exists());
+    assert_eq!(bench.used(), plain.used());
+    let replaced = Replaced { memory_bytes: pinned.memory_bytes, file_bytes: pinned.file_bytes, files: 2 };
+    assert_eq!(store.replaced(&PINS), replaced, "the pins share their files");
+    assert!(store.pin(replica, PINS[0]).is_err(), "a turn would drop the older tree");
+
+    for pin in PINS {
+        assert_eq!(store.get(pin, &key(9)).unwrap().unwrap(), [3; 130][..]);
+        assert_eq!(store.get(pin, &key(10)).unwrap().unwrap(), [2; 130][..]);
+        assert_eq!(store.get(pin, &key(500)).unwrap(), None);
+        store.remove(pin).unwrap();
+        assert!(store.get(pin, &key(9)).is_err());
+    }
+    assert_eq!(store.share.replaced_files.load(Ordering::Relaxed), 0);
+    assert_eq!(bench.used(), plain.used());
+}
+
+#[test]
+fn replaced_files_take_their_descriptors_from_the_cache_of_open_files() {
+    let mut bench = Bench::new(1 << 20, 4);
+    let replicas = [1, 2, 3, 4, 5].map(ReplicaId);
+    for replica in replicas {
+        bench.load(replica);
+        bench.write(replica, 2, 0..10);
+    }
+    for (replica, pin) in replicas.into_iter().zip(PINS) {
+        bench.store.pin(replica, pin).unwrap();
+        (3..7).for_each(|index| bench.write(replica, index, 0..10));
+    }
+
+    let store = &bench.store;
+    let open_after_reads = || {
+        replicas.iter().for_each(|replica| assert!(store.get(*replica, &key(1)).unwrap().is_some()));
+        lock(&store.share.open).len()
+    };
+    assert_eq!(store.replaced(&PINS).files, store.replaced_files_max());
+    assert_eq!(open_after_reads(), 2);
+    PINS.into_iter().for_each(|pin| store.remove(pin).unwrap());
+    assert_eq!(open_after_reads(), 4);
+}

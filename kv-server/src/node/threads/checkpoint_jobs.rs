@@ -5,6 +5,8 @@
 //! hangs, one scrub slice waits here and further ones are dropped. Each slice belongs to the next replica in turn, so a
 //! replica that is left out is checked in a later round.
 //!
+//! The pins of snapshots are dropped by jobs that nothing waits for. Each pin is in one such job.
+//!
 //! *Not counted here*: the job that the thread is working on. It, too, holds at most one scrub slice.
 
 use std::sync::{
