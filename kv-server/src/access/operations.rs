@@ -5,13 +5,14 @@
 //! - A connection counts towards the limits from its first operation after they were set.
 //! - Any right allows a user to read the map, and to call `OpenSession` and `WaitDurable`.
 //! - A session belongs to the user who opened it.
+//! - The id of a snapshot grants no right to keys. Any user who knows it can renew the snapshot, and only its opener can close it.
 
 use std::sync::Arc;
 
 use kv_core::{
     command::Transaction,
     error::Error,
-    io::Operation,
+    io::{Operation, SnapshotRequest},
     range::KeyRange,
     topic::TopicAction,
     types::{Key, UserId},
@@ -84,7 +85,9 @@ impl<'a> Admission<'a> {
             Need::Transact(transaction) if audit.has(Audited::Writes) => self.transaction_lines(transaction),
             _ => Vec::new(),
         };
-        Ok(PendingCharge::new(self.meter.clone(), lines))
+        let opens_snapshot =
+            matches!(operation, Operation::Snapshot(request) if matches!(**request, SnapshotRequest::Open(..)));
+        Ok(PendingCharge::new(self.meter.clone(), lines, opens_snapshot))
     }
 
     /// Checks only the right to an operation, for a call that is counted already.

@@ -82,7 +82,9 @@ fn code(error: &Error) -> Code {
         _ if error.outcome() == Outcome::Unknown => Code::Unknown,
         ErrorKind::NotLeader | ErrorKind::StaleEpoch | ErrorKind::NoQuorum => Code::Unavailable,
         ErrorKind::Overloaded | ErrorKind::DiskFull => Code::ResourceExhausted,
-        ErrorKind::SessionExpired | ErrorKind::Conflict | ErrorKind::WrongCluster => Code::FailedPrecondition,
+        ErrorKind::SessionExpired | ErrorKind::Conflict | ErrorKind::WrongCluster | ErrorKind::HistoryLost => {
+            Code::FailedPrecondition
+        }
         _ if error.is_denial() => Code::PermissionDenied,
         ErrorKind::Invalid => Code::InvalidArgument,
         ErrorKind::Corrupt => Code::DataLoss,
@@ -132,7 +134,9 @@ mod tests {
                 ErrorKind::NotLeader | ErrorKind::StaleEpoch | ErrorKind::NoQuorum => Code::Unavailable,
                 ErrorKind::Overloaded | ErrorKind::DiskFull => Code::ResourceExhausted,
                 ErrorKind::Timeout => Code::DeadlineExceeded,
-                ErrorKind::SessionExpired | ErrorKind::Conflict | ErrorKind::WrongCluster => Code::FailedPrecondition,
+                ErrorKind::SessionExpired | ErrorKind::Conflict | ErrorKind::WrongCluster | ErrorKind::HistoryLost => {
+                    Code::FailedPrecondition
+                }
                 ErrorKind::Invalid => Code::InvalidArgument,
                 ErrorKind::Corrupt => Code::DataLoss,
                 _ => Code::Internal,

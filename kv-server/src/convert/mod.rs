@@ -10,6 +10,7 @@ mod operation;
 mod peer;
 mod raft;
 mod read;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod timeout;
@@ -25,11 +26,12 @@ pub(crate) use self::{
     error::{UNKNOWN_CALL, error_from_status, error_to_status, refused_call, unknown_call},
     heartbeats::HeartbeatRow,
     operation::{
-        answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire, position_of, read_bytes,
-        stamp_of,
+        UNKNOWN_OPERATION, answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire,
+        position_of, read_bytes, stamp_of,
     },
     peer::{FromPeer, batch_from_wire, count_of, founding_to_wire, message_to_wire, slow_reason_to_wire},
-    read::{page_request_to_wire, scan_from_wire},
+    read::{ScanConsistency, page_request_to_wire, scan_from_wire},
+    snapshot::snapshot_request_to_wire,
     timeout::parse_timeout,
     users::{audit_event_to_wire, rights_from_wire, user_to_wire},
 };

@@ -12,8 +12,8 @@ use kv_core::{
     error::Error,
     founding::FoundingMessage,
     message::{
-        CHUNK_BYTES_MAX, ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest, MarkReport,
-        PeerMessage, Ping, Pong, SlowReason, TimeReport,
+        CHUNK_BYTES_MAX, ClaimedLeadership, CutMessage, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest,
+        MarkReport, PeerMessage, Ping, Pong, SlowReason, TimeReport,
     },
     planner::{DiskUsage, ShardSize},
     shard_map::MapChanges,
@@ -128,6 +128,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::StepAnswer { number, result } => {
             Body::StepAnswer(v1::Step { number, data: encode_step_result(&result) })
         }
+        PeerMessage::Cut(message) => Body::Cut(message.encode()),
 
         PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
         PeerMessage::Unheard { nodes } => {
@@ -275,6 +276,9 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::StepAnswer(v1::Step { number, data }) => {
             let result = decode_step_result(data).map_err(|error| Error::invalid(error.to_string()))?;
             PeerMessage::StepAnswer { number, result: Box::new(result) }
+        }
+        Body::Cut(bytes) => {
+            PeerMessage::Cut(Box::new(CutMessage::decode(bytes).map_err(|error| Error::invalid(error.to_string()))?))
         }
 
         Body::Heartbeats(_) => return Err(Error::invalid("heartbeats of several groups are several messages")),

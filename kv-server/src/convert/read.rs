@@ -4,12 +4,24 @@ use kv_core::{
     error::Error,
     io::Consistency,
     scan::{PageRequest, Scan},
+    snapshot::SnapshotId,
     types::Key,
 };
 use kv_proto::{
     convert::{self, bound_from_wire, range_from_wire},
     v1,
 };
+
+/// The state that a scan reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ScanConsistency {
+    /// Each page is of its own moment.
+    Plain(Consistency),
+    /// A snapshot that the scan opens for itself.
+    NewSnapshot,
+    /// An open snapshot.
+    Snapshot(SnapshotId),
+}
 
 /// Decodes the consistency of a read.
 pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result<Consistency, Error> {
@@ -19,16 +31,32 @@ pub(super) fn consistency_from_wire(consistency: i32, age_ms_max: u64) -> Result
         Ok(v1::Consistency::Bounded) if age_ms_max == 0 => Consistency::Linearizable,
         Ok(v1::Consistency::Bounded) => Consistency::Bounded { age_micros_max: age_ms_max.saturating_mul(1_000) },
         Ok(v1::Consistency::Stale) => Consistency::Stale,
+        Ok(v1::Consistency::Snapshot) => {
+            return Err(Error::invalid(
+                "only a scan or a listing takes the consistency snapshot; gRPC's call Snapshot reads a key of a snapshot",
+            ));
+        }
         Err(_) => return Err(Error::invalid(format!("consistency {consistency} is not known"))),
     })
 }
 
 /// Decodes a scan over all shards. Its limit needs no decoding.
-pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, Consistency), Error> {
+pub(crate) fn scan_from_wire(scan: v1::ScanRequest) -> Result<(Scan, ScanConsistency), Error> {
     let range = range_from_wire(scan.range)?;
     let after = bound_from_wire(scan.after)?;
     let range = if after.is_empty() { range } else { range.behind(Key::new(after)?.as_bytes(), scan.reverse) };
-    let consistency = consistency_from_wire(scan.consistency, scan.age_ms_max)?;
+
+    let is_of_a_snapshot = scan.consistency == i32::from(v1::Consistency::Snapshot);
+    let consistency = match (is_of_a_snapshot, scan.snapshot.as_str()) {
+        (false, "") => ScanConsistency::Plain(consistency_from_wire(scan.consistency, scan.age_ms_max)?),
+        // An older node would ignore the id, so no caller may come to rely on the id alone.
+        (false, _) => return Err(Error::invalid("the id of a snapshot needs the consistency snapshot; set both")),
+        (true, _) if scan.age_ms_max != 0 => {
+            return Err(Error::invalid("a snapshot takes no age_ms_max; leave it out"));
+        }
+        (true, "") => ScanConsistency::NewSnapshot,
+        (true, id) => ScanConsistency::Snapshot(id.parse()?),
+    };
     Ok((Scan { range, reverse: scan.reverse, keys_only: scan.keys_only }, consistency))
 }
 

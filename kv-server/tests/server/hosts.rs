@@ -56,6 +56,9 @@ async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
     let host = Host::start(config.clone(), 3).unwrap();
     let layout = until_filled(&client, HOST, 3).await;
     assert_eq!(Vec::from_iter(layout.hosts().iter().map(|host| host.replicas)), [7; 3]);
+    // A replica that is still leaving its member may take a snapshot with it.
+    let entries = until(async || client.snapshot(..).await?.scan(..).await).await;
+    assert_eq!(entries.len(), 30);
     let further = layout.members_of(HOST)[1];
     let refusal = admin.set_replicas(layout.shards[1].shard, [NodeId(1), HOST, further]).await.unwrap_err();
     assert!(refusal.message().contains("one on each host"), "{refusal}");

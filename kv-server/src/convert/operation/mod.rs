@@ -9,7 +9,7 @@ mod tests;
 use kv_core::{
     command::{Action, Condition, Previous, Write},
     error::{Error, ErrorKind},
-    io::{Answer, Consistency, Operation},
+    io::{Answer, Consistency, Operation, SnapshotRequest},
     ring::position,
     router::OperationKind,
     totals::GROUP_BYTES,
@@ -19,13 +19,17 @@ use kv_proto::{
     convert::{
         changes_request_from_wire, changes_to_wire, durability_from_wire, entry_to_wire, error_to_wire,
         execution_from_wire, page_request_from_wire, page_to_wire, partition_from_wire, session_from_wire,
-        token_from_wire, token_to_wire, transacted_to_wire, transaction_from_wire, ttl_if_set, wait_from_wire,
+        snapshot_answer_to_wire, token_from_wire, token_to_wire, transacted_to_wire, transaction_from_wire, ttl_if_set,
+        wait_from_wire,
     },
     methods::Method,
     v1::{self, op, previous, result},
 };
 
-use super::read::consistency_from_wire;
+use super::{read::consistency_from_wire, snapshot::snapshot_request_from_wire};
+
+/// Every release has these words in its refusal of an operation of a later one.
+pub(crate) const UNKNOWN_OPERATION: &str = "this version knows";
 
 /// Decodes an operation of a stream.
 pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Operation, Error> {
@@ -67,11 +71,14 @@ pub(crate) fn operation_from_wire(operation: Option<op::Operation>) -> Result<Op
         Some(op::Operation::Changes(request)) => Ok(Operation::Changes(Box::new(changes_request_from_wire(request)?))),
         Some(op::Operation::Execute(request)) => Ok(Operation::Transact(Box::new(execution_from_wire(*request)?))),
         Some(op::Operation::AwaitMessages(wait)) => Ok(Operation::AwaitMessages(Box::new(wait_from_wire(wait)?))),
+        Some(op::Operation::Snapshot(request)) => {
+            Ok(Operation::Snapshot(Box::new(snapshot_request_from_wire(*request)?)))
+        }
 
-        None => Err(Error::invalid(
-            "an unknown operation; this version knows get, put, delete, open_session, wait_durable, page, put_with_ttl, \
-             renew, get_ttl, increment, transact, changes, execute and await_messages",
-        )),
+        None => Err(Error::invalid(format!(
+            "an unknown operation; {UNKNOWN_OPERATION} get, put, delete, open_session, wait_durable, page, put_with_ttl, \
+             renew, get_ttl, increment, transact, changes, execute, await_messages and snapshot",
+        ))),
     }
 }
 
@@ -170,6 +177,11 @@ pub(crate) fn method_of(operation: &Operation) -> Method {
         Operation::AwaitMessages(_) => Method::AwaitMessages,
         Operation::Page { .. } => Method::Page,
         Operation::Changes(_) => Method::Changes,
+        Operation::Snapshot(request) => match **request {
+            SnapshotRequest::Get(..) => Method::Get,
+            SnapshotRequest::Page(..) => Method::Page,
+            SnapshotRequest::Open(..) | SnapshotRequest::Renew(_) | SnapshotRequest::Close(..) => Method::Snapshot,
+        },
         Operation::OpenSession(..) => Method::OpenSession,
         Operation::WaitDurable { .. } => Method::WaitDurable,
         Operation::Step(_) | Operation::Backup(_) | Operation::ChangeCluster(_) | Operation::TransferLeader { .. } => {
@@ -190,7 +202,7 @@ pub(crate) fn kind_of(operation: &Operation) -> OperationKind {
                 OperationKind::ReadAnywhere
             }
         }
-        Operation::AwaitMessages(_) => OperationKind::Read,
+        Operation::AwaitMessages(_) | Operation::Snapshot(_) => OperationKind::Read,
         Operation::Write { write, .. } if write.session.is_none() => OperationKind::Write,
         Operation::Transact(transaction) if transaction.session.is_none() => {
             if transaction.is_read_only() {
@@ -230,7 +242,7 @@ pub(crate) fn position_of(call: &op::Operation) -> Result<Position, Error> {
         },
         Call::AwaitMessages(wait) => return position_of_partition(&wait.partition),
         Call::Page(page) => return Ok(page_request_from_wire(page.clone())?.arc.first),
-        Call::WaitDurable(_) | Call::Changes(_) => {
+        Call::WaitDurable(_) | Call::Changes(_) | Call::Snapshot(_) => {
             return Err(Error::invalid("this operation is no single call; send it on a batch stream"));
         }
     };
@@ -263,6 +275,7 @@ pub(crate) fn stamp_of(call: &mut op::Operation) -> Option<&mut v1::SessionStamp
         | op::Operation::Changes(_)
         | op::Operation::AwaitMessages(_)
         | op::Operation::OpenSession(_)
+        | op::Operation::Snapshot(_)
         | op::Operation::WaitDurable(_) => None,
     }
 }
@@ -286,6 +299,7 @@ pub(crate) fn make_sync(call: &mut op::Operation, operation: &mut Operation) {
         | op::Operation::Changes(_)
         | op::Operation::AwaitMessages(_)
         | op::Operation::OpenSession(_)
+        | op::Operation::Snapshot(_)
         | op::Operation::WaitDurable(_) => {}
     }
     if let Operation::Write { durability, .. } = operation {
@@ -318,6 +332,7 @@ pub(crate) fn read_bytes(answer: &result::Result) -> usize {
         result::Result::Transact(_)
         | result::Result::Increment(_)
         | result::Result::Awaited(_)
+        | result::Result::Snapshot(_)
         | result::Result::OpenSession(_)
         | result::Result::WaitDurable(_)
         | result::Result::Error(_) => 0,
@@ -349,6 +364,7 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
         Answer::Page(page) => Ok(result::Result::Page(page_to_wire(*page))),
         Answer::Changes(changes) => Ok(result::Result::Changes(changes_to_wire(changes))),
         Answer::Awaited(is_ready) => Ok(result::Result::Awaited(is_ready)),
+        Answer::Snapshot(answer) => Ok(result::Result::Snapshot(snapshot_answer_to_wire(*answer))),
         Answer::Durable => Ok(fate(v1::Fate::Durable)),
         Answer::Lost => Ok(fate(v1::Fate::Lost)),
         Answer::Forgotten => Ok(fate(v1::Fate::Unknown)),

@@ -7,12 +7,14 @@ use kv_core::{
     range::KeyRange,
     scan::{Found, Page, PageRequest, Scan},
     shard_map::Arc,
+    snapshot::SnapshotAnswer,
     totals::{Grouping, Totals},
     types::{ClusterId, Entry, Key, Position, Revision, ShardId, Value},
     watch::{Changes, ChangesRequest, Event, EventKind, WatchToken},
 };
 use kv_judge::fuzz::Target;
 use kv_proto::{
+    convert::snapshot_answer_from_wire,
     frame,
     v1::{self, op, result},
 };
@@ -22,11 +24,12 @@ use tonic::Status;
 use super::{
     super::*,
     fuzz::{REQUEST_TIMES, bounded, undecoded},
+    snapshots,
 };
 
 const ARC: Arc = Arc { first: Position(5), last: Position(90) };
 
-fn page_request() -> PageRequest {
+pub(super) fn page_request() -> PageRequest {
     let scan = Scan { range: KeyRange::prefix(b"a/"), reverse: true, keys_only: false };
     PageRequest { scan, arc: ARC, count_max: 3, bytes_max: 100, entry_bytes_max: Some(200), totals: None }
 }
@@ -203,20 +206,26 @@ fn requests_out_of_bounds_are_refused_with_their_cause() {
     }
 }
 
-/// The request of a scan, a watch or a transaction, or the page or the changes of another node. The first byte says which.
+/// The request of a scan, a watch or a transaction, or the page, the changes or the snapshot of another node.
+/// The first byte says which.
 #[test]
 fn a_range_or_its_answer() {
     let range = Some(v1::KeyRange { prefix: "a/".into(), from: "a/1".into(), to: "a/7".into() });
     let scan = v1::ScanRequest { range: range.clone(), after: "a/2".into(), limit: Some(3), ..Default::default() };
     let after = WatchToken::at(ClusterId(1), &KeyRange::default(), Revision(3), None).encode();
-    let answers = [Answer::Page(Box::new(page())), Answer::Changes(Some(changes()))];
+    let table = Answer::Snapshot(Box::new(SnapshotAnswer::Table(snapshots::table())));
+    let answers = [Answer::Page(Box::new(page())), Answer::Changes(Some(changes())), table];
     let seeds = [
         scan.encode_to_vec(),
         v1::WatchRequest { range, after, ..Default::default() }.encode_to_vec(),
         transaction().encode_to_vec(),
     ];
     let answers = answers.map(|answer| [vec![3], answer_to_result(1, Ok(answer)).encode_to_vec()].concat());
-    let seeds = seeds.into_iter().zip(0..).map(|(seed, what)| [vec![what], seed].concat()).chain(answers).collect();
+    let mut seeds: Vec<_> =
+        seeds.into_iter().zip(0..).map(|(seed, what)| [vec![what], seed].concat()).chain(answers).collect();
+    let consistency = v1::Consistency::Snapshot.into();
+    let of_a_snapshot = v1::ScanRequest { consistency, snapshot: snapshots::ID.to_string(), ..scan };
+    seeds.push([vec![0], of_a_snapshot.encode_to_vec()].concat());
 
     Target { name: "range", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
@@ -232,6 +241,7 @@ fn a_range_or_its_answer() {
                     Some(result::Result::Changes(found)) => {
                         changes_from_wire(found, &KeyRange::default()).map(|_| "changes")
                     }
+                    Some(result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(|_| "a snapshot"),
                     _ => Ok("another answer"),
                 },
             })

@@ -11,6 +11,7 @@ use kv_core::{
     error::Error,
     founding::{FoundingRecord, Member},
     identity::{Admission, ClusterIncarnation, Greeted, Identity},
+    message::PeerMessage,
     shard_map::NodeDescription,
     types::{Durability, Incarnation, NodeId},
 };
@@ -26,9 +27,9 @@ use super::{
     super::{
         FromPeer, batch_from_wire, id_to_wire, map_to_wire, message_to_wire,
         operation::{delete_from_wire, get_from_wire, put_from_wire},
-        operation_from_wire,
+        operation_from_wire, snapshot_request_to_wire,
     },
-    data, peers,
+    cuts, data, peers, snapshots,
 };
 use crate::{
     admin::membership::{self, AdminOperation},
@@ -64,6 +65,9 @@ fn a_peers_frame() {
     let mut seeds: Vec<Vec<u8>> = (0..3 * peers::KINDS)
         .map(|kind| envelope(vec![message_to_wire(peers::message(kind % peers::KINDS, &mut random))]))
         .collect();
+    // A cut has many steps, and each has a decoder of its own.
+    let cuts = (0..40).map(|_| PeerMessage::Cut(Box::new(cuts::message(&mut random))));
+    seeds.extend(cuts.map(|message| envelope(vec![message_to_wire(message)])));
     let append = v1::RaftMessage { entries: vec![v1::RaftEntry::default(); 4_000], ..Default::default() };
     let raft = Some(v1::peer_message::Body::Raft(append));
     seeds.push(envelope(vec![v1::PeerMessage { shard: 1, body: raft }]));
@@ -285,6 +289,7 @@ fn a_clients_request() {
     };
     let mut seeds: Vec<Vec<u8>> = operations.iter().map(|operation| batch(vec![op(operation.clone())])).collect();
     seeds.push(batch(operations.map(op).to_vec()));
+    seeds.extend(snapshots::requests().map(|request| batch(vec![op(snapshot_request_to_wire(&request))])));
     seeds.extend(data::operations().map(|operation| batch(vec![op(operation)])));
     seeds.push(batch(vec![v1::Op::default(); 1_000]));
     seeds.push([vec![1], put.encode_to_vec()].concat());

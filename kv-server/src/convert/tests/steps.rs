@@ -68,7 +68,7 @@ pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
     Ok(StepAnswer::Decided(decision, some(random, lock)))
 }
 
-fn some<T>(random: &mut Rng, one: impl Fn(&mut Rng) -> T) -> Vec<T> {
+pub(super) fn some<T>(random: &mut Rng, one: impl Fn(&mut Rng) -> T) -> Vec<T> {
     (0..random.usize(..4)).map(|_| one(random)).collect()
 }
 
@@ -76,7 +76,7 @@ fn key(random: &mut Rng) -> Key {
     Key::new(random.u32(..).to_string()).unwrap()
 }
 
-fn lock(random: &mut Rng) -> LockId {
+pub(super) fn lock(random: &mut Rng) -> LockId {
     LockId { position: Position(random.u64(..)), revision: Revision(random.u64(..)) }
 }
 

@@ -106,6 +106,13 @@ impl<C: Clock> Meter<C> {
         }
     }
 
+    /// Counts the opening of a snapshot as one operation for each of its shards. The first was counted at its admission.
+    pub(crate) fn owe_opening(&self, shards: usize) {
+        if let Some(rate) = &self.operations {
+            rate.left(self.clock.now()).0 -= shards.saturating_sub(1) as i128 * MILLION;
+        }
+    }
+
     /// Counts a connection from its first call on, until it closes.
     pub(crate) fn connect(&self, connection: &Arc<ConnectionState>) -> Result<(), Error> {
         let mut open = lock(&self.connections);
@@ -153,6 +160,15 @@ mod tests {
             }
         }
         served
+    }
+
+    #[test]
+    fn an_opening_takes_one_operation_for_each_shard() {
+        let clock = &Cell::new(Time(0));
+        let meter = Meter::new(Limits { operations: 10, ..Limits::default() }, clock);
+        meter.take(0).unwrap();
+        meter.owe_opening(7);
+        assert_eq!((0..10).filter(|_| meter.take(0).is_ok()).count(), 3);
     }
 
     #[test]

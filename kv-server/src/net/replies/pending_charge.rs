@@ -6,7 +6,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     types::Revision,
 };
-use kv_proto::v1::{self, result::Result as Answered, transact_response::Outcome};
+use kv_proto::v1::{self, result::Result as Answered, snapshot_result::State, transact_response::Outcome};
 
 use crate::{convert::read_bytes, net::limits::meter::Meter, telemetry::audit::OpenLine};
 
@@ -15,22 +15,29 @@ pub(crate) struct PendingCharge {
     meter: Option<Arc<Meter>>,
     /// A transaction has a line for each key.
     lines: Vec<OpenLine>,
+    opens_snapshot: bool,
 }
 
 impl PendingCharge {
     /// `None` if there is nothing to do.
-    pub(crate) fn new(meter: Option<Arc<Meter>>, lines: Vec<OpenLine>) -> Option<Box<Self>> {
-        (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines }))
+    pub(crate) fn new(meter: Option<Arc<Meter>>, lines: Vec<OpenLine>, opens_snapshot: bool) -> Option<Box<Self>> {
+        (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines, opens_snapshot }))
     }
 
-    /// Counts the bytes that were read, and audits the outcome.
+    /// Counts the bytes that were read and the shards that were pinned, and audits the outcome.
     pub(crate) fn answered(self, result: &Result<Answered, Error>) {
         if let Some(meter) = &self.meter {
             meter.owe(match result {
                 Ok(answer) => read_bytes(answer),
                 Err(error) => error.current_entry().map_or(0, |entry| entry.value.as_bytes().len()),
             });
+            if self.opens_snapshot
+                && let Ok(Answered::Snapshot(v1::SnapshotResult { state: Some(State::Table(table)) })) = result
+            {
+                meter.owe_opening(table.parts.len());
+            }
         }
+
         let not_done = match result {
             Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Unmet(unmet)) })) => {
                 Some(Error::conflict(Revision(unmet.current)))
@@ -40,6 +47,12 @@ impl PendingCharge {
             }
             Ok(Answered::Transact(v1::TransactResponse { outcome: Some(Outcome::Refused(_)) })) => {
                 Some(Error::invalid("the increment, or the command on a topic, was refused"))
+            }
+            Ok(Answered::Snapshot(v1::SnapshotResult { state: Some(State::Lost(_)) })) => {
+                Some(Error::not_applied(ErrorKind::HistoryLost, "the snapshot is lost"))
+            }
+            Ok(Answered::Snapshot(v1::SnapshotResult { state: Some(State::NeedsCut(_)) })) => {
+                Some(Error::not_applied(ErrorKind::NotLeader, "the snapshot needs the leader of the meta shard"))
             }
             _ => None,
         };

@@ -51,7 +51,7 @@ fn only_a_transaction_that_commits_is_recorded_as_done() {
     ] {
         let open = [b"a", b"b"].map(|key| audit.begin(Line { key: Some(key.into()), ..Line::new(user, None, "put") }));
         let answer = Answered::Transact(v1::TransactResponse { outcome: Some(outcome) });
-        PendingCharge::new(None, open.into()).unwrap().answered(&Ok(answer));
+        PendingCharge::new(None, open.into(), false).unwrap().answered(&Ok(answer));
     }
     audit.write(&mut sink, true);
     let users = |outcome| {

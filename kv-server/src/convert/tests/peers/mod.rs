@@ -33,11 +33,11 @@ use prost::Message as _;
 pub(super) use self::heartbeats::{gathered, heartbeat};
 use super::{
     super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire},
-    steps,
+    cuts, steps,
 };
 
 /// Number of kinds of [`PeerMessage`].
-pub(super) const KINDS: usize = 27;
+pub(super) const KINDS: usize = 28;
 
 /// Number of a message's kind, below [`KINDS`]. A new kind does not compile here until it is added, and it must be
 /// added to [`message`] too.
@@ -70,6 +70,7 @@ fn number(message: &PeerMessage) -> usize {
         PeerMessage::Settings(_) => 24,
         PeerMessage::Ping(_) => 25,
         PeerMessage::Pong(_) => 26,
+        PeerMessage::Cut(_) => 27,
     }
 }
 
@@ -206,6 +207,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             })
         }
         26 => PeerMessage::Pong(Pong { sent: Time(number_of(random)), sync_micros: number_of(random) }),
+        27 => PeerMessage::Cut(Box::new(cuts::message(random))),
         19 => PeerMessage::UsersVersion(number_of(random)),
         20 => {
             let user = User::new(UserId(random.u64(1..)), "admin", Rights::all(), TokenHash([random.u8(..); 32]));
