@@ -152,7 +152,7 @@ groups:
         expr: >-
           sum by (job, kind) (
             rate(kv_requests_failed_total{kind="Overloaded"}[5m]) - ignoring (kind) group_left rate(kv_requests_limited_total[5m])
-            or rate(kv_requests_failed_total{kind!~"Conflict|Invalid|NotOwner|StaleEpoch"}[5m]))
+            or rate(kv_requests_failed_total{kind!~"Conflict|HistoryLost|Invalid|NotOwner|StaleEpoch"}[5m]))
           / on (job) group_left sum by (job) (
             rate(kv_requests_total[5m]) - rate(kv_requests_limited_total[5m]) or rate(kv_requests_total[5m])) > 0.01
         for: 5m

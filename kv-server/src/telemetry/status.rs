@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_core::{
     backup::BackupNotes,
-    node::{NodeStatus, PlannerStatus, SettingSync, ShardStatus},
+    node::{NodeStatus, PlannerStatus, SettingSync, ShardStatus, SnapshotStatus},
     placement::Tolerance,
     policy::Policy,
     shard_map::Members,
@@ -26,6 +26,8 @@ pub(crate) struct Report {
     pub(crate) planner: Option<PlannerStatus>,
     /// At that leader too: the last backup and the last restore.
     pub(crate) backups: Option<BackupNotes>,
+    /// The snapshots that the node coordinates or pins.
+    pub(crate) snapshots: SnapshotStatus,
     /// The failures that the cluster can bear, as this node sees it.
     pub(crate) tolerance: Tolerance,
     /// Users and audit events, if the node has a replica of the meta shard.

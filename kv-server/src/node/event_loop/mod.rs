@@ -454,6 +454,7 @@ impl EventLoop {
             disruptions: self.shared.vitals.disruptions.causes(self.now),
             tolerance: self.node.as_ref().map(Node::tolerance).unwrap_or_default(),
             backups: self.node.as_ref().and_then(Node::backup_notes),
+            snapshots: self.node.as_ref().map(Node::snapshot_status).unwrap_or_default(),
             user_store: self.node.as_ref().and_then(Node::user_store).cloned(),
             planner: self.node.as_ref().and_then(Node::planner_status),
             policy: self.node.as_ref().and_then(Node::policy).cloned(),

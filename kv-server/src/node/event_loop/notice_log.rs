@@ -82,6 +82,12 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
             }
         }
 
+        Notice::WritesHeld { micros, is_for_backup } => metrics.snapshots.writes_held(*micros, *is_for_backup),
+        Notice::SnapshotLost(loss) => {
+            metrics.snapshots.lost(*loss);
+            tracing::debug!(reason = loss.name(), "a reader's snapshot is lost");
+        }
+
         Notice::LogStalled => {
             tracing::error!("the log's disk does not answer; leaderships are handed over");
         }

@@ -25,8 +25,11 @@ impl SlowRequests {
     /// Called when a request is answered.
     pub(crate) fn answered(&self, pending: &Pending, now: Time, succeeded: bool, vitals: &Vitals) {
         let took = now.micros_since(pending.since);
-        // Waiting for durability or for changes is expected to take long.
-        if took < SLOW_MICROS || pending.method == Method::WaitDurable || pending.method.is_poll() {
+        // Waiting for durability, for a cut or for changes is expected to take long.
+        if took < SLOW_MICROS
+            || matches!(pending.method, Method::WaitDurable | Method::Snapshot)
+            || pending.method.is_poll()
+        {
             return;
         }
         let what = pending.method.label();

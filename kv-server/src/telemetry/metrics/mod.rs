@@ -10,6 +10,7 @@ pub(crate) mod process_usage;
 mod registry;
 mod requests;
 mod security;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod topics;
@@ -28,6 +29,7 @@ use self::{
     process::Process,
     registry::{Registry, sum_of, take_over},
     security::Security,
+    snapshots::Snapshots,
 };
 use crate::telemetry::status::Report;
 pub(crate) use kv_proto::methods::Method;
@@ -97,6 +99,8 @@ pub(crate) struct Metrics {
     pub(crate) requests: Requests,
     /// The topics whose partitions it leads.
     pub(crate) topics: TopicGauges,
+    /// Snapshots, and holds of writes.
+    pub(crate) snapshots: Snapshots,
     registry: Registry,
     gauges: Gauges,
     process: Process,
@@ -192,6 +196,7 @@ impl Metrics {
         Self {
             requests: Requests::new(&registry),
             topics: TopicGauges::new(&registry),
+            snapshots: Snapshots::new(&registry),
             gauges: Gauges::new(&registry),
             process: Process::new(&registry),
             work: Work::new(&registry),
@@ -306,6 +311,7 @@ impl Metrics {
         self.gauges.set(report);
         self.process.set();
         self.topics.set();
+        self.snapshots.set(&report.snapshots);
         take_over(&self.log_lines_lost, LOG_LINES_LOST.load(Ordering::Relaxed));
         for shard in report.shards() {
             self.refusals.marks_skipped.with_label_values(&[label(shard.shard)]);

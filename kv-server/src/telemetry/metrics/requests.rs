@@ -115,8 +115,9 @@ impl Requests {
 
     /// The times of the operations on keys that were carried out, but for those that are meant to wait.
     pub(super) fn times(&self) -> Buckets {
-        let is_timed =
-            |method: &Method| method.label() != "other" && *method != Method::WaitDurable && !method.is_poll();
+        let is_timed = |method: &Method| {
+            method.label() != "other" && !matches!(method, Method::WaitDurable | Method::Snapshot) && !method.is_poll()
+        };
         let histograms = Method::ALL.into_iter().filter(is_timed).flat_map(|method| {
             let last = if method.effect() == Effect::ConditionalWrite { End::Conflict } else { End::Ok };
             &self.seconds[method as usize][..=last as usize]

@@ -123,6 +123,24 @@ fn each_follower_has_its_lag_as_long_as_this_node_leads_it() {
 }
 
 #[test]
+fn holds_count_by_their_cause_and_losses_by_their_reason() {
+    let metrics = Metrics::new();
+    metrics.snapshots.writes_held(2_500, false);
+    metrics.snapshots.writes_held(900, true);
+    metrics.snapshots.lost(kv_core::snapshot::Loss::Disk);
+    has(
+        &metrics.render(&Report::default()),
+        &[
+            "kv_write_hold_seconds_bucket{cause=\"snapshot\",le=\"0.002\"} 0",
+            "kv_write_hold_seconds_bucket{cause=\"snapshot\",le=\"0.003\"} 1",
+            "kv_write_hold_seconds_bucket{cause=\"backup\",le=\"0.001\"} 1",
+            "kv_snapshots_lost_total{reason=\"disk\"} 1",
+            "kv_snapshots_lost_total{reason=\"memory\"} 0",
+        ],
+    );
+}
+
+#[test]
 fn two_scrapes_differ_in_values_only() {
     let metrics = Metrics::new();
     let names = |text: String| -> Vec<String> {
