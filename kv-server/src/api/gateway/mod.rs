@@ -3,6 +3,7 @@
 //! * `route` finds the replica for a call or a page. `detour` reaches it through a third node. `session_token` has the numbers of sessions.
 //! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
 //! * `scan` merges the pages of shards. `watch` follows their changes. `topics` runs the client's code for topics.
+//! * `snapshot` opens and reads snapshots, for single calls and for scans.
 //!
 //! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
 //! were under way count as unread responses of the caller's connection.
@@ -12,6 +13,7 @@ mod reader;
 mod route;
 mod scan;
 mod session_token;
+mod snapshot;
 pub(super) mod topics;
 #[cfg(feature = "traces")]
 pub(super) mod traced;
@@ -34,6 +36,7 @@ use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, tele
 
 pub(crate) use self::detour::{RemoteOperation, passed_on_to};
 pub(crate) use self::reader::{charge, revoked};
+pub(crate) use self::scan::ScanPages;
 
 /// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
 #[derive(Clone)]
@@ -87,15 +90,27 @@ impl Gateway {
         )
     }
 
-    /// Opens a scan. No page is empty, and an error is the last item.
-    pub(crate) fn scan(
+    /// Runs a single call about a snapshot, and counts it in the metrics.
+    pub(crate) async fn snapshot(
+        &self,
+        caller: &Caller,
+        timeout: Duration,
+        request: v1::SnapshotRequest,
+    ) -> Result<v1::SnapshotResponse, Error> {
+        let call = v1::op::Operation::Snapshot(Box::new(request));
+        let counted = self.shared.metrics.requests.call(Method::of_wire(Some(&call)));
+        counted.answered(snapshot::call(self, caller, timeout, call).await)
+    }
+
+    /// Opens a scan. `timeout` is the time to open or find its snapshot, if it reads one.
+    pub(crate) async fn scan(
         &self,
         caller: Caller,
+        timeout: Duration,
         request: v1::ScanRequest,
-    ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
-        self.scans
-            .open(caller, request, self.is_here_only)
-            .map_err(|error| self.shared.metrics.requests.refused(Method::Scan, error))
+    ) -> Result<ScanPages, Error> {
+        let opened = scan::open(self, caller, timeout, request).await;
+        opened.map_err(|error| self.shared.metrics.requests.refused(Method::Scan, error))
     }
 
     /// Opens a watch. Its stream ends only behind an error, and has no response of the kind `FAILED`.
@@ -131,9 +146,9 @@ impl Gateway {
     }
 
     fn forwarder(&self, call: &v1::op::Operation) -> &Forwarder {
-        match call {
-            v1::op::Operation::Page(_) => &self.scans.pages,
-            v1::op::Operation::AwaitMessages(_) => &self.waits,
+        match Method::of_wire(Some(call)) {
+            Method::Page => &self.scans.pages,
+            Method::AwaitMessages => &self.waits,
             _ => &self.calls,
         }
     }

@@ -11,6 +11,7 @@ use kv_core::{
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Operation},
     router::{OperationKind, Relay, Retry},
+    scan::{Page, PageRequest},
     shard_map::ShardRow,
     types::{NodeId, Position, RequestId, Time, UserId},
 };
@@ -20,7 +21,9 @@ use tokio::time::sleep;
 use super::{detour::RemoteOperation, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Caller},
-    convert::{answer_to_wire, kind_of, make_sync, operation_from_wire, position_of},
+    convert::{
+        answer_to_wire, kind_of, make_sync, operation_from_wire, page_from_wire, position_of, unexpected_answer,
+    },
     shared::Shared,
     support::clock,
 };
@@ -40,6 +43,23 @@ pub(super) enum Reply {
     Here(Answer),
     /// Of one at another node.
     There(v1::result::Result),
+}
+
+impl Reply {
+    pub(super) fn into_wire(self) -> Result<v1::result::Result, Error> {
+        match self {
+            Self::Here(answer) => answer_to_wire(answer),
+            Self::There(result) => Ok(result),
+        }
+    }
+
+    pub(super) fn into_page(self, asked: &PageRequest) -> Result<Page, Error> {
+        match self {
+            Self::Here(Answer::Page(page)) => Ok(*page),
+            Self::There(v1::result::Result::Page(page)) => page_from_wire(page, asked),
+            _ => Err(unexpected_answer()),
+        }
+    }
 }
 
 impl<'a> Route<'a> {
@@ -80,10 +100,7 @@ impl<'a> Route<'a> {
             reply = self.ask(key, &call, &operation) => reply.map_err(explain_older_refusal),
         };
 
-        let result = reply.and_then(|reply| match reply {
-            Reply::Here(answer) => answer_to_wire(answer),
-            Reply::There(result) => Ok(result),
-        });
+        let result = reply.and_then(Reply::into_wire);
         if let Some(charge) = charge {
             charge.answered(&result);
         }

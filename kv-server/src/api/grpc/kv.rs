@@ -139,9 +139,20 @@ impl KvService {
         request: Request<v1::ScanRequest>,
     ) -> Result<Response<BoxStream<'static, Result<v1::ScanResponse, Status>>>, Status> {
         let (metadata, extensions, scan) = request.into_parts();
-        let pages = self.gateway(&metadata, Method::Scan)?.scan(Caller::of(&extensions), scan);
-        let pages = pages.map_err(|error| error_to_status(&error))?;
+        let timeout = timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT);
+        let opened = self.gateway(&metadata, Method::Scan)?.scan(Caller::of(&extensions), timeout, scan).await;
+        let pages = opened.map_err(|error| error_to_status(&error))?.pages;
         Ok(Response::new(pages.map_err(|error| error_to_status(&error)).boxed()))
+    }
+
+    pub(super) async fn snapshot(
+        self: Arc<Self>,
+        request: Request<v1::SnapshotRequest>,
+    ) -> Result<Response<v1::SnapshotResponse>, Status> {
+        let (metadata, extensions, call) = request.into_parts();
+        let timeout = timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT);
+        let result = self.gateway(&metadata, Method::Snapshot)?.snapshot(&Caller::of(&extensions), timeout, call).await;
+        result.map(Response::new).map_err(|error| error_to_status(&error))
     }
 
     pub(super) async fn put_with_ttl(

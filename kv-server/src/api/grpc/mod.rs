@@ -108,6 +108,7 @@ fn kv_routes(router: Router, service: Arc<KvService>) -> Router {
         .unary(Method::Transact, KvService::transact)
         .unary(Method::Execute, KvService::execute)
         .unary(Method::OpenSession, KvService::open_session)
+        .unary(Method::Snapshot, KvService::snapshot)
         .server_streaming(Method::Scan, KvService::scan)
         .route(Method::Watch, watch_route::route(service))
         .finish()

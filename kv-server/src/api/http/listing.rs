@@ -1,5 +1,6 @@
 //! Lists a range of keys, one page for each request. The node keeps nothing between pages: the address of the next one
-//! has the last key.
+//! has the last key, and the id of the snapshot if the listing reads one. An older node refuses that parameter, so such a
+//! listing never goes on as a plain one.
 //!
 //! A proxy may serve the node below a path that the node can't know, so a request that has passed one gets `next` as a reference
 //! relative to its own address: `?after=...`. Other callers get the whole path, which they may use as a request's target.
@@ -11,16 +12,23 @@
 
 use axum::{
     extract::Request,
-    http::{Version, request::Parts},
+    http::{Method, Version, request::Parts},
     response::Response,
 };
 use futures_util::StreamExt;
-use kv_core::error::{Error, ErrorKind};
-use kv_proto::{limits::DEADLINE_MAX, v1};
+use kv_core::{
+    error::{Error, ErrorKind},
+    snapshot::SnapshotId,
+};
+use kv_proto::{
+    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
+    v1,
+};
 use serde::Serialize;
 use tokio::time::timeout;
 
 use super::{call::Call, json, problem::Problem, query::quoted};
+use crate::api::gateway::ScanPages;
 
 /// Default and highest `limit`.
 const ENTRIES_MAX: usize = 1_000;
@@ -38,9 +46,12 @@ struct Page<'a> {
 }
 
 /// Answers a GET or a HEAD without a key.
-pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
+pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let query = &call.query;
-    query.allow("a listing", &["prefix", "from", "to", "after", "limit", "reverse", "keys_only", "consistency"])?;
+    query.allow(
+        "a listing",
+        &["prefix", "from", "to", "after", "limit", "reverse", "keys_only", "consistency", "snapshot"],
+    )?;
     let limit = query.read("limit", |text| {
         let limit = text.trim().parse().ok().filter(|limit| (1..=ENTRIES_MAX).contains(limit));
         limit.ok_or_else(|| {
@@ -50,6 +61,8 @@ pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
     let limit = limit.unwrap_or(ENTRIES_MAX);
     let keys_only = query.switch("keys_only")?;
     let (consistency, age_ms_max) = query.consistency()?;
+    // An empty id must not pass, since the scan would open a new snapshot.
+    let id = query.read("snapshot", |text| text.parse::<SnapshotId>().map_err(|error| error.to_string()))?;
 
     let request = v1::ScanRequest {
         range: Some(query.range()),
@@ -60,14 +73,25 @@ pub(super) async fn page(call: Call<'_>) -> Result<Response, Problem> {
         consistency: consistency.into(),
         age_ms_max,
         after: query.bytes("after").unwrap_or_default(),
+        snapshot: id.map(|id| id.to_string()).unwrap_or_default(),
     };
 
+    let mut scan = call.gateway.scan(call.caller.clone(), DEADLINE_DEFAULT, request).await.map_err(Problem::of_read)?;
     let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
-    let collected = timeout(DEADLINE_MAX, collect(&call, request, limit)).await.unwrap_or_else(late);
+    let collected = timeout(DEADLINE_MAX, collect(&mut scan, limit)).await.unwrap_or_else(late);
     let (entries, has_more) = collected.map_err(Problem::of_read)?;
 
+    // The caller of a HEAD gets neither `next` nor the entries, so a HEAD leaves no snapshot open and ends none.
+    if let Some(snapshot) = &scan.snapshot {
+        call.query.set("snapshot", snapshot.id().to_string());
+        if call.head.method == Method::GET {
+            snapshot.set_closes_on_drop(!has_more);
+        }
+    }
+    drop(scan);
+
     let path = if has_passed_a_proxy(call.head) { "" } else { "/v1/keys" };
-    let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", query.with_after(&last.key)));
+    let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", call.query.with_after(&last.key)));
     let entries = entries.iter().map(|v1::KeyEntry { key, revision, value, ttl_ms }| json::Entry {
         key,
         value: (!keys_only).then_some(value),
@@ -94,11 +118,10 @@ pub(super) async fn from_root(mut request: Request) -> Request {
 }
 
 /// The entries of a page, and whether another one follows them.
-async fn collect(call: &Call<'_>, request: v1::ScanRequest, limit: usize) -> Result<(Vec<v1::KeyEntry>, bool), Error> {
-    let mut responses = call.gateway.scan(call.caller.clone(), request)?;
+async fn collect(scan: &mut ScanPages, limit: usize) -> Result<(Vec<v1::KeyEntry>, bool), Error> {
     let mut entries = Vec::new();
     let mut bytes = 0;
-    while let Some(response) = responses.next().await {
+    while let Some(response) = scan.pages.next().await {
         for entry in response?.entries {
             bytes += entry.key.len() + entry.value.len();
             if entries.len() == limit || (bytes > PAGE_BYTES_MAX && !entries.is_empty()) {

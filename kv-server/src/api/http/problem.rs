@@ -112,6 +112,7 @@ impl From<Error> for Problem {
             ErrorKind::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
             ErrorKind::Timeout => StatusCode::GATEWAY_TIMEOUT,
             ErrorKind::Conflict => StatusCode::PRECONDITION_FAILED,
+            ErrorKind::HistoryLost => StatusCode::GONE,
             ErrorKind::Invalid => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };

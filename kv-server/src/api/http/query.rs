@@ -99,11 +99,15 @@ impl Query {
         let value = self.read("consistency", |text| match (text, text.strip_prefix("bounded=")) {
             ("linearizable", _) => Ok((v1::Consistency::Linearizable, 0)),
             ("stale", _) => Ok((v1::Consistency::Stale, 0)),
+            ("snapshot", _) => Ok((v1::Consistency::Snapshot, 0)),
             (_, Some(age)) => {
                 let age_ms = kv_client::text::duration(age)?.as_millis();
                 Ok((v1::Consistency::Bounded, u64::try_from(age_ms).unwrap_or(u64::MAX)))
             }
-            _ => Err(format!("it is {}, and can be linearizable, stale or bounded=500ms", quoted(text.as_bytes()))),
+            _ => Err(format!(
+                "it is {}, and can be linearizable, stale or bounded=500ms, and in a listing snapshot",
+                quoted(text.as_bytes())
+            )),
         });
         Ok(value?.unwrap_or((v1::Consistency::Linearizable, 0)))
     }
@@ -135,6 +139,11 @@ impl Query {
     pub(super) fn range(&self) -> v1::KeyRange {
         let [prefix, from, to] = ["prefix", "from", "to"].map(|name| self.bytes(name).unwrap_or_default());
         v1::KeyRange { prefix, from, to }
+    }
+
+    /// Sets a parameter, for the address of the next page.
+    pub(super) fn set(&mut self, name: &str, value: String) {
+        self.0.insert(name.to_owned(), value.into());
     }
 
     /// The same parameters as text, with this value for `after`.

@@ -1,4 +1,4 @@
-//! Drives a scan over all shards. Each page of a shard is routed like a get.
+//! Drives a scan over all shards. Each page of a shard is routed like a get, or to the pin of a snapshot.
 //!
 //! A scan fetches only in its [turn](turns), so that the node does not fetch more for its callers than it lets them hold.
 
@@ -10,7 +10,8 @@ use futures_util::stream::BoxStream;
 use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
-    io::{Answer, Consistency, Operation},
+    io::{Consistency, Operation},
+    range::KeyRange,
     scan::{Found, Merge, Page, PageRequest},
     types::UserId,
 };
@@ -22,13 +23,15 @@ use tokio::{
 
 use self::turns::{Turn, Turns};
 use super::{
+    Gateway,
     detour::forwarder,
     reader::{self, RangeReader, Source},
-    route::{Reply, Route},
+    route::Route,
+    snapshot::{Snapshot, SnapshotRoute},
 };
 use crate::{
     access::Caller,
-    convert::{found_to_wire, page_from_wire, page_request_to_wire, scan_from_wire, unexpected_answer},
+    convert::{ScanConsistency, found_to_wire, page_request_to_wire, scan_from_wire},
     net::limits::connection_state::Unread,
     shared::Shared,
     telemetry::{audit::OpenLine, metrics::Method},
@@ -40,6 +43,23 @@ const SHARDS_AT_ONCE: usize = 64;
 const OVERLOAD_PAUSE_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
 const AHEAD_DIVISOR: usize = 32;
+/// A scan renews its snapshot so often while its pages are taken. A scan that nobody reads loses its snapshot.
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A scan that has begun.
+pub(crate) struct ScanPages {
+    /// No page is empty, and an error is the last item.
+    pub(crate) pages: BoxStream<'static, Result<v1::ScanResponse, Error>>,
+    /// The snapshot that it reads. If the scan has opened it, it closes when this and the pages are dropped.
+    pub(crate) snapshot: Option<Arc<Snapshot>>,
+}
+
+/// The state of the shards that a scan reads.
+#[derive(Clone)]
+enum State {
+    Current(Consistency),
+    Snapshot(Arc<Snapshot>),
+}
 
 /// The state that all scans of a gateway share.
 pub(super) struct Scans {
@@ -54,7 +74,9 @@ struct OpenScan {
     is_here_only: bool,
     reader: RangeReader,
     merge: Merge,
-    consistency: Consistency,
+    state: State,
+    /// The last renewal of its snapshot.
+    renewed: Instant,
     /// The entries in `merge`.
     unread: Unread,
     line: Option<OpenLine>,
@@ -67,25 +89,65 @@ impl Scans {
         let turns = Turns::new(shared.clients.memory.bytes_max());
         Arc::new(Self { shared: Arc::clone(shared), pages: forwarder(shared), turns })
     }
+}
 
-    /// Opens a scan. With `is_here_only` only replicas of this node answer.
-    pub(super) fn open(
-        self: &Arc<Self>,
-        caller: Caller,
-        request: v1::ScanRequest,
-        is_here_only: bool,
-    ) -> Result<BoxStream<'static, Result<v1::ScanResponse, Error>>, Error> {
-        let limit = request.limit;
-        let (scan, consistency) = scan_from_wire(request)?;
-        let map = self.shared.view.known_map()?;
-        let (reader, revoked, line) =
-            RangeReader::admit(&self.shared, caller, Method::Scan.label(), scan.range.clone())?;
-        let ahead_bytes = self.shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
-        let merge = Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes);
-        let unread = Unread::new(reader.caller.connection(), 0);
-        let scans = Arc::clone(self);
-        let scan = OpenScan { scans, reader, merge, consistency, is_here_only, unread, line, turn: None };
-        Ok(reader::items(scan, revoked))
+/// Admits and opens a scan.
+pub(super) async fn open(
+    gateway: &Gateway,
+    caller: Caller,
+    timeout: Duration,
+    request: v1::ScanRequest,
+) -> Result<ScanPages, Error> {
+    let shared = &gateway.shared;
+    let limit = request.limit;
+    let (scan, consistency) = scan_from_wire(request)?;
+    let map = shared.view.known_map()?;
+    let (reader, revoked, mut line) = RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
+
+    let state = State::open(gateway, reader.user, timeout, consistency, &scan.range).await;
+    let state = state.inspect_err(|error| line.take().into_iter().for_each(|line| line.end(Some(error))))?;
+    let snapshot = match &state {
+        State::Current(_) => None,
+        State::Snapshot(snapshot) => Some(Arc::clone(snapshot)),
+    };
+
+    let ahead_bytes = shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
+    let scan = OpenScan {
+        scans: Arc::clone(&gateway.scans),
+        is_here_only: gateway.is_here_only,
+        merge: Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes),
+        unread: Unread::new(reader.caller.connection(), 0),
+        renewed: Instant::now(),
+        turn: None,
+        reader,
+        state,
+        line,
+    };
+    Ok(ScanPages { pages: reader::items(scan, revoked), snapshot })
+}
+
+impl State {
+    async fn open(
+        gateway: &Gateway,
+        user: UserId,
+        timeout: Duration,
+        consistency: ScanConsistency,
+        range: &KeyRange,
+    ) -> Result<Self, Error> {
+        let route = || SnapshotRoute::new(gateway, user, timeout);
+        let snapshot = match consistency {
+            ScanConsistency::Plain(consistency) => return Ok(Self::Current(consistency)),
+            // Boxed, or the future of every HTTP request would be as large as these.
+            ScanConsistency::Snapshot(id) => Box::pin(Snapshot::find(route(), id, range)).await?,
+            ScanConsistency::NewSnapshot => {
+                let snapshot = Box::pin(Snapshot::open(route(), range)).await?;
+                if let Some(meter) = gateway.shared.security.users.meter(user) {
+                    meter.owe_opening(snapshot.table.parts.len());
+                }
+                snapshot
+            }
+        };
+        Ok(Self::Snapshot(Arc::new(snapshot)))
     }
 }
 
@@ -99,7 +161,7 @@ impl Source for OpenScan {
     async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
         let scans = Arc::clone(&self.scans);
         while !self.merge.is_done() {
-            self.reader.until_paid().await;
+            self.until_paid().await?;
             let counted = scans.shared.metrics.requests.call(Method::Scan);
             if self.turn.as_ref().is_none_or(Turn::is_over) {
                 let place = self.reader.caller.connection().map(|connection| Arc::clone(&connection.scan_place));
@@ -121,6 +183,21 @@ impl Source for OpenScan {
 }
 
 impl OpenScan {
+    /// Waits until the caller's limit allows another page, and keeps the snapshot alive, however long that takes.
+    async fn until_paid(&mut self) -> Result<(), Error> {
+        loop {
+            if let State::Snapshot(snapshot) = &self.state
+                && self.renewed.elapsed() >= RENEW_INTERVAL
+            {
+                Box::pin(snapshot.renew()).await?;
+                self.renewed = Instant::now();
+            }
+            if tokio::time::timeout(RENEW_INTERVAL, self.reader.until_paid()).await.is_ok() {
+                return Ok(());
+            }
+        }
+    }
+
     /// Asks the shards that are short of entries, and merges a page. It may be empty.
     async fn round(&mut self) -> Result<Vec<Found>, Error> {
         let mut requests = self.merge.requests().into_iter();
@@ -129,7 +206,7 @@ impl OpenScan {
             // Tasks count their pages even if the stream is not polled in the middle of a round.
             for request in requests.by_ref().take(SHARDS_AT_ONCE - pages.len()) {
                 let page =
-                    page(Arc::clone(&self.scans), self.is_here_only, self.reader.user, request, self.consistency);
+                    page(Arc::clone(&self.scans), self.is_here_only, self.reader.user, request, self.state.clone());
                 let mut unread = Unread::new(self.reader.caller.connection(), 0);
                 pages.spawn(async move {
                     let page = page.await?;
@@ -159,17 +236,20 @@ async fn page(
     is_here_only: bool,
     user: UserId,
     request: PageRequest,
-    consistency: Consistency,
+    state: State,
 ) -> Result<Page, Error> {
+    let consistency = match state {
+        State::Current(consistency) => consistency,
+        State::Snapshot(snapshot) => return Box::pin(snapshot.page(request)).await,
+    };
+
     let deadline = Instant::now() + DEADLINE_DEFAULT;
     let route = Route { user, ..Route::new(&scans.shared, &scans.pages, DEADLINE_DEFAULT, is_here_only) };
     let call = v1::op::Operation::Page(page_request_to_wire(&request, consistency));
     let operation = Operation::Page { request: Box::new(request.clone()), consistency };
     loop {
         let error = match route.ask(request.arc.first, &call, &operation).await {
-            Ok(Reply::Here(Answer::Page(page))) => return Ok(*page),
-            Ok(Reply::There(v1::result::Result::Page(page))) => return page_from_wire(page, &request),
-            Ok(_) => return Err(unexpected_answer()),
+            Ok(reply) => return reply.into_page(&request),
             Err(error) => error,
         };
         let pause = Duration::from_millis(error.retry_after_ms().unwrap_or(OVERLOAD_PAUSE_MILLIS).clamp(1, 1_000));

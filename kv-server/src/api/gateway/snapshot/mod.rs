@@ -1,0 +1,79 @@
+//! Serves the single calls about snapshots. `handle` opens and reads a snapshot, and `route` reaches its nodes.
+
+mod handle;
+mod route;
+
+use std::time::Duration;
+
+use kv_core::{
+    error::Error,
+    io::{Operation, SnapshotRequest},
+    range::KeyRange,
+    ring::position,
+    snapshot::{SnapshotAnswer, SnapshotId},
+    types::UserId,
+};
+use kv_proto::{
+    convert::snapshot_answer_to_wire,
+    v1::{self, result::Result as Answered},
+};
+
+pub(crate) use self::handle::Snapshot;
+pub(super) use self::route::SnapshotRoute;
+use super::{Gateway, reader::revoked};
+use crate::{
+    access::{Admission, Caller},
+    convert::{operation_from_wire, unexpected_answer},
+};
+
+/// Admits and runs a single call.
+pub(super) async fn call(
+    gateway: &Gateway,
+    caller: &Caller,
+    timeout: Duration,
+    call: v1::op::Operation,
+) -> Result<v1::SnapshotResponse, Error> {
+    let mut operation = operation_from_wire(Some(call))?;
+    let revoked = revoked(&gateway.shared, caller);
+    let (user, charge) = {
+        let admission = Admission::new(&gateway.shared.security, caller);
+        (admission.user(), admission.admit(&mut operation, UserId::NOBODY)?)
+    };
+    let Operation::Snapshot(request) = operation else { return Err(unexpected_answer()) };
+
+    let result = tokio::select! {
+        biased;
+        error = revoked => Err(error),
+        result = run(SnapshotRoute::new(gateway, user, timeout), *request) => result,
+    };
+    if let Some(charge) = charge {
+        charge.answered(&result.clone().map(|(_, answer)| answer));
+    }
+
+    let (id, answer) = result?;
+    let entry = if let Answered::Get(got) = answer { got.entry } else { None };
+    Ok(v1::SnapshotResponse { id: id.to_string(), entry })
+}
+
+/// Returns the snapshot's id, and the result that a stream would carry.
+async fn run(route: SnapshotRoute, request: SnapshotRequest) -> Result<(SnapshotId, Answered), Error> {
+    let state = |answer| Answered::Snapshot(snapshot_answer_to_wire(answer));
+    match request {
+        SnapshotRequest::Open(range, _) => {
+            let snapshot = Snapshot::open(route, &range).await?;
+            snapshot.set_closes_on_drop(false);
+            Ok((snapshot.id(), state(SnapshotAnswer::Table(snapshot.table.clone()))))
+        }
+        SnapshotRequest::Renew(id) => Ok((id, state(SnapshotAnswer::Table(handle::renew(&route, id).await?)))),
+        SnapshotRequest::Close(id, _) => handle::close(&route, id).await.map(|()| (id, state(SnapshotAnswer::Closed))),
+        SnapshotRequest::Get(id, key) => {
+            let snapshot = Snapshot::find(route.clone(), id, &KeyRange::key(&key)).await?;
+            let reply = snapshot.read(&route, position(key.as_bytes()), SnapshotRequest::Get(id, key)).await?;
+            match reply.into_wire()? {
+                got @ Answered::Get(_) => Ok((id, got)),
+                _ => Err(unexpected_answer()),
+            }
+        }
+        SnapshotRequest::Page(..) => Err(Error::invalid("`page` is no single call; call Scan with the snapshot's id")),
+    }
+}

@@ -1,0 +1,127 @@
+//! The way of a request about a snapshot to one node. Only that node can answer, so no other one is tried.
+
+use std::time::Duration;
+
+use kv_core::{
+    error::{Error, ErrorKind, Outcome, RETRY_SOON_MS},
+    io::{Answer, Operation, Request, SnapshotRequest},
+    level::Level,
+    snapshot::{Loss, SnapshotAnswer},
+    types::{Epoch, NodeId, RequestId, ShardId, Time, UserId},
+};
+use kv_proto::{convert::snapshot_answer_from_wire, limits::DEADLINE_MAX, v1};
+use tokio::time::sleep;
+
+use crate::{
+    api::gateway::{Gateway, detour::RemoteOperation, route::Reply},
+    convert::{UNKNOWN_OPERATION, snapshot_request_to_wire},
+    support::clock,
+};
+
+/// A snapshot counts as lost when all attempts to reach one of its nodes have failed for so long.
+const UNREACHABLE_MICROS_MAX: u64 = 3_000_000;
+/// At a call's deadline this time is enough. A shorter call can't tell a dead node from a new connection.
+const UNREACHABLE_MICROS_MIN: u64 = 1_000_000;
+
+/// Sends admitted requests of one user, until a deadline.
+#[derive(Clone)]
+pub(crate) struct SnapshotRoute {
+    pub(super) gateway: Gateway,
+    pub(super) user: UserId,
+    pub(super) deadline: Time,
+}
+
+/// The answer of a node.
+#[allow(clippy::large_enum_variant, reason = "it is taken apart at once")]
+pub(super) enum SnapshotReply {
+    State(SnapshotAnswer),
+    Read(Reply),
+}
+
+impl SnapshotRoute {
+    /// A route for so long, and at most for [`DEADLINE_MAX`].
+    pub(crate) fn new(gateway: &Gateway, user: UserId, timeout: Duration) -> Self {
+        let deadline = clock::now().plus_micros(timeout.min(DEADLINE_MAX).as_micros() as u64);
+        Self { gateway: gateway.clone(), user, deadline }
+    }
+
+    /// Asks a snapshot's coordinator or one of its pins, again and again. The snapshot is lost if that node is gone.
+    pub(super) async fn ask(
+        &self,
+        node: NodeId,
+        shard: ShardId,
+        request: SnapshotRequest,
+    ) -> Result<SnapshotReply, Error> {
+        let shared = &self.gateway.shared;
+        let is_remote = node != shared.identity.node();
+        if shared.view.known_map()?.node(node).is_none() {
+            return Ok(SnapshotReply::State(SnapshotAnswer::Lost(Loss::Unknown)));
+        }
+        if is_remote && self.gateway.is_here_only {
+            let message = format!("the snapshot needs node {node}; leave kv-here-only out");
+            return Err(Error::not_applied(ErrorKind::NotLeader, message));
+        }
+
+        let began = clock::now();
+        let mut unreachable_since = None;
+        loop {
+            let error = match self.ask_once(node, (shard, None), request.clone()).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error.with_outcome(Outcome::NotApplied),
+            };
+            let is_unreachable = match error.kind() {
+                ErrorKind::NoQuorum | ErrorKind::Timeout => is_remote && !shared.peering.starts.is_answering(node),
+                ErrorKind::Overloaded => false,
+                _ => return Err(error),
+            };
+
+            let now = clock::now();
+            let pause_micros = error.retry_after_ms().unwrap_or(RETRY_SOON_MS).clamp(1, 1_000) * 1_000;
+            let is_last = now.plus_micros(pause_micros) >= self.deadline;
+            unreachable_since = is_unreachable.then(|| unreachable_since.unwrap_or(now));
+            let is_gone = |since| {
+                now.micros_since(since) >= UNREACHABLE_MICROS_MAX
+                    || (is_last && now.micros_since(began) >= UNREACHABLE_MICROS_MIN)
+            };
+            if unreachable_since.is_some_and(is_gone) {
+                return Ok(SnapshotReply::State(SnapshotAnswer::Lost(Loss::Silence)));
+            }
+            if is_last {
+                return Err(error);
+            }
+            sleep(Duration::from_micros(pause_micros)).await;
+        }
+    }
+
+    /// Makes one attempt, by a detour if the node can't be reached directly.
+    pub(super) async fn ask_once(
+        &self,
+        node: NodeId,
+        (shard, epoch): (ShardId, Option<Epoch>),
+        request: SnapshotRequest,
+    ) -> Result<SnapshotReply, Error> {
+        let shared = &self.gateway.shared;
+        if node == shared.identity.node() {
+            let operation = Operation::Snapshot(Box::new(request));
+            let request = Request { id: RequestId(0), shard, epoch, deadline: self.deadline, operation };
+            return Ok(match shared.inbox.call(request).await? {
+                Answer::Snapshot(answer) => SnapshotReply::State(*answer),
+                read => SnapshotReply::Read(Reply::Here(read)),
+            });
+        }
+
+        let call = snapshot_request_to_wire(&request);
+        let forwarder = self.gateway.forwarder(&call);
+        let patience = Duration::from_micros(self.deadline.micros_since(clock::now()));
+        let remote = RemoteOperation { to: node, shard, user: self.user, call, patience, ends_at_silence: false };
+        match remote.send(epoch.unwrap_or(Epoch(0)), shared, forwarder).await {
+            Ok(v1::result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(SnapshotReply::State),
+            Ok(read) => Ok(SnapshotReply::Read(Reply::There(read))),
+            Err(error) if error.message().contains(UNKNOWN_OPERATION) => Err(Error::invalid(format!(
+                "snapshots need level {}, and node {node} runs an older version; upgrade all nodes first",
+                Level::SNAPSHOTS
+            ))),
+            Err(error) => Err(error),
+        }
+    }
+}
