@@ -4,6 +4,7 @@ mod browsers;
 mod keys;
 mod page;
 mod port;
+mod snapshots;
 mod support;
 mod topics;
 mod users;

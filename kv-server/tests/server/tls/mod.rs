@@ -6,6 +6,7 @@ mod command_line;
 mod ends;
 mod readers;
 mod rights;
+mod snapshots;
 pub(crate) mod support;
 mod users;
 mod wrong;

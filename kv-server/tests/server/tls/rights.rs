@@ -6,6 +6,7 @@ use kv_client::admin::Rights;
 use kv_proto::v1::{
     self, batch_request_message::Message as Sent, batch_response_message::Message as Received,
     cluster_client::ClusterClient, envelope::Content, kv_client::KvClient, op::Operation, peer_client::PeerClient,
+    snapshot_request::Action,
 };
 use kv_server::{
     testing::{TestCluster, until},
@@ -32,6 +33,7 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Kv/Delete", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/OpenSession", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/Scan", "uuu+dd", "uuud--", "uuu++++"),
+    ("/kv.v1.Kv/Snapshot", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/PutWithTtl", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/Renew", "uuu+dd", "uuud--", "uuu++++"),
     ("/kv.v1.Kv/GetTtl", "uuu+dd", "uuud--", "uuu++++"),
@@ -260,7 +262,7 @@ async fn the_right_to_backups_allows_their_calls_and_no_others() {
     assert_eq!(denials(&user[0], port, 0).await, as_a_monitor);
 }
 
-const OPERATIONS: usize = 27;
+const OPERATIONS: usize = 34;
 
 fn partition(topic: &'static str) -> Option<v1::TopicPartition> {
     Some(v1::TopicPartition { topic: topic.into(), ..Default::default() })
@@ -276,6 +278,12 @@ fn execute(topic: Option<(&'static str, v1::topic_command::Action)>, counter: Op
     Operation::Execute(Box::new(v1::ExecuteRequest { transaction: None, increments, topic }))
 }
 
+/// An opening, or a request about a snapshot that does not exist.
+fn snapshot(action: Action) -> Operation {
+    let id = if matches!(action, Action::Open(_)) { String::new() } else { format!("{:016}{:032}", 1, 1) };
+    Operation::Snapshot(Box::new(v1::SnapshotRequest { id, action: Some(action) }))
+}
+
 /// Each operation on the key `a/1` or on keys around it, with the answers to the last four of [`users`].
 fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     let key = || "a/1".into();
@@ -285,8 +293,8 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     let range = |from: &'static str, to: &'static str| {
         Some(v1::KeyRange { from: from.into(), to: to.into(), ..Default::default() })
     };
-    let page =
-        |range| Operation::Page(v1::PageRequest { range, arc, count_max: 1, bytes_max: 1, ..Default::default() });
+    let page_of = |range| v1::PageRequest { range, arc, count_max: 1, bytes_max: 1, ..Default::default() };
+    let page = |range| Operation::Page(page_of(range));
     let changes = |range| Operation::Changes(v1::ChangesRequest { range, arc, ..Default::default() });
     let put = Some(v1::PutRequest { key: key(), ..Default::default() });
 
@@ -342,6 +350,13 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
         ("execute", execute(Some(("t2", append())), Some("a/2")), "dddd"),
         ("await_messages", wait("t"), "++dd"),
         ("await_messages", wait("t2"), "dddd"),
+        ("snapshot", snapshot(Action::Open(range("a/{t}1", "a/{t}2").unwrap())), "++dd"),
+        ("snapshot", snapshot(Action::Open(range("a/", "").unwrap())), "dddd"),
+        ("snapshot", snapshot(Action::Renew(true)), "++++"),
+        ("snapshot", snapshot(Action::Close(true)), "++++"),
+        ("snapshot", snapshot(Action::Get(key())), "++dd"),
+        ("snapshot", snapshot(Action::Page(page_of(range("a/", "a0")))), "++dd"),
+        ("snapshot", snapshot(Action::Page(page_of(None))), "dddd"),
     ]
 }
 
@@ -402,6 +417,11 @@ async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node()
                     Operation::Delete(delete) => kv.delete(user.request(delete)).await.err(),
                     Operation::OpenSession(open) => kv.open_session(user.request(open)).await.err(),
                     Operation::WaitDurable(_) | Operation::AwaitMessages(_) => continue,
+                    Operation::Snapshot(request) if matches!(request.action, Some(Action::Page(_))) => continue,
+                    Operation::Snapshot(request) => {
+                        let refusal = kv.snapshot(user.request(*request)).await.err();
+                        refusal.filter(|status| !status.message().starts_with("the snapshot is lost"))
+                    }
                     Operation::Execute(request) => kv.execute(user.request(*request)).await.err(),
                     Operation::PutWithTtl(put) => kv.put_with_ttl(user.request(put)).await.err(),
                     Operation::Renew(renew) => kv.renew(user.request(renew)).await.err(),
