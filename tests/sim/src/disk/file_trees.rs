@@ -1,5 +1,7 @@
 //! Trees that read the checkpoints' files on a simulated disk, so that damage of a file reaches the lookups.
 
+use std::cell::Cell;
+
 use bytes::Bytes;
 use kv_core::{disk::StoreError, file_tree::OpenFile};
 
@@ -13,14 +15,27 @@ pub(super) struct SimOpenFile {
     inode: Inode,
     /// Its bytes when it was opened. Reads get these once the disk has forgotten the file.
     opened: Bytes,
+    /// The memory of its index.
+    pub(super) index_bytes: u64,
+    /// Whether a merge has asked to keep it open.
+    pub(super) is_kept: Cell<bool>,
 }
 
 impl SimOpenFile {
-    pub(super) fn open(disk: &SimDisk, path: &str) -> Result<Self, StoreError> {
+    pub(super) fn open(disk: &SimDisk, path: &str, index_bytes: u64) -> Result<Self, StoreError> {
         let path = SimFileDisk::path(path);
         let found = disk.inner.borrow().tree.find(&path).zip(disk.content(&path));
         let (inode, opened) = found.ok_or_else(|| StoreError(format!("{path} is missing")))?;
-        Ok(Self { disk: disk.clone(), path, inode, opened: opened.into() })
+        Ok(Self { disk: disk.clone(), path, inode, opened: opened.into(), index_bytes, is_kept: Cell::new(false) })
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.opened.len() as u64
+    }
+
+    /// Whether a server could still read it. A server closes files at any time, and opens them again by their paths.
+    pub(super) fn is_reachable(&self) -> bool {
+        self.is_kept.get() || self.disk.inner.borrow().tree.find(&self.path) == Some(self.inode)
     }
 }
 

@@ -77,6 +77,8 @@ struct Inner {
     /// The number of changes of names and syncs of directories before one of them fails.
     fail_names_after: Option<u64>,
     bytes_max: Option<u64>,
+    /// The size of the files that have lost their names, and are still open.
+    unlinked_bytes: u64,
     /// The number of changing steps before the power is lost.
     steps_left: Option<u64>,
     fail_read: bool,
@@ -107,6 +109,7 @@ impl SimDisk {
             fail_segment: false,
             fail_names_after: None,
             bytes_max: None,
+            unlinked_bytes: 0,
             steps_left: None,
             fail_read: false,
             lies: false,
@@ -133,7 +136,7 @@ impl SimDisk {
     #[must_use]
     pub fn fork(&self) -> Self {
         let inner = self.inner.borrow();
-        let fork = Inner { tree: inner.tree.clone(), images: None, ..*inner };
+        let fork = Inner { tree: inner.tree.clone(), images: None, unlinked_bytes: 0, ..*inner };
         Self { inner: Rc::new(RefCell::new(fork)) }
     }
 
@@ -351,7 +354,8 @@ impl Inner {
 
     fn bytes_used(&self) -> u64 {
         let inodes: BTreeSet<_> = self.tree.paths().iter().filter_map(|path| self.tree.find(path)).collect();
-        inodes.iter().filter_map(|inode| self.tree.file_of(*inode)).map(|file| file.content().len() as u64).sum()
+        let files = inodes.iter().filter_map(|inode| self.tree.file_of(*inode));
+        self.unlinked_bytes + files.map(|file| file.content().len() as u64).sum::<u64>()
     }
 
     /// Creates a directory with its parents, and syncs their names unless they are known to be durable.

@@ -2,6 +2,9 @@
 //!
 //! Trees can be lost, fail a read, and miss a key, as by a flipped bit in a filter. Stored indexes outlive a process. They
 //! can be lost, be silently altered or cut, and lose their latest writes.
+//!
+//! A pin shares the files of its tree. Those that a merge has kept open take room on the disk until their last pin ends.
+//! If a file is deleted in any other way, the pin's reads fail.
 
 use std::{
     cell::RefCell,
@@ -11,12 +14,12 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Scanned, Span, StateStore, StoreError},
-    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, SECTION_BYTES},
+    disk::{Replaced, Scanned, Span, StateStore, StoreError},
+    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, SECTION_BYTES},
     types::ReplicaId,
 };
 
-use super::{SimDisk, file_trees::SimOpenFile};
+use super::{SimDisk, SimFileDisk, file_trees::SimOpenFile};
 
 /// Indexes with all the memory that they want.
 pub const AMPLE_PLAN: IndexPlan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
@@ -38,6 +41,8 @@ struct Inner {
     /// The disk and the plan of the process.
     process: Option<(SimDisk, IndexPlan)>,
     trees: BTreeMap<ReplicaId, FileTree<SimOpenFile>>,
+    /// The files of each pin, and the tree from which it was taken.
+    pins: BTreeMap<ReplicaId, (FileTree<SimOpenFile>, ReplicaId)>,
     /// Keys that lookups miss, until their tree is made anew.
     missed: BTreeMap<ReplicaId, Bytes>,
     stored: BTreeMap<FileId, Bytes>,
@@ -50,9 +55,23 @@ struct Inner {
 impl MemoryStore {
     /// Begins a process, which has no trees yet. They will read the files of this disk.
     pub fn begin(&self, disk: &SimDisk, plan: IndexPlan) {
+        self.drop_pins();
         let mut inner = self.inner.borrow_mut();
         inner.trees.clear();
         inner.process = Some((disk.clone(), plan));
+    }
+
+    /// Closes the files of all pins, as the end of a process does.
+    pub fn drop_pins(&self) {
+        let mut inner = self.inner.borrow_mut();
+        inner.pins.clear();
+        inner.charge_disk();
+    }
+
+    /// The ids of all pins.
+    #[must_use]
+    pub fn pins(&self) -> Vec<ReplicaId> {
+        self.inner.borrow().pins.keys().copied().collect()
     }
 
     /// Removes all trees and stored indexes.
@@ -139,7 +158,8 @@ impl MemoryStore {
     pub fn attach_from(&self, disk: &SimDisk, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
         let files = inner.trees.get_mut(&tree).ok_or_else(|| missing(tree))?;
-        *files = files.with(SimOpenFile::open(disk, path)?, index)?;
+        *files = files.with(SimOpenFile::open(disk, path, index.memory_bytes())?, index)?;
+        inner.charge_disk();
         Ok(())
     }
 
@@ -153,6 +173,13 @@ impl MemoryStore {
         if let Some(left) = inner.reads_until_failure.take() {
             inner.reads_until_failure =
                 Some(left.checked_sub(1).ok_or_else(|| StoreError("a read failed".to_owned()))?);
+        }
+
+        if let Some((files, _)) = inner.pins.get(&tree) {
+            return match files.files().find(|file| !file.is_reachable()) {
+                Some(file) => Err(StoreError(format!("{} was deleted under a pin", file.path()))),
+                None => read(files),
+            };
         }
         read(inner.trees.get(&tree).ok_or_else(|| missing(tree))?)
     }
@@ -168,6 +195,29 @@ impl MemoryStore {
 }
 
 impl Inner {
+    fn replaced<'a>(&self, pins: impl Iterator<Item = &'a ReplicaId>) -> Replaced {
+        let mut replaced = Replaced::default();
+        let mut counted = BTreeSet::new();
+        for (files, tree) in pins.filter_map(|pin| self.pins.get(pin)) {
+            for file in files.files().filter(|file| file.is_kept.get()) {
+                let mut live = self.trees.get(tree).into_iter().flat_map(FileTree::files);
+                if !live.any(|other| std::ptr::eq(other, file)) && counted.insert(std::ptr::from_ref(file)) {
+                    replaced.memory_bytes += file.index_bytes;
+                    replaced.file_bytes += file.bytes();
+                    replaced.files += 1;
+                }
+            }
+        }
+        replaced
+    }
+
+    /// Tells the disk how much room the pins keep.
+    fn charge_disk(&self) {
+        if let Some((disk, _)) = &self.process {
+            disk.inner.borrow_mut().unlinked_bytes = self.replaced(self.pins.keys()).file_bytes;
+        }
+    }
+
     fn set(&mut self, file: FileId, bytes: Option<Bytes>) -> Option<Bytes> {
         match bytes {
             Some(bytes) => self.stored.insert(file, bytes),
@@ -201,8 +251,12 @@ impl FileTrees for MemoryStore {
         self.attach_from(&disk, tree, path, index)
     }
 
-    /// Simulated files are never closed.
-    fn keep_open(&self, _tree: ReplicaId, _path: &str) {}
+    fn keep_open(&self, tree: ReplicaId, path: &str) {
+        let inner = self.inner.borrow();
+        let path = SimFileDisk::path(path);
+        let files = inner.trees.get(&tree).into_iter().flat_map(FileTree::files);
+        files.filter(|file| file.path() == path).for_each(|file| file.is_kept.set(true));
+    }
 
     fn store_index(&self, tree: ReplicaId, file_hash: u128, bytes: &[u8]) {
         self.inner.borrow_mut().write((tree, file_hash), Some(Bytes::copy_from_slice(bytes)));
@@ -255,6 +309,18 @@ impl StateStore for MemoryStore {
         self.read(tree, |files| files.scan(span))
     }
 
+    fn pin(&self, tree: ReplicaId, pin: ReplicaId) -> Result<(), StoreError> {
+        let mut inner = self.inner.borrow_mut();
+        let files = inner.trees.get(&tree).ok_or_else(|| missing(tree))?.clone();
+        let earlier = inner.pins.insert(pin, (files, tree));
+        assert!(earlier.is_none(), "each pin has an id of its own");
+        Ok(())
+    }
+
+    fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
+        self.inner.borrow().replaced(pins.iter())
+    }
+
     fn reset(&self, tree: ReplicaId) -> Result<(), StoreError> {
         self.remove(tree)?;
         self.inner.borrow_mut().trees.insert(tree, FileTree::default());
@@ -265,6 +331,8 @@ impl StateStore for MemoryStore {
         let mut inner = self.inner.borrow_mut();
         inner.trees.remove(&tree);
         inner.missed.remove(&tree);
+        inner.pins.remove(&tree);
+        inner.charge_disk();
         Ok(())
     }
 }
