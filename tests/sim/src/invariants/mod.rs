@@ -26,13 +26,15 @@
 //! | A transaction runs once, within its call, and its caller hears that outcome | ours | [`data::atomic`] | each answer |
 //! | No key goes early | ours | [`data::expiry`] | each expiry |
 //! | A backup has every write from before it, and tears no transaction | ours | [`data::backup`] | each backup |
+//! | A snapshot or a backup has the model's state at its cut | ours | [`data::snapshot`] | each read, and each backup |
+//! | A cut is one moment among all calls | ours | [`data::moment`] | each cut, and again at the end |
 //! | A topic stores each message once, and delivers it to each group | ours | [`data::topics`] | each command and backup, and in quiet |
 //! | No checkpoint file has format 2 below level 4 | ours | [`shards::format_follows_level`] | each start, and each second |
 //! | Plans for replicas are carried out | ours | [`shards::moves_end`] | in quiet |
 //! | No learner, joint group, or part of a removed replica remains | ours | [`shards::nothing_left_over`] | in quiet |
 //! | The map's rows are what the groups have | ours | [`shards::map_is_state`] | in quiet |
 //!
-//! [`Checkers`] checks them all but for the last ten. The simulator's clients call six of them. It looks at the disks for
+//! [`Checkers`] checks them all but for the last twelve. The simulator's clients call eight of them. It looks at the disks for
 //! the formats, and judges the other three once faults have ended. A check does not trust any node and keeps its own
 //! records. Each costs a map lookup or two per fact, so that the checks do not slow a simulation down.
 

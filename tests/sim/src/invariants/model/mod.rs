@@ -38,6 +38,7 @@ use kv_core::{
 };
 use kv_judge::{consistency::Violation, history::Moment};
 
+pub use self::shard::earlier::EarlierState;
 use self::{meta::Meta, shard::Shard};
 use super::facts::{AppliedCommand, Fact, Place, TopicRun, TopicStep};
 
@@ -339,6 +340,16 @@ impl Model {
     #[must_use]
     pub fn outcomes_at(&self, shard: ShardId, index: LogIndex) -> Option<&[CommandOutcome]> {
         self.shards.get(&shard)?.outcomes_at(index)
+    }
+
+    /// The state of a shard of users' keys at an index, if the index is committed.
+    #[must_use]
+    pub fn state_at(&self, shard: ShardId, index: LogIndex) -> Option<EarlierState> {
+        let past = self.shards.get(&shard).filter(|past| past.digest_at(index).is_some())?;
+        match &past.state {
+            State::Users(users) => Some(users.state_at(index)),
+            State::Meta(_) => None,
+        }
     }
 
     /// The digests of all states so far.

@@ -1,6 +1,7 @@
 //! A shard of users' keys in the model: entries, sessions and counters.
 
 mod computed;
+pub(super) mod earlier;
 mod steps;
 mod writes;
 
@@ -26,6 +27,7 @@ use kv_core::{
     types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, ShardId, Term},
 };
 
+use self::earlier::Undo;
 use super::{Effect, sessions::Sessions};
 
 /// The numbers that a shard has for its sessions.
@@ -42,6 +44,8 @@ pub(super) struct Shard {
     list: BTreeSet<(Position, LockId)>,
     /// The effects of commands that nobody has taken yet.
     pub(super) effects: Vec<Effect>,
+    /// All changes, with the indexes of their entries.
+    undo_log: Vec<(LogIndex, Undo)>,
     sessions: Sessions,
     sum: RecordSum,
     /// The sessions that are kept for shards that were split off, by their keys.
@@ -68,6 +72,7 @@ impl Shard {
             locks: BTreeMap::new(),
             list: BTreeSet::new(),
             effects: Vec::new(),
+            undo_log: Vec::new(),
             sessions: Sessions::new(bounds),
             sum: RecordSum::default(),
             handed: BTreeMap::new(),
@@ -227,6 +232,7 @@ impl Shard {
             Command::Write(_) | Command::Transact(_) => self.once(at, command),
             Command::Step(step) => self.step(at, step),
             Command::Time(time) => {
+                self.remember(Undo::Time(self.header.time));
                 self.header.time = self.header.time.max(*time);
                 CommandOutcome::Timed
             }
@@ -301,6 +307,7 @@ impl Shard {
         self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
         self.split_off.push((split.child, index, new));
         self.header.offshoots.push(split_child);
+        self.remember(Undo::Arc(arc));
         self.header.arc = Some(Arc { first: arc.first, last: Position(split.cut.0 - 1) });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -400,6 +407,7 @@ impl Shard {
             self.sum.subtract(&record_key, &record);
             self.bytes -= (record_key.len() + record.len()) as u64;
         }
+        self.remember(Undo::Entry(key.clone(), old));
     }
 
     /// Sets or removes the record that orders a key by a deadline.

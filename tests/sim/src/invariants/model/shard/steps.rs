@@ -17,7 +17,7 @@ use kv_core::{
     watch::{Event, EventKind},
 };
 
-use super::Shard;
+use super::{Shard, earlier::Undo};
 use crate::invariants::model::{Effect, sessions::Answered};
 
 impl Shard {
@@ -207,6 +207,7 @@ impl Shard {
 
     /// Sets or removes the lock of a key.
     pub(super) fn hold_lock(&mut self, key: &Key, lock: Option<KeyLock>) {
+        self.remember(Undo::Lock(key.clone(), self.locks.get(key).cloned().map(Box::new)));
         if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(KeyLock::record) {
             self.sum.subtract(&record_key, &record);
         }
@@ -219,6 +220,7 @@ impl Shard {
 
     /// Puts a lock on the list of a primary shard, or takes it off.
     pub(super) fn hold_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
+        self.remember(Undo::Listed(primary, lock, self.list.contains(&(primary, lock))));
         if is_listed && self.list.insert((primary, lock)) {
             self.sum.add(&listed_key(primary, lock), &[]);
         } else if !is_listed && self.list.remove(&(primary, lock)) {

@@ -1,0 +1,75 @@
+//! Earlier states of a shard in the model, which snapshots and backups must equal.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    command::two_phase::LockId,
+    ring,
+    shard_map::Arc,
+    state::{record::codec::Stored, transactions::locks::KeyLock},
+    types::{Key, LogIndex, LogTime, Position},
+};
+
+use super::Shard;
+
+/// A part of the state, as it was before a change.
+#[derive(Clone, Debug)]
+pub(super) enum Undo {
+    Entry(Key, Option<Stored>),
+    Lock(Key, Option<Box<KeyLock>>),
+    Listed(Position, LockId, bool),
+    Time(LogTime),
+    Arc(Arc),
+}
+
+/// The records within a shard's arc at one index.
+#[derive(Clone, Debug)]
+pub struct EarlierState {
+    /// The arc.
+    pub arc: Arc,
+    /// The last time in the log.
+    pub time: LogTime,
+    /// The entries.
+    pub entries: BTreeMap<Key, Stored>,
+    /// The locks.
+    pub locks: BTreeMap<Key, KeyLock>,
+    /// The commit list.
+    pub list: BTreeSet<(Position, LockId)>,
+}
+
+impl Shard {
+    pub(super) fn remember(&mut self, undo: Undo) {
+        self.undo_log.push((self.header.index, undo));
+    }
+
+    /// The state after the entry at an index, which must be committed.
+    pub(in crate::invariants::model) fn state_at(&self, index: LogIndex) -> EarlierState {
+        let mut state = EarlierState {
+            arc: self.header.arc.expect("only the meta shard has none"),
+            time: self.header.time,
+            entries: self.entries.clone(),
+            locks: self.locks.clone(),
+            list: self.list.clone(),
+        };
+
+        for (_, undo) in self.undo_log.iter().rev().take_while(|(at, _)| *at > index) {
+            match undo.clone() {
+                Undo::Entry(key, Some(stored)) => drop(state.entries.insert(key, stored)),
+                Undo::Entry(key, None) => drop(state.entries.remove(&key)),
+                Undo::Lock(key, Some(lock)) => drop(state.locks.insert(key, *lock)),
+                Undo::Lock(key, None) => drop(state.locks.remove(&key)),
+                Undo::Listed(primary, lock, true) => drop(state.list.insert((primary, lock))),
+                Undo::Listed(primary, lock, false) => drop(state.list.remove(&(primary, lock))),
+                Undo::Time(time) => state.time = time,
+                Undo::Arc(arc) => state.arc = arc,
+            }
+        }
+
+        // A parent keeps the records of its child for a while.
+        let arc = state.arc;
+        state.entries.retain(|key, _| arc.contains(ring::position(key.as_bytes())));
+        state.locks.retain(|_, lock| arc.contains(lock.id().position));
+        state.list.retain(|(primary, _)| arc.contains(*primary));
+        state
+    }
+}
