@@ -43,7 +43,7 @@ const BUGS: &str = "tests/sim/bugs";
 const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The values of `search`. All but the first are options of `sim`.
-pub const SEARCHES: [&str; 12] = [
+pub const SEARCHES: [&str; 13] = [
     "seeds",
     "overload",
     "changes",
@@ -54,6 +54,7 @@ pub const SEARCHES: [&str; 12] = [
     "recoveries",
     "backups",
     "topics",
+    "snapshots",
     "pauses",
     "troubles",
 ];

@@ -72,6 +72,19 @@ fn backups_under_faults_are_complete_and_tear_no_transaction() {
 }
 
 #[test]
+fn snapshots_under_faults_show_one_moment() {
+    let mut unseen = vec!["cut", "one-tag", "read", "closed", "retried"];
+    for seed in 1..=8 {
+        let mut plan = Plan::draw(seed, Options::default());
+        plan.aim_at_snapshots();
+        let (report, _) = simulator::run(plan, Trace::new(None));
+        assert_eq!(report.failure, None, "sim --snapshots --seed {seed}");
+        unseen.retain(|kind| !report.counts.operations.contains_key(&("snapshot", *kind)));
+    }
+    assert!(unseen.is_empty(), "no reader came to {unseen:?}");
+}
+
+#[test]
 fn topics_under_faults_keep_their_promises() {
     let mut unseen = vec!["appended", "redelivered", "acknowledged", "late", "full", "dead"];
     unseen.extend(["delayed", "fired", "duplicate", "failed", "pinned", "returned", "rewound", "purged"]);

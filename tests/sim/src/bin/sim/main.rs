@@ -86,6 +86,9 @@ struct Arguments {
     /// Short runs with publishers, consumers and subscribers of a topic, a third of them with backups.
     #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups"])]
     topics: bool,
+    /// Short runs with many snapshots, and with faults at the steps of their cuts.
+    #[arg(long, conflicts_with_all = ["plan", "campaign", "data", "transactions", "leases", "backups", "topics"])]
+    snapshots: bool,
     /// Writes all events as text to this file (`-` is the standard output).
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-")]
     trace: Option<PathBuf>,
@@ -241,6 +244,9 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
     }
     if arguments.topics {
         plan.aim_at_topics();
+    }
+    if arguments.snapshots {
+        plan.aim_at_snapshots();
     }
     if arguments.leases {
         plan.aim_at_leases();

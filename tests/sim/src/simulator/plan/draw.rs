@@ -83,6 +83,7 @@ impl Plan {
             cold: Default::default(),
             data: Default::default(),
             backups: Default::default(),
+            snapshots: Default::default(),
             operated: Operated::draw(seed, nodes),
             members: Members::draw(seed, nodes),
             clients: Clients::draw(seed),
@@ -102,6 +103,7 @@ impl Plan {
         plan.draw_growth();
         plan.draw_data();
         plan.draw_leases();
+        plan.draw_snapshots();
 
         // At 50 records a second a single checkpoint takes a minute, and a move needs several.
         if plan.costs.step_micros / plan.slice_records_max as u64 >= 20_000 {
@@ -177,6 +179,7 @@ impl Plan {
             cold: Default::default(),
             data: Default::default(),
             backups: Default::default(),
+            snapshots: Default::default(),
             operated: Operated::default(),
             members: Members::default(),
             clients: Clients::default(),

@@ -92,6 +92,7 @@ impl Plan {
             data: operations_per_second watches ttl_millis_max interrupted_percent pause_micros_max spread_percent
                 partitions publish_millis forge_millis;
             backups: operators pause_micros_max delay_micros_max lopsided_percent;
+            snapshots: readers users pause_micros_max keep_micros_max abandoned_percent fault_ppm replaced_files_max;
             names: often trees_go_back;
             storage: compression_percent small_blocks_percent merge_room_percent random_values_percent prompt_reports;
         );

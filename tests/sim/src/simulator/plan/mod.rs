@@ -28,7 +28,7 @@ use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 pub use self::parts::{
     backups::Backups, clients::Clients, cold_reads::ColdReads, data::Data, deposed_leaders::Unaware,
     directories::Names, diverged_state::Divergences, founding::Founding, lost_leaders::Losses, members::Members,
-    operated::Operated, storage::Storage,
+    operated::Operated, snapshots::Snapshots, storage::Storage,
 };
 
 /// The options of a run besides its seed.
@@ -117,6 +117,8 @@ pub struct Plan {
     pub data: Data,
     /// Backups.
     pub backups: Backups,
+    /// Snapshots.
+    pub snapshots: Snapshots,
     /// The largest drift of a clock, in parts per million too fast or too slow.
     pub drift_ppm_max: u64,
 }

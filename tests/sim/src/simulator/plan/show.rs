@@ -216,6 +216,13 @@ impl Plan {
             )?;
         }
 
+        if let super::Snapshots { readers: readers @ 1.., users, abandoned_percent, fault_ppm, .. } = self.snapshots {
+            writeln!(
+                f,
+                "  snapshots: {readers} readers of {users} users, {abandoned_percent} % abandoned, faults at {fault_ppm} ppm of the steps"
+            )?;
+        }
+
         let operated = &self.operated;
         if operated.async_by_default || operated.stops > 0.0 || operated.away > 0 {
             writeln!(

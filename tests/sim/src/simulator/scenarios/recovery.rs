@@ -89,6 +89,8 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
 pub(super) fn draw_plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options::default());
     plan.settings.waiting_requests_max = plan.settings.waiting_requests_max.max(plan.data.watches + 1);
+    // The judge of backups knows nothing of lost entries.
+    plan.backups.operators = 0;
     plan
 }
 

@@ -22,12 +22,20 @@ use kv_core::{
     disk::DiskError,
     error::{Error, ErrorKind},
     io::{Answer, Operation},
-    types::{NodeId, RequestId, ShardId},
+    level::Level,
+    range::KeyRange,
+    types::{Entry, Key, META_SHARD, NodeId, RequestId, ShardId},
 };
 use kv_judge::history::Moment;
 
 use super::{Event, World};
-use crate::{invariants::data::topics, simulator::plan::Plan};
+use crate::{
+    invariants::data::{
+        moment::{self, SeenCut},
+        snapshot, topics,
+    },
+    simulator::plan::Plan,
+};
 
 /// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
 const LOOK_MICROS: u64 = 200_000;
@@ -63,6 +71,8 @@ struct Running {
     cut: Cut,
     /// The shard whose steps are late, if the cut is lopsided.
     late_shard: Option<ShardId>,
+    /// False if the backup has met a cluster below the level that promises one moment.
+    is_one_moment: bool,
     round_began: u64,
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
@@ -175,6 +185,12 @@ impl World {
             BackupEvent::Arrive(id, cut, call) => {
                 let node = call.node.0 as usize - 1;
                 self.trace.tell(self.now, || format!("backup {}: {call:?}", cut.0));
+                if (call.shard, call.step) == (META_SHARD, BackupStep::Prepare)
+                    && let Some(backup) = self.backups.running.get_mut(&cut)
+                    && let Some(process) = &self.machines[node].process
+                {
+                    backup.is_one_moment &= process.node.map().members.level >= Level::SNAPSHOTS;
+                }
                 self.backup_event(BackupEvent::Look(id, Some((node, self.machines[node].start))));
                 self.ask_as(id, node, call.shard, Operation::Backup(Box::new(BackupRequest::Step(cut, call.step))));
             }
@@ -200,7 +216,8 @@ impl World {
         let awaited = calls.len();
         let results = Vec::new();
         let copies = BTreeMap::new();
-        let running = Running { began, cut, late_shard, round_began: self.now, awaited, results, copies };
+        let running =
+            Running { began, cut, late_shard, is_one_moment: true, round_began: self.now, awaited, results, copies };
         self.backups.running.insert(id, running);
         self.send_steps(id, calls);
     }
@@ -282,7 +299,22 @@ impl World {
         }
         let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
         topics::judge_backup(&genuine)?;
-        self.data.backups.judge(self.data.spread.versions(), backup.began, entries)
+        self.data.backups.judge(self.data.spread.versions(), backup.began, entries.clone())?;
+        self.judge_marks(backup, &entries.into_iter().collect())
+    }
+
+    /// Judges a backup by the indexes of its marks.
+    fn judge_marks(&mut self, backup: &Running, entries: &BTreeMap<Key, Entry>) -> Result<(), (&'static str, String)> {
+        let parts = backup.cut.complete().into_iter().flatten();
+        let indexes: Vec<_> = parts.map(|(shard, part)| (*shard, part.state.index)).collect();
+        let contents = self.observer.contents_at(&indexes, &KeyRange::default());
+        contents.and_then(|contents| contents.check_all(entries)).map_err(|what| (snapshot::NAME, what))?;
+
+        if backup.is_one_moment {
+            let cut = SeenCut { called: backup.began.micros, answered: self.now, indexes };
+            self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
+        }
+        Ok(())
     }
 
     /// In the quiet phase: a backup succeeds.

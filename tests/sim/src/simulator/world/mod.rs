@@ -14,6 +14,7 @@
 //! | [`clients`] | clients with their sessions, maps and workload |
 //! | [`data`] | the clients' scans, watches, transactions, counters, topics and keys with deadlines |
 //! | [`backups`] | operators who take backups |
+//! | [`snapshots`] | readers of snapshots |
 //! | [`faults`] | all that goes wrong in a founded cluster, one file for each kind |
 //! | [`founding`] | nodes that found their cluster in the run, and the faults of that time |
 //! | [`members`] | builds of different levels, nodes that join and leave, replicas that move |
@@ -32,6 +33,7 @@ pub mod founding;
 pub(crate) mod members;
 pub mod observer;
 pub mod quiet_phase;
+pub(crate) mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,6 +73,7 @@ use self::{
     founding::{FoundingEvent, steps::Place},
     members::{MemberEvent, Membership},
     observer::Observer,
+    snapshots::{ReaderEvent, Readers},
 };
 use super::{
     plan::{Plan, disk_faults::DiskFault},
@@ -153,6 +156,10 @@ pub(super) enum Event {
     Data(DataEvent),
     /// An event of a backup.
     Backup(BackupEvent),
+    /// An event of a reader of snapshots.
+    Reader(ReaderEvent),
+    /// A fault strikes a node that takes part in a cut.
+    CutFault { node: usize },
 }
 
 /// Everything of one run.
@@ -166,6 +173,9 @@ pub struct World {
     pub(super) keys: Keys,
     pub(super) data: DataClients,
     pub(super) backups: Backups,
+    pub(super) readers: Readers,
+    /// Draws the faults at the steps of cuts.
+    pub(super) cut_faults_rng: Rng,
     pub(super) injector: Injector,
     pub(super) bursts: BurstMaker,
     pub(super) disk_injector: DiskInjector,
@@ -254,6 +264,8 @@ impl World {
             injector: Injector::new(&plan),
             data: DataClients::new(&plan),
             backups: Backups::new(&plan),
+            readers: Readers::new(&plan),
+            cut_faults_rng: plan.stream("faults in cuts"),
             bursts: BurstMaker::new(&plan),
             disk_injector: DiskInjector::new(&plan),
             divergence: Divergence::new(&plan),
@@ -321,6 +333,7 @@ impl World {
         world.schedule_members();
         world.schedule_data();
         (0..world.plan.backups.operators).for_each(|_| world.schedule_backup());
+        (0..world.plan.snapshots.readers).for_each(|_| world.schedule_reader());
 
         if world.plan.names.trees_go_back {
             world.machines.iter().for_each(|machine| machine.store.keep_journal());
@@ -405,6 +418,8 @@ impl World {
             Event::Members(event) => self.member_event(event),
             Event::Data(event) => self.data_event(event),
             Event::Backup(event) => self.backup_event(event),
+            Event::Reader(event) => self.reader_event(event),
+            Event::CutFault { node } => self.strike_in_a_cut(node),
         }
     }
 

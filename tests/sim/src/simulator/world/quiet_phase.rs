@@ -89,6 +89,7 @@ impl World {
         self.rest(self.now.max(limit) + self.plan.quiet_micros_max);
         let before = self.now;
         self.end_backups();
+        self.end_snapshots();
         self.end_data();
         limit += self.now - before;
 

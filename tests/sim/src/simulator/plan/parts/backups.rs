@@ -1,4 +1,7 @@
-//! Runs with backups; see [`crate::simulator::world::backups`]. No seed draws them by itself.
+//! Runs with backups; see [`crate::simulator::world::backups`]. Ordinary seeds have them only beside
+//! [snapshots](super::snapshots).
+
+use kv_core::level::Level;
 
 use crate::simulator::plan::Plan;
 
@@ -16,9 +19,18 @@ pub struct Backups {
 }
 
 impl Plan {
-    /// Adds backups. Three runs in four become short ones with many transactions over shards, moves and splits. The
-    /// others keep all that they have drawn, such as joins, older builds and altered states.
+    /// Adds backups. A third of the runs stays at level 4, where the operator's own steps hold the writes.
     pub fn aim_at_backups(&mut self) {
+        self.add_backups();
+        if self.stream("level of backups").u32(..3) == 0 {
+            self.members.level = Level::FOURTH.0;
+        }
+    }
+
+    /// Three runs in four become short ones with many transactions over shards, moves and splits. The
+    /// others keep all that they have drawn, such as joins, older builds and altered states.
+    pub(super) fn add_backups(&mut self) {
+        self.leave_cuts_out();
         let mut rng = self.stream("aimed at backups");
         if rng.u32(..4) > 0 {
             self.aim_at_transactions();

@@ -14,5 +14,6 @@ pub(super) mod lost_leaders;
 pub(super) mod members;
 pub(super) mod operated;
 pub(super) mod small_bounds;
+pub(super) mod snapshots;
 pub(super) mod storage;
 pub(super) mod topics;

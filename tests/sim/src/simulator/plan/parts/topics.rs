@@ -7,7 +7,7 @@ impl Plan {
     pub fn aim_at_topics(&mut self) {
         let mut rng = self.stream("aimed at topics");
         if rng.u32(..3) == 0 {
-            self.aim_at_backups()
+            self.add_backups()
         } else {
             self.aim_at_transactions()
         }

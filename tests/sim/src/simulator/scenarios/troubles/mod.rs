@@ -2,8 +2,8 @@
 //!
 //! An ordinary run may leave a shard without a majority, so it can demand progress only after its faults. In these runs
 //! a healthy majority always remains, and [`progress`] judges them all the time. Clients use transactions, watches,
-//! topics and backups, a user forges records, shards split, and nodes join and drain. All checks of an ordinary run
-//! judge them too.
+//! topics, backups and snapshots, a user forges records, shards split, and nodes join and drain. All checks of an
+//! ordinary run judge them too.
 
 mod full_disks;
 mod one_node;
@@ -74,6 +74,7 @@ fn all_features(seed: u64) -> Plan {
     };
     plan.backups =
         Backups { operators: 1, pause_micros_max: 20 * SECOND, delay_micros_max: 30_000, lopsided_percent: 0 };
+    plan.snapshots.readers = [0, 2][rng.usize(..2)];
     plan
 }
 

@@ -26,9 +26,11 @@ pub(super) fn routing(operation: &Operation) -> (OperationKind, Destination) {
         Operation::AwaitMessages(wait) => (OperationKind::Read, wait.partition.head().into()),
         Operation::OpenSession(..) => (OperationKind::SessionWrite, Destination::Shard(ShardId(0))),
         Operation::WaitDurable { token } => (OperationKind::Read, Destination::Shard(token.shard)),
-        Operation::Step(_) | Operation::Backup(_) | Operation::TransferLeader { .. } | Operation::ChangeCluster(_) => {
-            (OperationKind::Write, Destination::Shard(ShardId(0)))
-        }
+        Operation::Step(_)
+        | Operation::Backup(_)
+        | Operation::Snapshot(_)
+        | Operation::TransferLeader { .. }
+        | Operation::ChangeCluster(_) => (OperationKind::Write, Destination::Shard(ShardId(0))),
     }
 }
 

@@ -93,6 +93,7 @@ pub fn asked(operation: &Operation) -> &'static str {
         Operation::OpenSession(..) => "open-session",
         Operation::TransferLeader { .. } => "transfer",
         Operation::Backup(_) => "backup",
+        Operation::Snapshot(_) => "snapshot",
         Operation::ChangeCluster(_) => "change-cluster",
     }
 }

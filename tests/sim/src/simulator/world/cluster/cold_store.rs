@@ -7,7 +7,7 @@ use std::{cell::RefCell, collections::VecDeque, rc::Rc};
 use bytes::Bytes;
 use fastrand::Rng;
 use kv_core::{
-    disk::{Lookup, NotRead, Scanned, Span, StateStore, StoreError},
+    disk::{Lookup, NotRead, Replaced, Scanned, Span, StateStore, StoreError},
     io::{Fetch, Input, TURN_WAITS_MAX},
     types::ReplicaId,
 };
@@ -15,7 +15,7 @@ use kv_core::{
 use crate::{
     disk::MemoryStore,
     simulator::{
-        plan::ColdReads,
+        plan::{ColdReads, Plan},
         world::{Event, World},
     },
 };
@@ -31,6 +31,7 @@ const FETCHED_MAX: usize = 64;
 pub struct ColdStore {
     store: MemoryStore,
     cache: Rc<RefCell<Cache>>,
+    replaced_files_max: u64,
 }
 
 #[derive(Debug)]
@@ -48,16 +49,16 @@ struct Cache {
 }
 
 impl ColdStore {
-    pub(super) fn new(store: MemoryStore, plan: ColdReads, seed: u64) -> Self {
+    pub(super) fn new(store: MemoryStore, plan: &Plan, seed: u64) -> Self {
         let cache = Cache {
-            plan,
+            plan: plan.cold,
             rng: Rng::with_seed(seed),
             fetched: VecDeque::new(),
             misses: 0,
             waits: 0,
             waiting_span: None,
         };
-        Self { store, cache: Rc::new(RefCell::new(cache)) }
+        Self { store, cache: Rc::new(RefCell::new(cache)), replaced_files_max: plan.snapshots.replaced_files_max }
     }
 
     /// Judges the waits since the last call.
@@ -136,6 +137,18 @@ impl StateStore for ColdStore {
 
     fn scan(&self, _: ReplicaId, _: &Span<'_>) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         unreachable!("no turn makes an unbounded scan")
+    }
+
+    fn pin(&self, tree: ReplicaId, pin: ReplicaId) -> Result<(), StoreError> {
+        self.store.pin(tree, pin)
+    }
+
+    fn replaced(&self, pins: &[ReplicaId]) -> Replaced {
+        self.store.replaced(pins)
+    }
+
+    fn replaced_files_max(&self) -> u64 {
+        self.replaced_files_max
     }
 
     fn reset(&self, _: ReplicaId) -> Result<(), StoreError> {

@@ -49,6 +49,7 @@ impl World {
         self.note_writing(node);
         self.falls_silent(node, power);
         self.machines[node].stop(power);
+        self.readers.costs.process_ended(node, self.now);
         self.let_tree_go_back(node, power);
         self.machines[node].paused_until = 0;
         self.machines[node].pause_in_turn = None;

@@ -323,7 +323,7 @@ impl Machine {
         };
 
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
-        let store = ColdStore::new(self.store.clone(), plan.cold, opening.run);
+        let store = ColdStore::new(self.store.clone(), plan, opening.run);
         let block_bytes = plan.storage.compressed_block_bytes(opening.seed);
         let mut node = Node::open(opening, Box::new(store.clone()), outputs)
             .map_err(|error| StartError::Corrupt(error.to_string()))?;
@@ -399,6 +399,7 @@ impl Machine {
             }
         }
 
+        self.store.drop_pins();
         if power {
             self.disk.crash(&mut self.rng);
         } else {

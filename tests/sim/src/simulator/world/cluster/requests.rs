@@ -42,6 +42,9 @@ impl World {
         if self.backups.awaits(request) {
             return self.backup_answered(request, result);
         }
+        if self.readers.awaits(request) {
+            return self.reader_answered(request, result);
+        }
         if request.0 >= OWN_REQUESTS {
             return self.operation_answered(node, request, result);
         }

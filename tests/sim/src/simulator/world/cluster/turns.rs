@@ -69,6 +69,9 @@ impl World {
         let mut outputs = std::mem::take(&mut self.outputs);
         let mut late = Vec::new();
         process.inbox.take(local, &mut inputs, &mut late);
+        self.watch_pins(node, &inputs);
+
+        let process = self.machines[node].process.as_mut().expect("the process is current");
         let count = inputs.len();
         let refused = late.len() as u64 * self.plan.refuse_micros;
         let panicked = process.turn(local, &mut inputs, &mut outputs).err();
@@ -121,6 +124,7 @@ impl World {
         let mut new_users = None;
         let start = self.machines[node].start;
         for output in outputs.drain(..) {
+            self.watch_cuts(node, &output);
             match output {
                 Output::Send { to, message } => {
                     let slot = (to.0 as usize - 1) * LANES + message.lane() as usize;
@@ -266,6 +270,7 @@ impl World {
         }
         for message in messages.drain(..) {
             self.check_readable(from, to, &message);
+            self.aim_at_a_cut(from, to, &message);
             self.give(to, Input::Peer { from: NodeId(from as u64 + 1), message });
         }
         self.spare.push(messages);

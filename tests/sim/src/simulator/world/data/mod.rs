@@ -150,16 +150,21 @@ impl DataClients {
     }
 
     fn range(&mut self) -> KeyRange {
-        let tag = self.rng.usize(..KEYS.0);
-        let bound = |rng: &mut Rng| format!("k{}", rng.u32(..30)).into();
-        match self.rng.u32(..8) {
-            0 => KeyRange::key(&self.key_in(tag)),
-            1 => KeyRange::prefix(format!("{{t{tag}}}").as_bytes()),
-            2 => KeyRange::prefix(b"{"),
-            3 => KeyRange { from: bound(&mut self.rng), to: None },
-            4 => KeyRange { from: "k".into(), to: Some(bound(&mut self.rng)) },
-            _ => KeyRange::default(),
-        }
+        draw_range(&mut self.rng)
+    }
+}
+
+/// A key, a hash tag, or a wider range.
+pub(crate) fn draw_range(rng: &mut Rng) -> KeyRange {
+    let tag = rng.usize(..KEYS.0);
+    let bound = |rng: &mut Rng| format!("k{}", rng.u32(..30)).into();
+    match rng.u32(..8) {
+        0 => KeyRange::key(&key(tag, rng.usize(..KEYS.1))),
+        1 => KeyRange::prefix(format!("{{t{tag}}}").as_bytes()),
+        2 => KeyRange::prefix(b"{"),
+        3 => KeyRange { from: bound(rng), to: None },
+        4 => KeyRange { from: "k".into(), to: Some(bound(rng)) },
+        _ => KeyRange::default(),
     }
 }
 

@@ -269,7 +269,7 @@ impl World {
         self.cut_for_a_while(links);
     }
 
-    fn cut_for_a_while(&mut self, links: Vec<(usize, usize)>) {
+    pub(super) fn cut_for_a_while(&mut self, links: Vec<(usize, usize)>) {
         self.network.cut_all(&links);
         self.fix_later(Fix::Links(links));
     }

@@ -9,6 +9,7 @@ pub mod atlas;
 pub mod bursts;
 pub(crate) mod deposed_leaders;
 pub mod disks;
+mod in_cuts;
 pub mod injector;
 pub(crate) mod lost_leaders;
 pub(crate) mod planned_stops;

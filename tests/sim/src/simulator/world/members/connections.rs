@@ -232,6 +232,7 @@ fn level_needed(message: &PeerMessage) -> Level {
         PeerMessage::MapTell(map) if map.members != Members::default() => Level::MEMBERS,
         PeerMessage::ClusterTell(command) => command.level(),
         PeerMessage::Step { step, .. } => step.level(),
+        PeerMessage::Cut(_) => Level::SNAPSHOTS,
         PeerMessage::Time { .. } => Level::SHARED_TIME,
         PeerMessage::Settings(settings) => settings.level(),
         PeerMessage::Ping(_) | PeerMessage::Pong(_) => Level::SLOW_NODES,

@@ -7,6 +7,7 @@
 //! the digests of whole states.
 
 pub(crate) mod committed;
+mod cuts;
 mod disks;
 mod outputs;
 mod states;
@@ -31,6 +32,7 @@ use super::{World, cluster::machine::founding_record};
 use crate::{
     invariants::{
         Checkers,
+        data::moment::{self, Moments},
         facts::{Bounds, Fact, Place, ReplicaView, groups::Groups},
         model::{Effect, Model},
         shards::{base_sent_once::BaseSentOnce, repair_rate::RepairRate},
@@ -50,6 +52,8 @@ pub struct Observer {
     pub(crate) groups: Groups,
     /// The bases that were sent to replicas.
     pub(crate) bases: BaseSentOnce,
+    /// The times of entries, reads and cuts.
+    pub(crate) moments: Moments,
     /// The pace at which files were sent.
     pub(crate) repair_rate: RepairRate,
     /// Changes of configurations that stand in some log and are not known to be committed.
@@ -102,6 +106,7 @@ impl Observer {
         Self {
             groups: Groups::new(&layout),
             bases: BaseSentOnce::default(),
+            moments: Moments::default(),
             repair_rate: RepairRate::default(),
             changes: BTreeMap::new(),
             untold: vec![Vec::new(); machines],
@@ -239,6 +244,7 @@ impl Observer {
     /// # Errors
     /// The first property that does not hold.
     pub fn finish(&self, shards: &BTreeMap<Name, ShardId>) -> Result<(), Violation> {
+        self.moments.finish().map_err(|what| Violation { property: moment::NAME, what, at: self.now })?;
         let shard_of = |key: &Name| shards.get(key).copied().unwrap_or_default();
         self.checkers.finish(&self.history, self.final_reads_from, shard_of)
     }
@@ -280,6 +286,7 @@ impl Observer {
         self.groups = Groups::beginning_at(map, last);
         self.recovered_level = map.members.level;
         self.changes.clear();
+        self.moments = Moments::default();
         self.replicas.fill(Known::default());
         self.logged.fill((ReplicaId(0), ReplicaId(0)));
         self.untold.iter_mut().for_each(Vec::clear);

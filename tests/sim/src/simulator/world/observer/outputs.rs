@@ -77,6 +77,7 @@ impl World {
         }
 
         self.looks(node, &statuses, &mut facts);
+        self.observe_times(node, &facts, outputs);
         self.tell(&mut facts);
         self.facts = facts;
         statuses.clear();

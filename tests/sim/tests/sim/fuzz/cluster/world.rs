@@ -193,6 +193,7 @@ impl Hooks for Wiretap {
             CheckpointJob::Write { .. }
             | CheckpointJob::Confirmed { .. }
             | CheckpointJob::Free { .. }
+            | CheckpointJob::Unpin { .. }
             | CheckpointJob::SumChild { .. }
             | CheckpointJob::SumSlices { .. }
             | CheckpointJob::FindLeftovers { .. }

@@ -48,6 +48,8 @@ pub(crate) struct Divergence {
     /// Replicas whose state is right again as a whole, but whose checkpoint may be wrong: one that is still being
     /// written may hold a wrong record, or a digest that was continued from a wrong record when that was overwritten.
     doubtful: BTreeSet<(usize, ShardId)>,
+    /// All replicas that were ever altered.
+    ever_altered: BTreeSet<(usize, ShardId)>,
     /// The remains of wrong states whose replicas are right again.
     pub(crate) repaired: RepairedStates,
 }
@@ -62,6 +64,7 @@ impl Divergence {
             drawn: 0,
             altered: BTreeMap::new(),
             doubtful: BTreeSet::new(),
+            ever_altered: BTreeSet::new(),
             repaired: RepairedStates::default(),
         }
     }
@@ -69,6 +72,11 @@ impl Divergence {
     /// Whether a replica's state may be wrong.
     pub(crate) fn is_altered(&self, node: usize, shard: ShardId) -> bool {
         self.altered.contains_key(&(node, shard))
+    }
+
+    /// Whether a replica's pins may be wrong. They outlive a wrong record that is overwritten.
+    pub(crate) fn was_altered(&self, node: usize, shard: ShardId) -> bool {
+        self.ever_altered.contains(&(node, shard))
     }
 
     /// Forgets a replica that was deleted.
@@ -80,6 +88,7 @@ impl Divergence {
 
     /// Notes that a replica's state is wrong from this index on. A key index that is wrong stays so.
     pub(crate) fn is_wrong_from(&mut self, node: usize, shard: ShardId, index: LogIndex) {
+        self.ever_altered.insert((node, shard));
         let since = self.altered.entry((node, shard)).or_insert(index);
         if *since != UNTIL_LOADED {
             *since = index;

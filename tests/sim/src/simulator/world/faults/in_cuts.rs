@@ -1,0 +1,46 @@
+//! Faults at the steps of cuts. A cut takes milliseconds, so faults at random times would seldom meet one.
+
+use kv_core::{
+    message::{CutStep, PeerMessage},
+    types::NodeId,
+};
+
+use super::injector::Kind;
+use crate::simulator::world::{Event, World};
+
+impl World {
+    /// Now and then has a fault strike the sender or the receiver of a step, just before or after the receiver takes it.
+    pub(crate) fn aim_at_a_cut(&mut self, from: usize, to: usize, message: &PeerMessage) {
+        let PeerMessage::Cut(message) = message else { return };
+        let is_renewal = matches!(message.step, CutStep::Keep(_) | CutStep::Kept);
+        let rng = &mut self.cut_faults_rng;
+        if !is_renewal && rng.u32(..1_000_000) < self.plan.snapshots.fault_ppm {
+            let node = if rng.bool() { from } else { to };
+            let after = if rng.bool() { 0 } else { 200 };
+            self.queue.push(self.now + after, Event::CutFault { node });
+        }
+    }
+
+    pub(crate) fn strike_in_a_cut(&mut self, node: usize) {
+        if self.quiet {
+            return;
+        }
+
+        match self.cut_faults_rng.u32(..7) {
+            0 => self.inject_at(Kind::Kill, node),
+            1 => self.inject_at(Kind::Pause, node),
+            2 => self.inject_at(Kind::SlowDisk, node),
+            3 => self.inject_at(Kind::DiskFull, node),
+            4 => {
+                self.trace.mark(self.now, Some(node), || "is cut off during a cut".to_owned());
+                self.cut_for_a_while(self.peer_links_of(node));
+            }
+            // Such a pause outlasts a hold, but not the patience of a coordinator.
+            5 => self.machines[node].paused_until = self.now + self.cut_faults_rng.u64(..300_000),
+            _ => {
+                let to = NodeId(self.cut_faults_rng.u64(1..=self.plan.machines()));
+                self.shards().into_iter().for_each(|shard| self.ask_for_transfer(node, shard, to));
+            }
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The times and states by which snapshots and backups are judged.
+
+use kv_core::{
+    io::{Consistency, Operation, Output},
+    range::KeyRange,
+    types::{LogIndex, META_SHARD, ShardId},
+};
+
+use super::{Observer, World};
+use crate::invariants::{
+    data::snapshot::Contents,
+    facts::{Fact, Role},
+};
+
+impl Observer {
+    /// The entries of a range that a cut with these indexes must have.
+    pub(crate) fn contents_at(&self, indexes: &[(ShardId, LogIndex)], range: &KeyRange) -> Result<Contents, String> {
+        let mut states = Vec::new();
+        for &(shard, index) in indexes.iter().filter(|(shard, _)| *shard != META_SHARD) {
+            let state = self.checkers.model().state_at(shard, index);
+            states.push(state.ok_or_else(|| format!("entry {index} of shard {shard} is not committed"))?);
+        }
+        states.sort_by_key(|state| state.arc.first);
+        Contents::of(&states, range)
+    }
+}
+
+impl World {
+    /// Reports the times of a turn's entries and linearizable reads, in runs that have cuts.
+    pub(super) fn observe_times(&mut self, node: usize, facts: &[Fact], outputs: &[Output]) {
+        if self.plan.snapshots.readers + self.plan.backups.operators == 0 {
+            return;
+        }
+
+        let machine = &self.machines[node];
+        let moments = &mut self.observer.moments;
+        for fact in facts {
+            match fact {
+                // The node may have stood still since its turn.
+                Fact::View(view) if view.role == Role::Leader => {
+                    moments.proposed(view.place.shard, view.term, view.last_index, machine.last_turn.0);
+                }
+                Fact::AcceptedAsync { token, .. } => moments.accepted(token.shard, token.term, token.index, self.now),
+                Fact::FirstApplied { shard, term, index, .. } => moments.applied(*shard, *term, *index, self.now),
+                _ => {}
+            }
+        }
+
+        let process = machine.process.as_ref().expect("it just took a turn");
+        for output in outputs {
+            if let Output::Reply { request, result: Ok(_) } = output
+                && let Some((_, shard, operation, arrived)) = process.serving.get(request)
+                && is_linearizable_read(operation)
+                && let Some(status) = process.node.shard_status(*shard).filter(|status| status.live)
+            {
+                moments.read(*shard, status.applied, *arrived);
+            }
+        }
+    }
+}
+
+fn is_linearizable_read(operation: &Operation) -> bool {
+    match operation {
+        Operation::Get { consistency, .. }
+        | Operation::GetTtl { consistency, .. }
+        | Operation::Page { consistency, .. } => *consistency == Consistency::Linearizable,
+        _ => false,
+    }
+}

@@ -1,0 +1,154 @@
+//! Judges the time and the memory that snapshots take from writers, and that each loss of a snapshot has a cause.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    checkpoint::job::CheckpointJob,
+    io::{Input, Notice, Output},
+    node::STEADY_STEP_MICROS_MAX,
+    snapshot::{IDLE_MICROS_MAX, Loss},
+    types::Time,
+};
+
+use super::reading::Reading;
+use crate::simulator::world::{DISK_BYTES, World};
+
+/// Writers have so many times as much time as readers take.
+const WRITERS_SHARE: u64 = 19;
+/// The longest hold for readers, in microseconds. A node may notice its end a tick late.
+const HOLD_MICROS_MAX: u64 = 1_000_000;
+/// More bytes than the memtables and pins of a run gain between two ticks.
+const TICK_BYTES_MAX: usize = 128 << 10;
+/// No timeout of a snapshot passes within so many simulated microseconds, even on a clock that is fast and jumps.
+const TIMEOUT_MICROS_MIN: u64 = IDLE_MICROS_MAX / 6;
+
+/// What the judges remember.
+#[derive(Debug, Default)]
+pub(crate) struct Costs {
+    holds: BTreeMap<usize, Holds>,
+    /// The last time at which any node had a cause for each kind of loss.
+    causes: BTreeMap<Loss, u64>,
+}
+
+/// The holds of one process, on its own clock without the jumps.
+#[derive(Debug, Default)]
+struct Holds {
+    last_turn: Time,
+    now: u64,
+    /// By this time writers have had their share for the last hold.
+    repaid_at: u64,
+}
+
+impl Costs {
+    pub(crate) fn process_ended(&mut self, node: usize, now: u64) {
+        self.holds.remove(&node);
+        self.causes.insert(Loss::Unknown, now);
+    }
+}
+
+impl Holds {
+    fn turn(&mut self, time: Time) {
+        self.now += time.micros_since(self.last_turn).min(STEADY_STEP_MICROS_MAX);
+        self.last_turn = time;
+    }
+
+    /// A hold for readers ends in this turn.
+    fn held(&mut self, micros: u64, tick_micros: u64) -> Result<(), String> {
+        let early_micros = (self.repaid_at + micros).saturating_sub(self.now);
+        if early_micros > 0 || micros > HOLD_MICROS_MAX + tick_micros {
+            return Err(format!("held its writes for {micros} us, and began {early_micros} us too early"));
+        }
+        self.repaid_at = self.now + WRITERS_SHARE * micros;
+        Ok(())
+    }
+}
+
+impl World {
+    /// Looks at a node before its turn with these inputs.
+    pub(crate) fn watch_pins(&mut self, node: usize, inputs: &[Input]) {
+        if self.plan.snapshots.readers == 0 {
+            return;
+        }
+        let machine = &self.machines[node];
+        let Costs { holds, causes } = &mut self.readers.costs;
+        holds.entry(node).or_default().turn(machine.last_turn.1);
+
+        let core = &machine.process.as_ref().expect("it takes a turn").node;
+        let is_damaged = core.map().shards.iter().any(|row| self.injector.atlas.has_damaged_files(node, row.shard));
+        if is_damaged || machine.store.is_about_to_fail() {
+            causes.insert(Loss::Replica, self.now);
+        }
+        if inputs.iter().any(|input| matches!(input, Input::DiskFree { bytes } if *bytes < DISK_BYTES)) {
+            causes.insert(Loss::Disk, self.now);
+        }
+
+        let pins = core.snapshot_status();
+        if pins.pinned_cuts == 0 || !inputs.iter().any(|input| matches!(input, Input::Tick)) {
+            return;
+        }
+        let budget = self.plan.settings.tables_bytes_max;
+        let table_bytes: usize = core.status().shards.iter().map(|status| status.table_bytes).sum();
+        let bytes = table_bytes + pins.memory_bytes as usize;
+        if bytes + TICK_BYTES_MAX > budget {
+            causes.insert(Loss::Memory, self.now);
+        }
+
+        // Followers apply whatever is committed, so memtables alone may exceed the budget.
+        if bytes > budget && pins.memory_bytes > 0 {
+            let what = format!("node {} has {table_bytes} bytes of memtables and {pins:?}", node + 1);
+            self.fail("pins stay within the memtables' budget", what);
+        }
+    }
+
+    /// Looks at an output of a node.
+    pub(crate) fn watch_cuts(&mut self, node: usize, output: &Output) {
+        let Costs { holds, causes } = &mut self.readers.costs;
+        match output {
+            Output::Notice(Notice::WritesHeld { micros, is_for_backup: false }) => {
+                if let Err(what) = holds.entry(node).or_default().held(*micros, self.plan.settings.tick_micros) {
+                    self.fail("readers hold writes for at most 5 % of the time", format!("node {} {what}", node + 1));
+                }
+            }
+            Output::Notice(
+                Notice::ReplicaRemoved { .. }
+                | Notice::StateLost { .. }
+                | Notice::Diverged { .. }
+                | Notice::Disputed { .. },
+            ) => _ = causes.insert(Loss::Replica, self.now),
+            Output::Checkpoint(job) if matches!(**job, CheckpointJob::Load { .. } | CheckpointJob::Verify { .. }) => {
+                causes.insert(Loss::Replica, self.now);
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether anything explains this loss. The last snapshot of a run meets no fault.
+    pub(super) fn has_cause(&self, loss: Loss, reading: &Reading, is_last: bool) -> bool {
+        let has_happened = self.readers.costs.causes.get(&loss).is_some_and(|at| *at >= reading.called);
+        match loss {
+            Loss::Unknown | Loss::Replica | Loss::Disk => has_happened,
+            Loss::Memory => has_happened || self.plan.settings.tables_bytes_max < TICK_BYTES_MAX,
+            Loss::Idle => !is_last && self.now - reading.renewed >= TIMEOUT_MICROS_MIN,
+            Loss::Silence => !is_last && self.now - reading.called >= TIMEOUT_MICROS_MIN,
+            Loss::Files => self.plan.snapshots.replaced_files_max < u64::MAX,
+            Loss::Fairness => self.plan.snapshots.users > 1,
+            Loss::Closed | Loss::Age | Loss::Restore => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_hold_may_begin_only_after_nineteen_times_the_last_one() {
+        for (second_ends, is_allowed) in [(2_100, true), (2_099, false)] {
+            let mut holds = Holds::default();
+            holds.turn(Time(100));
+            holds.held(100, 0).unwrap();
+            holds.turn(Time(second_ends));
+            assert_eq!(holds.held(100, 0).is_ok(), is_allowed);
+        }
+    }
+}
