@@ -11,6 +11,9 @@
 //! | options of all of these | `epoch=2`, `within=100` (ms until the deadline; 5 s by default) |
 //! | `open 1` | opens a session |
 //! | `wait 1 4@2` | asks whether the async write at 4@2 is durable |
+//! | `snapshot 1` | asks node 1, which leads the meta shard, for a snapshot of all keys |
+//! | `get 1 a in=3`, `close 1 3` | reads from the snapshot that request `c3` has opened; closes that snapshot |
+//! | `restore 1` | asks node 1 to close shard 1 for a restore |
 //! | `raise` | connects all nodes, so that the cluster's level is raised to that of this build |
 //! | `join 1` | starts a new node, which joins through node 1 |
 //! | `plan 1 2,4,5 [shard=1]` | asks node 1, which leads the meta shard, for replicas of shard 1 on nodes 2, 4 and 5 |
@@ -39,11 +42,14 @@
 
 use bytes::Bytes;
 use kv_core::{
+    backup::{BackupNotes, BackupRequest, Note, Restore},
     command::{Action, ClusterCommand, Condition, SessionStamp, Write},
-    io::{Answer, Consistency, Input, Operation},
+    io::{Answer, Consistency, Input, Operation, SnapshotRequest},
     message::{Heartbeat, PeerMessage, RaftMessage, RaftMessageKind},
+    range::KeyRange,
     settings::Settings,
     shard_map::Standing,
+    snapshot::{SnapshotAnswer, SnapshotId},
     types::{
         Durability, Epoch, Key, LogIndex, META_SHARD, NodeId, RequestId, Revision, Sequence, SessionId, ShardId, Term,
         Token, UserId, Value,
@@ -171,7 +177,9 @@ fn set(settings: &mut Settings, name: &str, value: u64) -> Result<(), String> {
 pub fn command_of(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let Some(command) = words.first() else { return Ok(()) };
     match *command {
-        "put" | "del" | "get" | "open" | "wait" | "transfer" => request(cluster, words),
+        "put" | "del" | "get" | "open" | "wait" | "transfer" | "snapshot" | "close" | "restore" => {
+            request(cluster, words)
+        }
         "fill" => fill(cluster, words),
         "raise" | "join" | "plan" | "stand" => change_members(cluster, words),
         "crowd" => crowd(cluster, words),
@@ -203,17 +211,40 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
                 None if options.contains(&"stale") => Consistency::Stale,
                 None => Consistency::Linearizable,
             };
-            Operation::Get { key: key(what)?, consistency }
+            match option("in") {
+                Some(opening) => {
+                    Operation::Snapshot(Box::new(SnapshotRequest::Get(snapshot(cluster, opening)?, key(what)?)))
+                }
+                None => Operation::Get { key: key(what)?, consistency },
+            }
+        }
+        "snapshot" => Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::default(), UserId::NOBODY))),
+        "close" => Operation::Snapshot(Box::new(SnapshotRequest::Close(snapshot(cluster, what)?, UserId::NOBODY))),
+        "restore" => {
+            let restore = Restore { number: 1, backup: 1, progress: Restore::CHECKING };
+            let note = Note { notes: BackupNotes { restore, ..BackupNotes::default() }, ..Note::default() };
+            Operation::Backup(Box::new(BackupRequest::Note(note)))
         }
         "open" => Operation::OpenSession(UserId::NOBODY, None),
         "wait" => Operation::WaitDurable { token: token(what)? },
         _ => Operation::TransferLeader { to: NodeId(number(words, 2)?) },
     };
 
-    let shard = parse("shard").transpose()?.map_or(SHARD, ShardId);
+    let usual_shard = if words[0] == "snapshot" { META_SHARD } else { SHARD };
+    let shard = parse("shard").transpose()?.map_or(usual_shard, ShardId);
     let millis = parse("within").transpose()?.unwrap_or(DEADLINE_MILLIS);
     cluster.ask(node, shard, parse("epoch").transpose()?.map(Epoch), millis, operation);
     Ok(())
+}
+
+/// The snapshot that the request with this number has opened.
+fn snapshot(cluster: &Cluster, opening: &str) -> Result<SnapshotId, String> {
+    if let Some(Some(Ok(Answer::Snapshot(answer)))) = cluster.answers.get(&RequestId(parsed(opening)?))
+        && let SnapshotAnswer::Table(table) = &**answer
+    {
+        return Ok(table.id);
+    }
+    Err(format!("c{opening} has opened no snapshot"))
 }
 
 fn change_members(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {

@@ -16,6 +16,7 @@ use kv_core::{
     log::record::{EntryKind, LogBatch, LogEntry, Record},
     message::{KEEP_STREAM, LeadershipRound, PeerMessage, RaftMessage, RaftMessageKind},
     node::{AppliedEntry, ShardStatus},
+    snapshot::SnapshotAnswer,
     types::{NodeId, ReplicaId, RequestId, Revision, ShardId, Term, Token, Value},
 };
 
@@ -56,6 +57,7 @@ impl Formatter {
                 shards.contains(&self.shard).then_some(())?;
                 (String::new(), format!("you lead, round {}", self.round(*round)))
             }
+            PeerMessage::Cut(message) => (String::new(), format!("cut: {}", variant(&message.step))),
             other if other.shard() != Some(self.shard) => return None,
             PeerMessage::Raft { message, .. } => (format!("@{}", message.term), self.raft(message)?),
             other => (String::new(), self.other(other)?),
@@ -243,6 +245,7 @@ impl Formatter {
             }
             Notice::ReplicaCreated { shard, replica } if ours(shard) => format!("creates replica {replica}"),
             Notice::ReplicaRemoved { shard, replica } if ours(shard) => format!("removes replica {replica}"),
+            Notice::WritesHeld { .. } => "ends its hold".to_owned(),
             Notice::LogStalled => "hears nothing from its log's disk".to_owned(),
             Notice::DiskLow { free_bytes } => format!("has {free_bytes} bytes of disk left"),
             _ => return None,
@@ -330,6 +333,14 @@ pub fn answer(request: RequestId, result: &Result<Answer, Error>) -> String {
         Ok(Answer::Forgotten) => "too old to be known".to_owned(),
 
         Ok(Answer::Backup(answer)) => format!("{answer:?}"),
+        Ok(Answer::Snapshot(answer)) => match &**answer {
+            SnapshotAnswer::Table(table) => {
+                let parts: Vec<_> =
+                    table.parts.iter().map(|part| format!("{} on n{}", part.index, part.node)).collect();
+                format!("snapshot of {}", parts.join(", "))
+            }
+            other => format!("{other:?}"),
+        },
         Ok(Answer::TransferBegun) => "transfer begun".to_owned(),
         Ok(Answer::ClusterChanged(ClusterOutcome::Joined(node))) => format!("joined as node {node}"),
         Ok(Answer::ClusterChanged(_)) => "done".to_owned(),
@@ -381,8 +392,13 @@ fn command(command: &Command) -> String {
             format!("{what}{condition}{session}")
         }
         Command::OpenSession(_) => "open session".to_owned(),
-        other => format!("{other:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect(),
+        other => variant(other),
     }
+}
+
+/// The name of an enum's variant.
+fn variant(value: &dyn std::fmt::Debug) -> String {
+    format!("{value:?}").chars().take_while(|letter| letter.is_alphanumeric()).collect()
 }
 
 /// Describes a change of the group's replicas.
