@@ -81,5 +81,9 @@ fn an_export_that_loses_its_snapshot_cannot_pass_for_complete() {
     let (code, err) = export.end();
     assert_eq!(code, 4, "{err}");
     assert!(err.contains("Run the command again.\n    The export is incomplete"), "{err}");
-    cluster.run(&words("import -"), text.lines().last().unwrap().as_bytes()).fails(2, "incomplete");
+
+    let last_line = text.lines().last().unwrap();
+    cluster.run(&words("import -"), last_line.as_bytes()).fails(2, "incomplete; export again");
+    let piped = [r#"{"key":"a","value":"1"}"#, last_line].join("\n");
+    cluster.run(&words("import -"), piped.as_bytes()).fails(2, "Keys of earlier lines are written.");
 }

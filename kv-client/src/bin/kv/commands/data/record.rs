@@ -71,6 +71,9 @@ impl Record {
 /// The message for a missing value.
 pub(crate) const NO_VALUE: &str = "the value is missing; write \"value\" or \"value64\", and \"\" for an empty one";
 
+/// The message for the line that ends a failed export of a snapshot.
+pub(crate) const INCOMPLETE: &str = "the export failed here, so it is incomplete; export again, and import all of it";
+
 /// The object that `export` writes for an entry.
 pub(crate) fn of_entry(entry: &KeyEntry) -> Value {
     let mut object = json!({});
@@ -92,6 +95,8 @@ pub(crate) fn cause(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let cause = text.rsplit_once(" at line ").map_or(&*text, |(cause, _)| cause);
     let cause = match cause.split_once(", expected one of") {
+        // Whoever takes this line for a typing mistake deletes it, and has a part of a snapshot.
+        Some(("unknown field `incomplete`", _)) => INCOMPLETE.to_owned(),
         Some((unknown, _)) => format!("{unknown}; an entry has key or key64, value or value64, and ttl_ms"),
         None if error.is_eof() => "the JSON ends too early".to_owned(),
         None if cause == "expected value" => "this is no JSON value; put text in double quotes".to_owned(),

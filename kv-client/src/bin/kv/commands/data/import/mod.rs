@@ -133,6 +133,10 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         Err(Stop::Mistake(Mistake { line, cause })) if imported == 0 => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
         }
+        // A new export has another moment and other lines, so --from-line would mix two snapshots.
+        Err(Stop::Mistake(Mistake { line, cause })) if cause.ends_with(super::record::INCOMPLETE) => {
+            Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Keys of earlier lines are written.")))
+        }
         Err(Stop::Mistake(Mistake { line, cause })) => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    {resume}")))
         }
