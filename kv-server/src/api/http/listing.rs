@@ -61,8 +61,11 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let limit = limit.unwrap_or(ENTRIES_MAX);
     let keys_only = query.switch("keys_only")?;
     let (consistency, age_ms_max) = query.consistency()?;
+
     // An empty id must not pass, since the scan would open a new snapshot.
-    let id = query.read("snapshot", |text| text.parse::<SnapshotId>().map_err(|error| error.to_string()))?;
+    let id = query.read("snapshot", |text| {
+        text.parse::<SnapshotId>().map_err(|error| format!("{error}, or begin with only consistency=snapshot"))
+    })?;
 
     let request = v1::ScanRequest {
         range: Some(query.range()),

@@ -35,6 +35,7 @@ async fn the_pages_of_a_snapshot_are_of_one_moment_and_the_last_closes_it() {
         (next.replace("prefix=a/", "prefix=b/"), "outside the snapshot's range"),
         (next.replace("snapshot=", "snapshot=0"), "48 hexadecimal digits"),
         (format!("GET {FIRST_PAGE}&snapshot="), "48 hexadecimal digits"),
+        ("GET /v1/keys?snapshot=true".to_owned(), "begin with only consistency=snapshot"),
         ("GET /v1/keys/a/1?consistency=snapshot".to_owned(), "only a scan or a listing"),
     ] {
         one.ask(&request).await.refused(400, says);
