@@ -34,6 +34,7 @@ impl LocalShards<'_> {
         }
     }
 
+    #[cold]
     fn not_here(&mut self, shard: ShardId, epoch: Option<Epoch>, view: NodeView<'_>) -> Error {
         match view.map.row(shard).cloned() {
             Some(row) => {

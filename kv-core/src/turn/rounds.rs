@@ -30,6 +30,9 @@ use super::{
 };
 use crate::model::types::{NodeId, Time};
 
+/// A list of claims begins with room for so many.
+const USUAL_CLAIMS: usize = 16;
+
 /// The claims that one turn sends to the peers.
 #[derive(Debug)]
 pub(crate) struct LeadershipRounds {
@@ -74,7 +77,7 @@ impl LeadershipRounds {
     /// Adds a claim for a peer to that round. If a replica resends a round and begins another in one turn, its claim is
     /// sent once.
     pub(crate) fn add_claim(&mut self, of: NodeId, leadership: ClaimedLeadership) {
-        let claims = self.claims.entry(of).or_default();
+        let claims = self.claims.entry(of).or_insert_with(|| Vec::with_capacity(USUAL_CLAIMS));
         if claims.last() != Some(&leadership) {
             claims.push(leadership);
         }

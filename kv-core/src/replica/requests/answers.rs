@@ -148,8 +148,13 @@ impl Requests {
         if !self.cold.fetched.is_empty() {
             self.answer_fetched(state, (consensus, machine), cx)?;
         }
-        self.answer_proven(state, consensus, machine, cx)?;
-        self.answer_durable_waits(state, cx);
+        // Most passes are for writes, and have neither.
+        if !self.reads.proven.is_empty() || !self.reads.follower.waiting.is_empty() {
+            self.answer_proven(state, consensus, machine, cx)?;
+        }
+        if !self.durable_waits.is_empty() {
+            self.answer_durable_waits(state, cx);
+        }
         if self.topic_waits.is_idle() { Ok(()) } else { self.topic_waits.answer(consensus, machine, cx) }
     }
 

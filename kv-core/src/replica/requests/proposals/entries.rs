@@ -141,7 +141,7 @@ impl Proposals {
         let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
 
         let term = consensus.term();
-        let mut share = Share::default();
+        let mut share = Share { stamps: Vec::with_capacity(group.len()), ..Share::default() };
         let mut kept = Vec::with_capacity(group.len());
 
         // Each command joins the totals before the next is judged, since it may keep a later one from an early

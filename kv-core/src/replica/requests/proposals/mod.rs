@@ -200,7 +200,7 @@ impl Proposals {
     pub(super) fn take_queued(&mut self) -> Vec<Queued> {
         self.count -= self.queued.len();
         self.queued_bytes = 0;
-        std::mem::take(&mut self.queued)
+        super::take_batch(&mut self.queued)
     }
 
     /// Keeps only those of the commands not proposed yet for which `keep` says so.

@@ -269,7 +269,7 @@ impl Reads {
             return;
         }
 
-        let mut waiters = std::mem::take(&mut self.waiting);
+        let mut waiters = super::take_batch(&mut self.waiting);
         if !self.probes.is_empty() {
             // The replica that sent the probe waits until it has applied the proven index, and may not have heard yet
             // that it is committed.
