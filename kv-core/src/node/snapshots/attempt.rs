@@ -78,12 +78,12 @@ impl Attempt {
     pub(super) fn begin(purpose: CutPurpose, limit: HoldLimit, scope: &mut Scope<'_>) -> Self {
         let mut attempt = Self {
             name: scope.new_cut(),
-            began: scope.now(),
+            began: scope.time(),
             stage: Stage::Ready,
             purpose,
             limit,
             awaited: BTreeSet::new(),
-            due: scope.now(),
+            due: scope.time(),
             leaders: BTreeMap::new(),
             round_trips: BTreeMap::new(),
             shards: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl Attempt {
     fn send(&mut self, stage: Stage, steps: Vec<(NodeId, CutStep)>, patience_micros: u64, scope: &mut Scope<'_>) {
         self.stage = stage;
         self.awaited = steps.iter().map(|(node, _)| *node).collect();
-        self.due = scope.now().plus_micros(patience_micros);
+        self.due = scope.time().plus_micros(patience_micros);
         for (node, step) in steps {
             scope.send(node, self.name, step);
         }
@@ -116,7 +116,7 @@ impl Attempt {
             (_, CutStep::Lost(_)) => return Err(CutRefusal::NoLeader),
             _ if !self.awaited.contains(&from) => return Ok(false),
 
-            (Stage::Ready, CutStep::Leaders(leaders)) => return self.take_leaders(from, leaders, scope.now()),
+            (Stage::Ready, CutStep::Leaders(leaders)) => return self.take_leaders(from, leaders, scope.time()),
             (Stage::Hold, CutStep::Held(ticket)) => _ = self.tickets.insert(from, ticket),
             (Stage::Release, CutStep::Pinned(report)) => _ = self.reports.insert(from, report),
             (Stage::Settle, CutStep::Settled) => {}
@@ -213,7 +213,7 @@ impl Attempt {
 
     /// The failure, if the attempt has waited in vain.
     pub(super) fn overdue(&self, scope: &Scope<'_>) -> Option<CutRefusal> {
-        let is_late = scope.now() >= self.due;
+        let is_late = scope.time() >= self.due;
         if self.stage == Stage::Ready {
             return is_late.then_some(CutRefusal::NoLeader);
         }

@@ -66,7 +66,7 @@ impl Cuts {
                 .cx
                 .reply(request, Err(Error::not_applied(ErrorKind::NoQuorum, "this backup has had its cut")));
         }
-        let backup = Backup { request, id, hold_micros: micros.max(HOLD_MICROS_MIN), since: scope.now() };
+        let backup = Backup { request, id, hold_micros: micros.max(HOLD_MICROS_MIN), since: scope.time() };
         if let Some(older) = self.waiting_backup.replace(backup) {
             scope.cx.reply(older.request, Err(Error::not_applied(ErrorKind::NoQuorum, "another backup has begun")));
         }
@@ -81,7 +81,7 @@ impl Cuts {
     }
 
     pub(super) fn begin_if_due(&mut self, scope: &mut Scope<'_>) {
-        let now = scope.now();
+        let now = scope.time();
         if self.attempt.is_some() || now < self.next_at {
             return;
         }
@@ -152,7 +152,7 @@ impl Cuts {
 
     fn fail(&mut self, attempt: &Attempt, refusal: CutRefusal, scope: &mut Scope<'_>) {
         attempt.abandon(scope);
-        let now = scope.now();
+        let now = scope.time();
         let has_waited = |since: Time| now.micros_since(since) >= QUIET_MICROS;
 
         // A leader appends one mark for a backup, so only the client can repeat an attempt that has sent `Hold`.
@@ -186,7 +186,7 @@ impl Cuts {
             self.fail(&attempt, refusal, scope);
         }
 
-        let now = scope.now();
+        let now = scope.time();
         for callers in [&mut self.waiting, &mut self.sharing] {
             callers.extract_if(.., |caller| caller.deadline <= now).for_each(|caller| scope.time_out(caller.request));
         }

@@ -61,7 +61,7 @@ impl Holds {
         let shards: Vec<_> = leaders.iter().map(|leader| leader.shard).collect();
         if let CutPurpose::Snapshots(users) = purpose
             && !shards.is_empty()
-            && let Err(refusal) = self.check_rested(scope.now()).and_then(|()| pins.make_room(users, &shards, scope))
+            && let Err(refusal) = self.check_rested(scope.time()).and_then(|()| pins.make_room(users, &shards, scope))
         {
             return scope.report(cut, CutStep::Refused(refusal));
         }
@@ -92,7 +92,7 @@ impl Holds {
         pins: &mut Pins,
         scope: &mut Scope<'_>,
     ) {
-        let now = scope.now();
+        let now = scope.time();
         let backup = purpose.backup();
         if self.last.replace(cut) == Some(cut) || pins.has(cut) {
             return;
@@ -124,7 +124,7 @@ impl Holds {
 
     /// Lets a hold lapse, or gives a cut up, if its time is over or its coordinator is lost.
     pub(super) fn check_time(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
-        let is_over = |hold: &&Hold| hold.due <= scope.now() || scope.cx.health.is_lost(hold.cut.coordinator);
+        let is_over = |hold: &&Hold| hold.due <= scope.time() || scope.cx.health.is_lost(hold.cut.coordinator);
         match self.current.as_ref().filter(is_over).map(|hold| hold.stage) {
             Some(Stage::Holding(_)) => {
                 point!(HoldLapsed);
@@ -143,7 +143,7 @@ impl Holds {
         }
 
         // A node that runs notices a lapse within a tick. Any further time is its own pause, and no reader's doing.
-        let now = scope.now();
+        let now = scope.time();
         let micros = now.min(hold.due.plus_micros(scope.cx.settings.tick_micros)).micros_since(since);
         let is_for_backup = hold.purpose.backup().is_some();
         scope.cx.notice(Notice::WritesHeld { micros, is_for_backup });
@@ -167,12 +167,12 @@ impl Holds {
     fn release_leaders(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
         let Some(hold) = &mut self.current else { return Ok(()) };
         hold.stage = Stage::Released;
-        hold.due = scope.now().plus_micros(PIN_PATIENCE * scope.patience_micros());
+        hold.due = scope.time().plus_micros(PIN_PATIENCE * scope.patience_micros());
 
         // The copies that pins make hold up writers too.
         if let CutPurpose::Snapshots(users) = &hold.purpose {
             let copy_micros = pins.admit(hold.cut, users.clone(), &hold.shards, scope)?;
-            self.rested_at = self.rested_at.max(scope.now()).plus_micros(REST_FACTOR * copy_micros);
+            self.rested_at = self.rested_at.max(scope.time()).plus_micros(REST_FACTOR * copy_micros);
         }
         for shard in &hold.shards {
             let released = scope.replicas.work_on(*shard, &mut scope.cx, |replica, cx| replica.release_hold(cx));

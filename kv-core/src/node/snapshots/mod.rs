@@ -102,7 +102,7 @@ impl Snapshots {
         scope: &mut Scope<'_>,
     ) {
         self.is_active = true;
-        let now = scope.now();
+        let now = scope.time();
         let deadline = now.plus_micros(deadline.micros_since(scope.cx.now));
         let taken = match operation {
             SnapshotRequest::Open(range, user) => {
@@ -172,7 +172,7 @@ impl Snapshots {
                 pins.remove(cut, loss, scope);
             }
 
-            CutStep::Kept => tables.confirm(cut, from, scope.now()),
+            CutStep::Kept => tables.confirm(cut, from, scope.time()),
             CutStep::Lost(loss) if tables.has(cut) => tables.lose(cut, loss, scope),
             answer => cuts.answered(cut, from, answer, tables, scope),
         }

@@ -83,7 +83,7 @@ impl Pins {
         scope: &mut Scope<'_>,
     ) -> Result<u64, CutRefusal> {
         self.make_room(&users, shards, scope)?;
-        let now = scope.now();
+        let now = scope.time();
         self.cuts
             .insert(cut, PinnedCut { shards: BTreeMap::new(), users, is_readable: false, made: now, renewed: now });
 
@@ -157,7 +157,7 @@ impl Pins {
     pub(super) fn renew(&mut self, name: CutName, users: Vec<UserId>, scope: &mut Scope<'_>) {
         let Some(cut) = self.cuts.get_mut(&name) else { return scope.report(name, CutStep::Lost(self.loss_of(name))) };
         cut.users = users;
-        cut.renewed = scope.now();
+        cut.renewed = scope.time();
         scope.report(name, CutStep::Kept);
     }
 
@@ -167,7 +167,7 @@ impl Pins {
         self.recount_soon();
 
         let loss_of = |cut: &PinnedCut| {
-            let is_silent = scope.now().micros_since(cut.renewed) >= SILENT_MICROS_MAX;
+            let is_silent = scope.time().micros_since(cut.renewed) >= SILENT_MICROS_MAX;
             let lost = cut.shards.values().find_map(|pinned| pinned.live_state(scope.replicas).err());
             point!(PinLostItsReplica if lost.is_some());
             lost.or(is_silent.then_some(Loss::Silence))

@@ -87,7 +87,7 @@ impl PinReads {
 
     pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
         let mut has_time = |read: &PinRead| {
-            let has_time = scope.now() < read.deadline;
+            let has_time = scope.time() < read.deadline;
             if !has_time {
                 scope.time_out(read.request);
             }

@@ -46,7 +46,7 @@ pub(super) struct Caller {
 
 impl Scope<'_> {
     /// The time of the steady clock. All times of snapshots go by it.
-    pub(super) fn now(&self) -> Time {
+    pub(super) fn time(&self) -> Time {
         self.cx.steady
     }
 

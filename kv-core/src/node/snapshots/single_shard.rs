@@ -58,7 +58,7 @@ impl SingleShard {
 
     /// Pins the shards whose callers can have their snapshots now. The callers of one shard share the pin.
     pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut Tables, scope: &mut Scope<'_>) {
-        let now = scope.now();
+        let now = scope.time();
         self.next_at.retain(|_, next_at| now < *next_at);
         if now < self.rested_at {
             return;
@@ -96,7 +96,7 @@ impl SingleShard {
         tables: &mut Tables,
         scope: &mut Scope<'_>,
     ) {
-        let now = scope.now();
+        let now = scope.time();
         let cut = scope.new_cut();
         self.next_at.insert(shard, now.plus_micros(INTERVAL_MICROS));
 
@@ -137,7 +137,7 @@ enum Progress {
 
 impl Waiting {
     fn check(&mut self, scope: &mut Scope<'_>) -> Progress {
-        let now = scope.now();
+        let now = scope.time();
         let Caller { request, range, deadline, .. } = &self.caller;
         if *deadline <= now {
             scope.time_out(*request);

@@ -48,7 +48,7 @@ struct OpenSnapshot {
 impl Tables {
     /// Gives each caller a snapshot on these pins.
     pub(super) fn open(&mut self, cut: CutName, parts: Vec<SnapshotPart>, callers: Vec<Caller>, scope: &mut Scope<'_>) {
-        let now = scope.now();
+        let now = scope.time();
         let mut snapshots = BTreeMap::new();
         for Caller { request, range, user, .. } in callers {
             let id = SnapshotId { cut, number: scope.random() };
@@ -134,7 +134,7 @@ impl Tables {
     }
 
     pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
-        let now = scope.now();
+        let now = scope.time();
         for name in self.cuts.keys().copied().collect::<Vec<_>>() {
             self.end(name, Loss::Idle, |_, snapshot| now.micros_since(snapshot.renewed) >= IDLE_MICROS_MAX, scope);
             let Some(cut) = self.cuts.get_mut(&name) else { continue };
