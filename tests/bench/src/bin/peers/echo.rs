@@ -221,6 +221,10 @@ impl Kv for Echo {
         not_here()
     }
 
+    async fn snapshot(&self, _: Request<v1::SnapshotRequest>) -> Result<Response<v1::SnapshotResponse>, Status> {
+        not_here()
+    }
+
     async fn put_with_ttl(&self, _: Request<v1::PutWithTtlRequest>) -> Result<Response<v1::WriteResponse>, Status> {
         not_here()
     }
