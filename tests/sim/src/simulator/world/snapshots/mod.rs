@@ -261,8 +261,11 @@ impl World {
             return;
         }
 
-        // While abandoned snapshots run out, one that is renewed must last.
-        let keep_micros = if self.plan.snapshots.abandoned_percent > 0 { IDLE_MICROS_MAX * 11 / 10 } else { 0 };
+        // While abandoned snapshots run out, one that is renewed must last. But merges go on in the quiet phase, and
+        // rightly end a snapshot that may keep only a few files.
+        let plan = self.plan.snapshots;
+        let must_last = plan.abandoned_percent > 0 && plan.replaced_files_max == u64::MAX;
+        let keep_micros = if must_last { IDLE_MICROS_MAX * 11 / 10 } else { 0 };
         let range = KeyRange::default();
         let reader = Reader { user: UserId(1), range, needs_cut: true, keep_micros, is_last: true, reading: None };
         self.readers.last_obstacle = Some("the meta shard has no leader".to_owned());
