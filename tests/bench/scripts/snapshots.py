@@ -268,14 +268,26 @@ def scan(options: Namespace) -> None:
         # The first read after writes sorts the memtables.
         cluster.kv("count bench/")
 
-        print(f"a scan of {cluster.keys} keys")
-        ratios = []
-        for _ in range(options.rounds):
-            plain = read_all(cluster, "scan bench/")
-            snapshot = read_all(cluster, "scan bench/ --snapshot")
-            ratios.append(snapshot / plain)
-            print(f"  plain {plain:.3f} s, with a snapshot {snapshot:.3f} s")
-        print(f"  median {median(ratios):.0%} of the plain scan's time")
+        def time_count(words: str) -> float:
+            began = time.monotonic()
+            if cluster.kv(words)["keys"] != cluster.keys:
+                raise Failure(f"kv {words} has missed keys")
+            return time.monotonic() - began
+
+        # Printing the values would take far longer than reading them, and hide the difference.
+        compare("scan bench/ --keys-only", lambda words: read_all(cluster, words), options)
+        compare("count bench/", time_count, options)
+
+
+def compare(words: str, seconds_of: Callable[[str], float], options: Namespace) -> None:
+    print(f"kv {words}, of {options.keys} keys")
+    ratios = []
+    for _ in range(options.rounds):
+        plain = seconds_of(words)
+        snapshot = seconds_of(f"{words} --snapshot")
+        ratios.append(snapshot / plain)
+        print(f"  plain {plain:.3f} s, with a snapshot {snapshot:.3f} s")
+    print(f"  median {median(ratios):.0%} of the plain time")
 
 
 def export_with(leaders: str, options: Namespace) -> None:
