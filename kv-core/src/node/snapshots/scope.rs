@@ -1,4 +1,4 @@
-//! What all parts of snapshots borrow from the node, and how they reach other nodes and their callers.
+//! Lends the node's replicas to the parts of snapshots, and sends their messages and answers.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! What cuts and snapshots need of a leader's queues.
+//! Cuts and snapshots reach a leader's queues through these calls.
 
 use super::{
     Proof, Requests,

@@ -14,7 +14,7 @@ use std::{
 /// An operation that claims to take effect at one moment between its call and its answer.
 #[derive(Clone, Debug)]
 pub struct Transaction<K> {
-    /// What a report calls it.
+    /// Its name in a report.
     pub name: String,
     /// The time of its call.
     pub invoked: u64,

@@ -95,7 +95,7 @@ pub(crate) fn cause(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let cause = text.rsplit_once(" at line ").map_or(&*text, |(cause, _)| cause);
     let cause = match cause.split_once(", expected one of") {
-        // Whoever takes this line for a typing mistake deletes it, and has a part of a snapshot.
+        // A user who took this line for a typing mistake would delete it, and import a part of a snapshot.
         Some(("unknown field `incomplete`", _)) => INCOMPLETE.to_owned(),
         Some((unknown, _)) => format!("{unknown}; an entry has key or key64, value or value64, and ttl_ms"),
         None if error.is_eof() => "the JSON ends too early".to_owned(),

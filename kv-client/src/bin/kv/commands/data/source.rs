@@ -1,4 +1,4 @@
-//! What `scan`, `count` and `export` read: the current entries, or with `--snapshot` those of one moment.
+//! `scan`, `count` and `export` read the current entries, or with `--snapshot` those of one moment.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 

@@ -22,7 +22,7 @@ const TICK_BYTES_MAX: usize = 128 << 10;
 /// No timeout of a snapshot passes within so many simulated microseconds, even on a clock that is fast and jumps.
 const TIMEOUT_MICROS_MIN: u64 = IDLE_MICROS_MAX / 6;
 
-/// What the judges remember.
+/// The holds and the causes of losses that the judges have seen.
 #[derive(Debug, Default)]
 pub(crate) struct Costs {
     holds: BTreeMap<usize, Holds>,
