@@ -9,6 +9,7 @@ import time
 from functools import cached_property
 from typing import Any
 
+from celery import signals
 from kombu.transport import virtual
 
 import kv_client
@@ -21,6 +22,7 @@ from kv_client.celery.clients import is_patient, worker_app
 from kv_client.celery.declarations import Declarations
 from kv_client.celery.options import BROKER_OPTIONS, warn_of_ignored
 from kv_client.celery.queues import FULL_DISK_PAUSE_SECS, Queues
+from kv_client.celery.shutdown import add_shutdown_step
 
 logger = logging.getLogger("kv_client.celery")
 
@@ -28,6 +30,8 @@ logger = logging.getLogger("kv_client.celery")
 _TICK_SECS = 1.0
 # After delivering for so long, it lets the event loop have a turn.
 _TURN_SECS = 0.02
+
+signals.worker_init.connect(add_shutdown_step)
 
 
 class Transport(virtual.Transport):
@@ -153,8 +157,8 @@ class Transport(virtual.Transport):
         loop.on_tick.add(self._on_tick)
         loop.on_close.add(self._leave_event_loop)
 
-        # The loop runs `_on_tick` after each timer.
-        self._timer = loop.call_repeatedly(_TICK_SECS, lambda: None)
+        # The loop runs `_on_tick` after each timer. While a warm shutdown waits for tasks, only timers run.
+        self._timer = loop.call_repeatedly(_TICK_SECS, self.calls.send)
 
     def _leave_event_loop(self, *_: object) -> None:
         hub, self._hub = self._hub, None

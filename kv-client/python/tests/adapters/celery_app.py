@@ -3,9 +3,10 @@
 import ctypes
 import json
 import os
+import signal
 import time
 
-from celery import Celery
+from celery import Celery, signals
 from celery.exceptions import Reject
 
 import kv_client.celery
@@ -66,5 +67,20 @@ def make_app(url, options):
     return app
 
 
+def stop_at_handover(sender, request, **_):
+    """Stops the worker as it writes this task to a pool process, so that its event loop never reads the answer."""
+    if request.id != "stop-at-handover":
+        return
+
+    for process in sender.pool._pool._pool:
+
+        def stop_and_send(*arguments, send=process.send_job_offset):
+            signal.raise_signal(signal.SIGTERM)
+            return send(*arguments)
+
+        process.send_job_offset = stop_and_send
+
+
 if "KV_RUNS" in os.environ:
+    signals.task_received.connect(stop_at_handover)
     app = make_app(os.environ["KV_ENDPOINTS"], json.loads(os.environ["KV_OPTIONS"]))

@@ -225,12 +225,24 @@ def test_a_worker_that_stops_finishes_its_tasks_and_gives_the_others_back(shared
     assert "Traceback" not in site.log("one")
 
 
+def test_a_worker_that_stops_acknowledges_a_task_that_it_has_just_handed_over(shared_cluster, make_site, name):
+    site = make_site(shared_cluster.url, visibility=600)
+    site.start("one")
+    result = site.app.tasks["work"].apply_async(task_id="stop-at-handover")
+    assert site.workers["one"].wait(PATIENCE) == 0
+
+    assert result.successful()
+    assert is_drained(shared_cluster.url, f"{name}.celery")
+    assert "Traceback" not in site.log("one")
+
+
 def test_a_user_with_the_rights_of_the_manual_has_tasks_control_and_events(secure_cluster, make_site, name):
     url = add_user(secure_cluster, name, "--write", f"{name}/", "--write", f"topics/{name}.")
     site = make_site(url)
     site.start("one", pool="threads")
     assert site.app.tasks["work"].apply_async((7,), countdown=1.1).get(PATIENCE) == 7
-    assert site.app.control.inspect(["one@test"], timeout=PATIENCE).active() == {"one@test": []}
+    # A task is still active for a moment after it has stored its result.
+    until(lambda: site.app.control.inspect(["one@test"], timeout=PATIENCE).active() == {"one@test": []})
 
     heard = []
     with site.app.connection() as connection:

@@ -5,13 +5,14 @@ import os
 import shutil
 import socket
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from datetime import UTC, datetime, timedelta
 
 import kombu
 import pytest
 from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery_app import make_app
+from kombu.asynchronous import Hub
 from kombu.exceptions import OperationalError
 from support import PATIENCE, REPOSITORY, until
 
@@ -102,6 +103,20 @@ def test_a_consumer_outlasts_failed_claims_and_settlements(kv, kv_memory, connec
         with pytest.raises(TimeoutError):
             connection.drain_events(timeout=2.5)
         assert depth(kv) == 0
+
+
+def test_an_acknowledgement_is_sent_while_the_event_loop_only_fires_timers(kv, connection):
+    """Celery does no more than that while a warm shutdown waits for the last task."""
+    publish(connection, "hello")
+    with closing(Hub()) as hub:
+        connection.register_with_event_loop(hub)
+        connection.default_channel.basic_get("jobs").ack()
+
+        def is_acknowledged():
+            hub.fire_timers()
+            return depth(kv) == 0
+
+        until(is_acknowledged)
 
 
 def test_a_missing_right_ends_the_worker(kv_memory, connection):
