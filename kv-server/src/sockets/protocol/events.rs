@@ -1,0 +1,80 @@
+//! Writes the events of streams, and packs them into notifications.
+
+use kv_client::{
+    Event, WatchToken,
+    topics::{Position, Received},
+};
+use serde_json::Value;
+
+use super::{Id, failure::Failure, object::Object};
+
+/// A notification has up to so many bytes of events, or one longer event.
+pub(crate) const NOTIFICATION_BYTES: usize = 16 * 1024;
+
+const HEAD: &str = r#"{"jsonrpc":"2.0","method":"events","params":{"stream":"#;
+const MIDDLE: &str = r#","events":["#;
+const TAIL: &str = "]}}";
+
+/// Packs the first events into a notification, and returns it with their number.
+pub(crate) fn pack<'a>(stream: &Id, events: impl Iterator<Item = &'a str> + Clone) -> (String, usize) {
+    let mut count = 0;
+    let mut bytes = 0;
+    for event in events.clone() {
+        if count > 0 && bytes + event.len() > NOTIFICATION_BYTES {
+            break;
+        }
+        count += 1;
+        bytes += event.len() + 1;
+    }
+
+    let mut text = String::with_capacity(HEAD.len() + stream.0.len() + MIDDLE.len() + bytes + TAIL.len());
+    text.extend([HEAD, &stream.0, MIDDLE]);
+    for (number, event) in events.take(count).enumerate() {
+        if number > 0 {
+            text.push(',');
+        }
+        text.push_str(event);
+    }
+    text.push_str(TAIL);
+    (text, count)
+}
+
+/// An event of a topic, with the position behind it.
+pub(crate) fn of_topic(received: &Received, position: &Position) -> Box<str> {
+    let (name, fields) = match received {
+        Received::Message(message) => ("message", Object::of_message(message)),
+        Received::Dropped { partition, count } => {
+            ("dropped", Object::default().with("partition", *partition).decimal("count", *count))
+        }
+    };
+    text(name, fields.with("position", position.to_string()))
+}
+
+/// An event of a watch, with the token behind it.
+pub(crate) fn of_watch(event: &Event, token: &WatchToken, keys_only: bool) -> Box<str> {
+    let gone = |key: &[u8], revision| Object::default().bytes("key", Some(key)).decimal("revision", revision);
+    let (name, fields) = match event {
+        Event::Put(entry) => ("put", Object::of_entry(entry, keys_only)),
+        Event::Exists(entry) => ("exists", Object::of_entry(entry, keys_only)),
+        Event::Delete { key, revision } => ("delete", gone(key, revision.0)),
+        Event::Expired { key, revision } => ("expired", gone(key, revision.0)),
+        Event::HistoryLost => ("history_lost", Object::default()),
+        Event::Synced => ("synced", Object::default()),
+        _ => ("progress", Object::default()),
+    };
+    text(name, fields.with("token", token.to_string()))
+}
+
+/// Reports an error after which the stream goes on.
+pub(crate) fn trouble(failure: &Failure) -> Box<str> {
+    text("trouble", Object::default().with("error", failure.json()))
+}
+
+/// Reports the error that has ended the stream.
+pub(crate) fn failed(failure: &Failure) -> Box<str> {
+    text("failed", Object::default().with("error", failure.json()))
+}
+
+fn text(name: &str, fields: Object) -> Box<str> {
+    Value::from(fields.with("event", name)).to_string().into()
+}

@@ -1,0 +1,113 @@
+//! The errors of calls and streams.
+
+use std::time::Duration;
+
+use kv_client::{ErrorKind, Outcome, text::millis};
+use serde_json::Value;
+
+use super::object::Object;
+
+// The codes of JSON-RPC.
+pub(super) const PARSE_ERROR: i32 = -32700;
+pub(super) const INVALID_REQUEST: i32 = -32600;
+pub(crate) const METHOD_NOT_FOUND: i32 = -32601;
+const INVALID_PARAMS: i32 = -32602;
+const SERVER_ERROR: i32 = -32000;
+
+/// The advised pause at a limit whose end the server can't foresee.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+const QUOTED_BYTES_MAX: usize = 128;
+
+pub(crate) type Result<T> = std::result::Result<T, Failure>;
+
+/// An error, as a socket gets it.
+#[derive(Clone, Debug)]
+pub(crate) struct Failure {
+    pub(crate) kind: ErrorKind,
+    pub(crate) message: String,
+    /// Whether the message comes from the cluster's client.
+    pub(crate) is_of_cluster: bool,
+    code: i32,
+    outcome: Outcome,
+    retry_after: Option<Duration>,
+    /// The revision that a condition has met, and the key of that condition in a transaction.
+    current: Option<u64>,
+    key: Option<Box<[u8]>>,
+}
+
+impl Failure {
+    /// The failure of a call that took no effect.
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        let code = if kind == ErrorKind::Invalid { INVALID_PARAMS } else { SERVER_ERROR };
+        let outcome = Outcome::NotApplied;
+        Self {
+            kind,
+            message: message.into(),
+            is_of_cluster: false,
+            code,
+            outcome,
+            retry_after: None,
+            current: None,
+            key: None,
+        }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn denied(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Denied, message)
+    }
+
+    pub(crate) fn overloaded(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Overloaded, message).with_retry_after(RETRY_AFTER)
+    }
+
+    pub(crate) fn timeout() -> Self {
+        Self::new(ErrorKind::Timeout, "the cluster has not answered in time; try again, or set a longer timeout")
+    }
+
+    pub(crate) fn with_code(self, code: i32) -> Self {
+        Self { code, ..self }
+    }
+
+    pub(crate) fn with_outcome(self, outcome: Outcome) -> Self {
+        Self { outcome, ..self }
+    }
+
+    pub(crate) fn with_retry_after(self, pause: Duration) -> Self {
+        Self { retry_after: Some(pause), ..self }
+    }
+
+    /// The error object of JSON-RPC.
+    pub(super) fn json(&self) -> Value {
+        let retry_after = self.retry_after.filter(|_| self.outcome == Outcome::NotApplied);
+        let data = Object::default()
+            .with("kind", format!("{:?}", self.kind))
+            .with("outcome", format!("{:?}", self.outcome))
+            .optional("retry_after_ms", retry_after.map(|pause| millis(pause).max(1)))
+            .optional("current", self.current.map(|revision| revision.to_string()))
+            .bytes("key", self.key.as_deref());
+        Object::default().with("code", self.code).with("message", self.message.as_str()).with("data", data).into()
+    }
+}
+
+impl From<kv_client::Error> for Failure {
+    fn from(error: kv_client::Error) -> Self {
+        let current = error.current().map_or(0, |revision| revision.0);
+        Self {
+            is_of_cluster: true,
+            outcome: error.outcome(),
+            retry_after: error.retry_after(),
+            current: (error.kind() == ErrorKind::Conflict).then_some(current),
+            key: error.key().map(Into::into),
+            ..Self::new(error.kind(), error.message())
+        }
+    }
+}
+
+/// The beginning of a user's text, escaped for a message or a log.
+pub(crate) fn quoted(text: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(&text[..text.len().min(QUOTED_BYTES_MAX)]))
+}

@@ -1,0 +1,71 @@
+//! The messages of the subprotocol `kv.v1`: JSON-RPC 2.0 without batches. This folder only reads and writes text.
+
+pub(super) mod events;
+pub(super) mod failure;
+pub(super) mod object;
+pub(super) mod params;
+
+use serde_json::Value;
+
+use self::{
+    failure::{Failure, INVALID_REQUEST, PARSE_ERROR, Result},
+    params::Params,
+};
+
+/// Tells a page that its socket is alive. Pages can't see pings.
+pub(super) const BEAT: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{}}"#;
+/// Asks a client to move to another server.
+pub(super) const LEAVE: &str = r#"{"jsonrpc":"2.0","method":"leave","params":{}}"#;
+
+const ID_BYTES_MAX: usize = 64;
+
+/// The id of a call, as JSON. It also names the stream that the call opens.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Id(String);
+
+impl Id {
+    fn of(value: &Value) -> Option<Self> {
+        let is_short_text = value.as_str().is_some_and(|text| text.len() <= ID_BYTES_MAX);
+        (is_short_text || value.is_i64() || value.is_u64()).then(|| Self(value.to_string()))
+    }
+
+    /// The answer to this call.
+    pub(super) fn answer(&self, result: &Result<Value>) -> String {
+        let id = &self.0;
+        match result {
+            Ok(result) => format!(r#"{{"jsonrpc":"2.0","id":{id},"result":{result}}}"#),
+            Err(failure) => format!(r#"{{"jsonrpc":"2.0","id":{id},"error":{}}}"#, failure.json()),
+        }
+    }
+}
+
+/// A call, without its id.
+pub(super) struct Request {
+    pub(super) method: String,
+    pub(super) params: Params,
+}
+
+/// Reads a message. Its id is `null` if it has no valid one.
+pub(super) fn read(text: &[u8]) -> (Id, Result<Request>) {
+    let unreadable = |code, message: String| (Id("null".to_owned()), Err(Failure::invalid(message).with_code(code)));
+    let mut fields = match serde_json::from_slice(text) {
+        Ok(Value::Object(fields)) => Params::new(fields),
+        Ok(_) => return unreadable(INVALID_REQUEST, "send each call as one object, without a batch".to_owned()),
+        Err(error) => return unreadable(PARSE_ERROR, format!("the message is not JSON: {error}")),
+    };
+
+    match fields.id("id") {
+        Ok(id) => (id, request(fields).map_err(|failure| failure.with_code(INVALID_REQUEST))),
+        Err(failure) => unreadable(INVALID_REQUEST, failure.message),
+    }
+}
+
+fn request(mut fields: Params) -> Result<Request> {
+    if fields.required_text("jsonrpc")? != "2.0" {
+        return Err(Failure::invalid(r#"`jsonrpc` must be "2.0""#));
+    }
+    let method = fields.required_text("method")?;
+    let params = fields.object("params")?;
+    fields.finish()?;
+    Ok(Request { method, params })
+}

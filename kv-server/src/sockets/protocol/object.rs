@@ -1,0 +1,74 @@
+//! Writes the objects of answers and events.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use kv_client::{
+    KeyEntry,
+    text::millis,
+    topic_text::time_ms,
+    topics::{Message, Published},
+};
+use serde_json::{Map, Value};
+
+/// A JSON object under construction.
+#[derive(Default)]
+pub(crate) struct Object(Map<String, Value>);
+
+impl Object {
+    pub(crate) fn with(mut self, name: &str, value: impl Into<Value>) -> Self {
+        self.0.insert(name.to_owned(), value.into());
+        self
+    }
+
+    pub(super) fn optional(self, name: &str, value: Option<impl Into<Value>>) -> Self {
+        match value {
+            Some(value) => self.with(name, value),
+            None => self,
+        }
+    }
+
+    /// Adds a number as a string, because JavaScript rounds numbers beyond 53 bits.
+    pub(crate) fn decimal(self, name: &str, number: u64) -> Self {
+        self.with(name, number.to_string())
+    }
+
+    /// Adds bytes as text, or as base64 under the name with `64`. Control characters would grow sixfold as text.
+    pub(crate) fn bytes(self, name: &str, bytes: Option<&[u8]>) -> Self {
+        let Some(bytes) = bytes else { return self };
+        let is_plain = bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace());
+        match str::from_utf8(bytes) {
+            Ok(text) if is_plain => self.with(name, text),
+            _ => self.with(&format!("{name}64"), STANDARD.encode(bytes)),
+        }
+    }
+
+    pub(crate) fn of_entry(entry: &KeyEntry, keys_only: bool) -> Self {
+        Self::default()
+            .bytes("key", Some(&entry.key))
+            .bytes("value", (!keys_only).then_some(&entry.value))
+            .decimal("revision", entry.revision.0)
+            .optional("ttl_ms", entry.ttl.map(millis))
+    }
+
+    pub(crate) fn of_message(message: &Message) -> Self {
+        Self::default()
+            .with("partition", message.partition)
+            .decimal("offset", message.offset)
+            .bytes("key", message.key.as_deref())
+            .bytes("value", Some(&message.value))
+            .optional("time_ms", time_ms(message.time))
+    }
+
+    pub(crate) fn of_published(published: &Published) -> Self {
+        Self::default()
+            .with("partition", published.partition)
+            .decimal("offset", published.offset)
+            .with("duplicate", published.is_duplicate)
+            .with("delayed", published.is_delayed)
+    }
+}
+
+impl From<Object> for Value {
+    fn from(object: Object) -> Self {
+        Self::Object(object.0)
+    }
+}

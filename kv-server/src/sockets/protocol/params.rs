@@ -1,0 +1,141 @@
+//! Reads the parameters of a call.
+//!
+//! Invariant: no parameter is ignored. Each reader removes its parameter, and [`Params::finish`] refuses the rest.
+//! `null` has no parameter's type, so a condition that a program has failed to compute never counts as absent.
+
+use std::ops::RangeInclusive;
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use bytes::Bytes;
+use serde_json::{Map, Value};
+
+use super::{
+    Id,
+    failure::{Failure, Result, quoted},
+};
+
+/// The parameters that nobody has read yet.
+pub(crate) struct Params(Map<String, Value>);
+
+impl Params {
+    pub(super) fn new(fields: Map<String, Value>) -> Self {
+        Self(fields)
+    }
+
+    pub(crate) fn id(&mut self, name: &str) -> Result<Id> {
+        let value = self.0.remove(name).ok_or_else(|| missing(name))?;
+        Id::of(&value).ok_or_else(|| must_be(name, "a whole number, or a string of at most 64 bytes"))
+    }
+
+    pub(crate) fn text(&mut self, name: &str) -> Result<Option<String>> {
+        match self.0.remove(name) {
+            None => Ok(None),
+            Some(Value::String(text)) => Ok(Some(text)),
+            Some(_) => Err(must_be(name, "a string")),
+        }
+    }
+
+    pub(crate) fn required_text(&mut self, name: &str) -> Result<String> {
+        self.text(name)?.ok_or_else(|| missing(name))
+    }
+
+    /// Reads a string with a parser whose errors say what to write.
+    pub(crate) fn parsed<T>(
+        &mut self,
+        name: &str,
+        parse: fn(&str) -> std::result::Result<T, String>,
+    ) -> Result<Option<T>> {
+        let Some(text) = self.text(name)? else { return Ok(None) };
+        match parse(&text) {
+            Ok(value) => Ok(Some(value)),
+            Err(advice) => Err(Failure::invalid(format!("`{name}` is not valid: {advice}"))),
+        }
+    }
+
+    /// Reads a revision or an offset.
+    pub(crate) fn decimal(&mut self, name: &str) -> Result<Option<u64>> {
+        self.parsed(name, |text| text.parse().map_err(|_| r#"write a whole number from 0, as in "17""#.to_owned()))
+    }
+
+    /// Reads text under the name, or base64 under the name with `64`.
+    pub(crate) fn bytes(&mut self, name: &str) -> Result<Option<Bytes>> {
+        let name64 = format!("{name}64");
+        match (self.text(name)?, self.text(&name64)?) {
+            (text, None) => Ok(text.map(Bytes::from)),
+            (None, Some(encoded)) => {
+                let bytes = STANDARD.decode(encoded).map_err(|_| must_be(&name64, "base64 with padding"))?;
+                Ok(Some(bytes.into()))
+            }
+            (Some(_), Some(_)) => Err(both(name, &name64)),
+        }
+    }
+
+    pub(crate) fn required_bytes(&mut self, name: &str) -> Result<Bytes> {
+        self.bytes(name)?.ok_or_else(|| missing(name))
+    }
+
+    pub(crate) fn switch(&mut self, name: &str) -> Result<bool> {
+        let Some(value) = self.0.remove(name) else { return Ok(false) };
+        value.as_bool().ok_or_else(|| must_be(name, "true or false"))
+    }
+
+    pub(crate) fn number(&mut self, name: &str, bounds: RangeInclusive<u32>) -> Result<Option<u32>> {
+        let Some(value) = self.0.remove(name) else { return Ok(None) };
+        match value.as_u64().map(u32::try_from) {
+            Some(Ok(number)) if bounds.contains(&number) => Ok(Some(number)),
+            _ => Err(must_be(name, &format!("a whole number from {} to {}", bounds.start(), bounds.end()))),
+        }
+    }
+
+    /// Reads an object. An absent one is empty.
+    pub(super) fn object(&mut self, name: &str) -> Result<Self> {
+        match self.0.remove(name) {
+            None => Ok(Self(Map::new())),
+            Some(Value::Object(fields)) => Ok(Self(fields)),
+            Some(_) => Err(must_be(name, "an object")),
+        }
+    }
+
+    pub(crate) fn objects(&mut self, name: &str) -> Result<Vec<Self>> {
+        let mut objects = Vec::new();
+        for item in self.array(name)? {
+            let Value::Object(fields) = item else { return Err(must_be(name, "an array of objects")) };
+            objects.push(Self(fields));
+        }
+        Ok(objects)
+    }
+
+    pub(crate) fn texts(&mut self, name: &str) -> Result<Vec<String>> {
+        let mut texts = Vec::new();
+        for item in self.array(name)? {
+            let Value::String(text) = item else { return Err(must_be(name, "an array of strings")) };
+            texts.push(text);
+        }
+        Ok(texts)
+    }
+
+    fn array(&mut self, name: &str) -> Result<Vec<Value>> {
+        match self.0.remove(name) {
+            None => Ok(Vec::new()),
+            Some(Value::Array(items)) => Ok(items),
+            Some(_) => Err(must_be(name, "an array")),
+        }
+    }
+
+    pub(crate) fn finish(self) -> Result<()> {
+        let Some(name) = self.0.keys().next() else { return Ok(()) };
+        Err(Failure::invalid(format!("the field {} is unknown here; leave it out", quoted(name.as_bytes()))))
+    }
+}
+
+pub(crate) fn missing(name: &str) -> Failure {
+    Failure::invalid(format!("`{name}` is missing"))
+}
+
+pub(crate) fn both(one: &str, other: &str) -> Failure {
+    Failure::invalid(format!("the call has both `{one}` and `{other}`; leave one out"))
+}
+
+fn must_be(name: &str, form: &str) -> Failure {
+    Failure::invalid(format!("`{name}` must be {form}"))
+}
