@@ -1,0 +1,190 @@
+//! Reads each room once, however many sockets follow it.
+//!
+//! Invariant: a feed never waits for a socket. A socket that falls out of the [buffer](super::buffer) reads the topic
+//! by itself.
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    ops::Deref,
+    rc::Rc,
+    time::Duration,
+};
+
+use kv_client::topics::{Cursor, Subscriber, Topic};
+use tokio::{
+    sync::Notify,
+    task::{AbortHandle, spawn_local, yield_now},
+    time::Instant,
+};
+
+use super::{Hub, buffer::Buffer};
+use crate::sockets::protocol::{
+    events::{self, NOTIFICATION_BYTES},
+    failure::{Failure, Result},
+};
+
+/// A feed outlives its last socket by this time.
+const IDLE_MAX: Duration = Duration::from_secs(30);
+/// A feed starts where its first socket does, if that is at most so many messages before the end.
+const START_BEHIND_MAX: u64 = 128;
+/// A feed reports at most one temporary error in this time.
+const TROUBLE_PAUSE: Duration = Duration::from_secs(5);
+
+/// The name and the id of a topic. A topic that is created anew has another feed.
+pub(super) type Room = (String, u64);
+
+/// The shared reader of a room.
+pub(crate) struct Feed {
+    pub(crate) buffer: RefCell<Buffer>,
+    /// The last temporary error, with its time.
+    pub(crate) trouble: RefCell<Option<(Instant, Failure)>>,
+    /// The error that has ended the feed.
+    pub(crate) end: OnceCell<Failure>,
+    /// Wakes the followers when one of the fields above changes.
+    pub(crate) changed: Notify,
+    followers: Cell<usize>,
+    last_left: Cell<Instant>,
+}
+
+/// A feed with its task, which ends when this is dropped.
+pub(super) struct Running {
+    feed: Rc<Feed>,
+    task: AbortHandle,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Keeps a feed running.
+pub(crate) struct Follower(Rc<Feed>);
+
+impl Follower {
+    fn of(feed: &Rc<Feed>) -> Self {
+        feed.followers.update(|count| count + 1);
+        Self(feed.clone())
+    }
+}
+
+impl Deref for Follower {
+    type Target = Feed;
+
+    fn deref(&self) -> &Feed {
+        &self.0
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.followers.update(|count| count - 1);
+        self.last_left.set(Instant::now());
+    }
+}
+
+/// The place of a subscriber in a room, which has only one partition.
+pub(crate) fn cursor_of(subscriber: &Subscriber) -> Cursor {
+    subscriber.position().cursors()[0]
+}
+
+impl Hub {
+    /// Joins the feed of a subscriber's room, and starts that feed if need be.
+    pub(crate) async fn follow(self: &Rc<Self>, topic: &Topic, mut subscriber: Subscriber) -> Result<Follower> {
+        let topic_id = subscriber.position().topic_id();
+        let room = (topic.name().to_owned(), topic_id);
+        if let Some(follower) = self.join(&room) {
+            return Ok(follower);
+        }
+
+        let behind = subscriber.stored_at_start()[0].end.saturating_sub(cursor_of(&subscriber).next);
+        if behind > START_BEHIND_MAX {
+            let at_end = topic.subscribe().await?;
+            if at_end.position().topic_id() == topic_id {
+                subscriber = at_end;
+            }
+        }
+
+        // Another socket may have started the feed meanwhile.
+        match self.join(&room) {
+            Some(follower) => Ok(follower),
+            None => self.start_feed(room, subscriber),
+        }
+    }
+
+    fn join(&self, room: &Room) -> Option<Follower> {
+        let feeds = self.feeds.borrow();
+        let feed = &feeds.get(room)?.feed;
+        feed.end.get().is_none().then(|| Follower::of(feed))
+    }
+
+    fn start_feed(self: &Rc<Self>, room: Room, subscriber: Subscriber) -> Result<Follower> {
+        let limit = self.limits.feeds;
+        let is_at_limit = || self.feeds.borrow().len() >= limit;
+        if is_at_limit() {
+            self.end_feeds_idle_for(Duration::ZERO);
+        }
+        if is_at_limit() {
+            return Err(Failure::overloaded(format!(
+                "the server follows {limit} rooms; try again, or at another server"
+            )));
+        }
+
+        let feed = Rc::new(Feed {
+            buffer: RefCell::new(Buffer::new(cursor_of(&subscriber), self.feed_memory.charge(0))),
+            trouble: RefCell::new(None),
+            end: OnceCell::new(),
+            changed: Notify::new(),
+            followers: Cell::new(0),
+            last_left: Cell::new(Instant::now()),
+        });
+        let follower = Follower::of(&feed);
+        let task = spawn_local(self.clone().fill(feed.clone(), subscriber)).abort_handle();
+        self.feeds.borrow_mut().insert(room, Running { feed, task });
+        Ok(follower)
+    }
+
+    async fn fill(self: Rc<Self>, feed: Rc<Feed>, mut subscriber: Subscriber) {
+        let mut bytes = 0;
+        while let Some(next) = subscriber.next().await {
+            match next {
+                Ok(received) => {
+                    let event = events::of_topic(&received, subscriber.position());
+                    bytes += event.len();
+                    feed.buffer.borrow_mut().push(event, cursor_of(&subscriber), self.feed_share());
+                }
+                Err(error) if error.may_pass() => {
+                    let mut trouble = feed.trouble.borrow_mut();
+                    if trouble.as_ref().is_some_and(|(time, _)| time.elapsed() < TROUBLE_PAUSE) {
+                        continue;
+                    }
+                    self.log_trouble("a room can't be read", &error);
+                    *trouble = Some((Instant::now(), error.into()));
+                }
+                Err(error) => _ = feed.end.set(error.into()),
+            }
+            feed.changed.notify_waiters();
+
+            // A batch can exceed the buffer. The sockets get a turn before it pushes out its own first messages.
+            if bytes >= NOTIFICATION_BYTES {
+                bytes = 0;
+                yield_now().await;
+            }
+        }
+    }
+
+    /// Ends the feeds that nobody needs, and shortens the others if memory is short.
+    pub(super) fn tidy_feeds(&self) {
+        self.end_feeds_idle_for(IDLE_MAX);
+        if let Some(share) = self.feed_share() {
+            self.feeds.borrow().values().for_each(|running| running.feed.buffer.borrow_mut().shrink_to(share));
+        }
+    }
+
+    fn end_feeds_idle_for(&self, time: Duration) {
+        self.feeds.borrow_mut().retain(|_, Running { feed, .. }| {
+            let is_needed = feed.followers.get() > 0 || feed.last_left.get().elapsed() < time;
+            is_needed && feed.end.get().is_none()
+        });
+    }
+}

@@ -1,0 +1,220 @@
+//! Reads tickets, and closes a socket when its ticket changes or expires.
+//!
+//! One watch follows all tickets. A socket registers before it reads its ticket, so it hears of each later change.
+//! Whenever the watch may have missed a change, all sockets read their tickets again.
+//!
+//! Invariant: expiry does not depend on the watch. When a ticket's time is up, its socket stays open only if a read
+//! shows a renewal.
+
+use std::{cell::Cell, rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use kv_client::{
+    Consistency, ErrorKind, Event, KeyEntry, Keys, Revision,
+    ticket::{self, RIGHTS_BYTES_MAX, Rights, TICKETS},
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout_at},
+};
+use tokio_websockets::CloseCode;
+
+use super::{Hub, socket::Socket};
+use crate::sockets::protocol::failure::{Failure, Result};
+
+const READ_MAX: Duration = Duration::from_secs(3);
+/// The pause after a failure of the watch, and the shortest one after a failed read.
+const PAUSE: Duration = Duration::from_secs(1);
+/// While the watch can't start, the sockets read their tickets so often. A running watch reports failures as often.
+const UNWATCHED_MAX: Duration = Duration::from_secs(30);
+/// When all sockets must read their tickets, they do so at this distance on average.
+const READ_SPACING: Duration = Duration::from_micros(200);
+/// A socket stays open for so long while its ticket may have changed, and can't be read.
+const DOUBT_MAX: Duration = Duration::from_secs(60);
+/// A socket reads even a permanent ticket again after this time.
+const UNREAD_MAX: Duration = Duration::from_secs(3600);
+/// The nodes count time in ticks, so a ticket can show the same few milliseconds twice.
+const UNREAD_MIN: Duration = Duration::from_millis(50);
+
+/// The news of the watch for one socket.
+#[derive(Default)]
+pub(super) struct Alert {
+    raised: Notify,
+    /// The highest revision that the watch has shown for the ticket.
+    revision: Cell<u64>,
+}
+
+/// A socket's entry in the hub's table of tickets.
+struct Registration {
+    hub: Rc<Hub>,
+    key: Bytes,
+    socket_number: u64,
+    alert: Rc<Alert>,
+}
+
+impl Registration {
+    /// Reads the ticket; `None` if it is absent or due.
+    async fn read(&self) -> kv_client::Result<Option<KeyEntry>> {
+        let entry = self.hub.client.ttl(&self.key).consistency(Consistency::Linearizable).deadline(READ_MAX).await?;
+        Ok(entry.filter(|entry| entry.ttl != Some(Duration::ZERO)))
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.hub.tickets.borrow_mut().remove(&(self.key.clone(), self.socket_number));
+    }
+}
+
+/// The ticket of a socket, which was valid when it was read.
+pub(crate) struct Ticket {
+    registration: Registration,
+    revision: Revision,
+    valid_until: Instant,
+}
+
+impl Ticket {
+    /// Reads a ticket. Only the ticket's own faults are `Denied`, because clients give up after that error.
+    pub(crate) async fn redeem(hub: &Rc<Hub>, socket: &Socket, text: &str) -> Result<(Self, Rights)> {
+        let key = Bytes::from(ticket::key_of(text).map_err(Failure::denied)?);
+        let alert = Rc::new(Alert::default());
+        hub.tickets.borrow_mut().insert((key.clone(), socket.number), alert.clone());
+        let registration = Registration { hub: hub.clone(), key, socket_number: socket.number, alert };
+
+        let asked = Instant::now();
+        let entry = registration.read().await.map_err(|error| {
+            // The error names nodes and their addresses, which a stranger must not learn.
+            hub.log_trouble("a ticket can't be read", &error);
+            Failure::new(ErrorKind::Unavailable, "the server can't read tickets now, and its log says why; try again")
+        })?;
+        let entry = entry.ok_or_else(|| Failure::denied("the ticket is unknown, expired or revoked; get a new one"))?;
+
+        let rights = rights_of(&entry).map_err(|why| Failure::denied(format!("the ticket is invalid: {why}")))?;
+        Ok((Self { registration, revision: entry.revision, valid_until: end_of(&entry, asked) }, rights))
+    }
+
+    /// Whether the watch has shown a later write. It may also bring the put that issued the ticket.
+    pub(crate) fn has_changed(&self) -> bool {
+        self.registration.alert.revision.get() > self.revision.0
+    }
+
+    /// Closes the socket once the ticket is no longer known to grant these rights.
+    pub(crate) async fn guard(mut self, socket: &Socket, rights: &Rights) {
+        let mut next_read = self.valid_until;
+        loop {
+            socket.trust_until(self.valid_until);
+            let is_alerted = timeout_at(next_read, self.registration.alert.raised.notified()).await.is_ok();
+            if self.has_changed() {
+                break;
+            }
+            if is_alerted {
+                let sockets = self.registration.hub.sockets.borrow().len();
+                next_read = next_read.min(Instant::now() + READ_SPACING.mul_f64(sockets as f64 * fastrand::f64()));
+                continue;
+            }
+
+            // A cluster that is restored from copies can give a revision twice, so the rights are compared too.
+            let asked = Instant::now();
+            match Box::pin(self.registration.read()).await {
+                Ok(Some(entry)) if entry.revision == self.revision && rights_of(&entry).as_ref() == Ok(rights) => {
+                    self.valid_until = end_of(&entry, asked);
+                    next_read = self.valid_until;
+                }
+                Ok(_) => break,
+                Err(_) if Instant::now() < self.valid_until => {
+                    self.valid_until = self.valid_until.min(asked + DOUBT_MAX);
+                    next_read = self.valid_until.min(Instant::now() + PAUSE * fastrand::u32(1..=10));
+                }
+                Err(error) => {
+                    self.registration.hub.log_trouble("a ticket can't be read", &error);
+                    return socket
+                        .close(CloseCode::SERVICE_OVERLOAD, "the server can't check the ticket; connect again");
+                }
+            }
+        }
+        socket.close(CloseCode::POLICY_VIOLATION, TICKET_ENDED);
+    }
+}
+
+/// The reason for closing a socket whose ticket has ended.
+pub(crate) const TICKET_ENDED: &str = "the ticket has expired, or was changed or revoked; get a new one";
+
+fn end_of(entry: &KeyEntry, asked: Instant) -> Instant {
+    asked + entry.ttl.unwrap_or(UNREAD_MAX).clamp(UNREAD_MIN, UNREAD_MAX)
+}
+
+fn rights_of(entry: &KeyEntry) -> std::result::Result<Rights, String> {
+    // serde would also take the fields from an array.
+    if entry.value.len() > RIGHTS_BYTES_MAX || !entry.value.trim_ascii_start().starts_with(b"{") {
+        return Err(format!("its rights must be a JSON object of at most {RIGHTS_BYTES_MAX} bytes"));
+    }
+    let rights: Rights = serde_json::from_slice(&entry.value).map_err(|error| error.to_string())?;
+    rights.check()?;
+
+    if entry.ttl.is_none() && !rights.all {
+        return Err("it never expires; store it with a time to live".to_owned());
+    }
+    Ok(rights)
+}
+
+impl Hub {
+    /// Follows all tickets, for as long as the server runs.
+    pub(super) async fn watch_tickets(self: Rc<Self>) {
+        let mut alerted = Instant::now();
+        loop {
+            match self.client.watch(Keys::prefix(TICKETS)).keys_only().await {
+                Ok(mut watching) => {
+                    self.can_read_tickets.set(true);
+                    self.alert_all();
+                    while let Some(event) = watching.next().await {
+                        let is_watching = event.is_ok();
+                        self.pass_on(event);
+                        self.can_read_tickets.set(is_watching || self.reads_some_ticket().await);
+                    }
+                }
+                Err(error) => {
+                    self.log_trouble("the watch of the tickets can't start", &error);
+                    self.can_read_tickets.set(self.reads_some_ticket().await);
+                }
+            }
+
+            if alerted.elapsed() >= UNWATCHED_MAX {
+                self.alert_all();
+                alerted = Instant::now();
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// The watch needs every shard. One dead shard must not take all servers out of their load balancer.
+    async fn reads_some_ticket(&self) -> bool {
+        let keys = (0..8).map(|number| format!("{TICKETS}{number}"));
+        self.client.get_many(keys).deadline(READ_MAX).await.iter().any(|read| read.is_ok())
+    }
+
+    fn pass_on(&self, event: kv_client::Result<Event>) {
+        match event {
+            Ok(
+                Event::Put(KeyEntry { key, revision, .. })
+                | Event::Delete { key, revision }
+                | Event::Expired { key, revision },
+            ) => {
+                for (_, alert) in self.tickets.borrow().range((key.clone(), 0)..=(key, u64::MAX)) {
+                    alert.revision.update(|highest| highest.max(revision.0));
+                    alert.raised.notify_one();
+                }
+            }
+            // The listing between these two events omits a ticket that is deleted meanwhile.
+            Ok(Event::HistoryLost | Event::Synced) => self.alert_all(),
+            Ok(_) => {}
+            Err(error) => {
+                self.log_trouble("the watch of the tickets fails", &error);
+                self.alert_all();
+            }
+        }
+    }
+
+    fn alert_all(&self) {
+        self.tickets.borrow().values().for_each(|alert| alert.raised.notify_one());
+    }
+}
