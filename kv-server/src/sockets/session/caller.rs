@@ -1,0 +1,184 @@
+//! A socket that has shown a ticket, as its calls see it.
+//!
+//! Invariant: a call gets its keys and topics only from the methods here, which check the ticket's rights, or it calls
+//! [`Caller::require_all`].
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::HashMap,
+    rc::Rc,
+};
+
+use bytes::Bytes;
+use kv_client::{ErrorKind, Keys, ticket::Rights, topics::Topic};
+use kv_core::{
+    range::{KeyRange, successor},
+    topic::Name,
+};
+use serde_json::Value;
+use tokio::sync::{Notify, Semaphore};
+use tokio_websockets::Message;
+
+use super::{outbox::Outbox, publish::Queues};
+use crate::sockets::{
+    hub::{
+        Admitted, Hub,
+        account::{Account, Charge},
+        socket::Socket,
+        users::User,
+    },
+    protocol::{
+        Id,
+        failure::{Failure, Result, quoted},
+        params::Params,
+    },
+};
+
+const BACKEND_REQUEST_BYTES: usize = 4 * 1024 * 1024;
+
+/// The limits of one socket.
+pub(super) struct Allowance {
+    pub(super) request_bytes: usize,
+    pub(super) open_calls: usize,
+    pub(super) streams: usize,
+    /// The large batches that the socket may read and hold for itself.
+    pub(super) batches: usize,
+}
+
+pub(super) struct Caller {
+    pub(super) hub: Rc<Hub>,
+    pub(super) socket: Rc<Socket>,
+    pub(super) rights: Rights,
+    /// The user's limits, and this socket's place among the user's. A ticket with `all` has neither.
+    user: Option<(Rc<User>, Charge)>,
+    pub(super) allowance: Allowance,
+    pub(super) outbox: Outbox,
+
+    pub(super) open_calls: Rc<Account>,
+    /// Each stream, with the signal that cancels it.
+    pub(super) streams: RefCell<HashMap<Id, Rc<Notify>>>,
+    pub(super) publishes: Queues,
+    pub(super) catch_up_turns: Semaphore,
+    pub(super) batch_memory: Rc<Account>,
+    /// Whether a drain has stopped taking the socket's calls.
+    pub(super) is_drained: Cell<bool>,
+}
+
+impl Caller {
+    /// Fails if the ticket's user is at a limit.
+    pub(super) fn new(Admitted { hub, socket }: &Admitted, rights: Rights) -> Result<Self> {
+        let user = if rights.all { None } else { Some(hub.admit_user(&rights.user)?) };
+        let allowance = if rights.all {
+            Allowance { request_bytes: BACKEND_REQUEST_BYTES, open_calls: 1_024, streams: 1_024, batches: 16 }
+        } else {
+            Allowance { request_bytes: hub.limits.request_bytes, open_calls: 64, streams: 64, batches: 1 }
+        };
+
+        Ok(Self {
+            hub: hub.clone(),
+            socket: socket.clone(),
+            rights,
+            user,
+            outbox: Outbox::new(socket.memory.charge(0)),
+            open_calls: Rc::default(),
+            streams: RefCell::default(),
+            publishes: Queues::default(),
+            catch_up_turns: Semaphore::new(allowance.batches),
+            batch_memory: socket.memory.child(),
+            is_drained: Cell::new(false),
+            allowance,
+        })
+    }
+
+    pub(super) fn user(&self) -> Option<&User> {
+        self.user.as_ref().map(|(user, _)| &**user)
+    }
+
+    pub(super) fn answer(&self, id: &Id, result: Result<Value>) {
+        let result = result.map_err(|failure| self.redact(failure));
+        let mut text = id.answer(&result);
+        text.shrink_to_fit();
+        match &result {
+            Ok(_) => self.user().into_iter().for_each(|user| user.read_bytes.spend(text.len())),
+            Err(Failure { kind: ErrorKind::Denied | ErrorKind::Overloaded, message, .. }) => {
+                self.hub.log_refusal(self.socket.address, &self.rights.user, message);
+            }
+            Err(_) => {}
+        }
+        self.outbox.push(Message::text(text));
+    }
+
+    /// The cluster's errors name nodes, addresses and the server's own user. Only backends and the log get their text.
+    pub(super) fn redact(&self, mut failure: Failure) -> Failure {
+        if self.rights.all || !failure.is_of_cluster {
+            return failure;
+        }
+        let cause = match failure.kind {
+            ErrorKind::Invalid
+            | ErrorKind::Conflict
+            | ErrorKind::NotFound
+            | ErrorKind::Full
+            | ErrorKind::HistoryLost => {
+                return failure;
+            }
+            ErrorKind::Denied => "the cluster does not allow this to the socket server itself; tell its operator",
+            ErrorKind::DiskFull => "the cluster has no disk space for this; try again later",
+            ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Timeout => "the cluster can't serve this now",
+            _ => "the cluster has failed to serve this; the socket server's log says why",
+        };
+        self.hub.log_trouble("the cluster has failed a call", &failure.message);
+        failure.message = cause.to_owned();
+        failure
+    }
+
+    pub(super) fn require_all(&self, action: &str) -> Result<()> {
+        if self.rights.all {
+            return Ok(());
+        }
+        Err(Failure::denied(format!("only a ticket with `all` may {action}; leave that to a backend")))
+    }
+
+    pub(super) fn readable_key(&self, key: Bytes) -> Result<Bytes> {
+        let range = KeyRange { from: key.clone(), to: Some(successor(&key)) };
+        if self.rights.may_read(&range) { Ok(key) } else { Err(lacks("read", &key)) }
+    }
+
+    /// Reads `prefix`, `from` and `to`.
+    pub(super) fn readable_range(&self, params: &mut Params) -> Result<Keys> {
+        let prefix = params.bytes("prefix")?.unwrap_or_default();
+        let bounds = KeyRange { from: params.bytes("from")?.unwrap_or_default(), to: params.bytes("to")? };
+        let range = KeyRange::prefix(&prefix).and(bounds);
+        if !self.rights.may_read(&range) {
+            return Err(Failure::denied("the range is not within one prefix of the ticket's right `read`; narrow it"));
+        }
+        Ok(range.to.into_iter().fold(Keys::all().from(range.from), Keys::to))
+    }
+
+    pub(super) fn writable_key(&self, params: &mut Params) -> Result<Bytes> {
+        let key = params.required_bytes("key")?;
+        if self.rights.may_write(&key) { Ok(key) } else { Err(lacks("write", &key)) }
+    }
+
+    pub(super) fn readable_topic(&self, params: &mut Params) -> Result<Topic> {
+        self.topic(params, "subscribe", Rights::may_subscribe)
+    }
+
+    pub(super) fn writable_topic(&self, params: &mut Params) -> Result<Topic> {
+        self.topic(params, "publish", Rights::may_publish)
+    }
+
+    pub(super) fn managed_topic(&self, params: &mut Params) -> Result<Topic> {
+        self.require_all("manage topics")?;
+        self.writable_topic(params)
+    }
+
+    fn topic(&self, params: &mut Params, right: &str, allows: fn(&Rights, &str) -> bool) -> Result<Topic> {
+        let name = params.required_text("topic")?;
+        Name::new(Bytes::from(name.clone())).map_err(kv_client::Error::from)?;
+        if allows(&self.rights, &name) { Ok(self.hub.topic(&name)) } else { Err(lacks(right, name.as_bytes())) }
+    }
+}
+
+fn lacks(right: &str, subject: &[u8]) -> Failure {
+    Failure::denied(format!("the ticket lacks the right `{right}` for {}; get one that has it", quoted(subject)))
+}

@@ -1,0 +1,102 @@
+//! Admits a call, and hands it to its method.
+//!
+//! Invariant: a method only reads its parameters, checks rights and returns a future. So a call that is refused here,
+//! even for its last parameter, has had no effect.
+
+use std::{rc::Rc, time::Duration};
+
+use futures_util::future::LocalBoxFuture;
+use kv_client::{DEADLINE_DEFAULT, ErrorKind, Outcome, text};
+use serde_json::Value;
+
+use super::{Job, caller::Caller, keys, publish, streams, topics, transact};
+use crate::sockets::protocol::{
+    self, Id, Request,
+    failure::{Failure, METHOD_NOT_FOUND, Result, quoted},
+};
+
+pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
+/// The memory of an open call, beside that of its request.
+const CALL_BYTES: usize = 4 * 1024;
+
+/// A call that has not begun.
+pub(super) type Call = LocalBoxFuture<'static, Result<Value>>;
+
+/// Answers a request at once, or returns the job that will.
+pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Job> {
+    caller.hub.calls.update(|count| count + 1);
+    let (id, request) = protocol::read(text);
+    let result = match request {
+        // A cancel frees resources, so no limit refuses it.
+        Ok(request) if request.method == "cancel" => streams::cancel(caller, request.params),
+        Ok(request) => match prepare(caller, &id, request, text.len()) {
+            Ok(job) => return Some(job),
+            Err(failure) => Err(failure),
+        },
+        Err(failure) => Err(failure),
+    };
+    caller.answer(&id, result);
+    None
+}
+
+fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<Job> {
+    admit(caller, bytes)?;
+    let timeout = params.parsed("timeout", text::duration)?.unwrap_or(DEADLINE_DEFAULT);
+    if timeout.is_zero() || timeout > TIMEOUT_MAX {
+        return Err(Failure::invalid("`timeout` must be above 0, and at most 60s"));
+    }
+
+    let read_call = match method.as_str() {
+        "get" => keys::get,
+        "put" => keys::put,
+        "delete" => keys::delete,
+        "increment" => keys::increment,
+        "renew" => keys::renew,
+        "scan" => keys::scan,
+        "transact" => transact::transact,
+        "create_topic" => topics::create,
+        "describe_topic" => topics::describe,
+        "delete_topic" => topics::delete,
+        "history" => topics::history,
+        "publish" => publish::publish,
+        "watch" => return streams::open(caller, id, params, timeout, keys::watch),
+        "subscribe" => return streams::open(caller, id, params, timeout, topics::subscribe),
+        "hello" => return Err(Failure::invalid("the socket has a ticket already; open another for a new ticket")),
+        _ => {
+            let message = format!("there is no method {}", quoted(method.as_bytes()));
+            return Err(Failure::invalid(message).with_code(METHOD_NOT_FOUND));
+        }
+    };
+    let call = read_call(caller, &mut params, timeout)?;
+    params.finish()?;
+
+    let limit = caller.allowance.open_calls;
+    if caller.open_calls.used() >= limit {
+        return Err(Failure::overloaded(format!("the socket has {limit} open calls; wait for their answers")));
+    }
+
+    let charges = [caller.open_calls.charge(1), caller.socket.memory.charge(CALL_BYTES + bytes)];
+    let caller = caller.clone();
+    let id = id.clone();
+    Ok(Box::pin(async move {
+        caller.answer(&id, call.await);
+        drop(charges);
+    }))
+}
+
+fn admit(caller: &Caller, bytes: usize) -> Result<()> {
+    if caller.is_drained.get() {
+        return Err(Failure::new(ErrorKind::Unavailable, "the server is draining; connect to another"));
+    }
+    if caller.hub.is_memory_full() {
+        return Err(Failure::overloaded("the server is at its limit of memory; try again"));
+    }
+    caller.user().map_or(Ok(()), |user| user.admit_call(bytes))
+}
+
+/// Limits the time of a call of several steps. `outcome` is that of a call that is cut off.
+pub(super) fn within(timeout: Duration, outcome: Outcome, call: Call) -> Call {
+    Box::pin(async move {
+        tokio::time::timeout(timeout, call).await.unwrap_or_else(|_| Err(Failure::timeout().with_outcome(outcome)))
+    })
+}

@@ -1,0 +1,172 @@
+//! The frames of one WebSocket. The library answers pings and closes, and this module bounds what it buffers.
+//!
+//! The library queues a pong for each ping that it reads. So a caller must flush before it reads on.
+
+use std::{
+    future::poll_fn,
+    io::{self, IoSlice},
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{SinkExt, StreamExt};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
+    time::timeout,
+};
+use tokio_websockets::{CloseCode, Error, Message, ServerBuilder, WebSocketStream};
+
+use crate::sockets::hub::socket::Ending;
+
+/// The size of the library's read buffer until a long message enlarges it.
+const READ_BUFFER_BYTES: usize = 8 * 1024;
+/// The header of a client's control frame.
+const CONTROL_HEADER_BYTES: usize = 6;
+/// A message in fragments of one byte takes seven times its size. Only empty fragments make it take more.
+const FRAGMENTED_FACTOR: usize = 8;
+/// A closing socket waits so long for its client, and discards up to so many bytes.
+const LINGER: Duration = Duration::from_secs(2);
+const LINGER_BYTES: u64 = 8 * 1024 * 1024;
+
+/// A connection after its upgrade, with or without TLS.
+pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
+
+/// A WebSocket.
+pub(crate) struct Connection(WebSocketStream<Meter>);
+
+impl Connection {
+    pub(crate) fn new(io: Box<dyn Io>, message_bytes_max: usize) -> Self {
+        let meter = Meter { io, read_bytes: 0, partial_bytes: 0, partial_bytes_peak: 0, partial_bytes_max: 0 };
+        let mut connection = Self(ServerBuilder::new().serve(meter));
+        connection.limit_messages(message_bytes_max);
+        connection
+    }
+
+    pub(super) fn limit_messages(&mut self, bytes_max: usize) {
+        self.0.limits_mut().set_max_payload_len(Some(bytes_max));
+        self.0.get_mut().partial_bytes_max = bytes_max.saturating_mul(FRAGMENTED_FACTOR);
+    }
+
+    /// The next text, binary message, ping or pong.
+    pub(super) fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<Result<Message, Ending>> {
+        let message = match ready!(self.0.poll_next_unpin(context)) {
+            Some(Ok(message)) if !message.is_close() => message,
+            Some(Err(Error::PayloadTooLong { .. })) => {
+                return Poll::Ready(Err(Ending::ByServer(CloseCode::MESSAGE_TOO_BIG, "the request is too long")));
+            }
+            _ => return Poll::Ready(Err(Ending::ByClient)),
+        };
+
+        // Pings and pongs may come between the fragments of a message.
+        let meter = self.0.get_mut();
+        meter.partial_bytes = if message.is_ping() || message.is_pong() {
+            meter.partial_bytes.saturating_sub(CONTROL_HEADER_BYTES + message.as_payload().len())
+        } else {
+            0
+        };
+        Poll::Ready(Ok(message))
+    }
+
+    /// Flushes, and then waits for the next text, binary message, ping or pong.
+    pub(crate) async fn receive(&mut self) -> Result<Message, Ending> {
+        poll_fn(|context| {
+            ready!(self.poll_flush(context))?;
+            self.poll_receive(context)
+        })
+        .await
+    }
+
+    /// Queues a message, unless the socket is closing.
+    pub(crate) fn send(&mut self, message: Message) {
+        _ = self.0.start_send_unpin(message);
+    }
+
+    pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Ending>> {
+        self.0.poll_flush_unpin(context).map_err(|_| Ending::ByClient)
+    }
+
+    /// The bytes that have arrived since the last call.
+    pub(super) fn take_read_bytes(&mut self) -> usize {
+        std::mem::take(&mut self.0.get_mut().read_bytes)
+    }
+
+    /// The bytes by which long messages have enlarged the read buffer, which never shrinks.
+    pub(super) fn grown_bytes(&self) -> usize {
+        self.0.get_ref().partial_bytes_peak.saturating_sub(READ_BUFFER_BYTES)
+    }
+
+    /// Sends the queued messages, and closes the socket.
+    pub(crate) async fn close(mut self, ending: Ending) {
+        if let Ending::ByServer(code, reason) = ending {
+            self.send(Message::close(Some(code), reason));
+        }
+
+        let closing = async {
+            self.0.flush().await.ok()?;
+            let mut io = self.0.into_inner().io;
+            io.shutdown().await.ok()?;
+            // Unread bytes would make the kernel reset the connection, and the client could miss the last frames.
+            tokio::io::copy(&mut io.take(LINGER_BYTES), &mut tokio::io::sink()).await.ok()
+        };
+        _ = timeout(LINGER, closing).await;
+    }
+}
+
+/// Counts the bytes that the library reads. The library says nothing about a message before it is whole.
+struct Meter {
+    io: Box<dyn Io>,
+    read_bytes: usize,
+    /// The bytes since the last whole message.
+    partial_bytes: usize,
+    partial_bytes_peak: usize,
+    partial_bytes_max: usize,
+}
+
+impl AsyncRead for Meter {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if self.partial_bytes > self.partial_bytes_max {
+            return Poll::Ready(Err(io::ErrorKind::InvalidData.into()));
+        }
+
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.io).poll_read(context, buffer))?;
+        let bytes = buffer.filled().len() - before;
+        self.read_bytes += bytes;
+        self.partial_bytes += bytes;
+        self.partial_bytes_peak = self.partial_bytes_peak.max(self.partial_bytes);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Meter {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,207 @@
+//! Serves one socket. One task reads its requests, runs its calls and streams, and writes their frames.
+//!
+//! Invariant: a blocked socket is not read. So its calls, answers and pongs can't pile up.
+
+mod caller;
+mod calls;
+pub(super) mod connection;
+mod hello;
+mod keys;
+mod outbox;
+mod publish;
+mod room;
+mod streams;
+mod topics;
+mod transact;
+
+use std::{
+    future::poll_fn,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::LocalBoxFuture, stream::FuturesUnordered};
+use tokio::time::{Instant, Sleep, sleep};
+use tokio_websockets::{CloseCode, Message};
+
+use self::{
+    caller::Caller,
+    connection::{Connection, Io},
+};
+use super::{
+    hub::{Admitted, account::Charge, socket::Ending, tickets::Ticket, users::Rate},
+    protocol::{BEAT, LEAVE},
+};
+
+const BEAT_PAUSE: Duration = Duration::from_secs(15);
+/// A socket is closed if the server has read no message from it for so long.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// The server takes a socket's calls for so long after `leave`.
+const LEAVE_MAX: Duration = Duration::from_secs(10);
+/// Other sockets get their turn after so many messages of one.
+const READS_AT_ONCE: usize = 16;
+/// Refusals and pongs cost time too. So the server reads at most so many times a user's rates from a socket.
+const INTAKE_FACTOR: usize = 10;
+
+const ONLY_TEXT: Ending = Ending::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
+
+/// A call, a stream or a timer of a socket.
+type Job = LocalBoxFuture<'static, ()>;
+
+/// Serves a socket from its upgrade to its end. The first and last steps are boxed, so that an idle socket stays small.
+pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
+    let mut connection = Connection::new(io, hello::BYTES_MAX);
+    let greeted = Box::pin(hello::greet(&admitted, &mut connection, has_origin)).await;
+    let ending = match greeted {
+        Ok((caller, ticket)) => {
+            let mut session = Session::new(caller, ticket);
+            let ending = poll_fn(|context| session.poll(&mut connection, context)).await;
+            log_ending(&admitted, ending);
+            session.caller.outbox.move_to(&mut connection);
+            ending
+        }
+        Err(ending) => ending,
+    };
+
+    // A stuck client would not read the closing frame, and the frames before it must free their memory now.
+    if admitted.socket.blocked_since.get().is_none_or(|since| since.elapsed() < Duration::from_secs(1)) {
+        Box::pin(connection.close(ending)).await;
+    }
+}
+
+fn log_ending(admitted: &Admitted, ending: Ending) {
+    if let Ending::ByServer(code, reason) = ending
+        && code != CloseCode::SERVICE_RESTART
+    {
+        log_refusal(admitted, reason);
+    }
+}
+
+fn log_refusal(Admitted { hub, socket }: &Admitted, reason: &str) {
+    hub.log_refusal(socket.address, socket.user.get().map_or("", String::as_str), reason);
+}
+
+struct Session {
+    caller: Rc<Caller>,
+    jobs: FuturesUnordered<Job>,
+    last_heard: Instant,
+    read_buffer: Charge,
+    message_intake: Rate,
+    byte_intake: Rate,
+    /// Holds reading back while the socket is beyond these two rates.
+    intake_pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl Session {
+    fn new(caller: Rc<Caller>, ticket: Ticket) -> Self {
+        let jobs = FuturesUnordered::<Job>::new();
+        let holder = caller.clone();
+        jobs.push(Box::pin(async move { ticket.guard(&holder.socket, &holder.rights).await }));
+        jobs.push(Box::pin(beat(caller.clone())));
+        jobs.push(Box::pin(leave(caller.clone())));
+
+        let limits = &caller.hub.limits;
+        Self {
+            jobs,
+            last_heard: Instant::now(),
+            read_buffer: caller.socket.memory.charge(0),
+            message_intake: Rate::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR)),
+            byte_intake: Rate::new(limits.user_bytes_per_sec.saturating_mul(INTAKE_FACTOR)),
+            intake_pause: None,
+            caller,
+        }
+    }
+
+    fn poll(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<Ending> {
+        if let Poll::Ready(ending) = self.caller.socket.poll_ending(context) {
+            return Poll::Ready(ending);
+        }
+        // This check comes before reading. A server that was frozen must not run a publish that its client has resent
+        // elsewhere so long ago that the topic has forgotten the id.
+        let now = Instant::now();
+        if now - self.last_heard >= SILENCE_MAX {
+            return Poll::Ready(Ending::ByServer(
+                CloseCode::GOING_AWAY,
+                "the socket was silent or blocked for a minute",
+            ));
+        }
+
+        if self.caller.socket.is_readable(now) {
+            if let Poll::Ready(ending) = self.poll_requests(connection, context) {
+                return Poll::Ready(ending);
+            }
+            self.read_buffer.set(connection.grown_bytes());
+        }
+
+        while self.jobs.poll_next_unpin(context) == Poll::Ready(Some(())) {}
+        self.poll_frames(connection, context)
+    }
+
+    /// Reads requests, and starts their calls.
+    fn poll_requests(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<Ending> {
+        for _ in 0..READS_AT_ONCE {
+            if let Some(pause) = &mut self.intake_pause {
+                ready!(pause.as_mut().poll(context));
+                self.intake_pause = None;
+            }
+
+            match ready!(connection.poll_receive(context)) {
+                Ok(message) if message.is_text() => self.jobs.extend(calls::start(&self.caller, message.as_payload())),
+                Ok(message) if message.is_binary() => return Poll::Ready(ONLY_TEXT),
+                Ok(_) => {}
+                Err(ending) => return Poll::Ready(ending),
+            }
+            self.last_heard = Instant::now();
+
+            let bytes = connection.take_read_bytes();
+            if !self.caller.rights.all {
+                self.message_intake.spend(1);
+                self.byte_intake.spend(bytes);
+                let pause = self.message_intake.pause().max(self.byte_intake.pause());
+                self.intake_pause = pause.map(|pause| Box::pin(sleep(pause)));
+            }
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Writes the frames that the jobs have made.
+    fn poll_frames(&self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<Ending> {
+        let caller = &self.caller;
+        let blocked_since = &caller.socket.blocked_since;
+        caller.outbox.move_to(connection);
+        match connection.poll_flush(context) {
+            Poll::Ready(Err(ending)) => return Poll::Ready(ending),
+            Poll::Ready(Ok(())) => {
+                caller.outbox.flushed();
+                if blocked_since.take().is_some() {
+                    context.waker().wake_by_ref();
+                }
+            }
+            Poll::Pending => blocked_since.update(|since| since.or_else(|| Some(Instant::now()))),
+        }
+
+        if caller.is_drained.get() && caller.open_calls.used() == 0 && blocked_since.get().is_none() {
+            return Poll::Ready(Ending::ByServer(CloseCode::SERVICE_RESTART, "the server stops; connect to another"));
+        }
+        Poll::Pending
+    }
+}
+
+/// Each beat also wakes the session, which then looks whether the socket is silent.
+async fn beat(caller: Rc<Caller>) {
+    loop {
+        sleep(BEAT_PAUSE).await;
+        caller.outbox.push(Message::ping(""));
+        caller.outbox.push(Message::text(BEAT));
+    }
+}
+
+async fn leave(caller: Rc<Caller>) {
+    caller.hub.time_to_leave().await;
+    caller.outbox.push(Message::text(LEAVE));
+    sleep(LEAVE_MAX).await;
+    caller.is_drained.set(true);
+}

@@ -1,0 +1,262 @@
+//! Opens and cancels subscriptions and watches, and sends the events that a socket reads by itself.
+//!
+//! Invariant: a stream's events follow the answer that opens it, and none follows the answer that cancels it.
+
+use std::{
+    future::poll_fn,
+    rc::Rc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::LocalBoxFuture};
+use kv_client::{ErrorKind, Watching, topics::Subscriber};
+use serde_json::{Value, json};
+use tokio::{
+    select,
+    sync::{Notify, SemaphorePermit},
+    time::{sleep, timeout},
+};
+use tokio_websockets::Message;
+
+use super::{Job, caller::Caller};
+use crate::sockets::{
+    hub::{account::Charge, users::User},
+    protocol::{
+        Id, events,
+        failure::{Failure, Result},
+        object::Object,
+        params::Params,
+    },
+};
+
+/// A batch ends with the event that reaches so many bytes.
+pub(super) const BATCH_BYTES: usize = 2 * 1024 * 1024;
+/// An event counts as at least so many bytes for its user's rate, because each costs the nodes a read.
+const EVENT_BYTES_MIN: usize = 512;
+/// A stream that may not read looks again after about this time.
+const ALLOWANCE_PAUSE: Duration = Duration::from_millis(100);
+/// The pause of a stream after a temporary error.
+const TROUBLE_PAUSE: Duration = Duration::from_secs(1);
+
+/// The start of a stream.
+pub(super) type Opening = LocalBoxFuture<'static, Result<Opened>>;
+
+pub(super) struct Opened {
+    pub(super) answer: Object,
+    /// Sends the events, and returns the error that ends them.
+    pub(super) events: LocalBoxFuture<'static, Failure>,
+}
+
+/// Admits the stream that a method opens.
+pub(super) fn open(
+    caller: &Rc<Caller>,
+    id: &Id,
+    mut params: Params,
+    time: Duration,
+    method: fn(Stream, &mut Params, Duration) -> Result<Opening>,
+) -> Result<Job> {
+    let stream = Stream { caller: caller.clone(), id: id.clone() };
+    let opening = method(stream.clone(), &mut params, time)?;
+    params.finish()?;
+
+    let mut streams = caller.streams.borrow_mut();
+    if streams.contains_key(id) {
+        return Err(Failure::invalid("an open stream has this id; give each call a new one"));
+    }
+    if streams.len() >= caller.allowance.streams {
+        return Err(Failure::overloaded(format!("the socket has {} streams; cancel one", streams.len())));
+    }
+
+    let cancelled = Rc::new(Notify::new());
+    streams.insert(id.clone(), cancelled.clone());
+    let opening = Box::pin(async move { timeout(time, opening).await.unwrap_or_else(|_| Err(Failure::timeout())) });
+    Ok(Box::pin(stream.run(opening, cancelled)))
+}
+
+pub(super) fn cancel(caller: &Caller, mut params: Params) -> Result<Value> {
+    let id = params.id("stream")?;
+    params.finish()?;
+    if let Some(cancelled) = caller.streams.borrow_mut().remove(&id) {
+        cancelled.notify_one();
+    }
+    Ok(json!({}))
+}
+
+/// A subscription or a watch of a socket.
+#[derive(Clone)]
+pub(super) struct Stream {
+    pub(super) caller: Rc<Caller>,
+    pub(super) id: Id,
+}
+
+impl Stream {
+    async fn run(self, opening: Opening, cancelled: Rc<Notify>) {
+        let Self { caller, id } = &self;
+        let _counted = caller.hub.streams.charge(1);
+        let mut is_answered = false;
+        let sending = async {
+            match opening.await {
+                Ok(opened) => {
+                    caller.answer(id, Ok(opened.answer.into()));
+                    is_answered = true;
+                    opened.events.await
+                }
+                Err(failure) => failure,
+            }
+        };
+
+        let failure = select! {
+            biased;
+            () = cancelled.notified() => None,
+            failure = sending => Some(failure),
+        };
+
+        // A cancel has freed the id already, and a new stream may have it by now.
+        if failure.is_some() {
+            caller.streams.borrow_mut().remove(id);
+        }
+        if !is_answered {
+            caller.answer(id, Err(failure.unwrap_or_else(|| Failure::invalid("the stream was cancelled"))));
+        } else if let Some(failure) = failure {
+            caller.outbox.push(Message::text(self.notification(&[events::failed(&caller.redact(failure))]).0));
+        }
+    }
+
+    /// Sends all events of a source that no other socket shares.
+    pub(super) async fn forward(self, mut source: Source, _place: Charge) -> Failure {
+        loop {
+            self.wait_for_allowance().await;
+
+            // Other streams may use the allowance up while this one waits for an event.
+            let reading = poll_fn(|context| match self.may_read() {
+                true => self.poll_batch(&mut source, context).map(Some),
+                false => Poll::Ready(None),
+            });
+            if let Some(batch) = reading.await
+                && let Err(failure) = self.send_batch(batch).await
+            {
+                return failure;
+            }
+        }
+    }
+
+    /// Whether the server's memory, the socket's unsent batches and the user's rate allow another batch.
+    fn may_read(&self) -> bool {
+        let caller = &self.caller;
+        let has_room = caller.batch_memory.used() < caller.allowance.batches * BATCH_BYTES / 2;
+        has_room && !caller.hub.is_memory_full() && caller.user().is_none_or(User::may_stream)
+    }
+
+    pub(super) async fn wait_for_allowance(&self) {
+        while !self.may_read() {
+            sleep(ALLOWANCE_PAUSE.mul_f64(0.5 + fastrand::f64())).await;
+        }
+    }
+
+    /// Takes all events that have come, because the budget can't count those within the source.
+    pub(super) fn poll_batch(&self, source: &mut Source, context: &mut Context<'_>) -> Poll<Batch> {
+        let mut batch = Batch { events: Vec::new(), bytes: self.caller.batch_memory.charge(0), interruption: None };
+        while batch.interruption.is_none() && batch.bytes.amount() < BATCH_BYTES {
+            match source.poll_event(context) {
+                Poll::Ready(Ok(event)) => {
+                    batch.bytes.add(event.len().max(EVENT_BYTES_MIN));
+                    batch.events.push(event);
+                }
+                Poll::Ready(Err(interruption)) => batch.interruption = Some(interruption),
+                Poll::Pending if batch.events.is_empty() => return Poll::Pending,
+                Poll::Pending => break,
+            }
+        }
+
+        if let Some(user) = self.caller.user() {
+            user.read_bytes.spend(batch.bytes.amount());
+        }
+        Poll::Ready(batch)
+    }
+
+    /// Sends a batch. Fails if the batch ends the stream.
+    pub(super) async fn send_batch(&self, batch: Batch) -> Result<()> {
+        let mut unsent = &batch.events[..];
+        while !unsent.is_empty() {
+            let turn = self.caller.outbox.turn().await;
+            let (notification, count) = self.notification(unsent);
+            self.send(turn, notification, count);
+            unsent = &unsent[count..];
+        }
+
+        match batch.interruption {
+            Some(interruption) => self.interrupt(interruption).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Reports a temporary error and pauses, or fails with a final one.
+    pub(super) async fn interrupt(&self, interruption: Interruption) -> Result<()> {
+        match interruption {
+            Interruption::Trouble(failure) => self.report(failure).await,
+            Interruption::End(failure) => return Err(failure),
+        }
+        sleep(TROUBLE_PAUSE).await;
+        Ok(())
+    }
+
+    /// Tells the client of a temporary error.
+    pub(super) async fn report(&self, failure: Failure) {
+        let turn = self.caller.outbox.turn().await;
+        let (notification, count) = self.notification(&[events::trouble(&self.caller.redact(failure))]);
+        self.send(turn, notification, count);
+    }
+
+    pub(super) fn send(&self, turn: SemaphorePermit<'_>, notification: String, events: usize) {
+        self.caller.hub.events.update(|count| count + events as u64);
+        self.caller.outbox.push_events(turn, notification);
+    }
+
+    fn notification(&self, events: &[Box<str>]) -> (String, usize) {
+        events::pack(&self.id, events.iter().map(|event| &**event))
+    }
+}
+
+/// Events that one socket has read, and the error behind them.
+pub(super) struct Batch {
+    events: Vec<Box<str>>,
+    bytes: Charge,
+    interruption: Option<Interruption>,
+}
+
+/// An error of a source.
+pub(super) enum Interruption {
+    /// The source goes on.
+    Trouble(Failure),
+    End(Failure),
+}
+
+impl From<kv_client::Error> for Interruption {
+    fn from(error: kv_client::Error) -> Self {
+        if error.may_pass() { Self::Trouble(error.into()) } else { Self::End(error.into()) }
+    }
+}
+
+/// A reader of the cluster.
+pub(super) enum Source {
+    Topic(Subscriber),
+    Watch { watching: Box<Watching>, keys_only: bool },
+}
+
+impl Source {
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<std::result::Result<Box<str>, Interruption>> {
+        let event = match self {
+            Self::Topic(subscriber) => {
+                let received = ready!(subscriber.poll_next_unpin(context)).transpose()?;
+                received.map(|received| events::of_topic(&received, subscriber.position()))
+            }
+            Self::Watch { watching, keys_only } => {
+                let event = ready!(watching.poll_next_unpin(context)).transpose()?;
+                event.map(|event| events::of_watch(&event, &watching.token(), *keys_only))
+            }
+        };
+        let ended = || Interruption::End(Failure::new(ErrorKind::Unavailable, "the stream has ended; open it again"));
+        Poll::Ready(event.ok_or_else(ended))
+    }
+}
