@@ -1,0 +1,41 @@
+/** A key or a value. Text is stored as UTF-8. */
+export type Bytes = string | Uint8Array;
+
+const encoder = new TextEncoder();
+// Despite its name, this option keeps a byte order mark in the text.
+const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+/** Engines limit the number of a function's arguments. */
+const CHUNK_BYTES = 8192;
+
+export function toBytes(data: Bytes): Uint8Array {
+  return typeof data === "string" ? encoder.encode(data) : data;
+}
+
+export function toText(data: Bytes): string {
+  return typeof data === "string" ? data : decoder.decode(data);
+}
+
+export function toBase64(bytes: Uint8Array): string {
+  let binary = "";
+  for (let start = 0; start < bytes.length; start += CHUNK_BYTES) {
+    binary += String.fromCharCode(...bytes.subarray(start, start + CHUNK_BYTES));
+  }
+  return btoa(binary);
+}
+
+export function fromBase64(text: string): Uint8Array {
+  const binary = atob(text);
+  return new Uint8Array(binary.length).map((_, index) => binary.charCodeAt(index));
+}
+
+function toHex(bytes: Uint8Array): string {
+  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+export function randomHex(bytes: number): string {
+  return toHex(crypto.getRandomValues(new Uint8Array(bytes)));
+}
+
+export async function sha256Hex(text: string): Promise<string> {
+  return toHex(new Uint8Array(await crypto.subtle.digest("SHA-256", encoder.encode(text))));
+}

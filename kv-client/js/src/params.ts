@@ -1,0 +1,128 @@
+// Checks arguments, and turns them into the parameters of a call. Callers in plain JavaScript have no compiler, so a
+// misspelt option or a missing condition must throw here.
+
+import { toBase64 } from "./bytes.js";
+
+export type Params = Record<string, unknown>;
+/** Checks an argument, and returns its form on the wire. */
+export type Rule = (value: unknown, name: string) => unknown;
+export type Rules = Record<string, Rule>;
+
+const LONGEST_TIMEOUT_MS = 60_000;
+
+export function check(holds: boolean, name: string, expected: string): asserts holds {
+  if (!holds) throw new TypeError(`${name} must be ${expected}`);
+}
+
+/** Applies a rule to each property that is present, even if its value is `undefined`. */
+export function encode(given: unknown, rules: Rules, name = "the options"): Params {
+  const tag = Object.prototype.toString.call(given);
+  check(tag === "[object Object]", name, "a plain object");
+
+  for (const option of Object.keys(given as Params)) {
+    if (!Object.hasOwn(rules, option)) {
+      throw new TypeError(`"${option}" is unknown in ${name}; use ${Object.keys(rules).join(", ")}`);
+    }
+  }
+
+  const params: Params = {};
+  for (const [option, rule] of Object.entries(rules)) {
+    if (!(option in (given as Params))) continue;
+
+    const value = rule((given as Params)[option], option);
+    const parameter = option.replace(/[A-Z]/g, (capital) => `_${capital.toLowerCase()}`);
+    if (isBinary(value)) params[`${parameter}64`] = toBase64(value);
+    else if (value !== undefined) params[parameter] = value;
+  }
+  return params;
+}
+
+/** Lets `undefined` stand for an absent option. Conditions never use this. */
+export function optional(rules: Rules): Rules {
+  const lenient: Rules = {};
+  for (const [option, rule] of Object.entries(rules)) {
+    lenient[option] = (value, name) => (value === undefined ? undefined : rule(value, name));
+  }
+  return lenient;
+}
+
+/** Unlike `instanceof`, this recognizes the arrays of other frames and of test sandboxes. */
+function isBinary(value: unknown): value is Uint8Array {
+  return Object.prototype.toString.call(value) === "[object Uint8Array]";
+}
+
+export function text(value: unknown, name: string): string {
+  check(typeof value === "string", name, "a string");
+  check(!/\p{Surrogate}/u.test(value), name, "free of lone surrogates, which UTF-8 can't hold; see toWellFormed()");
+  return value;
+}
+
+export const bytes: Rule = (value, name) => {
+  if (isBinary(value)) return value;
+
+  check(typeof value === "string", name, "a string or a Uint8Array");
+  return text(value, name);
+};
+
+export const flag: Rule = (value, name) => {
+  check(typeof value === "boolean", name, "true or false");
+  return value;
+};
+
+export const count: Rule = (value, name) => {
+  check(Number.isSafeInteger(value) && Number(value) >= 0, name, "a whole number, 0 or more");
+  return value;
+};
+
+export const integer: Rule = (value, name) => {
+  check(typeof value === "bigint" || Number.isSafeInteger(value), name, "a bigint or a safe integer");
+  return String(value);
+};
+
+/** A number, or a text such as `64MiB` or `none`. */
+export const quantity: Rule = (value, name) => (typeof value === "string" ? text(value, name) : integer(value, name));
+
+export const duration: Rule = (value, name) => {
+  if (typeof value === "string") return text(value, name);
+
+  check(Number.isFinite(value) && Number(value) >= 0, name, 'milliseconds, or a text such as "30s"');
+  return `${Math.ceil(Number(value))}ms`;
+};
+
+export const callback: Rule = (value, name) => {
+  check(typeof value === "function", name, "a function");
+};
+
+export function listOf(rule: Rule): Rule {
+  return (value, name) => {
+    check(Array.isArray(value), name, "an array");
+    return Array.from(value, (item) => rule(item, `each item of ${name}`));
+  };
+}
+
+/** An object that has all of the required properties. */
+export function record(required: Rules, others: Rules = {}): Rule {
+  return (value, name) => {
+    const params = encode(value, { ...required, ...optional(others) }, name);
+    for (const property of Object.keys(required)) {
+      check(property in (value as Params), property, `given in ${name}`);
+    }
+    return params;
+  };
+}
+
+export const timeout: Rule = (value, name) => {
+  const fits = typeof value === "number" && value > 0 && value <= LONGEST_TIMEOUT_MS;
+  check(fits, name, `more than 0 and at most ${LONGEST_TIMEOUT_MS} milliseconds`);
+};
+
+const signal: Rule = (value, name) => {
+  check(typeof (value as AbortSignal | null)?.aborted === "boolean", name, "an AbortSignal");
+};
+
+const EVERY_CALL = optional({ timeout, signal });
+
+/** The parameters for a call's options. `timeout` and `signal` are checked, and left out. */
+export function encodeOptions(options: unknown, others: Rules = {}, conditions: Rules = {}): Params {
+  return encode(options, { ...conditions, ...optional(others), ...EVERY_CALL });
+}

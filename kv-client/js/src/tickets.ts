@@ -1,0 +1,40 @@
+// A ticket's rights are an ordinary value, whose key is derived from the ticket.
+
+import { sha256Hex, toBytes } from "./bytes.js";
+import type { Rights } from "./options.js";
+import { check, flag, listOf, type Rule, record, text } from "./params.js";
+
+const MOST_RIGHTS_BYTES = 8192;
+
+const user: Rule = (value, name) => {
+  const given = text(value, name);
+  check(/^\P{Cc}+$/u.test(given) && toBytes(given).length <= 128, name, "1 to 128 bytes without control characters");
+  return given;
+};
+
+const topics = listOf((value, name) => {
+  check(/^([\w.-]{1,128}\*?|\*)$/.test(text(value, name)), name, "a topic's name, or its beginning and a *");
+  return value;
+});
+
+const prefixes = listOf((value, name) => {
+  const prefix = text(value, name);
+  const overlaps = ["topics/", "tickets/"].some((own) => own.startsWith(prefix) || prefix.startsWith(own));
+  check(!overlaps, name, "a prefix that overlaps neither topics/ nor tickets/");
+  return prefix;
+});
+
+const RIGHTS = record({ user }, { all: flag, subscribe: topics, publish: topics, read: prefixes, write: prefixes });
+
+export async function ticketKey(ticket: string): Promise<string> {
+  return `tickets/${await sha256Hex(text(ticket, "the ticket"))}`;
+}
+
+/** The server checks the rights too, but would tell the ticket's holder, who can't mend them. */
+export function ticketValue(rights: Rights): string {
+  const value = JSON.stringify(RIGHTS(rights, "the rights"));
+  const isNarrow = [rights.subscribe, rights.publish, rights.read, rights.write].some((list) => list?.length);
+  check(!(rights.all && isNarrow), "all", "the only right");
+  check(toBytes(value).length <= MOST_RIGHTS_BYTES, "the rights", `at most ${MOST_RIGHTS_BYTES} bytes of JSON`);
+  return value;
+}
