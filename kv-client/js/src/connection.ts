@@ -1,0 +1,222 @@
+// Keeps one socket open and authenticated. An attempt fetches a ticket, opens a socket to the next server, and says
+// hello. The ticket comes first, because a server waits only briefly for it.
+//
+// The client sends no heartbeats, since browsers slow down the timers of hidden pages. It only listens to the server's.
+
+import { KvError } from "./errors.js";
+import type { ConnectOptions, Status } from "./options.js";
+import { readError } from "./results.js";
+import { backoffMs, stopwatch, type Timer } from "./time.js";
+import type * as wire from "./wire.js";
+
+/** The time for fetching a ticket, and again for reaching a server with it. */
+const ATTEMPT_MS = 10_000;
+const SILENCE_MS = 40_000;
+/** A connection that ends sooner counts as a failed attempt, so that the pauses keep growing. */
+const STABLE_MS = 2_000;
+const HELLO_ID = 0;
+
+export interface Listener {
+  connected(): void;
+  received(frame: wire.Frame, size: number): void;
+  disconnected(cause: KvError): void;
+  closed(cause: KvError): void;
+}
+
+export function requestText(id: number, method: string, params: object): string {
+  return JSON.stringify({ jsonrpc: "2.0", id, method, params });
+}
+
+export class Connection {
+  status: Status;
+  /** The server's greeting, while there is a connection. */
+  hello: wire.Hello | undefined;
+  /** The reason for the client's end, once it has ended. */
+  ended: KvError | undefined;
+  /** The reason why the last connection or attempt ended, until there is a new connection. */
+  outage: KvError | undefined;
+
+  readonly #urls: string[];
+  readonly #options: ConnectOptions;
+  readonly #listener: Listener;
+  #turn: number;
+  #failures = 0;
+  #attempt = new AbortController();
+  #socket: (WebSocket & { terminate?(): void }) | undefined;
+  #timer: Timer | undefined;
+  #overdue: Timer | undefined;
+  #silentMs = stopwatch();
+  #connectedMs = stopwatch();
+
+  constructor(urls: string[], options: ConnectOptions, listener: Listener) {
+    this.#urls = urls;
+    this.#options = options;
+    this.#listener = listener;
+    this.#turn = Math.floor(Math.random() * urls.length);
+    this.status = { state: "connecting", url: this.#url };
+
+    // The application's callbacks may refer to the client, so they must not run before `connect` returns.
+    queueMicrotask(() => this.#connect());
+  }
+
+  get #url(): string {
+    return this.#urls[this.#turn % this.#urls.length] as string;
+  }
+
+  /** A socket that is closing discards requests, whose outcome would then be unknown for no reason. */
+  get isOpen(): boolean {
+    return this.hello !== undefined && this.#socket?.readyState === 1;
+  }
+
+  send(text: string): void {
+    if (this.isOpen) this.#socket?.send(text);
+  }
+
+  /** Leaves a frozen server sooner than its missing heartbeats would. An earlier expectation stays as it is. */
+  expectFrame(withinMs: number): void {
+    this.#overdue ??= setTimeout(() => this.#giveUp("the server's answer is overdue"), withinMs);
+  }
+
+  /** Gives up the socket or the attempt, and tries the next server after a pause. */
+  reconnect(cause: KvError): void {
+    if (this.hello && this.#connectedMs() >= STABLE_MS) this.#failures = 0;
+    this.#release();
+    this.outage = cause;
+    this.#after(backoffMs(this.#failures++), () => {
+      this.#turn++;
+      this.#connect();
+    });
+
+    this.#listener.disconnected(cause);
+    this.report(cause, "disconnected");
+  }
+
+  close(cause: KvError): void {
+    if (this.ended) return;
+
+    this.ended = cause;
+    this.#release();
+    this.#listener.closed(cause);
+    this.report(cause, "closed");
+  }
+
+  /** Tells the application. The callbacks run later, so that they neither see nor interrupt a half-done change. */
+  report(cause?: KvError, state = this.status.state): void {
+    const { onStatus, logger = console.warn } = this.#options;
+    const status = { state, url: this.#url, cause };
+    this.status = status;
+
+    queueMicrotask(() => {
+      if (cause && cause.kind !== "Closed") logger(`kv: ${state} (${status.url}): ${cause.message}`);
+      try {
+        onStatus?.(status);
+      } catch (error) {
+        logger(`kv: onStatus threw ${error}`);
+      }
+    });
+  }
+
+  async #connect(): Promise<void> {
+    if (this.ended) return;
+
+    this.#attempt = new AbortController();
+    const { signal } = this.#attempt;
+    const { ticket } = this.#options;
+    const ageMs = stopwatch();
+    this.report(undefined, "connecting");
+    this.#after(ATTEMPT_MS, () => this.#giveUp("the function `ticket` did not return in time"));
+
+    try {
+      const fetched = typeof ticket === "string" ? ticket : await ticket(signal);
+      if (!signal.aborted) this.#open(fetched, ageMs);
+    } catch (cause) {
+      if (signal.aborted) return;
+
+      if (cause instanceof KvError && cause.kind === "Denied") this.close(cause);
+      else this.reconnect(new KvError("Unavailable", `can't get a ticket or a socket: ${cause}`, { cause }));
+    }
+  }
+
+  #open(ticket: string, ageMs: () => number): void {
+    const socket = new (this.#options.WebSocket ?? WebSocket)(this.#url, "kv.v1") as WebSocket;
+    this.#socket = socket;
+    this.#after(ATTEMPT_MS, () => this.#giveUp("the server did not answer in time"));
+
+    const on = <Name extends keyof WebSocketEventMap>(name: Name, handle: (event: WebSocketEventMap[Name]) => void) => {
+      socket.addEventListener(name, (event) => {
+        if (this.#socket === socket) handle(event);
+      });
+    };
+    on("open", () => socket.send(requestText(HELLO_ID, "hello", { ticket })));
+    on("close", ({ code, reason }) => this.#giveUp(`the connection closed with ${code} ${reason}`.trim()));
+    on("error", (event) => {
+      // Browsers hide the reason from pages.
+      const reason = (event as ErrorEvent).message || "check the address, the certificate and the server's --origins";
+      this.#giveUp(`the connection failed: ${reason}`);
+    });
+
+    on("message", ({ data }) => {
+      this.#silentMs = stopwatch();
+      this.#expectNothing();
+      try {
+        const frame: wire.Frame = JSON.parse(data);
+        if (this.hello) this.#listener.received(frame, data.length);
+        else if (frame.error) this.#refused(readError(frame.error), ageMs());
+        else if (frame.id === HELLO_ID) this.#greeted(frame.result as wire.Hello);
+        else if (frame.method === "leave") this.#giveUp("the server is draining");
+      } catch (cause) {
+        this.reconnect(new KvError("Internal", `the server's message can't be read: ${cause}`, { cause }));
+      }
+    });
+  }
+
+  #refused(error: KvError, ticketAgeMs: number): void {
+    // An older ticket may have expired while the machine slept.
+    const isFresh = ticketAgeMs <= 2 * ATTEMPT_MS;
+    if (isFresh && (error.kind === "Denied" || error.kind === "Invalid")) this.close(error);
+    else this.reconnect(error);
+  }
+
+  #greeted(hello: wire.Hello): void {
+    this.hello = hello;
+    this.outage = undefined;
+    this.#connectedMs = stopwatch();
+    this.#watchSilence();
+    this.report(undefined, "connected");
+    this.#listener.connected();
+  }
+
+  #watchSilence(): void {
+    const leftMs = SILENCE_MS - this.#silentMs();
+    if (leftMs > 0) this.#after(leftMs, () => this.#watchSilence());
+    else this.#giveUp("the server has fallen silent");
+  }
+
+  #expectNothing(): void {
+    clearTimeout(this.#overdue);
+    this.#overdue = undefined;
+  }
+
+  #giveUp(reason: string): void {
+    this.reconnect(new KvError("Unavailable", reason));
+  }
+
+  /** Sets the deadline of the current state, in place of the last state's. */
+  #after(ms: number, act: () => void): void {
+    clearTimeout(this.#timer);
+    this.#timer = setTimeout(act, ms);
+  }
+
+  #release(): void {
+    const socket = this.#socket;
+    this.#socket = undefined;
+    this.hello = undefined;
+    clearTimeout(this.#timer);
+    this.#expectNothing();
+    this.#attempt.abort();
+
+    socket?.close();
+    // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
+    socket?.terminate?.();
+  }
+}
