@@ -1,0 +1,212 @@
+import { type Bytes, randomHex } from "./bytes.js";
+import { Calls, READY } from "./calls.js";
+import { KvError } from "./errors.js";
+import type {
+  CallOptions,
+  ConnectOptions,
+  Duration,
+  GetOptions,
+  PutOptions,
+  Rights,
+  ScanOptions,
+  Status,
+  Transaction,
+  TtlOptions,
+  WatchOptions,
+  WriteOptions,
+} from "./options.js";
+import {
+  bytes,
+  callback,
+  check,
+  count,
+  duration,
+  encode,
+  encodeOptions,
+  flag,
+  integer,
+  listOf,
+  optional,
+  type Params,
+  type Rule,
+  record,
+  text,
+  timeout,
+} from "./params.js";
+import { type Committed, Entry, readPublished, readWatchEvent, type WatchEvent } from "./results.js";
+import { openStream, type Stream } from "./stream.js";
+import { ticketKey, ticketValue } from "./tickets.js";
+import { Topic } from "./topic.js";
+import type * as wire from "./wire.js";
+
+const PAGE_SIZE = 100;
+
+const ARGUMENTS = { key: bytes, value: bytes, by: integer, ttl: duration };
+const CONDITION = { ifRevision: integer };
+const LIFETIME = { ttl: duration, keepTtl: flag };
+const RANGE = { from: bytes, to: bytes, keysOnly: flag };
+const SCAN = { ...RANGE, after: bytes, limit: count, pageSize: count, reverse: flag, consistency: text };
+const TRANSACTION = {
+  require: listOf(record({ key: bytes, revision: integer })),
+  ...optional({
+    get: listOf(record({ key: bytes })),
+    put: listOf(record({ key: bytes, value: bytes }, LIFETIME)),
+    delete: listOf(record({ key: bytes })),
+    increment: listOf(record({ key: bytes, by: integer })),
+    publish: listOf(record({ topic: text, value: bytes }, { key: bytes })),
+  }),
+};
+
+const ticketSource: Rule = (value, name) => {
+  check(typeof value === "string" || typeof value === "function", name, "a string, or a function that returns one");
+};
+const CONNECT = record(
+  { ticket: ticketSource },
+  { timeout, onStatus: callback, logger: callback, WebSocket: callback },
+);
+
+/** Returns a client at once. It connects to one of the socket servers, and reconnects until it is closed. */
+export function connect(urls: string | URL | readonly (string | URL)[], options: ConnectOptions): Client {
+  CONNECT(options, "the options");
+  const hasClass = Boolean(options.WebSocket ?? globalThis.WebSocket);
+  check(hasClass, "the option WebSocket", 'given on this runtime: import WebSocket from "ws"');
+
+  const addresses = [urls].flat().map(socketUrl);
+  check(addresses.length > 0, "the addresses", "one or more");
+  return new Client(new Calls(addresses, { ...options }));
+}
+
+/** A page may name a path on its own server. */
+function socketUrl(address: string | URL): string {
+  check(
+    /^((ws|http)s?:\/)?\/[^#]*$/i.test(String(address)),
+    "an address",
+    "like wss://example.com/kv, or /kv in a page",
+  );
+  return new URL(address, globalThis.location?.href).href.replace(/^http/, "ws");
+}
+
+/** The keys, topics and tickets of a cluster, over one socket. */
+export class Client {
+  readonly #calls: Calls;
+
+  constructor(calls: Calls) {
+    this.#calls = calls;
+  }
+
+  /** The latest report to `onStatus`. */
+  get status(): Status {
+    return this.#calls.connection.status;
+  }
+
+  /** Waits until a server has accepted the ticket. Other calls wait for that by themselves. */
+  async ready(options: CallOptions = {}): Promise<{ user: string }> {
+    const { user } = await this.#calls.run<wire.Hello>(READY, encodeOptions(options), options);
+    return { user };
+  }
+
+  /** Ends the client at once. Unfinished calls and loops throw, so await your writes first. */
+  close(): void {
+    this.#calls.connection.close(new KvError("Closed", "the client is closed"));
+  }
+
+  topic(name: string): Topic {
+    return new Topic(this.#calls, name);
+  }
+
+  /** Returns `undefined` if the key is absent. */
+  async get(key: Bytes, options: GetOptions = {}): Promise<Entry | undefined> {
+    const params = { ...encode({ key }, ARGUMENTS), ...encodeOptions(options, { consistency: text, withTtl: flag }) };
+    const entry = await this.#calls.run<wire.Entry | null>("get", params, options);
+    return entry ? new Entry(entry) : undefined;
+  }
+
+  /** Returns the key's new revision. */
+  put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<bigint> {
+    return this.#write("put", { key, value }, options, LIFETIME);
+  }
+
+  /** Returns the revision of the delete, or `0n` if the key was absent. */
+  delete(key: Bytes, options: WriteOptions = {}): Promise<bigint> {
+    return this.#write("delete", { key }, options);
+  }
+
+  /** Sets a new time to live, or `"none"`, and returns the key's revision. An absent key is a `Conflict`. */
+  renew(key: Bytes, ttl: Duration, options: WriteOptions = {}): Promise<bigint> {
+    return this.#write("renew", { key, ttl }, options);
+  }
+
+  /** Adds to a counter, and returns the sum. `ttl` applies only if the counter is new. */
+  async increment(key: Bytes, by: bigint | number = 1n, options: TtlOptions = {}): Promise<bigint> {
+    const params = { ...encode({ key, by }, ARGUMENTS), ...encodeOptions(options, { ttl: duration }) };
+    const { value } = await this.#calls.run<{ value: string }>("increment", params, options);
+    return BigInt(value);
+  }
+
+  /** Lists entries in the order of their keys. `timeout` bounds each page, and has no default. */
+  async *scan(options: ScanOptions = {}): AsyncGenerator<Entry, void> {
+    const { page_size: _, ...range } = encodeOptions(options, SCAN, { prefix: bytes });
+    let left = options.limit ?? Infinity;
+    let cursor: Params | undefined;
+
+    while (left > 0) {
+      const params = { ...range, ...cursor, limit: Math.min(left, options.pageSize ?? PAGE_SIZE) };
+      const page = await this.#calls.run<wire.Page>("scan", params, options, { patient: true, continues: !!cursor });
+
+      for (const entry of page.entries) {
+        yield new Entry(entry);
+        this.#calls.throwIfEnded(options.signal);
+        cursor = { after: entry.key, after64: entry.key64 };
+      }
+      left = page.more ? left - page.entries.length : 0;
+    }
+  }
+
+  /** Once this resolves, no later change is missed. `timeout` bounds only the opening, and has no default. */
+  async watch(options: WatchOptions): Promise<Stream<WatchEvent>> {
+    const params = encodeOptions(options, { ...RANGE, initial: flag, after: text }, { key: bytes, prefix: bytes });
+    // A token also says how far the initial listing has come.
+    const resume = (after: string) => ({ after, initial: undefined });
+    return openStream(this.#calls, { method: "watch", params, resume, read: readWatchEvent }, options);
+  }
+
+  /** Applies all parts or none. Needs the right `all`. */
+  async transact(transaction: Transaction, options: CallOptions = {}): Promise<Committed> {
+    const params = { ...encode(transaction, TRANSACTION, "the transaction"), ...encodeOptions(options) };
+    const { revisions, reads, published } = await this.#calls.run<wire.Committed>("transact", params, options);
+
+    const keys = params.get as wire.Pair[];
+    return {
+      revisions: revisions.map(BigInt),
+      reads: reads?.map((read, index) => (read ? new Entry({ ...keys[index], ...read }) : undefined)),
+      published: published ? readPublished(published) : undefined,
+    };
+  }
+
+  /** Issues a ticket. It must have a `ttl`, unless it grants `all`. Needs the right `all`. */
+  async createTicket(rights: Rights, options: TtlOptions = {}): Promise<string> {
+    const value = ticketValue(rights);
+    const { ttl } = encodeOptions(options, { ttl: duration });
+    check(Boolean(ttl || rights.all), "ttl", 'given for a ticket, such as { ttl: "1h" }');
+
+    const ticket = randomHex(32);
+    await this.put(await ticketKey(ticket), value, options);
+    return ticket;
+  }
+
+  /** Sets a ticket's time to live, and leaves its sockets open. A ticket that is gone is a `Conflict`. */
+  async renewTicket(ticket: string, ttl: Duration, options: CallOptions = {}): Promise<void> {
+    await this.renew(await ticketKey(ticket), ttl, options);
+  }
+
+  /** Deletes a ticket, which closes its sockets. Returns whether it existed. */
+  async revokeTicket(ticket: string, options: CallOptions = {}): Promise<boolean> {
+    return (await this.delete(await ticketKey(ticket), options)) !== 0n;
+  }
+
+  async #write(method: string, given: Params, options: WriteOptions, rules = {}): Promise<bigint> {
+    const params = { ...encode(given, ARGUMENTS), ...encodeOptions(options, rules, CONDITION) };
+    const { revision } = await this.#calls.run<wire.Revision>(method, params, options);
+    return BigInt(revision);
+  }
+}
