@@ -28,6 +28,10 @@ packages *args:
 playground:
     cargo playground
 
+# A chat in the browser, on the playground. Needs Node.js.
+chat:
+    npm --prefix kv-client/js run chat
+
 # Simulated clusters under faults: `just sim 1 500` runs 500 seeds from 1 on.
 sim seed="1" runs="100":
     cargo run --profile sim -p kv-sim -- --seed {{seed}} --runs {{runs}}
