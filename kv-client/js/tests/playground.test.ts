@@ -1,0 +1,224 @@
+// The client against a real cluster.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { createServer } from "node:http";
+import type { AddressInfo } from "node:net";
+import { after, test } from "node:test";
+import { type Client, connect, type ScanOptions } from "kv-client";
+import { chatBackend } from "../examples/chat/backend.js";
+import { startPlayground, WebSocket } from "../examples/playground.js";
+import { later, read } from "./script.js";
+import { startSocketServer } from "./servers.js";
+
+const playground = await startPlayground("--shards", "2", "--log-level", "error");
+const cleanups: (() => unknown)[] = [playground.stop];
+after(async () => {
+  for (const cleanup of cleanups.reverse()) await cleanup();
+});
+
+function client(ticket = playground.ticket, urls = [new URL(playground.sockets)]): Client {
+  const kv = connect(urls, { ticket, WebSocket, timeout: 60_000, logger() {} });
+  cleanups.push(() => kv.close());
+  return kv;
+}
+
+const kv = client();
+
+async function created(name: string, options = {}) {
+  await kv.topic(name).create(options);
+  return kv.topic(name);
+}
+
+test("writes obey their conditions, and times to live can be kept and removed", async () => {
+  const revision = await kv.put("key", "{}", { ifRevision: 0n, ttl: "1h" });
+  await assert.rejects(kv.put("key", "", { ifRevision: 0n }), { kind: "Conflict", current: revision });
+  await kv.put("key", "[1]", { ifRevision: revision, keepTtl: true });
+
+  const entry = await kv.get("key", { withTtl: true, consistency: "linearizable" });
+  assert.deepEqual(entry?.json(), [1]);
+  assert.ok(entry?.ttlMs);
+
+  const renewed = await kv.renew("key", "none");
+  assert.equal((await kv.get("key", { withTtl: true }))?.ttlMs, undefined);
+  await kv.delete("key", { ifRevision: renewed });
+  assert.equal(await kv.get("key"), undefined);
+  assert.equal(await kv.delete("key"), 0n);
+});
+
+test("text, byte order marks, binary data and large counters come back unchanged", async () => {
+  for (const text of ["", "\ufeffmarked", "\ufeff\0binary", '😀 "\\\n\u2028']) {
+    await kv.put("text", text);
+    assert.equal((await kv.get("text"))?.text(), text);
+  }
+
+  const bytes = Uint8Array.from({ length: 20_000 }, (_, index) => index);
+  const key = bytes.subarray(250, 260);
+  await kv.put(key, bytes);
+  assert.deepEqual((await kv.get(key))?.bytes, bytes);
+  assert.deepEqual((await kv.get(key))?.keyBytes, key);
+
+  await kv.increment("counter", 2n ** 62n, { ttl: 3_600_000 });
+  assert.equal(await kv.increment("counter", -1), 2n ** 62n - 1n);
+});
+
+test("a scan crosses pages in both directions", async () => {
+  await Promise.all([..."abcde"].map((letter) => kv.put(`scan/${letter}`, letter)));
+  async function letters(options: ScanOptions): Promise<string> {
+    let found = "";
+    for await (const entry of kv.scan({ pageSize: 2, ...options })) found += entry.key.at(-1);
+    return found;
+  }
+
+  assert.equal(await letters({ prefix: "scan/" }), "abcde");
+  assert.equal(await letters({ prefix: "scan/", reverse: true, limit: 3 }), "edc");
+  assert.equal(await letters({ from: "scan/b", to: "scan/e" }), "bcd");
+
+  const { value } = await kv.scan({ prefix: "scan/", keysOnly: true }).next();
+  assert.throws(() => value?.text(), /keysOnly/);
+});
+
+test("a transaction reads, writes and publishes, or names its conflict", async () => {
+  await created("orders");
+  await kv.put("price", "7");
+  const order = {
+    require: [{ key: "order", revision: 0n }],
+    get: [{ key: "price" }, { key: "absent" }],
+    put: [{ key: "order", value: "lamp" }],
+    delete: [{ key: "basket" }],
+    increment: [{ key: "sold", by: 1 }],
+    publish: [{ topic: "orders", value: "lamp" }],
+  };
+
+  const { revisions, reads, published } = await kv.transact(order);
+  assert.equal(revisions.length, 3);
+  assert.deepEqual(
+    reads?.map((entry) => entry && [entry.key, entry.text()]),
+    [["price", "7"], undefined],
+  );
+  assert.equal(published?.offset, 0n);
+  await assert.rejects(kv.transact(order), { kind: "Conflict", key: "order", current: revisions[0] });
+});
+
+test("a watch resumes from the position of each event", async () => {
+  await kv.put("watch/a", "1");
+  let watch = await kv.watch({ prefix: "watch/", initial: true });
+  assert.equal((await watch.next()).value.type, "exists");
+  assert.equal((await watch.next()).value.type, "synced");
+  await kv.delete("watch/a");
+  await kv.put("watch/a", "2", { ttl: 1 });
+
+  for (const type of ["delete", "put", "expired"]) {
+    assert.equal((await watch.next()).value.type, type);
+    watch.close();
+    watch = await kv.watch({ prefix: "watch/", after: watch.position });
+  }
+});
+
+test("a topic is described, deduplicates, has a history, and is deleted", async () => {
+  const topic = await created("7", { maxBytes: "1MiB", maxAge: 3_600_000, maxAttempts: 3, groups: ["8"] });
+  for (const id of ["a", "b", "c"]) await topic.publish(id, { id });
+  assert.equal((await topic.publish("c", { id: "c" })).duplicate, true);
+  assert.deepEqual(
+    (await topic.history({ before: 2n, limit: 1 })).map((old) => old.text()),
+    ["b"],
+  );
+
+  const description = await topic.describe();
+  assert.equal(description.maxBytes, 1n << 20n);
+  assert.equal(description.maxAgeMs, 3_600_000);
+  assert.deepEqual(description.groups, [{ name: "8", waiting: 3n, pending: 0n, dead: 0n }]);
+
+  await topic.delete();
+  await assert.rejects(topic.subscribe(), { kind: "NotFound" });
+});
+
+test("a subscriber learns how many messages were deleted while it was away", async () => {
+  const topic = await created("short", { maxMessages: 2, whenFull: "drop-oldest" });
+  for (const value of "abcde") await topic.publish(value);
+
+  const stream = await topic.subscribe({ from: "offset:1" });
+  assert.deepEqual((await stream.next()).value, {
+    type: "dropped",
+    partition: 0,
+    count: 2n,
+    position: stream.position,
+  });
+  assert.deepEqual(await read(stream, 2), ["d", "e"]);
+});
+
+test("a backlog of large messages arrives without a reconnect", async () => {
+  const topic = await created("large");
+  const values = [..."abcde"].map((letter) => letter.repeat(1_000_000));
+  for (const value of values) await topic.publish(value);
+
+  const issued = await kv.createTicket({ user: "ada", subscribe: ["large"] }, { ttl: "1h" });
+  const states: string[] = [];
+  const reader = connect(playground.sockets, {
+    ticket: issued,
+    WebSocket,
+    onStatus: ({ state }) => states.push(state),
+  });
+  cleanups.push(() => reader.close());
+
+  const stream = await reader.topic("large").subscribe({ from: "start" });
+  assert.deepEqual(await read(stream, 5), values);
+  assert.ok(!states.slice(states.indexOf("connected")).includes("disconnected"));
+});
+
+test("a ticket names its sender, grants only its rights, and ends loops when it is revoked", async () => {
+  await created("room.7");
+  const ticket = await kv.createTicket({ user: "ada", subscribe: ["room.*"], publish: ["room.7"] }, { ttl: "1h" });
+  const ada = client(ticket);
+  assert.deepEqual(await ada.ready(), { user: "ada" });
+  await assert.rejects(ada.get("key"), { kind: "Denied" });
+
+  const stream = await ada.topic("room.7").subscribe();
+  await kv.renewTicket(ticket, "2h");
+  await ada.topic("room.7").publish("hello");
+  assert.equal((await stream.next()).value.key, "ada");
+
+  const waiting = later(stream.next());
+  assert.equal(await kv.revokeTicket(ticket), true);
+  await assert.rejects(waiting, { kind: "Denied" });
+  await assert.rejects(kv.renewTicket(ticket, "1h"), { kind: "Conflict" });
+});
+
+for (const signal of ["SIGKILL", "SIGTERM"] as const) {
+  test(`each message comes once and in order when its server gets ${signal}`, async () => {
+    await created(signal);
+    const servers = await Promise.all([startSocketServer(playground), startSocketServer(playground)]);
+    cleanups.push(...servers.map(({ stop }) => stop));
+    const moving = client(
+      playground.ticket,
+      servers.map(({ url }) => url),
+    );
+    const stream = await moving.topic(signal).subscribe();
+    const server = servers.find(({ url }) => url.href === moving.status.url);
+    assert.ok(server);
+
+    const values = [..."abcdefgh"];
+    const publishes = values.map((value) => moving.topic(signal).publish(value));
+    await publishes[2];
+    await server.stop(signal);
+    await moving.topic(signal).publish("last");
+    assert.deepEqual(await read(stream, 9), [...values, "last"]);
+  });
+}
+
+test("the chat's backend serves its page, tickets and old messages", async () => {
+  const server = createServer(await chatBackend(kv, playground.sockets)).listen(0, "127.0.0.1");
+  cleanups.push(() => server.close());
+  await once(server, "listening");
+  async function ask(path: string, method = "GET"): Promise<string> {
+    const { port } = server.address() as AddressInfo;
+    return (await fetch(`http://127.0.0.1:${port}${path}`, { method, headers: { connection: "close" } })).text();
+  }
+
+  await client(JSON.parse(await ask("/ticket?name=ada", "POST")))
+    .topic("chat.lobby")
+    .publish("hello");
+  assert.match(await ask("/history?before=1"), /"user":"ada","text":"hello"/);
+  assert.match(await ask("/"), /<title>Lobby/);
+  assert.match(await ask("/ticket", "POST"), /user must be/);
+});
