@@ -1,0 +1,20 @@
+// `run install` compiles and runs this outside the checkout, beside a copy of examples/playground.ts.
+
+import assert from "node:assert/strict";
+import { connect } from "kv-client";
+import { startPlayground, WebSocket } from "./playground.js";
+
+const playground = await startPlayground();
+const kv = connect(playground.sockets, { ticket: playground.ticket, WebSocket });
+const room = kv.topic("room.7");
+await room.create();
+await room.publish("hello");
+
+for await (const event of await room.subscribe({ from: "last:50" })) {
+  assert.equal(event.type, "message");
+  assert.equal(event.text(), "hello");
+  break;
+}
+
+kv.close();
+await playground.stop();
