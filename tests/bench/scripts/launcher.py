@@ -1,4 +1,4 @@
-"""Real nodes on free ports of this machine, for the benchmarks beside this file and the tests in tests/observe.
+"""Real nodes on free ports of this machine, for the benchmarks beside this file, tests/observe and tests/sockets.
 
 The variable KV_PROGRAMS names the directory of `kv` and `kv-server`. Data and logs are below TMPDIR. It needs Linux.
 """
@@ -85,6 +85,11 @@ def files(directory: Path) -> dict[Path, os.stat_result]:
     return {path: stat for path, stat in found.items() if S_ISREG(stat.st_mode)}
 
 
+def cpu_secs(pid: int) -> float:
+    # The id that clock_getcpuclockid gives on Linux.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 def built(profile: str) -> Path:
     """The directory of the programs: KV_PROGRAMS, or else that of a profile."""
     target = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
@@ -154,8 +159,7 @@ class Server:
         return Path(f"/proc/{self.process.pid}/{name}").read_text()
 
     def cpu_secs(self) -> float:
-        # The id that clock_getcpuclockid gives on Linux.
-        return time.clock_gettime(~self.process.pid << 3 | 2)
+        return cpu_secs(self.process.pid)
 
     def usage(self) -> dict[str, float]:
         """CPU seconds, memory in MiB and the counts of /proc/PID/io."""
@@ -192,6 +196,18 @@ class Node(Server):
         """Whether it serves, and has verified its files."""
         counts = self.counts()
         return counts["kv_ready"] >= 1 and not counts.get("kv_replicas_unproven")
+
+
+class SocketServer(Server):
+    """A `kv-server sockets`."""
+
+    def __init__(self, directory: Path, command: list[str]) -> None:
+        self.address = free_address()
+        self.http = free_address()
+        super().__init__(directory, [*command, "--listen", self.address, "--http", self.http])
+
+    def is_ready(self) -> bool:
+        return bool(fetch(self.http, "/ready"))
 
 
 class Cluster:
@@ -282,6 +298,14 @@ class Cluster:
         """Starts another program, which ends with the nodes."""
         self.others.append(Server(self.directory / name, command))
         return self.others[-1]
+
+    def add_socket_server(self, flags: str = "") -> SocketServer:
+        """Starts a socket server, which ends with the nodes, and waits until it is ready."""
+        command = [str(self.server), "sockets", "--endpoints", self.endpoints(), *flags.split()]
+        server = SocketServer(self.directory / f"sockets-{len(self.others) + 1}", command)
+        self.others.append(server)
+        self.until(server.is_ready)
+        return server
 
     def node(self, number: int) -> Node:
         return self.nodes[number - 1]
