@@ -20,6 +20,7 @@
 //! * `peers`: the messages between nodes.
 //! * `api`: gRPC and HTTP.
 //! * `node`: the event loop, the threads, and [`Server`].
+//! * `sockets`: the socket server, which is a client of the nodes.
 //! * [`testing`]: a cluster in one process.
 
 mod access;
@@ -32,6 +33,8 @@ mod net;
 mod node;
 mod peers;
 mod shared;
+#[doc(hidden)] // For the program `kv-server`, and its tests.
+pub mod sockets;
 mod support;
 mod telemetry;
 pub mod testing;

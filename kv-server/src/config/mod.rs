@@ -3,7 +3,7 @@
 mod host;
 pub(crate) mod memory_budget;
 mod peer_list;
-mod sites;
+pub(crate) mod sites;
 
 use std::{
     collections::BTreeMap,

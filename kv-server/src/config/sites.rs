@@ -86,7 +86,7 @@ fn authority(text: &str) -> Option<(String, Option<u16>)> {
 }
 
 /// Reads `SCHEME://HOST[:PORT]`, and spells it with its port. Address bars add a slash, so one may follow.
-fn origin(text: &str) -> Option<String> {
+pub(crate) fn origin(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://")?;
     let scheme = scheme.to_ascii_lowercase();
     let usual_port = match scheme.as_str() {

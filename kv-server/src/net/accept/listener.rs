@@ -206,6 +206,9 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
                 (Trouble::Address, "; stop the process that uses it, or choose another address")
             }
             io::ErrorKind::InvalidInput => (Trouble::Configuration, "; an address is host:port"),
+            io::ErrorKind::AddrNotAvailable if !matches!(what, "peers" | "clients") => {
+                (Trouble::Address, "; it is not an address of this machine: choose one that is")
+            }
             io::ErrorKind::AddrNotAvailable => {
                 (Trouble::Address, "; it is not an address of this machine: --peer-listen and --client say where to listen, --cluster and \
                  --client-address what others are told")

@@ -182,7 +182,7 @@ fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_
     ends.into_values().collect()
 }
 
-fn server_config(
+pub(super) fn server_config(
     own: &Arc<CertifiedKey>,
     verifier: &Arc<dyn ClientCertVerifier>,
     protocols: &[&str],

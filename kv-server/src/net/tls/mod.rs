@@ -7,6 +7,7 @@ mod authority;
 mod issuer;
 mod keys;
 mod settings;
+pub(crate) mod site;
 
 use std::{
     sync::{Arc, Mutex, OnceLock},

@@ -5,7 +5,7 @@
 //! because a rate over a counter that appears with its first failure would miss that failure.
 
 mod gauges;
-mod process;
+pub(crate) mod process;
 pub(crate) mod process_usage;
 mod registry;
 mod requests;

@@ -52,3 +52,20 @@ impl Process {
         }
     }
 }
+
+/// The name, help text and value of a metric without labels. A name that ends in `_total` is a counter's.
+pub(crate) type Sample = (&'static str, &'static str, f64);
+
+/// A scrape of a process that runs no node: these samples, and the metrics of the process.
+pub(crate) fn text_with(samples: &[Sample]) -> String {
+    let registry = Registry::default();
+    for &(name, help, value) in samples {
+        if name.ends_with("_total") {
+            registry.counter_of_parts(name, help).inc_by(value);
+        } else {
+            registry.gauge(name, help).set(value);
+        }
+    }
+    Process::new(&registry).set();
+    registry.text()
+}

@@ -1,0 +1,120 @@
+//! The one HTTP request of a connection: a GET without a body. Callers limit its time.
+
+use std::{io, time::Duration};
+
+use axum::http::StatusCode;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::timeout,
+};
+
+use super::session::connection::Io;
+
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+const HEADERS_MAX: usize = 128;
+const READ_BYTES: usize = 1024;
+/// Time for a caller to close its side after a response.
+const LINGER: Duration = Duration::from_secs(1);
+
+const MALFORMED: Refusal = Refusal(StatusCode::BAD_REQUEST, "this is no HTTP request; check ws:// against wss://");
+const TOO_LARGE: Refusal = Refusal(
+    StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+    "a request has at most 16 KiB and 128 headers; send fewer cookies",
+);
+
+/// The status and the reason with which a request is refused.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Refusal(pub(super) StatusCode, pub(super) &'static str);
+
+pub(super) struct Request {
+    /// The path, without the query.
+    pub(super) path: String,
+    pub(super) is_http_1_1: bool,
+    headers: Vec<(String, String)>,
+    /// Bytes that were read beyond the request.
+    pub(super) rest: Vec<u8>,
+}
+
+impl Request {
+    /// Reads a request. The outer error means that the caller is gone.
+    pub(super) async fn read(io: &mut dyn Io) -> io::Result<Result<Self, Refusal>> {
+        let mut head = Vec::new();
+        while head.len() < HEAD_BYTES_MAX {
+            let known = head.len();
+            head.resize(HEAD_BYTES_MAX.min(known + READ_BYTES), 0);
+            match io.read(&mut head[known..]).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                read => head.truncate(known + read),
+            }
+
+            // The request is parsed only once, or one that comes byte by byte would take quadratic time.
+            let mut latest = head[known.saturating_sub(2)..].windows(3);
+            let is_complete = latest.any(|bytes| bytes == b"\n\r\n" || bytes.ends_with(b"\n\n"));
+            let is_binary = !head[0].is_ascii_alphabetic();
+            if is_complete || is_binary {
+                return Ok(Self::parse(&head));
+            }
+        }
+        Ok(Err(TOO_LARGE))
+    }
+
+    fn parse(head: &[u8]) -> Result<Self, Refusal> {
+        let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+        let mut parsed = httparse::Request::new(&mut headers);
+        let length = match parsed.parse(head) {
+            Ok(httparse::Status::Complete(length)) => length,
+            Err(httparse::Error::TooManyHeaders) => return Err(TOO_LARGE),
+            _ => return Err(MALFORMED),
+        };
+        if parsed.method != Some("GET") {
+            return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, "this port takes only GET"));
+        }
+
+        let headers = parsed.headers.iter();
+        let request = Self {
+            path: parsed.path.and_then(|target| target.split('?').next()).unwrap_or_default().to_owned(),
+            is_http_1_1: parsed.version == Some(1),
+            headers: headers.map(|header| (header.name.into(), String::from_utf8_lossy(header.value).into())).collect(),
+            rest: head[length..].to_vec(),
+        };
+
+        let has_length = request.values("content-length").iter().any(|length| *length != "0");
+        if has_length || !request.values("transfer-encoding").is_empty() {
+            return Err(Refusal(StatusCode::BAD_REQUEST, "send the request without a body"));
+        }
+        Ok(request)
+    }
+
+    /// The values of all headers with this name.
+    pub(super) fn values(&self, wanted: &str) -> Vec<&str> {
+        let named = self.headers.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
+        named.map(|(_, value)| value.as_str()).collect()
+    }
+
+    /// The items of a header whose value is a list.
+    pub(super) fn items(&self, name: &str) -> Vec<&str> {
+        self.values(name).into_iter().flat_map(|value| value.split(',')).map(str::trim).collect()
+    }
+}
+
+/// Sends a response in plain text, and ends the connection.
+pub(super) async fn respond(io: &mut dyn Io, status: StatusCode, text: &str) -> io::Result<()> {
+    let advice = match status {
+        StatusCode::METHOD_NOT_ALLOWED => "Allow: GET\r\n",
+        StatusCode::UPGRADE_REQUIRED => "Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\n",
+        StatusCode::SERVICE_UNAVAILABLE => "Retry-After: 1\r\n",
+        _ => "",
+    };
+    let length = text.len() + 1;
+    let response = format!(
+        "HTTP/1.1 {status}\r\n{advice}Connection: close\r\nContent-Type: text/plain; charset=utf-8\r\n\
+         Content-Length: {length}\r\n\r\n{text}\n"
+    );
+    io.write_all(response.as_bytes()).await?;
+    io.shutdown().await?;
+
+    // To close with unread input would reset the connection, and the caller could lose the response.
+    let mut unread = io.take(4 * HEAD_BYTES_MAX as u64);
+    timeout(LINGER, tokio::io::copy(&mut unread, &mut tokio::io::sink())).await??;
+    Ok(())
+}

@@ -1,0 +1,63 @@
+//! A port of the socket server.
+
+use std::{io, net::SocketAddr, os::fd::OwnedFd, time::Duration};
+
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream},
+    time::sleep,
+};
+
+use crate::{
+    net::accept::listener::bind,
+    support::{
+        log_rate_limit::LogRateLimit,
+        stop::{Failure, Trouble},
+    },
+};
+
+/// When a server dies, all its sockets come to the others at once. Linux lowers this to `net.core.somaxconn`.
+const BACKLOG: u32 = 65_535;
+/// Pause while the process has no files or memory left. Connections wait in the backlog meanwhile.
+const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) struct Listener {
+    listener: TcpListener,
+    pub(super) address: SocketAddr,
+    log_limit: LogRateLimit,
+}
+
+impl Listener {
+    /// Listens on an address, which must be a loopback address unless `may_be_public` is set.
+    pub(super) fn bind(purpose: &str, address: &str, may_be_public: bool) -> Result<Self, Failure> {
+        Self::with_backlog(bind(purpose, address, may_be_public)?)
+            .map_err(|error| Failure::new(Trouble::Address, format!("can't listen on {address}: {error}")))
+    }
+
+    fn with_backlog(bound: std::net::TcpListener) -> io::Result<Self> {
+        let address = bound.local_addr()?;
+        bound.set_nonblocking(true)?;
+        // A second `listen` changes only the backlog.
+        let listener = TcpSocket::from_std_stream(OwnedFd::from(bound).into()).listen(BACKLOG)?;
+        Ok(Self { listener, address, log_limit: LogRateLimit::default() })
+    }
+
+    /// The next connection. No error ends a port.
+    pub(super) async fn accept(&self) -> (TcpStream, SocketAddr) {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, address)) => {
+                    // This fails only on a broken connection, which the first read notices.
+                    let _set = stream.set_nodelay(true);
+                    return (stream, address);
+                }
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    if self.log_limit.check().is_some() {
+                        tracing::warn!(%error, "connections can't be accepted; check the limit of open files");
+                    }
+                    sleep(EXHAUSTED_PAUSE).await;
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! The second port, with `/health`, `/ready` and `/metrics`. It shows only counts, and has neither TLS nor users.
+
+use std::{collections::VecDeque, convert::Infallible, io, time::Duration};
+
+use axum::http::StatusCode;
+use tokio::{
+    net::TcpStream,
+    task::{AbortHandle, spawn_blocking, spawn_local, yield_now},
+    time::timeout,
+};
+
+use super::{
+    http::{Refusal, Request, respond},
+    listener::Listener,
+    service::Service,
+};
+use crate::telemetry::metrics::process::{Sample, text_with};
+
+/// At this number of connections the oldest gives way, so that idle ones can't fail a health check.
+const CONNECTIONS_MAX: usize = 64;
+const CONNECTION_WAIT: Duration = Duration::from_secs(10);
+
+const NOT_READY: &str = "the server drains, or can't follow the cluster's tickets; see its log";
+
+/// Answers one request on each connection.
+pub(super) async fn serve(listener: Listener, service: Service) -> Infallible {
+    let mut open = VecDeque::<AbortHandle>::new();
+    loop {
+        let (stream, _) = listener.accept().await;
+        open.retain(|task| !task.is_finished());
+        if open.len() == CONNECTIONS_MAX
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+        }
+
+        open.push_back(spawn_local(timeout(CONNECTION_WAIT, answer(stream, service.clone()))).abort_handle());
+        // A burst of connections must not push out those that have had no turn yet.
+        yield_now().await;
+    }
+}
+
+async fn answer(mut stream: TcpStream, service: Service) -> io::Result<()> {
+    let request = Request::read(&mut stream).await?;
+    let metrics;
+    let (status, text) = match request.as_ref().map(|request| request.path.as_str()) {
+        Ok("/health") => (StatusCode::OK, "alive"),
+        Ok("/ready") if service.is_ready() => (StatusCode::OK, "ready"),
+        Ok("/ready") => (StatusCode::SERVICE_UNAVAILABLE, NOT_READY),
+        Ok("/metrics") => {
+            // Older kernels take long to count the open files.
+            let samples = samples(&service);
+            metrics = spawn_blocking(move || text_with(&samples)).await?;
+            (StatusCode::OK, metrics.trim_end())
+        }
+        Ok(_) => (StatusCode::NOT_FOUND, "this port has /health, /ready and /metrics"),
+        Err(&Refusal(status, reason)) => (status, reason),
+    };
+    respond(&mut stream, status, text).await
+}
+
+fn samples(service: &Service) -> Vec<Sample> {
+    let now = service.statistics();
+    let mut samples = vec![
+        ("kv_sockets_ready", "1 while the server is ready.", f64::from(service.is_ready())),
+        ("kv_sockets_open", "Open sockets.", now.sockets as f64),
+        ("kv_sockets_anonymous", "Sockets that have shown no ticket yet.", now.anonymous_sockets as f64),
+        ("kv_sockets_blocked", "Sockets whose clients don't take their frames.", now.blocked_sockets as f64),
+        ("kv_sockets_streams", "Open subscriptions and watches.", now.streams as f64),
+        ("kv_sockets_unshared_streams", "Streams that read the cluster by themselves.", now.unshared_streams as f64),
+        ("kv_sockets_feeds", "Rooms that the server follows.", now.feeds as f64),
+        ("kv_sockets_memory_bytes", "The used part of the memory budget.", now.memory_bytes as f64),
+        ("kv_sockets_accepted_total", "Admitted connections.", now.accepted as f64),
+        ("kv_sockets_calls_total", "Calls after hello.", now.calls as f64),
+        ("kv_sockets_events_total", "Events sent to sockets.", now.events as f64),
+        ("kv_sockets_catch_ups_total", "Batches read for sockets outside a room's buffer.", now.catch_ups as f64),
+        (
+            "kv_sockets_refusals_total",
+            "Refused connections and calls, and sockets that were cut off.",
+            now.refusals as f64,
+        ),
+    ];
+    if let Some(tls) = &service.tls {
+        samples.push(("kv_sockets_certificate_days_left", "Days until the certificate expires.", tls.days_left()));
+    }
+    samples
+}

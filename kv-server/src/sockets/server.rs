@@ -1,0 +1,188 @@
+//! A socket server's settings, its start and its end.
+
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
+
+use kv_client::{Client, ClientBuilder};
+use kv_core::level::Level;
+use tokio::{
+    task::{LocalSet, spawn_local},
+    time::sleep,
+};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+
+use super::{limits::Limits, listener::Listener, probes, service::Service, upgrade::Origins};
+use crate::{
+    net::tls::site::SiteTls,
+    support::{
+        open_files::open_files_max,
+        stop::{Failure, Trouble},
+    },
+};
+
+/// Files for the links to the nodes, the second port, and connections that are being refused.
+const RESERVED_FILES: u64 = 1_000;
+const DRAIN_MAX: Duration = Duration::from_secs(3_600);
+const READY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The settings of a socket server. They have no `Debug`, because they may hold a token.
+#[non_exhaustive]
+pub struct Settings {
+    /// The cluster, as for [`ClientBuilder::url`].
+    pub endpoints: String,
+    /// A token in place of `KV_TOKEN`, as for [`ClientBuilder::token`].
+    pub token: Option<String>,
+    /// The address for sockets.
+    pub listen: String,
+    /// The address for health checks and metrics.
+    pub http: Option<String>,
+    /// The web pages that may open sockets.
+    pub origins: Vec<String>,
+    /// The files of the certificate and of its key.
+    pub tls: Option<(PathBuf, PathBuf)>,
+    /// Whether other machines may connect without TLS.
+    pub insecure: bool,
+    /// The time within which a drain asks all sockets to leave.
+    pub drain: Duration,
+    /// The limits of sizes, rates and counts.
+    pub limits: Limits,
+}
+
+impl Settings {
+    /// The defaults for a cluster.
+    pub fn new(endpoints: impl Into<String>) -> Self {
+        Self {
+            endpoints: endpoints.into(),
+            token: None,
+            listen: "127.0.0.1:7401".to_owned(),
+            http: None,
+            origins: Vec::new(),
+            tls: None,
+            insecure: false,
+            drain: Duration::from_secs(20),
+            limits: Limits::default(),
+        }
+    }
+}
+
+/// A socket server whose ports are open.
+pub struct SocketServer {
+    client: Client,
+    limits: Limits,
+    origins: Origins,
+    tls: Option<SiteTls>,
+    drain: Duration,
+    sockets: Listener,
+    probes: Option<Listener>,
+    started: CancellationToken,
+}
+
+impl SocketServer {
+    /// Checks the settings, and opens the ports in the current runtime. The cluster may be away.
+    ///
+    /// # Errors
+    /// If a setting is wrong, or an address can't be listened on.
+    pub fn bind(settings: Settings) -> Result<Self, Failure> {
+        let mistake = |message: String| Failure::new(Trouble::Configuration, message);
+        let builder = settings.token.map_or_else(Client::builder, |token| Client::builder().token(token));
+        let client = builder.url(&settings.endpoints).and_then(ClientBuilder::connect_lazy);
+        let client = client.map_err(|error| mistake(format!("--endpoints can't be used: {error}")))?;
+        let origins = Origins::new(&settings.origins).map_err(mistake)?;
+        let tls = settings.tls.map(SiteTls::open).transpose().map_err(mistake)?;
+        if settings.drain > DRAIN_MAX {
+            return Err(mistake("--drain can be 1h at most".to_owned()));
+        }
+
+        let may_be_public = settings.insecure || tls.is_some();
+        let sockets = Listener::bind("sockets", &settings.listen, may_be_public)?;
+        let probes = settings.http.map(|address| Listener::bind("HTTP", &address, may_be_public)).transpose()?;
+
+        let limits = within_file_limit(settings.limits);
+        let started = CancellationToken::new();
+        Ok(Self { client, limits, origins, tls, drain: settings.drain, sockets, probes, started })
+    }
+
+    /// The address for sockets.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.sockets.address
+    }
+
+    /// The same with its scheme.
+    #[must_use]
+    pub fn url(&self) -> String {
+        format!("{}://{}", if self.tls.is_some() { "wss" } else { "ws" }, self.address())
+    }
+
+    /// The address for health checks and metrics.
+    #[must_use]
+    pub fn http_address(&self) -> Option<SocketAddr> {
+        self.probes.as_ref().map(|listener| listener.address)
+    }
+
+    /// Ends when the running server is ready for the first time.
+    pub fn started(&self) -> WaitForCancellationFutureOwned {
+        self.started.clone().cancelled_owned()
+    }
+
+    /// Serves until `stop` is cancelled, and then drains. Dropping the future breaks all sockets.
+    ///
+    /// # Errors
+    /// If a bug has ended the task that accepts sockets.
+    pub async fn run(self, stop: CancellationToken) -> Result<(), Failure> {
+        LocalSet::new().run_until(self.serve(stop)).await
+    }
+
+    async fn serve(self, stop: CancellationToken) -> Result<(), Failure> {
+        let service = Service::start_with(self.client.clone(), self.limits, self.origins, self.tls);
+        spawn_local(report_start(self.client, service.clone(), self.started));
+        if let Some(listener) = self.probes {
+            spawn_local(probes::serve(listener, service.clone()));
+        }
+        if let Some(tls) = service.tls.clone() {
+            spawn_local(async move { tls.follow_files().await });
+        }
+
+        // As a task, accepting takes turns with the open sockets. A `LocalSet` would prefer its main future.
+        let accepting = spawn_local(stop.run_until_cancelled_owned(accept_all(self.sockets, service.clone())));
+        accepting.await.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
+
+        tracing::info!("the server takes no more sockets, and drains the open ones");
+        service.drain(self.drain).await;
+        Ok(())
+    }
+}
+
+async fn accept_all(listener: Listener, service: Service) {
+    loop {
+        let (stream, address) = listener.accept().await;
+        service.accept(stream, address).await;
+    }
+}
+
+fn within_file_limit(mut limits: Limits) -> Limits {
+    let files = open_files_max();
+    let sockets = usize::try_from(files.saturating_sub(RESERVED_FILES)).unwrap_or(usize::MAX).max(1);
+    if sockets < limits.sockets {
+        tracing::warn!(files, sockets, "the limit of open files lowers --sockets; raise it (ulimit -n)");
+        limits.sockets = sockets;
+    }
+    limits
+}
+
+/// Waits until the cluster is found, and says so if it is too old.
+async fn report_start(client: Client, service: Service, started: CancellationToken) {
+    while !service.is_ready() {
+        sleep(READY_PAUSE).await;
+    }
+    tracing::info!("the server is ready");
+    started.cancel();
+
+    if let Ok(level) = client.level().await
+        && level < Level::TOPIC_TIMERS
+    {
+        tracing::warn!(
+            cluster_level = level.0,
+            "publishing needs a cluster at level 4; a new one gets there by itself, else see `kv node list`"
+        );
+    }
+}

@@ -1,0 +1,123 @@
+//! Takes a connection through TLS and the upgrade to its session, or tells it that there is no room.
+
+use std::{io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+
+use axum::http::StatusCode;
+use kv_client::Client;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::Semaphore,
+    task::spawn_local,
+    time::timeout,
+};
+
+use super::{
+    http::{Request, respond},
+    hub::{Admitted, Hub, Statistics},
+    limits::Limits,
+    session::{self, connection::Io},
+    upgrade::{Origins, Upgraded, upgrade},
+};
+use crate::net::tls::site::SiteTls;
+
+/// Connections that wait for their 503 at once. Further ones are closed without a response.
+const REFUSALS_MAX: usize = 256;
+const REFUSAL_WAIT: Duration = Duration::from_secs(5);
+/// Encrypted bytes that a blocked socket may hold outside the memory budget.
+const TLS_UNSENT_BYTES_MAX: usize = 16 * 1024;
+
+/// A socket server without its ports. It runs on the current `LocalSet`.
+#[derive(Clone)]
+pub struct Service {
+    hub: Rc<Hub>,
+    origins: Rc<Origins>,
+    pub(super) tls: Option<Rc<SiteTls>>,
+    refusals: Arc<Semaphore>,
+}
+
+impl Service {
+    /// Starts a service without TLS.
+    ///
+    /// # Errors
+    /// If an origin is malformed.
+    pub fn start(client: Client, limits: Limits, origins: &[String]) -> Result<Self, String> {
+        Ok(Self::start_with(client, limits, Origins::new(origins)?, None))
+    }
+
+    pub(super) fn start_with(client: Client, limits: Limits, origins: Origins, tls: Option<SiteTls>) -> Self {
+        Self {
+            hub: Hub::start(client, limits),
+            origins: Rc::new(origins),
+            tls: tls.map(Rc::new),
+            refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
+        }
+    }
+
+    /// Starts a task for a new connection. During a storm of connections it first waits a moment.
+    pub async fn accept(&self, stream: impl AsyncRead + AsyncWrite + Unpin + 'static, address: SocketAddr) {
+        let io: Box<dyn Io> = Box::new(stream);
+        let service = self.clone();
+        match self.hub.admit(address).await {
+            Ok(admitted) => {
+                spawn_local(service.serve(admitted, io, address));
+            }
+            Err(reason) => {
+                self.hub.log_refusal(address, "", reason);
+                let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() else { return };
+                spawn_local(async move {
+                    let _answered = timeout(REFUSAL_WAIT, service.refuse(io, reason)).await;
+                    drop(permit);
+                });
+            }
+        }
+    }
+
+    /// Whether new sockets should come here.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.hub.is_ready()
+    }
+
+    /// The figures behind the metrics.
+    #[must_use]
+    pub fn statistics(&self) -> Statistics {
+        self.hub.statistics()
+    }
+
+    /// Asks each socket to leave within this time, and waits until all have closed.
+    pub async fn drain(&self, within: Duration) {
+        self.hub.drain(within).await;
+    }
+
+    async fn serve(self, admitted: Admitted, io: Box<dyn Io>, address: SocketAddr) {
+        // Without the box, the state of the handshakes would be part of the task for the socket's whole life.
+        let opened = admitted.while_anonymous(Box::pin(self.open(io, address))).await;
+        if let Some(Ok(Upgraded { io, has_origin })) = opened {
+            session::run(admitted, io, has_origin).await;
+        }
+    }
+
+    async fn open(&self, io: Box<dyn Io>, address: SocketAddr) -> io::Result<Upgraded> {
+        let log = |reason: &str| self.hub.log_refusal(address, "", reason);
+        let io = self.encrypt(io).await.inspect_err(|error| {
+            // Other kinds mean that the caller is gone, as after a load balancer's check.
+            if error.kind() == io::ErrorKind::InvalidData {
+                log(&format!("the TLS handshake has failed: {error}"));
+            }
+        })?;
+        upgrade(io, &self.origins, &log).await
+    }
+
+    async fn refuse(&self, io: Box<dyn Io>, reason: &str) -> io::Result<()> {
+        let mut io = self.encrypt(io).await?;
+        let _any_request = Request::read(&mut *io).await?;
+        respond(&mut *io, StatusCode::SERVICE_UNAVAILABLE, reason).await
+    }
+
+    async fn encrypt(&self, io: Box<dyn Io>) -> io::Result<Box<dyn Io>> {
+        let Some(tls) = &self.tls else { return Ok(io) };
+        let mut stream = tls.acceptor().accept(io).await?;
+        stream.get_mut().1.set_buffer_limit(Some(TLS_UNSENT_BYTES_MAX));
+        Ok(Box::new(stream))
+    }
+}

@@ -1,0 +1,103 @@
+//! The opening handshake of RFC 6455. The one of `tokio-websockets` would read a request of any size.
+
+use std::io::{self, Cursor};
+
+use axum::http::StatusCode;
+use base64::{Engine, engine::general_purpose::STANDARD};
+use kv_client::text::pasted;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use super::{
+    http::{Refusal, Request, respond},
+    session::connection::Io,
+};
+use crate::config::sites::origin;
+
+const SUBPROTOCOL: &str = "kv.v1";
+/// RFC 6455 hashes this text behind the client's key.
+const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+const KEY_BYTES: usize = 16;
+
+/// The web pages that may open sockets.
+pub(super) struct Origins(Vec<String>);
+
+impl Origins {
+    /// Checks the items of `--origins`.
+    pub(super) fn new(typed: &[String]) -> Result<Self, String> {
+        let mut origins = Vec::new();
+        for text in typed.iter().map(|text| pasted::text(text)).filter(|text| !text.is_empty()) {
+            let mistake = || format!("{text:?} in --origins is not like https://app.example.com; drop any path or `*`");
+            origins.push(origin(&text).ok_or_else(mistake)?);
+        }
+        Ok(Self(origins))
+    }
+
+    fn contains(&self, text: &str) -> bool {
+        origin(text).is_some_and(|origin| self.0.contains(&origin))
+    }
+}
+
+/// A connection that carries frames from now on.
+pub(super) struct Upgraded {
+    pub(super) io: Box<dyn Io>,
+    /// Whether a web page has opened it.
+    pub(super) has_origin: bool,
+}
+
+/// Reads the request and answers it. A refusal's reason also goes to `log`.
+pub(super) async fn upgrade(mut io: Box<dyn Io>, origins: &Origins, log: &dyn Fn(&str)) -> io::Result<Upgraded> {
+    let request = Request::read(&mut *io).await?;
+    let (response, request) = match request.and_then(|request| Ok((accept(&request, origins)?, request))) {
+        Ok(accepted) => accepted,
+        Err(Refusal(status, reason)) => {
+            log(reason);
+            respond(&mut *io, status, reason).await?;
+            return Err(io::Error::other(reason));
+        }
+    };
+    io.write_all(response.as_bytes()).await?;
+    io.flush().await?;
+
+    let has_origin = !request.values("origin").is_empty();
+    if !request.rest.is_empty() {
+        // This client has sent frames without waiting for the response.
+        let (reader, writer) = tokio::io::split(io);
+        io = Box::new(tokio::io::join(Cursor::new(request.rest).chain(reader), writer));
+    }
+    Ok(Upgraded { io, has_origin })
+}
+
+/// The response that accepts a request.
+fn accept(request: &Request, origins: &Origins) -> Result<String, Refusal> {
+    let lists = |name, wanted| request.items(name).iter().any(|item| item.eq_ignore_ascii_case(wanted));
+    if !lists("connection", "upgrade") || !lists("upgrade", "websocket") {
+        let reason = "this port serves only WebSockets; a proxy must pass on the headers Upgrade and Connection";
+        return Err(Refusal(StatusCode::UPGRADE_REQUIRED, reason));
+    }
+    if request.values("sec-websocket-version") != ["13"] {
+        return Err(Refusal(StatusCode::UPGRADE_REQUIRED, "use version 13 of WebSocket"));
+    }
+    if !request.is_http_1_1 || request.values("host").len() != 1 {
+        return Err(Refusal(StatusCode::BAD_REQUEST, "use HTTP/1.1, with one header Host"));
+    }
+    let key = match request.values("sec-websocket-key")[..] {
+        [key] if STANDARD.decode(key).is_ok_and(|bytes| bytes.len() == KEY_BYTES) => key,
+        _ => return Err(Refusal(StatusCode::BAD_REQUEST, "send one Sec-WebSocket-Key, of 16 bytes in Base64")),
+    };
+
+    match request.values("origin")[..] {
+        [] => {}
+        [origin] if origins.contains(origin) => {}
+        _ => return Err(Refusal(StatusCode::FORBIDDEN, "the page's origin is not allowed; list it in --origins")),
+    }
+    if !request.items("sec-websocket-protocol").contains(&SUBPROTOCOL) {
+        return Err(Refusal(StatusCode::BAD_REQUEST, "ask for the subprotocol kv.v1"));
+    }
+
+    let proof = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, format!("{key}{KEY_SUFFIX}").as_bytes()));
+    Ok(format!(
+        "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+         Sec-WebSocket-Accept: {proof}\r\nSec-WebSocket-Protocol: {SUBPROTOCOL}\r\n\r\n"
+    ))
+}
