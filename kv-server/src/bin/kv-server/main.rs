@@ -1,6 +1,6 @@
 //! `kv-server` runs one node of a cluster (`serve`) or a whole cluster to try things out (`playground`), and gets a cluster
 //! back that has lost a majority of its nodes (`recover`). It also makes certificates (`certificates`)
-//! and administrators (`new-administrator`).
+//! and administrators (`new-administrator`), and serves WebSockets (`sockets`).
 //!
 //! Everything that is global to the process is set up here: the logger, signals, the limit of open files, the exit
 //! code.
@@ -13,6 +13,7 @@ mod output;
 mod playground;
 mod recover;
 mod serve;
+mod sockets;
 mod supervisor;
 mod tokens;
 
@@ -52,6 +53,7 @@ fn main() -> ExitCode {
     let ran = match cli.command {
         Some(Command::Serve(serve)) => serve::run(*serve),
         Some(Command::Playground(playground)) => playground::run(playground),
+        Some(Command::Sockets(sockets)) => sockets::run(*sockets),
         Some(Command::Recover(recover)) => recover::run(&recover),
         Some(Command::Certificates(wanted)) => certificates::run(wanted),
         Some(Command::NewAdministrator(wanted)) => administrator::run(&wanted),

@@ -51,7 +51,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         introduce(&host, &config);
         tokio::select! {
             ending = until_ended(&host, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
-            never = supervisor::report_running(&host) => match never {},
+            never = supervisor::report_running(host.members().collect()) => match never {},
         }
     })?;
 
@@ -182,6 +182,6 @@ fn list(members: &BTreeMap<kv_core::types::NodeId, String>) -> String {
     members.join(",")
 }
 
-fn system(error: std::io::Error) -> Failure {
+pub(crate) fn system(error: std::io::Error) -> Failure {
     Failure::new(Trouble::Internal, error.to_string())
 }

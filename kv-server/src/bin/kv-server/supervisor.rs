@@ -1,20 +1,20 @@
-//! Tells systemd how the node is doing. Without `NOTIFY_SOCKET` it does nothing.
+//! Tells systemd how the process is doing. Without `NOTIFY_SOCKET` it does nothing.
 
 use std::{convert::Infallible, future::pending};
 
 use futures_util::future::join_all;
-use kv_server::{Host, Server};
+use kv_server::Server;
 use sd_notify::NotifyState;
 use tokio::time::sleep;
 
-/// Reports the start, and then feeds the watchdog while all event loops take turns.
+/// Reports the start, and then feeds the watchdog while this thread and the event loops of these nodes take turns.
 ///
 /// The start is complete once the ports are open. Readiness needs other nodes, whose units may wait for this one.
-pub(crate) async fn report_running(host: &Host) -> Infallible {
+pub(crate) async fn report_running(nodes: Vec<&Server>) -> Infallible {
     notify(NotifyState::Ready);
     let Some(timeout) = sd_notify::watchdog_enabled() else { return pending().await };
     loop {
-        if !join_all(host.members().map(Server::is_responsive)).await.contains(&false) {
+        if !join_all(nodes.iter().map(|node| node.is_responsive())).await.contains(&false) {
             notify(NotifyState::Watchdog);
         }
         sleep(timeout / 4).await;

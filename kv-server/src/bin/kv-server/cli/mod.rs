@@ -3,6 +3,7 @@
 
 mod file;
 mod keys;
+mod sockets;
 mod toml_values;
 mod typed;
 
@@ -12,6 +13,7 @@ use clap::{Args, Parser, Subcommand};
 use kv_server::{Failure, disk::DATA_FORMAT};
 
 use self::keys::Keys;
+pub(crate) use self::sockets::Sockets;
 use crate::{administrator::NewAdministrator, certificates::Certificates};
 
 /// The server of kv, a distributed key-value store.
@@ -37,6 +39,11 @@ const PLAYGROUND_EXIT_CODES: &str = "\
 With --execute the exit code is that of the first command that fails, as with kv: 0 done, 1 failure, 2 usage, 3 key not
 found, 5 unavailable, 6 deadline passed, 8 outcome unknown (a write may have happened)";
 
+/// Exit codes of a socket server.
+const SOCKETS_EXIT_CODES: &str = "\
+Exit codes: 0 drained after a signal; 1 a bug, or killed by a second signal; 2 a mistake in the configuration; 5 an
+address can't be listened on";
+
 /// Exit codes of a recovery.
 const RECOVER_EXIT_CODES: &str = "\
 Exit codes: 0 done, or without --apply the directories can be used; 1 not confirmed, or a bug; 2 a mistake in the
@@ -51,6 +58,12 @@ pub(crate) enum Command {
     /// Run a whole cluster in this process, to try things out.
     #[command(after_help = PLAYGROUND_EXIT_CODES)]
     Playground(Playground),
+    /// Serve a cluster's keys and topics to browsers, over WebSockets.
+    ///
+    /// A socket server stores nothing, and uses one core. Run as many as you need. Each socket shows a ticket, which
+    /// `kv ticket` or your backend has issued.
+    #[command(after_help = SOCKETS_EXIT_CODES)]
+    Sockets(Box<Sockets>),
     /// Get a cluster back that has lost a majority of its nodes for good.
     ///
     /// Reads the data directories that are left, and says what can be lost. With --apply the cluster goes on from them.
@@ -109,6 +122,12 @@ pub(crate) struct Playground {
     /// Require TLS and switch users on, with an authority that is removed at the end.
     #[arg(long)]
     pub(crate) secure: bool,
+    /// Also serve WebSockets, and print their address and a ticket with all rights.
+    #[arg(long)]
+    pub(crate) sockets: bool,
+    /// The web pages that may open sockets, such as `http://localhost:3000`.
+    #[arg(long, requires = "sockets", value_delimiter = ',', value_name = "LIST")]
+    pub(crate) origins: Vec<String>,
     /// Run these commands, separated by `;`, and exit with their status.
     #[arg(long)]
     pub(crate) execute: Option<String>,

@@ -5,12 +5,16 @@ use std::{io, thread};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::run::Session;
+use super::{run::Session, sockets::Sockets};
 use crate::output::{captured, flushed, print_line};
 
 /// Prints the cluster's address, and then answers each line of the input, until that ends or says `\quit`.
-pub(super) async fn serve(session: &mut Session) {
-    print_line(json!({ "url": session.cluster.url() }));
+pub(super) async fn serve(session: &mut Session, sockets: Option<&Sockets>) {
+    let url = session.cluster.url();
+    print_line(match sockets {
+        Some(sockets) => json!({ "url": url, "sockets": sockets.url, "ticket": sockets.ticket }),
+        None => json!({ "url": url }),
+    });
 
     let mut lines = input();
     while let Some(line) = lines.recv().await {

@@ -7,6 +7,7 @@ mod command;
 mod data;
 mod json;
 mod run;
+mod sockets;
 mod status;
 mod topics;
 
@@ -21,18 +22,17 @@ use tokio::{
     sync::mpsc,
 };
 
-use self::{command::split_script, run::Session};
+use self::{command::split_script, run::Session, sockets::Sockets};
 use crate::{
     cli, logging,
     output::{flushed, print_line},
-    serve::raise_file_limit,
+    serve::{raise_file_limit, system},
 };
 
 /// Runs the cluster and the commands, until a signal ends them.
 pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
     let logger = logging::begin(&arguments.log_level)?;
     raise_file_limit();
-    let system = |error: std::io::Error| Failure::new(Trouble::Internal, error.to_string());
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
     runtime.block_on(async {
         // Signals are handled before the nodes start, so that none leaves data behind.
@@ -65,13 +65,18 @@ async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8
     };
     cluster.nodes().filter_map(|node| cluster.server(node)).for_each(|server| logger.follow(server));
     let mut session = Session::begin(cluster).await?;
+    let sockets = if arguments.sockets { Some(Sockets::start(&session, arguments.origins).await?) } else { None };
+
     if let Some(script) = arguments.execute {
+        if let Some(sockets) = &sockets {
+            print_line(sockets.export_line());
+        }
         let status = execute(&mut session, &script).await;
         session.open.close().await;
         return Ok(status);
     }
     if arguments.json {
-        json::serve(&mut session).await;
+        json::serve(&mut session, sockets.as_ref()).await;
         session.open.close().await;
         return Ok(0);
     }
@@ -92,6 +97,9 @@ async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8
     }
     if arguments.secure {
         print_line(format_args!("  export KV_ENDPOINTS='{}'", session.cluster.url()));
+    }
+    if let Some(sockets) = &sockets {
+        print_line(format_args!("  {}", sockets.export_line()));
     }
     if let Some(http) = session.cluster.nodes().find_map(|node| session.cluster.addresses(node)?.http) {
         print_line(format_args!("open {scheme}://{http}/ in a browser, and watch the ring while you kill a node"));

@@ -22,7 +22,7 @@ const STALLED_AFTER: Duration = Duration::from_secs(10);
 /// The cluster, with a client.
 pub(super) struct Session {
     pub(super) cluster: TestCluster,
-    client: Client,
+    pub(super) client: Client,
     pub(super) open: Open,
 }
 

@@ -1,0 +1,108 @@
+//! The flags of `kv-server sockets`. Their variables begin with `KV_SOCKETS_`, so that a node's do not apply by accident.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::Args;
+use kv_client::text::{duration, number_within};
+use kv_server::sockets::Settings;
+
+use super::typed;
+
+#[derive(Debug, Args)]
+pub(crate) struct Sockets {
+    /// Nodes to begin with, as host:port,host:port. With TLS, add ?tls=ca.pem, and put the token of the server's user into
+    /// KV_TOKEN.
+    #[arg(long, env = "KV_ENDPOINTS", hide_env_values = true, default_value = "127.0.0.1:7101", value_name = "LIST")]
+    endpoints: String,
+    /// The address for sockets [default: 127.0.0.1:7401].
+    #[arg(long, env = "KV_SOCKETS_LISTEN", value_name = "HOST:PORT")]
+    listen: Option<String>,
+    /// An address for /health, /ready and /metrics, without TLS.
+    #[arg(long, env = "KV_SOCKETS_HTTP", value_name = "HOST:PORT")]
+    http: Option<String>,
+    /// The web pages that may open sockets, such as `https://app.example.com`. Without this, only programs may.
+    #[arg(long, env = "KV_SOCKETS_ORIGINS", value_delimiter = ',', value_name = "LIST")]
+    origins: Vec<String>,
+
+    /// The certificate that browsers see, with its chain, in PEM. A changed file needs no restart.
+    #[arg(long, env = "KV_SOCKETS_TLS_CERT", requires = "tls_key", value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// The certificate's private key.
+    #[arg(long, env = "KV_SOCKETS_TLS_KEY", hide_env_values = true, requires = "tls_cert", value_name = "FILE")]
+    tls_key: Option<PathBuf>,
+    /// Let other machines connect without TLS, such as a proxy in a trusted network.
+    #[arg(long, env = "KV_SOCKETS_INSECURE", value_parser = typed::switch)]
+    insecure: bool,
+    /// After SIGTERM, ask all sockets to leave within this time. The last can close 80 s later [default: 20s].
+    #[arg(long, env = "KV_SOCKETS_DRAIN", value_name = "TIME", value_parser = duration)]
+    drain: Option<Duration>,
+    /// The level of the log: error, warn, info, debug, or a filter.
+    #[arg(long, env = "KV_LOG_LEVEL", default_value = "info")]
+    pub(crate) log_level: String,
+
+    /// Limit of sockets; at most the limit of open files less 1000 [default: 50000].
+    #[arg(long, env = "KV_SOCKETS_SOCKETS", value_name = "COUNT", value_parser = count)]
+    sockets: Option<usize>,
+    /// Limit of sockets that have shown no ticket yet. The oldest gives way [default: 1024].
+    #[arg(long, env = "KV_SOCKETS_ANONYMOUS_SOCKETS", value_name = "COUNT", value_parser = count)]
+    anonymous_sockets: Option<usize>,
+    /// Longest request, unless the ticket has all rights [default: 64KiB].
+    #[arg(long, env = "KV_SOCKETS_REQUEST_BYTES", value_name = "SIZE", value_parser = size)]
+    request_bytes: Option<usize>,
+    /// Limit of sockets for each user of tickets [default: 16].
+    #[arg(long, env = "KV_SOCKETS_USER_SOCKETS", value_name = "COUNT", value_parser = count)]
+    user_sockets: Option<usize>,
+    /// Calls that each user may make in a second [default: 50].
+    #[arg(long, env = "KV_SOCKETS_USER_CALLS_PER_SECOND", value_name = "COUNT", value_parser = count)]
+    user_calls_per_second: Option<usize>,
+    /// Bytes that each user may send in a second [default: 256KiB].
+    #[arg(long, env = "KV_SOCKETS_USER_BYTES_PER_SECOND", value_name = "SIZE", value_parser = size)]
+    user_bytes_per_second: Option<usize>,
+    /// Limit of subscribed topics with one partition [default: 20000].
+    #[arg(long, env = "KV_SOCKETS_FEEDS", value_name = "COUNT", value_parser = count)]
+    feeds: Option<usize>,
+    /// Limit of watches, and of subscriptions to topics with several partitions [default: 2048].
+    #[arg(long, env = "KV_SOCKETS_UNSHARED_STREAMS", value_name = "COUNT", value_parser = count)]
+    unshared_streams: Option<usize>,
+    /// Memory for messages, calls and unsent frames [default: 1GiB].
+    #[arg(long, env = "KV_SOCKETS_MEMORY", value_name = "SIZE", value_parser = size)]
+    memory: Option<usize>,
+}
+
+impl Sockets {
+    pub(crate) fn settings(self) -> Settings {
+        let mut settings = Settings::new(typed::text(&self.endpoints));
+        settings.listen = self.listen.as_deref().map_or(settings.listen, typed::text);
+        settings.http = self.http.as_deref().map(typed::text);
+        settings.origins = self.origins;
+        settings.tls = self.tls_cert.map(typed::path).zip(self.tls_key.map(typed::path));
+        settings.insecure = self.insecure;
+        settings.drain = self.drain.unwrap_or(settings.drain);
+
+        let limits = &mut settings.limits;
+        for (limit, given) in [
+            (&mut limits.sockets, self.sockets),
+            (&mut limits.anonymous_sockets, self.anonymous_sockets),
+            (&mut limits.request_bytes, self.request_bytes),
+            (&mut limits.user_sockets, self.user_sockets),
+            (&mut limits.user_calls_per_sec, self.user_calls_per_second),
+            (&mut limits.user_bytes_per_sec, self.user_bytes_per_second),
+            (&mut limits.feeds, self.feeds),
+            (&mut limits.unshared_streams, self.unshared_streams),
+            (&mut limits.memory_bytes, self.memory),
+        ] {
+            *limit = given.unwrap_or(*limit);
+        }
+        settings
+    }
+}
+
+fn count(text: &str) -> Result<usize, String> {
+    number_within(1..=1_000_000_000)(text)
+}
+
+fn size(text: &str) -> Result<usize, String> {
+    let bytes: usize = typed::size(text).map_err(|error| error.to_string())?;
+    let is_usable = (1 << 10..=1 << 40).contains(&(bytes as u64));
+    if is_usable { Ok(bytes) } else { Err("it can be 1KiB to 1TiB".to_owned()) }
+}

@@ -1,0 +1,66 @@
+//! The playground's socket server. It has a thread of its own, and ends with the process.
+
+use std::{thread, time::Duration};
+
+use kv_client::ticket;
+use kv_server::{
+    Failure, Trouble,
+    sockets::{Settings, SocketServer},
+};
+use tokio::{runtime, sync::oneshot};
+use tokio_util::sync::CancellationToken;
+
+use super::run::Session;
+use crate::{output::print_error, serve::system};
+
+const RIGHTS: &str = r#"{"user":"playground","all":true}"#;
+/// Each start issues a ticket, and with `--data` these must not pile up.
+const TICKET_TTL: Duration = Duration::from_secs(7 * 24 * 3_600);
+const TICKET_WAIT: Duration = Duration::from_secs(60);
+/// The nodes need the other files of the process.
+const SOCKETS_MAX: usize = 1_000;
+
+pub(super) struct Sockets {
+    pub(super) url: String,
+    /// A ticket with all rights.
+    pub(super) ticket: String,
+}
+
+impl Sockets {
+    /// Starts the server on a free port, and waits until it is ready.
+    pub(super) async fn start(session: &Session, origins: Vec<String>) -> Result<Self, Failure> {
+        let internal = |message: String| Failure::new(Trouble::Internal, message);
+        let ticket = ticket::generate();
+        let put = session.client.put(ticket::key_of(&ticket).map_err(internal)?, RIGHTS);
+        put.ttl(TICKET_TTL).deadline(TICKET_WAIT).await.map_err(|error| internal(error.to_string()))?;
+
+        let mut settings = Settings::new(session.cluster.url());
+        // A token in the environment is meant for another cluster.
+        settings.token = Some(String::new());
+        settings.listen = "127.0.0.1:0".to_owned();
+        settings.origins = origins;
+        settings.limits.sockets = SOCKETS_MAX;
+
+        let (report, bound) = oneshot::channel();
+        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+        thread::spawn(move || {
+            let _entered = runtime.enter();
+            let server = SocketServer::bind(settings);
+            let _heard = report.send(server.as_ref().map(|it| (it.url(), it.started())).map_err(Failure::clone));
+            if let Ok(server) = server
+                && let Err(failure) = runtime.block_on(server.run(CancellationToken::new()))
+            {
+                print_error(format_args!("the socket server has ended: {failure}"));
+            }
+        });
+
+        let (url, started) = bound.await.map_err(|error| internal(error.to_string()))??;
+        started.await;
+        Ok(Self { url, ticket })
+    }
+
+    /// A line to paste into a shell.
+    pub(super) fn export_line(&self) -> String {
+        format!("export KV_SOCKETS={} KV_TICKET={}", self.url, self.ticket)
+    }
+}

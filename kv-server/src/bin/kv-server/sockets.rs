@@ -1,0 +1,60 @@
+//! `kv-server sockets` runs a socket server. The first signal drains it, and the second ends it at once.
+
+use std::process::ExitCode;
+
+use kv_server::{
+    Failure,
+    sockets::{Settings, SocketServer},
+};
+use tokio::{
+    runtime,
+    signal::unix::{SignalKind, signal},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    cli, logging,
+    output::print_line,
+    serve::{raise_file_limit, system},
+    supervisor,
+};
+
+pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
+    logging::begin(&arguments.log_level)?;
+    raise_file_limit();
+
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+    let ended = runtime.block_on(serve(arguments.settings()));
+    // A lookup of a node's name may hang, and must not hold up the exit.
+    runtime.shutdown_background();
+    ended
+}
+
+async fn serve(settings: Settings) -> Result<ExitCode, Failure> {
+    let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
+    // Tools that renew certificates send SIGHUP. The server notices the files by itself, and only has to survive.
+    let _hangup = signal(SignalKind::hangup()).map_err(system)?;
+
+    let server = SocketServer::bind(settings)?;
+    let http = server.http_address().map_or_else(|| "off".to_owned(), |address| address.to_string());
+    print_line(cli::version());
+    print_line(format_args!("sockets {}  http {http}", server.url()));
+
+    let stop = CancellationToken::new();
+    let second_signal = async {
+        for _ in 0..2 {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            supervisor::report_stopping();
+            stop.cancel();
+        }
+    };
+    tokio::select! {
+        drained = server.run(stop.clone()) => drained.map(|()| ExitCode::SUCCESS),
+        () = second_signal => Ok(ExitCode::FAILURE),
+        never = supervisor::report_running(Vec::new()) => match never {},
+    }
+}
