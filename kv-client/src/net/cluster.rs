@@ -3,10 +3,16 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
+use futures_util::future::join;
 use kv_core::types::NodeId;
-use tokio::{runtime::Handle, task::AbortHandle, time::Instant};
+use tokio::{
+    runtime::Handle,
+    task::AbortHandle,
+    time::{Instant, sleep},
+};
 
 use super::{
     dial::{dialer::Dialer, settings::Settings},
@@ -15,6 +21,14 @@ use super::{
     topology::{discovery::discover, refresh::keep_fresh, routing::Routing},
 };
 use crate::model::{error::Result, poison::lock};
+
+/// Most links for waits to one node. Their 64,000 waits stay below the limit of one shard. The next wait fails as
+/// overloaded.
+const WAIT_LINKS_MAX: u8 = 64;
+/// Of 1,024 places on a link, waits take this many. The rest is for threads that choose the link at the same moment.
+const WAITS_PER_1024: usize = 1_000;
+/// The interval at which idle links for waits are closed.
+const IDLE_CHECK: Duration = Duration::from_secs(5);
 
 /// A cluster, as its client sees it.
 #[derive(Debug)]
@@ -37,7 +51,8 @@ type Links = Mutex<BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     Calls,
-    Waits,
+    /// The links for waits share one connection, because a user may be limited to two for each node.
+    Waits(u8),
 }
 
 impl Cluster {
@@ -53,7 +68,8 @@ impl Cluster {
         let refresh = keep_fresh(routing.clone(), settings.endpoints.clone(), dialer.clone());
         let refresh = runtime.spawn(refresh).abort_handle();
         let links = Arc::new(Links::default());
-        let tidy = runtime.spawn(forget_former_nodes(routing.clone(), links.clone())).abort_handle();
+        let tidy = join(forget_former_nodes(routing.clone(), links.clone()), close_idle_links(links.clone()));
+        let tidy = runtime.spawn(tidy).abort_handle();
         Ok(Self {
             routing,
             sessions: Sessions::default(),
@@ -96,10 +112,13 @@ impl Cluster {
             return Some(link.clone());
         }
 
+        let sibling = links.get(&(node, Lane::Waits(0))).map(|(_, link)| link);
+        let sibling = sibling.filter(|link| lane != Lane::Calls && link.address() == address);
         let link = Arc::new(Link::open(
             &self.runtime,
             node,
             address,
+            sibling.map(|link| link.connection()).unwrap_or_default(),
             self.dialer.timeout,
             self.dialer.clone(),
             self.routing.clone(),
@@ -108,11 +127,31 @@ impl Cluster {
         Some(link)
     }
 
+    /// The first lane on which a wait would not queue behind others. `None` if all are full.
+    ///
+    /// Waits are renewed every few seconds, so they gather on the first lanes, and the last ones fall idle.
+    pub(crate) fn lane_for_wait(&self, node: NodeId) -> Option<Lane> {
+        let Some(first) = self.link(node, Lane::Waits(0)) else { return Some(Lane::Waits(0)) };
+        let waits_max = (first.capacity() * WAITS_PER_1024).div_ceil(1_024);
+
+        let links = lock(&self.links);
+        let has_room = |lane: &Lane| links.get(&(node, *lane)).is_none_or(|(_, link)| link.load() < waits_max);
+        (0..WAIT_LINKS_MAX).map(Lane::Waits).find(has_room)
+    }
+
     /// Stops the background tasks. Links are closed when their last user drops them.
     pub(crate) fn close(&self) {
         self.refresh.abort();
         self.tidy.abort();
         self.sessions.close();
+    }
+}
+
+/// Closes the links for waits that no caller holds, except the first of each node. Runs until it is aborted.
+async fn close_idle_links(links: Arc<Links>) {
+    loop {
+        sleep(IDLE_CHECK).await;
+        lock(&links).retain(|(_, lane), (_, link)| !matches!(lane, Lane::Waits(1..)) || Arc::strong_count(link) > 1);
     }
 }
 

@@ -16,6 +16,7 @@ mod data_failures;
 mod dependencies;
 mod fake;
 mod forged_topics;
+mod idle_subscribers;
 mod newcomer;
 mod routing;
 mod snapshots;

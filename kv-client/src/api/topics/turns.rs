@@ -23,6 +23,8 @@ use crate::{
 const WAIT: Duration = Duration::from_secs(3);
 /// The pause after a failure, so that one which comes at once is not repeated in a busy loop.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
+/// The pause after a wait that was refused as overloaded.
+const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// Each partition is either ready, waited for, or being read.
 #[derive(Default)]
@@ -30,19 +32,30 @@ pub(super) struct Turns {
     ready: VecDeque<usize>,
     /// Waits that begin with the next choice. One that nobody needs would take the place of another consumer.
     planned: Vec<(usize, Backend, Wait)>,
-    waits: JoinSet<usize>,
+    waits: JoinSet<(usize, Result<()>)>,
 }
 
 impl Turns {
     /// The next partition that may have messages. The caller gives it back.
+    ///
+    /// Fails with `Overloaded` if a wait was refused. That partition is then ready, so its messages still come, but late.
     pub(super) async fn next(&mut self) -> Result<usize> {
         for (number, backend, wait) in self.planned.drain(..) {
-            self.waits.spawn(await_messages(backend, wait).map(move |()| number));
+            self.waits.spawn(await_messages(backend, wait).map(move |waited| (number, waited)));
         }
-        self.ready.extend(std::iter::from_fn(|| self.waits.try_join_next()).flatten());
-        match self.ready.pop_front() {
-            Some(number) => Ok(number),
-            None => self.waits.join_next().await.and_then(std::result::Result::ok).ok_or_else(ended),
+
+        // One error stands for all partitions, and only if none is ready: the caller pauses after each.
+        let first = if self.ready.is_empty() { self.waits.join_next().await } else { None };
+        let was_idle = first.is_some();
+        let mut refusal = None;
+        for (number, waited) in first.into_iter().chain(std::iter::from_fn(|| self.waits.try_join_next())).flatten() {
+            self.ready.push_back(number);
+            refusal = waited.err().or(refusal);
+        }
+
+        match refusal {
+            Some(error) if was_idle => Err(error),
+            _ => self.ready.pop_front().ok_or_else(ended),
         }
     }
 
@@ -70,13 +83,20 @@ impl Turns {
     }
 }
 
-/// It also ends after a failure. The next read will tell the cause.
-async fn await_messages(backend: Backend, wait: Wait) {
+/// It also ends after a failure. The next read will tell the cause, except for an overload: waits have their own limits.
+async fn await_messages(backend: Backend, wait: Wait) -> Result<()> {
     loop {
         match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * WAIT)).await {
             Ok(Answer::Awaited(false)) => {}
-            Ok(_) => return,
-            Err(_) => return sleep(PAUSE).await,
+            Ok(_) => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::Overloaded => {
+                sleep(OVERLOAD_PAUSE).await;
+                return Err(error);
+            }
+            Err(_) => {
+                sleep(PAUSE).await;
+                return Ok(());
+            }
         }
     }
 }

@@ -215,6 +215,9 @@ const ANSWER_MIN: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
 /// The further time for the opening of a snapshot. A second attempt would leave the first one's snapshot open for a minute.
 const CUT_WAIT: Duration = Duration::from_secs(2);
 
+const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client wait at one node, so messages come late; \
+    spread them over more clients";
+
 /// One attempt, as the router has planned it.
 struct Sending {
     node: NodeId,
@@ -240,6 +243,8 @@ enum Failure {
     NoAnswer,
     /// It was not sent, because the stream is newer than `streams_max`.
     NewStream,
+    /// It was not sent, because all links for waits are full. A retry would only hide that messages come late.
+    TooManyWaits,
 }
 
 /// The state of an operation between its attempts.
@@ -293,6 +298,7 @@ impl<'a> Execution<'a> {
                     Some(Failure::NotSent | Failure::NewStream) => Last::NotSent,
                     Some(Failure::ConnectionLost) => Last::ConnectionLost,
                     Some(Failure::NoAnswer) => Last::NoAnswer,
+                    Some(Failure::TooManyWaits) => return Err(self.failure(ErrorKind::Overloaded, TOO_MANY_WAITS)),
                 };
                 let decision = self.attempt.next(&mut router, last, routing.time(Instant::now()), fastrand::u64(..));
                 // A shard without a leader may be a sign of a restore, after which it is elsewhere or gone. A fresh map
@@ -350,7 +356,13 @@ impl<'a> Execution<'a> {
         told: Instant,
     ) -> Option<Option<v1::result::Result>> {
         let (lane, wait) = match &operation {
-            v1::op::Operation::AwaitMessages(wait) => (Lane::Waits, Duration::from_millis(wait.wait_ms)),
+            v1::op::Operation::AwaitMessages(wait) => {
+                let Some(lane) = self.cluster.lane_for_wait(sending.node) else {
+                    self.last = Some(Failure::TooManyWaits);
+                    return None;
+                };
+                (lane, Duration::from_millis(wait.wait_ms))
+            }
             v1::op::Operation::Snapshot(_) => (Lane::Calls, CUT_WAIT),
             _ => (Lane::Calls, Duration::ZERO),
         };

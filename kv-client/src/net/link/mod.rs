@@ -1,4 +1,4 @@
-//! A link: one connection to one node, with a batch stream on it.
+//! A link: one batch stream to one node. Several links may share a connection.
 //!
 //! Callers put operations into a queue ([`Link::call`]). When the transport can take another message, the sending side
 //! of the stream (`outgoing`) takes all operations that have queued, so that those of concurrent callers share a
@@ -26,6 +26,7 @@ use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
 use super::{convert::bytes_about, transport::Dial};
 use shared::{Pending, Shared};
 pub(crate) use streams::{Ordinal, Streams};
+pub(crate) use task::Connection;
 
 /// Most operations in the queue of one link, not counting those already sent. The next one is refused as overloaded.
 pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
@@ -112,10 +113,11 @@ pub(crate) enum LinkError {
     NewStream,
 }
 
-/// One connection to one node.
+/// One stream to one node.
 #[derive(Debug)]
 pub(crate) struct Link {
     address: String,
+    connection: Connection,
     shared: Arc<Shared>,
     task: AbortHandle,
 }
@@ -128,19 +130,43 @@ impl Link {
         runtime: &Handle,
         node: NodeId,
         address: String,
+        connection: Connection,
         connect_timeout: Duration,
         dialer: Arc<dyn Dial>,
         host: Arc<dyn Host>,
     ) -> Self {
         let shared = Arc::new(Shared::new(runtime.runtime_flavor()));
-        let task = task::Task { node, address: address.clone(), connect_timeout, dialer, shared: shared.clone(), host };
+        let task = task::Task {
+            node,
+            address: address.clone(),
+            connect_timeout,
+            dialer,
+            connection: connection.clone(),
+            shared: shared.clone(),
+            host,
+        };
         let task = runtime.spawn(task.run()).abort_handle();
-        Self { address, shared, task }
+        Self { address, connection, shared, task }
     }
 
     /// The address of the node.
     pub(crate) fn address(&self) -> &str {
         &self.address
+    }
+
+    /// The connection, for a further link to the same address.
+    pub(crate) fn connection(&self) -> Connection {
+        self.connection.clone()
+    }
+
+    /// The number of operations that the node takes on one stream. Further ones stay in the queue.
+    pub(crate) fn capacity(&self) -> usize {
+        self.shared.capacity()
+    }
+
+    /// The number of queued and unanswered operations, including those whose callers are gone.
+    pub(crate) fn load(&self) -> usize {
+        self.shared.load()
     }
 
     /// Sends one operation and waits for its result. The node is told `deadline`. Only a member names a `user`.

@@ -11,7 +11,10 @@ use std::{
 };
 
 use kv_core::types::{Epoch, ShardId, UserId};
-use kv_proto::{limits::BATCH_BYTES_MAX, v1};
+use kv_proto::{
+    limits::{BATCH_BYTES_MAX, OUTSTANDING_MAX},
+    v1,
+};
 use slotmap::{DefaultKey, Key, KeyData, SlotMap};
 use tokio::{
     runtime::RuntimeFlavor,
@@ -137,6 +140,17 @@ impl Shared {
     pub(super) fn was_sent(&self, number: u64) -> (bool, bool) {
         let state = self.lock();
         (number <= state.entered - state.queue.len() as u64, state.outstanding_max.is_some())
+    }
+
+    /// Most outstanding operations; before Welcome, the usual limit.
+    pub(super) fn capacity(&self) -> usize {
+        self.lock().outstanding_max.unwrap_or(OUTSTANDING_MAX)
+    }
+
+    /// The number of queued and outstanding operations.
+    pub(super) fn load(&self) -> usize {
+        let state = self.lock();
+        state.queue.len() + state.outstanding.len()
     }
 
     /// The time of the node's last message, if it has sent any.

@@ -1,7 +1,12 @@
 //! The task of a link. It waits until there is something to send, connects, reads results, and starts over when the
 //! stream breaks.
 
-use std::{future::poll_fn, pin::pin, sync::Arc, time::Duration};
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use kv_core::types::NodeId;
 use kv_proto::{
@@ -9,8 +14,11 @@ use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, OUTSTANDING_MAX},
     v1::{self, batch_response_message::Message, kv_client::KvClient},
 };
-use tokio::time::{Instant, timeout};
-use tonic::{Extensions, Request, Streaming};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
+use tonic::{Extensions, Request, Streaming, transport::Channel};
 
 use super::{Host, Ordinal, outgoing::Outgoing, shared::Shared};
 use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
@@ -18,12 +26,16 @@ use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
 /// A message that has been arriving for this time is a slow transfer.
 const SLOW_TRANSFER: Duration = Duration::from_millis(100);
 
+/// A connection that links may share. It is closed with the last of their streams.
+pub(crate) type Connection = Arc<Mutex<Weak<Channel>>>;
+
 /// The data of a link's task.
 pub(super) struct Task {
     pub(super) node: NodeId,
     pub(super) address: String,
     pub(super) connect_timeout: Duration,
     pub(super) dialer: Arc<dyn Dial>,
+    pub(super) connection: Connection,
     pub(super) shared: Arc<Shared>,
     pub(super) host: Arc<dyn Host>,
 }
@@ -31,6 +43,7 @@ pub(super) struct Task {
 /// A stream that the node has welcomed. The host hears of its end, also if the task is aborted.
 struct Open<'a> {
     incoming: Streaming<v1::BatchResponseMessage>,
+    _connection: Arc<Channel>,
     host: &'a dyn Host,
     ordinal: Ordinal,
     alive_at: Ordinal,
@@ -58,9 +71,21 @@ impl Task {
         }
     }
 
+    /// The connection that another link has opened, or else a new one.
+    async fn connect(&self) -> Result<Arc<Channel>, String> {
+        let mut connection = self.connection.lock().await;
+        if let Some(channel) = connection.upgrade() {
+            return Ok(channel);
+        }
+
+        let channel = Arc::new(self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?);
+        *connection = Arc::downgrade(&channel);
+        Ok(channel)
+    }
+
     /// Connects, opens the stream and waits for Welcome.
     async fn open(&self, stream: u64) -> Result<Open<'_>, String> {
-        let channel = self.dialer.dial(self.node, &self.address).await.map_err(|reason| reason.to_string())?;
+        let channel = self.connect().await?;
         let (cluster, map_version) = self.host.known();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
         let hello =
@@ -68,7 +93,7 @@ impl Task {
         self.shared.begin(stream);
         let outgoing = Outgoing::new(hello, stream, self.shared.clone());
 
-        let mut client = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let mut client = KvClient::new(Channel::clone(&channel)).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let opened = client.batch(Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing)).await;
         if let Some(denial) = opened.as_ref().err().filter(|status| convert::is_denial(status)) {
             self.shared.denied(denial.message());
@@ -93,7 +118,7 @@ impl Task {
         let ordinal = Ordinal::draw();
         self.host.stream_opened(ordinal);
         self.shared.opened(ordinal, allowed.clamp(1, OUTSTANDING_MAX));
-        Ok(Open { incoming, host: &*self.host, ordinal, alive_at: ordinal })
+        Ok(Open { incoming, _connection: channel, host: &*self.host, ordinal, alive_at: ordinal })
     }
 
     /// Reads results until the stream ends, and returns the reason.

@@ -80,6 +80,7 @@ impl Kv for Service {
         &self,
         request: Request<Streaming<v1::BatchRequestMessage>>,
     ) -> Result<Response<Self::BatchStream>, Status> {
+        self.store.lock().connections.extend(request.remote_addr());
         let (answers, stream) = mpsc::channel(16);
         let service = self.clone();
         tokio::spawn(async move {
@@ -167,7 +168,8 @@ impl Service {
             let said = match message.message.expect("a message") {
                 Asked::Hello(hello) => {
                     told = hello.map_version;
-                    let limits = v1::Limits { outstanding_max: 1_024, message_bytes_max: 1 << 20 };
+                    let outstanding_max = self.store.lock().outstanding_max;
+                    let limits = v1::Limits { outstanding_max, message_bytes_max: 1 << 20 };
                     let cluster = self.store.lock().cluster();
                     assert_eq!(hello.cluster, cluster, "the client names the cluster that it found");
                     Said::Welcome(v1::Welcome { cluster, node: self.id, limits: Some(limits), map: None })

@@ -1,6 +1,9 @@
 //! The store behind all nodes of the fake cluster: entries, sessions, planned faults, and a record of all operations.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::SocketAddr,
+};
 
 use bytes::Bytes;
 use kv_core::types::ShardId;
@@ -58,6 +61,10 @@ pub struct Store {
     pub pushes_map: bool,
     /// Number of streams that are open to each node.
     pub streams: BTreeMap<u64, usize>,
+    /// The addresses from which streams were opened.
+    pub connections: BTreeSet<SocketAddr>,
+    /// The limit that new streams are told.
+    pub outstanding_max: u32,
     /// Admin operations, and how they are carried out.
     pub members: Members,
     /// The field `caught_up` in the nodes' status.
@@ -92,6 +99,8 @@ impl Store {
             map: v1::ShardMap::default(),
             pushes_map: true,
             streams: BTreeMap::new(),
+            connections: BTreeSet::new(),
+            outstanding_max: 1_024,
             members: Members::default(),
             caught_up: None,
             leaders: BTreeMap::new(),
@@ -153,6 +162,9 @@ impl Store {
     pub fn take(&mut self, node: u64, op: v1::Op) -> Verdict {
         self.seen.push(Seen { node, op: op.clone() });
         if matches!(&op.operation, Some(Operation::Get(get)) if Some(&get.key) == self.silent_key.as_ref()) {
+            return Verdict::Silence;
+        }
+        if matches!(op.operation, Some(Operation::AwaitMessages(_))) {
             return Verdict::Silence;
         }
         if let (Some(Operation::Snapshot(request)), Some(answer)) = (&op.operation, &mut self.snapshots) {

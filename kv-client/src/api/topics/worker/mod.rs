@@ -286,7 +286,10 @@ impl Worker {
                 }
                 number = claims.turns.next(), if free > 0 => {
                     let count = free.min(BATCH_MAX).min(self.left.try_into().unwrap_or(usize::MAX));
-                    self.claim(&mut claims, number?, count).await?;
+                    match number {
+                        Ok(number) => self.claim(&mut claims, number, count).await?,
+                        Err(error) => self.outlast(error).await?,
+                    }
                 }
                 () = sleep_until(idle_end.unwrap_or(idle_since)), if idle_end.is_some() => {}
             }

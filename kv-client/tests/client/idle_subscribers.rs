@@ -1,0 +1,98 @@
+//! Crowds of idle subscribers. A message is on time only if its subscriber's wait has reached the node.
+//!
+//! The fake node ends no wait, and the client's clock stands still while waits are counted. So no wait is counted
+//! twice, or takes the place of an earlier one.
+
+use std::time::{Duration, Instant};
+
+use kv_client::{
+    Client, Error, ErrorKind,
+    testing::MemoryKv,
+    topics::{Topic, TopicOptions},
+};
+use kv_proto::v1::op::Operation;
+use kv_server::testing::until;
+use tokio::{task::JoinSet, time};
+
+use crate::fake::Cluster;
+
+/// Only a test that fails comes near this time.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// An empty topic. The fake node can't create one, so it gets a copy of the keys.
+async fn room(cluster: &Cluster) -> Topic {
+    let memory = MemoryKv::new().client();
+    memory.topic("room").create(TopicOptions::default()).await.unwrap();
+
+    let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
+    for entry in memory.scan_prefix("topics/").await.unwrap() {
+        client.put(entry.key, entry.value).await.unwrap();
+    }
+    client.topic("room")
+}
+
+/// Starts subscribers, each of which ends when it hears of an overload.
+fn subscribe(room: &Topic, count: usize) -> JoinSet<Error> {
+    let follow = |room: Topic| async move {
+        let mut subscriber = room.subscribe().await.unwrap();
+        loop {
+            let error = subscriber.next().await.unwrap().unwrap_err();
+            if error.kind() == ErrorKind::Overloaded {
+                return error;
+            }
+        }
+    };
+    (0..count).map(|_| follow(room.clone())).collect()
+}
+
+/// Waits until the node has got this many waits. The blocking task keeps a paused clock from advancing.
+async fn expect_waits(cluster: &Cluster, expected: usize) {
+    let store = cluster.store.clone();
+    let counting = tokio::task::spawn_blocking(move || {
+        let began = Instant::now();
+        loop {
+            let count = store.lock().count(|operation| matches!(operation, Operation::AwaitMessages(_)));
+            if count >= expected || began.elapsed() > PATIENCE {
+                return count;
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+    assert_eq!(counting.await.unwrap(), expected);
+}
+
+#[tokio::test]
+async fn ten_thousand_subscribers_wait_at_once_on_one_connection_and_their_streams_are_freed() {
+    let cluster = Cluster::start(1);
+    let room = room(&cluster).await;
+    cluster.store.lock().connections.clear();
+
+    time::pause();
+    let subscribers = subscribe(&room, 10_000);
+    expect_waits(&cluster, 10_000).await;
+    assert_eq!(cluster.store.lock().connections.len(), 1);
+
+    drop(subscribers);
+    time::resume();
+    until(async || cluster.store.lock().streams[&1] <= 2).await;
+}
+
+#[tokio::test]
+async fn abandoned_waits_delay_nobody_and_a_subscriber_beyond_the_limit_is_told() {
+    let cluster = Cluster::start(1);
+    let room = room(&cluster).await;
+    cluster.store.lock().outstanding_max = 1;
+
+    // The node keeps the wait of a subscriber that has ended, so its stream stays full.
+    time::pause();
+    let abandoned = subscribe(&room, 1);
+    expect_waits(&cluster, 1).await;
+    drop(abandoned);
+
+    let mut subscribers = subscribe(&room, 70);
+    expect_waits(&cluster, 64).await;
+
+    time::resume();
+    let error = time::timeout(PATIENCE, subscribers.join_next()).await.unwrap().unwrap().unwrap();
+    assert!(error.message().contains("more clients"), "{error}");
+}
