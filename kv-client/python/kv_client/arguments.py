@@ -28,7 +28,7 @@ Durability: TypeAlias = Literal["sync", "async"]
 """A sync write is on a majority's disks when it returns. An async one is only in its leader's memory."""
 
 Start: TypeAlias = str | int | datetime
-"""A place in a topic: `"start"`, `"now"`, a subscriber's `position`, an offset, or a time with its zone."""
+"""A place in a topic: `"start"`, `"now"`, `"last:50"`, a subscriber's `position`, an offset, or an aware datetime."""
 
 
 class AnyRevision(enum.Enum):

@@ -58,8 +58,8 @@ mod _native {
         stream::Stream,
         testing::MemoryKv,
         topics::{
-            configure_topic, create_topic, delayed, delete_topic, describe_topic, publish, purge_topic, subscribe,
-            topics,
+            configure_topic, create_topic, delayed, delete_topic, describe_topic, history, publish, purge_topic,
+            subscribe, topics,
         },
         transactions::{Interactive, Step, transact},
         waiter::{Call, Waiter, sleep, take_warnings},

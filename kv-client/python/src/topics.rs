@@ -107,6 +107,23 @@ pub(crate) fn subscribe(client: &Client, name: Text, start: &Bound<'_, PyAny>) -
     }))
 }
 
+#[pyfunction]
+pub(crate) fn history(
+    client: &Client,
+    name: Text,
+    partition: Unsigned,
+    before: Option<Unsigned>,
+    limit: Unsigned,
+) -> PyResult<Call> {
+    let topic = client.topic(name)?;
+    let partition = partition.small()?;
+    let limit = usize::try_from(limit.0).unwrap_or(usize::MAX);
+    Ok(Call::new(async move {
+        let page = topic.history(partition, before.map(|offset| offset.0), limit).await?;
+        Ok(page.into_iter().map(message).collect::<Vec<_>>())
+    }))
+}
+
 /// An item has value, key, partition, and the seconds until it is due.
 #[pyfunction]
 pub(crate) fn delayed(client: &Client, name: Text) -> Result<Call> {

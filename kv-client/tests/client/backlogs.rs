@@ -3,10 +3,10 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use kv_client::{
-    Client,
+    Client, ErrorKind,
     import::{Import, ImportOptions},
     testing::MemoryKv,
-    topics::{Delivery, Message, Received, Start, Subscriber, Topic, TopicOptions, Verdict},
+    topics::{Delivery, Message, Received, Start, Subscriber, Topic, TopicOptions, Verdict, WhenFull},
 };
 use kv_core::level::Level;
 use kv_proto::{convert::message_to_value, v1::TopicMessage};
@@ -74,10 +74,28 @@ async fn subscribed(topic: &Topic) -> Vec<u64> {
     offsets
 }
 
+/// Checks that pages of history, and starts at the last messages, find exactly these offsets in partition 0.
+async fn check_from_the_end(topic: &Topic, stored: &[u64]) {
+    let mut before = None;
+    for expected in stored.rchunks(128).chain([&stored[..0]]) {
+        let page = topic.history(0, before, 128).await.unwrap();
+        assert_eq!(page.iter().map(|message| message.offset).collect::<Vec<_>>(), expected);
+        before = expected.first().copied();
+    }
+
+    let end = topic.describe().await.unwrap().partitions[0].next;
+    for count in [0, 1, 2, 3, 400, usize::MAX] {
+        let subscriber = topic.subscribe().from(Start::Last(count as u64)).await.unwrap();
+        let expected = stored.get(stored.len().saturating_sub(count)).unwrap_or(&end);
+        assert_eq!(subscriber.position().cursors()[0].next, *expected, "last:{count}");
+    }
+}
+
 async fn replace_the_group(topic: &Topic, waiting: &[u64]) {
     topic.group("new").add().await.unwrap();
     assert_eq!(topic.describe().await.unwrap().groups()[0].waiting, 500);
     assert_eq!(subscribed(topic).await, waiting);
+    check_from_the_end(topic, waiting).await;
 
     topic.group("old").remove().await.unwrap();
     assert_eq!(drain(topic, "new").await, waiting);
@@ -102,6 +120,7 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     until(async || client.admin().layout().await.is_ok_and(|layout| layout.level == Level::TOPIC_TIMERS.0)).await;
     let (topic, waiting) = scattered(&client, "jobs").await;
     assert_eq!(subscribed(&topic).await, waiting);
+    check_from_the_end(&topic, &waiting).await;
     assert_eq!(topic.group("old").rewind(Start::Now).await.unwrap(), 0, "a rewind waits for no level");
     client.admin().hold_upgrade().await.unwrap();
 
@@ -179,4 +198,53 @@ async fn a_slow_import_in_any_order_keeps_the_order_of_delayed_messages() {
             assert_eq!(message(&mut subscriber).await.value, number.to_string());
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn dropped_settled_and_expired_messages_do_not_count_among_the_last() {
+    let options = TopicOptions::queue().max_messages(6).max_age(HOUR).when_full(WhenFull::DropOldest);
+    let topic = create(&MemoryKv::new().client(), "jobs", options).await;
+    check_from_the_end(&topic, &[]).await;
+
+    for _ in 0..8 {
+        topic.publish("job").await.unwrap();
+    }
+    check_from_the_end(&topic, &[2, 3, 4, 5, 6, 7]).await;
+
+    let jobs = topic.consume("workers").batch(6).claim(PATIENCE).await.unwrap();
+    for index in [2, 3, 5] {
+        jobs[index].ack().await.unwrap();
+    }
+    check_from_the_end(&topic, &[2, 3, 6]).await;
+
+    tokio::time::sleep(2 * HOUR).await;
+    check_from_the_end(&topic, &[]).await;
+}
+
+#[tokio::test]
+async fn a_group_moves_to_the_last_messages_of_each_partition() {
+    let topic = create(&MemoryKv::new().client(), "log", TopicOptions::default().partitions(2).group("audit")).await;
+    for _ in 0..2 {
+        topic.publish_batch(["line"; 5]).await.unwrap();
+    }
+
+    assert_eq!(topic.group("audit").skip(Start::Last(1)).await.unwrap(), 8);
+    assert_eq!(topic.group("audit").rewind(Start::Last(2)).await.unwrap(), 2);
+    assert_eq!(drain(&topic, "audit").await, [3, 4, 3, 4]);
+    assert_eq!(topic.history(1, None, 1).await.unwrap()[0].partition, 1);
+}
+
+#[tokio::test]
+async fn a_page_of_history_is_bounded_and_keeps_the_newest_messages() {
+    let topic = create(&MemoryKv::new().client(), "log", TopicOptions::default()).await;
+    topic.publish_batch([0, 1, 2].map(|byte: u8| vec![byte; 600_000])).await.unwrap();
+
+    let page = topic.history(0, Some(u64::MAX), 50).await.unwrap();
+    assert_eq!(page.iter().map(|message| message.value[0]).collect::<Vec<_>>(), [1, 2]);
+
+    for (partition, limit) in [(1, 50), (0, 0), (0, 129)] {
+        assert_eq!(topic.history(partition, None, limit).await.unwrap_err().kind(), ErrorKind::Invalid);
+    }
+    topic.delete().await.unwrap();
+    assert_eq!(topic.history(0, None, 50).await.unwrap_err().kind(), ErrorKind::NotFound);
 }

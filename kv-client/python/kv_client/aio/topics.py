@@ -85,6 +85,15 @@ class Topic:
         """Follows all messages. Raises `HistoryLost` for a position from before a deletion or a restore."""
         return Subscriber(await run(_native.subscribe(self._client, self.name, native_start(start))), _received_of)
 
+    async def history(self, *, partition: int = 0, before: int | None = None, limit: int = 50) -> list[Message]:
+        """The newest stored messages of a partition before an offset, or before its end, in ascending order.
+
+        A page has up to `limit` messages, 1 to 128, and ends early at about 1 MiB. For the page before it, pass the
+        offset of its first message. Only an empty page means that there are no older messages.
+        """
+        page = await run(_native.history(self._client, self.name, partition=partition, before=before, limit=limit))
+        return [Message(*message_fields(found)) for found in page]
+
     async def delayed(self) -> Stream[DelayedMessage]:
         """The messages that wait for their delay, by partition, in the order in which they were published."""
         return Stream(await run(_native.delayed(self._client, self.name)), lambda found: DelayedMessage(*found))

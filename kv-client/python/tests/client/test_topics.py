@@ -67,6 +67,14 @@ def test_a_subscriber_goes_on_from_its_position(kv, name):
     assert topic.subscribe("start").next(PATIENCE) == Dropped(0, 1)
 
 
+def test_the_last_messages_and_the_history_before_them(queue):
+    queue.publish_batch(["a", "b", "c", "d"])
+    last = queue.subscribe("last:1").next(PATIENCE)
+    assert last.value == b"d"
+    assert queue.history()[-1] == last
+    assert [message.value for message in queue.history(before=last.offset, limit=2)] == [b"b", b"c"]
+
+
 def test_delays_and_deduplication(queue):
     assert queue.publish("later", delay=3_600).is_delayed
     assert not queue.publish("once", id="7").is_duplicate

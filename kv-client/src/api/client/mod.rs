@@ -300,4 +300,10 @@ impl Client {
     pub fn near_cache_statistics(&self) -> NearCacheStatistics {
         self.backend.near_caches().map(NearCaches::statistics).unwrap_or_default()
     }
+
+    /// The cluster's level, by the client's map.
+    #[doc(hidden)] // For the server.
+    pub async fn level(&self) -> Result<kv_core::level::Level> {
+        self.backend.level().await
+    }
 }

@@ -30,6 +30,7 @@ mod delayed;
 mod delivery;
 mod describe;
 mod group;
+mod history;
 #[cfg(any(feature = "backup", feature = "cli"))]
 pub(crate) mod import;
 #[cfg(any(feature = "backup", feature = "cli"))]
@@ -56,6 +57,7 @@ use std::{
 };
 
 use bytes::Bytes;
+pub use kv_core::topic::Cursor;
 use kv_core::{
     refusal::Refusal,
     topic::{Extra, Head, Name, Partition, TOPICS, TopicAction, TopicCommand, TopicResult},

@@ -17,8 +17,29 @@ pub struct Position {
     pub(super) cursors: Vec<Cursor>,
 }
 
+impl Position {
+    /// A position from its parts. A subscriber checks them when it begins.
+    #[doc(hidden)] // For the server.
+    #[must_use]
+    pub fn new(topic_id: u64, cursors: Vec<Cursor>) -> Self {
+        Self { topic_id, cursors }
+    }
+
+    /// The id of the topic. A topic that is created anew gets another one.
+    #[must_use]
+    pub fn topic_id(&self) -> u64 {
+        self.topic_id
+    }
+
+    /// The place in each partition, in the order of their numbers.
+    #[must_use]
+    pub fn cursors(&self) -> &[Cursor] {
+        &self.cursors
+    }
+}
+
 /// The place at which a subscriber begins, or to which a group is rewound. It parses from `start`, `now`, `offset:17`,
-/// `time:2027-01-31T08:00:00Z`, `ago:15m`, or the text of a position.
+/// `last:50`, `time:2027-01-31T08:00:00Z`, `ago:15m`, or the text of a position.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
@@ -33,6 +54,8 @@ pub enum Start {
     Offset(u64),
     /// The first message from this time on. The times are those of the publishers' clocks, so the place is approximate.
     Time(SystemTime),
+    /// The last so many stored messages of each partition, or all of a partition that has fewer.
+    Last(u64),
 }
 
 impl From<Position> for Start {
@@ -52,6 +75,7 @@ impl FromStr for Start {
             Some(("offset", offset)) => {
                 (text::number(offset).ok().map(Self::Offset), "write a whole number, as in offset:17")
             }
+            Some(("last", count)) => (text::number(count).ok().map(Self::Last), "write a whole number, as in last:50"),
             Some(("time", time)) => {
                 let start = text::date(time).map(|span| Self::Time(*span.start()));
                 (
@@ -65,7 +89,7 @@ impl FromStr for Start {
             }
             _ => (
                 text.parse().ok().map(Self::At),
-                "a start is `start`, `now`, `offset:N`, `time:TIME`, `ago:DURATION`, or the whole text of a position",
+                "a start is `start`, `now`, `last:N`, `offset:N`, `time:TIME`, `ago:DURATION`, or the whole text of a position",
             ),
         };
         start.ok_or_else(|| invalid(advice))

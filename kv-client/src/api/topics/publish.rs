@@ -94,6 +94,14 @@ impl Publish {
         self
     }
 
+    /// Reads the window of deduplication of the partition that the publish would go to.
+    #[doc(hidden)] // For the server.
+    pub async fn dedup_window(&self) -> Result<Duration> {
+        let layout = self.topic.read_layout(None).await?;
+        let extra = self.topic.extra(self.partition(&layout, &[])?, layout.id).await?;
+        Ok(Duration::from_millis(extra.tuning.dedup_window.millis()))
+    }
+
     async fn command(&self, full: &[Partition], deadline: Duration) -> Result<TopicCommand> {
         let action = self.action()?;
         let layout = self.topic.layout(Some(deadline)).await?;

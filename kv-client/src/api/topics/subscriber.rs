@@ -29,11 +29,8 @@ use super::{
     turns::{BatchReader, Turns},
 };
 use crate::{
-    api::operations::{Call, scan::Scan},
-    model::{
-        error::{Error, ErrorKind, Result},
-        types::Consistency,
-    },
+    api::operations::Call,
+    model::error::{Error, ErrorKind, Result},
 };
 
 /// A batch has about so many bytes by the average of the partition, and ends at twice as many.
@@ -72,7 +69,7 @@ impl Topic {
 }
 
 impl Subscribe {
-    /// Begins elsewhere: at [`Start::Oldest`], an offset, a time, or a [`Position`].
+    /// Begins elsewhere: at [`Start::Oldest`], an offset, a time, the last messages, or a [`Position`].
     pub fn from(self, start: impl Into<Start>) -> Self {
         Self { start: start.into(), ..self }
     }
@@ -88,23 +85,27 @@ impl Subscribe {
                 return Err(invalid("the position is cut short; give its whole text"));
             }
             Start::At(position) => position.cursors.clone(),
-            Start::Oldest | Start::Now | Start::Offset(_) | Start::Time(_) => vec![Cursor::default(); count],
+            Start::Oldest | Start::Now | Start::Offset(_) | Start::Time(_) | Start::Last(_) => {
+                vec![Cursor::default(); count]
+            }
         };
         let mut reads = Reads { topic, layout, cursors, turns: Turns::default() };
         let starts: Vec<_> = (0..count).map(|number| reads.start_in(number, &self.start)).collect();
         let starts: Vec<_> = stream::iter(starts).buffered(HEADS_AT_ONCE).try_collect().await?;
-        let end = starts.iter().map(|(_, end)| *end).max().unwrap_or(0);
+        let end = starts.iter().map(|(_, stored)| stored.end).max().unwrap_or(0);
         if matches!(self.start, Start::Offset(offset) if offset > end) {
             return Err(invalid(format!("no partition has reached that offset; the highest next one is {end}")));
         }
 
-        for (number, (cursor, _)) in starts.into_iter().enumerate() {
+        let mut stored_at_start = Vec::with_capacity(count);
+        for (number, (cursor, stored)) in starts.into_iter().enumerate() {
+            stored_at_start.push(stored);
             reads.cursors[number] = cursor;
             reads.turns.again(number);
         }
 
         let position = Position { topic_id, cursors: reads.cursors.clone() };
-        Ok(Subscriber { batches: reads.into_stream(), read: VecDeque::new(), position })
+        Ok(Subscriber { batches: reads.into_stream(), read: VecDeque::new(), position, stored_at_start })
     }
 }
 
@@ -154,16 +155,18 @@ impl BatchReader for Reads {
 }
 
 impl Reads {
-    /// The place of a start in one partition, and the offset at which that partition ends.
-    async fn start_in(&self, number: usize, start: &Start) -> Result<(Cursor, u64)> {
+    /// The place of a start in one partition, and the span of the offsets that its head names.
+    async fn start_in(&self, number: usize, start: &Start) -> Result<(Cursor, Range<u64>)> {
         let head = self.checked_head(number).await?;
+        let stored = head.stored.first().unwrap_or(head.next).min(head.next)..head.next;
         let next = match *start {
-            Start::Oldest | Start::At(_) => return Ok((self.cursors[number], head.next)),
+            Start::Oldest | Start::At(_) => return Ok((self.cursors[number], stored)),
             Start::Now => head.next,
             Start::Offset(offset) => offset.min(head.next),
             Start::Time(time) => self.first_since(&self.layout.partitions[number], &head, time).await?,
+            Start::Last(count) => self.topic.first_of_last(&self.layout.partitions[number], &head, count).await?,
         };
-        Ok((self.cursor_before(number, next).await?, head.next))
+        Ok((self.cursor_before(number, next).await?, stored))
     }
 
     /// The place before an offset.
@@ -184,7 +187,7 @@ impl Reads {
         // A delayed message that came late, as after an outage, is dated before the messages that precede it. Only an
         // older message without a delay proves that all before it are older too. Nothing marks a message as delayed, but
         // among more messages than there were timers, one is not.
-        let mut earlier = self.scan(partition, 0..first).reverse().stream();
+        let mut earlier = self.topic.scan(partition, 0..first).reverse().stream();
         let mut older = 0;
         while older <= timers
             && let Some(entry) = earlier.try_next().await?
@@ -220,11 +223,6 @@ impl Reads {
         Ok(head.stored.from(open.start).next().unwrap_or(head.next))
     }
 
-    fn scan(&self, partition: &Partition, offsets: Range<u64>) -> Scan {
-        let [from, to] = [offsets.start, offsets.end].map(|offset| partition.message(offset));
-        self.topic.client().scan(from.as_bytes()..to.as_bytes()).consistency(Consistency::Linearizable)
-    }
-
     /// The first `count` stored offsets from `next` on, or all if there are fewer.
     async fn stored_from(&self, partition: &Partition, head: &Head, next: u64, count: usize) -> Result<Stored> {
         let named: Vec<_> = head.stored.from(next).take(count).collect();
@@ -236,7 +234,7 @@ impl Reads {
 
         // The gaps may hold messages that wait for retries. Their offsets move between the head and other records while
         // those are read, but their keys stay.
-        let mut entries = self.scan(partition, next..head.next).keys_only().stream();
+        let mut entries = self.topic.scan(partition, next..head.next).keys_only().stream();
         let mut offsets = Vec::new();
         while offsets.len() < count
             && let Some(entry) = entries.try_next().await?
@@ -316,6 +314,7 @@ pub struct Subscriber {
     batches: BoxStream<'static, Result<Vec<Item>>>,
     read: VecDeque<Item>,
     position: Position,
+    stored_at_start: Vec<Range<u64>>,
 }
 
 impl Subscriber {
@@ -328,6 +327,13 @@ impl Subscriber {
     #[must_use]
     pub fn position(&self) -> &Position {
         &self.position
+    }
+
+    /// For each partition, the offsets from its first message to its end, as they were at the subscriber's start.
+    #[doc(hidden)] // For the server.
+    #[must_use]
+    pub fn stored_at_start(&self) -> &[Range<u64>] {
+        &self.stored_at_start
     }
 }
 

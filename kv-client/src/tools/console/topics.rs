@@ -94,7 +94,7 @@ impl Limits {
 pub struct Subscribe {
     /// The topic
     pub topic: String,
-    /// start, now, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an earlier subscriber has ended
+    /// start, now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an earlier subscriber has ended
     #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: Start,
 }

@@ -244,6 +244,7 @@ fn messages_are_delayed_deduplicated_rewound_and_purged() {
     assert!(shown.contains("\nbackoff 1ms..1m  dedup-window 1h\n"), "{shown}");
 
     assert_eq!(cluster.ok("subscribe t --from offset:1 --limit 1"), "second\n");
+    assert_eq!(cluster.ok("subscribe t --from last:1 --limit 1"), "second\n");
     assert_eq!(cluster.ok("subscribe t --from time:2020-01-31 --limit 1"), "first\n");
     assert_eq!(cluster.ok("topic rewind t --group g --to ago:1h --yes"), "2\n");
     assert_eq!(cluster.ok("consume t --group g --limit 1"), "first\n");
@@ -256,6 +257,7 @@ fn messages_are_delayed_deduplicated_rewound_and_purged() {
         ("topic change t --backoff 1m..1s", 2, "must not be longer"),
         ("topic change t --dedup-window 2d", 2, "one day"),
         ("topic create u --ordered --partitions 64", 2, "at most 63"),
+        ("subscribe t --from last:-1", 2, "last:50"),
         ("subscribe t --from offset:3", 2, "no partition has reached"),
         ("subscribe t --from time:noon", 2, "UTC"),
         ("topic rewind t --group h --to start -y", 3, "no such group"),

@@ -93,7 +93,7 @@ pub(crate) enum TopicCommand {
         /// The group
         #[arg(long)]
         group: String,
-        /// start, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
+        /// start, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
         #[arg(long, value_name = "POSITION")]
         to: Start,
         /// Do not ask
@@ -107,7 +107,7 @@ pub(crate) enum TopicCommand {
         /// The group
         #[arg(long)]
         group: String,
-        /// now, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
+        /// now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
         #[arg(long, value_name = "POSITION", default_value = "now")]
         to: Start,
         /// Do not ask
