@@ -38,7 +38,7 @@
 //!   as long as a majority of each shard's replicas remains. A scan has a deadline for each page, a watch one for its
 //!   start, and a lock waits as long as its caller allows.
 //! * **Concurrent operations share messages.** There is one connection to each node, opened when it is first needed.
-//!   Watches share connections of their own.
+//!   Idle subscribers and consumers share a second one. Watches share connections of their own.
 //!
 //! # Limits
 //! * Connections are encrypted only with [`Tls`]. Without it, use them only within a trusted network.
@@ -155,7 +155,7 @@ pub use tools::console;
 pub use tools::load;
 #[cfg(feature = "console")]
 #[doc(hidden)] // For `kv` and the server.
-pub use tools::topic_text;
+pub use tools::{ticket, topic_text};
 
 // A test of the default features: this comparison is ambiguous once the library links `serde_json`, here and in every
 // application. Only clippy compiles it, since an application's own features may make a dependency link that crate.

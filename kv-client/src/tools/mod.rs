@@ -5,4 +5,6 @@ pub mod console;
 #[cfg(feature = "load")]
 pub mod load;
 #[cfg(feature = "console")]
+pub mod ticket;
+#[cfg(feature = "console")]
 pub mod topic_text;

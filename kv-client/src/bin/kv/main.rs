@@ -30,7 +30,7 @@ use kv_client::text::arguments_have_controls;
 use args::{Args, Command};
 use commands::{
     bench,
-    cluster::{config, doctor, maintenance, nodes, shards, status, users},
+    cluster::{config, doctor, maintenance, nodes, shards, status, tickets, users},
     context,
     data::{blob, count, export, import, keys, lock, scan, txn, watch},
     topics::{consume, manage, publish, subscribe},
@@ -122,6 +122,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
 
         Command::Auth(command) => users::auth(&args.common, command, &output).await,
         Command::User(command) => users::run(&args.common, command, &output).await,
+        Command::Ticket(command) => tickets::run(&args.common, command, &output).await,
         Command::Audit => users::audit(&args.common, &output).await,
 
         Command::Context(command) => context::run(command, &args.common, &output).await,

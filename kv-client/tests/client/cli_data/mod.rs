@@ -11,6 +11,7 @@ mod operating;
 mod published_lines;
 mod running;
 mod snapshots;
+mod tickets;
 mod topics;
 mod values;
 

@@ -18,6 +18,7 @@ use crate::{
             nodes::NodeCommand,
             shards::ShardCommand,
             status::Status,
+            tickets::TicketCommand,
             users::{AuthCommand, UserCommand},
         },
         context::ContextCommand,
@@ -154,6 +155,9 @@ pub(crate) enum Command {
     /// List, add, limit and revoke users, and rotate their tokens
     #[command(subcommand)]
     User(UserCommand),
+    /// Issue, renew and revoke tickets for WebSockets
+    #[command(subcommand)]
+    Ticket(TicketCommand),
     /// Show the last audit events: changes of users, members and shards
     Audit,
     /// Save clusters and tokens under names

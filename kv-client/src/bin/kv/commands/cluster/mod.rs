@@ -1,4 +1,4 @@
-//! Commands that show and change the nodes, shards and users of a cluster.
+//! Commands that show and change the nodes, shards, users and tickets of a cluster.
 
 pub(crate) mod config;
 pub(crate) mod doctor;
@@ -7,4 +7,5 @@ pub(crate) mod nodes;
 mod notes;
 pub(crate) mod shards;
 pub(crate) mod status;
+pub(crate) mod tickets;
 pub(crate) mod users;

@@ -1,0 +1,131 @@
+//! `kv ticket`: issues, renews and revokes the tickets that a socket server accepts.
+
+use std::{ffi::OsStr, time::Duration};
+
+use kv_client::{
+    Durability, ErrorKind, Revision, console,
+    ticket::{self, RIGHTS_BYTES_MAX, Rights},
+};
+use serde_json::json;
+
+use crate::{
+    input,
+    options::Common,
+    output::{Format, Output, exit::Exit},
+};
+
+/// The subcommands of `kv ticket`.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum TicketCommand {
+    /// Issue a ticket, and print it
+    ///
+    /// The cluster stores only the ticket's hash, so the ticket can't be shown again. Repeat an option for several
+    /// topics or prefixes.
+    Issue(Issue),
+    /// Give a ticket a new time to live; its sockets stay open
+    Renew {
+        /// The ticket, or - for standard input
+        ticket: String,
+        /// The time to live, counted from now
+        #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
+        ttl: Duration,
+    },
+    /// Revoke a ticket, which closes its sockets
+    Revoke {
+        /// The ticket, or - for standard input
+        ticket: String,
+    },
+}
+
+/// The arguments of `kv ticket issue`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Issue {
+    /// The holder's name in your application; it need not be a user of the cluster
+    user: String,
+    /// Allow everything that the socket server may do; for backends, and refused from browsers
+    #[arg(long, conflicts_with_all = ["subscribe", "publish", "read", "write"])]
+    all: bool,
+    /// Allow subscribing to this topic and reading its history; a final * matches any rest of a name
+    #[arg(long, value_name = "TOPIC")]
+    subscribe: Vec<String>,
+    /// Allow publishing to this topic; a final * matches any rest of a name
+    #[arg(long, value_name = "TOPIC")]
+    publish: Vec<String>,
+    /// Allow reading and watching the keys with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    read: Vec<String>,
+    /// Allow writing the keys with this prefix; that does not include reading
+    #[arg(long, value_name = "PREFIX")]
+    write: Vec<String>,
+    /// The ticket expires after this time; optional only with --all
+    #[arg(long, value_name = "DURATION", value_parser = console::ttl, required_unless_present = "all")]
+    ttl: Option<Duration>,
+}
+
+/// Runs a subcommand.
+pub(crate) async fn run(common: &Common, command: TicketCommand, output: &Output) -> Result<(), Exit> {
+    match command {
+        TicketCommand::Issue(wanted) => issue(common, wanted, output).await,
+        TicketCommand::Renew { ticket, ttl } => {
+            let key = key_of(&ticket)?;
+            match common.connect().await?.renew(&key, ttl).await {
+                Ok(_) => report("renewed", &key, output),
+                Err(error) if error.kind() == ErrorKind::Conflict => Err(absent()),
+                Err(error) => Err(error.into()),
+            }
+        }
+        TicketCommand::Revoke { ticket } => {
+            let key = key_of(&ticket)?;
+            // In a cluster that is async by default, a crash could otherwise bring the ticket back.
+            let receipt = common.connect().await?.delete(&key).durability(Durability::Sync).await?;
+            if receipt.revision == Some(Revision(0)) { Err(absent()) } else { report("revoked", &key, output) }
+        }
+    }
+}
+
+async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Exit> {
+    let Issue { user, all, subscribe, publish, read, write, ttl } = wanted;
+    if !all && [&subscribe, &publish, &read, &write].iter().all(|right| right.is_empty()) {
+        let advice = "the ticket would allow nothing; give --subscribe, --publish, --read, --write or --all";
+        return Err(Exit::Usage(advice.to_owned()));
+    }
+
+    let rights = Rights { user, all, subscribe, publish, read, write };
+    rights.check().map_err(Exit::Usage)?;
+    let value = json!(rights).to_string();
+    if value.len() > RIGHTS_BYTES_MAX {
+        let advice = format!("a ticket's rights take at most {RIGHTS_BYTES_MAX} bytes; give fewer and wider prefixes");
+        return Err(Exit::Usage(advice));
+    }
+
+    let ticket = ticket::generate();
+    let key = ticket::key_of(&ticket).map_err(Exit::Failure)?;
+    let mut put = common.connect().await?.put(&key, value).durability(Durability::Sync);
+    if let Some(ttl) = ttl {
+        put = put.ttl(ttl);
+    }
+    put.await.map_err(|error| Exit::stopped(error, "Nobody has got the ticket, so it is safe to issue another."))?;
+
+    match output.format {
+        Format::Json => output.line(json!({ "ticket": ticket, "key": key })),
+        Format::Raw | Format::Table => output.line(ticket),
+    }
+}
+
+/// The key of the ticket in this argument, or in standard input.
+fn key_of(argument: &str) -> Result<String, Exit> {
+    let ticket = input::value(Some(OsStr::new(argument)), None)?;
+    ticket::key_of(String::from_utf8_lossy(&ticket).trim()).map_err(Exit::Usage)
+}
+
+fn absent() -> Exit {
+    Exit::Status(3, Some("there is no such ticket: it has expired, was revoked, or is of another cluster".to_owned()))
+}
+
+fn report(done: &str, key: &str, output: &Output) -> Result<(), Exit> {
+    match output.format {
+        Format::Json => output.line(json!({ "key": key })),
+        Format::Raw => Ok(()),
+        Format::Table => output.line(format!("OK  ticket {done}")),
+    }
+}

@@ -1,0 +1,48 @@
+//! `kv ticket`.
+
+use kv_client::ticket::{Rights, key_of};
+
+use super::{Cluster, words};
+
+#[test]
+fn a_ticket_is_issued_renewed_and_revoked() {
+    let cluster = Cluster::start();
+    let printed =
+        cluster.ok("ticket issue ada --subscribe a.* --subscribe b --publish c --read r/ --write w/ --ttl 1h");
+    let ticket = printed.strip_suffix('\n').unwrap();
+    let key = key_of(ticket).unwrap();
+
+    let rights: Rights = serde_json::from_str(&cluster.ok(&format!("get {key}"))).unwrap();
+    assert_eq!(rights.user, "ada");
+    assert!(!rights.all);
+    assert_eq!(rights.subscribe, ["a.*", "b"]);
+    assert_eq!([rights.publish, rights.read, rights.write], [["c"], ["r/"], ["w/"]]);
+
+    let seconds_left = || cluster.ok(&format!("ttl {key}")).trim().parse::<u64>().unwrap();
+    assert!(seconds_left() < 7_200);
+    cluster.ok(&format!("ticket renew {ticket} --ttl 1d"));
+    assert!(seconds_left() > 7_200);
+
+    cluster.run(&words("ticket revoke -"), printed.as_bytes()).ok();
+    cluster.kv(&format!("ticket renew {ticket} --ttl 1h")).fails(3, "no such ticket");
+    cluster.kv(&format!("ticket revoke {ticket}")).fails(3, "no such ticket");
+
+    let key = key_of(cluster.ok("ticket issue backend --all -o table").trim()).unwrap();
+    assert_eq!(cluster.ok(&format!("ttl {key}")), "none\n");
+}
+
+#[test]
+fn a_ticket_that_no_socket_could_use_is_not_stored() {
+    let cluster = Cluster::start();
+    let too_many = format!("--ttl 1h{}", format!(" --read {}", "r".repeat(100)).repeat(100));
+    for (options, cause) in [
+        ("--read r/", "--ttl"),
+        ("--ttl 1h", "would allow nothing"),
+        ("--all --read r/", "--all"),
+        ("--write tickets/ --ttl 1h", "tickets/"),
+        (&too_many, "at most"),
+    ] {
+        cluster.kv(&format!("ticket issue ada {options}")).fails(2, cause);
+    }
+    assert_eq!(cluster.ok("scan tickets/"), "");
+}
