@@ -53,6 +53,11 @@ def test_the_page_of_the_client(examples, tmp_path):
     assert "2 passed" in ran.stdout, ran.stdout
 
 
+def test_the_page_on_websockets(examples):
+    [script] = examples("websockets.md")
+    assert run_script(script + "print(json.loads(kv.get(key).value)['user'])", "") == "ada\n"
+
+
 def test_the_page_on_celery(examples, tmp_path, monkeypatch):
     tasks, caller = examples("celery.md")
     (tmp_path / "tasks.py").write_text(tasks)
