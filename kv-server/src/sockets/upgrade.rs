@@ -27,7 +27,9 @@ impl Origins {
     pub(super) fn new(typed: &[String]) -> Result<Self, String> {
         let mut origins = Vec::new();
         for text in typed.iter().map(|text| pasted::text(text)).filter(|text| !text.is_empty()) {
-            let mistake = || format!("{text:?} in --origins is not like https://app.example.com; drop any path or `*`");
+            let mistake = || {
+                format!("{text:?} in --origins is not like https://app.example.com, with a scheme and no path or `*`")
+            };
             origins.push(origin(&text).ok_or_else(mistake)?);
         }
         Ok(Self(origins))

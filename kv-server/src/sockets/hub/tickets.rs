@@ -87,7 +87,10 @@ impl Ticket {
             hub.log_trouble("a ticket can't be read", &error);
             Failure::new(ErrorKind::Unavailable, "the server can't read tickets now, and its log says why; try again")
         })?;
-        let entry = entry.ok_or_else(|| Failure::denied("the ticket is unknown, expired or revoked; get a new one"))?;
+        let entry = entry.ok_or_else(|| match text.starts_with("kv_") {
+            true => Failure::denied("this is a user's token, which no page may have; issue a ticket with `kv ticket`"),
+            false => Failure::denied("the ticket is unknown, expired or revoked; get a new one"),
+        })?;
 
         let rights = rights_of(&entry).map_err(|why| Failure::denied(format!("the ticket is invalid: {why}")))?;
         Ok((Self { registration, revision: entry.revision, valid_until: end_of(&entry, asked) }, rights))
@@ -121,7 +124,8 @@ impl Ticket {
                     next_read = self.valid_until;
                 }
                 Ok(_) => break,
-                Err(_) if Instant::now() < self.valid_until => {
+                // A server that has lost its own token can serve nothing, so its sockets should move at once.
+                Err(error) if error.kind() != ErrorKind::Denied && Instant::now() < self.valid_until => {
                     self.valid_until = self.valid_until.min(asked + DOUBT_MAX);
                     next_read = self.valid_until.min(Instant::now() + PAUSE * fastrand::u32(1..=10));
                 }

@@ -121,7 +121,11 @@ impl Caller {
             | ErrorKind::HistoryLost => {
                 return failure;
             }
-            ErrorKind::Denied => "the cluster does not allow this to the socket server itself; tell its operator",
+            // The ticket is not at fault, and a page's loops must outlast the operator's repair.
+            ErrorKind::Denied => {
+                failure.kind = ErrorKind::Unavailable;
+                "the cluster does not allow this to the socket server's own user; check that user's rights and token"
+            }
             ErrorKind::DiskFull => "the cluster has no disk space for this; try again later",
             ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Timeout => "the cluster can't serve this now",
             _ => "the cluster has failed to serve this; the socket server's log says why",

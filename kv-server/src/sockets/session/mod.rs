@@ -40,6 +40,9 @@ const BEAT_PAUSE: Duration = Duration::from_secs(15);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// The server takes a socket's calls for so long after `leave`.
 const LEAVE_MAX: Duration = Duration::from_secs(10);
+/// A blocked socket then has so long to take its last answers.
+const LAST_FLUSH_MAX: Duration = Duration::from_secs(5);
+const DRAIN_CHECK: Duration = Duration::from_millis(100);
 /// Other sockets get their turn after so many messages of one.
 const READS_AT_ONCE: usize = 16;
 /// Refusals and pongs cost time too. So the server reads at most so many times a user's rates from a socket.
@@ -182,10 +185,6 @@ impl Session {
             }
             Poll::Pending => blocked_since.update(|since| since.or_else(|| Some(Instant::now()))),
         }
-
-        if caller.is_drained.get() && caller.open_calls.used() == 0 && blocked_since.get().is_none() {
-            return Poll::Ready(Ending::ByServer(CloseCode::SERVICE_RESTART, "the server stops; connect to another"));
-        }
         Poll::Pending
     }
 }
@@ -204,4 +203,13 @@ async fn leave(caller: Rc<Caller>) {
     caller.outbox.push(Message::text(LEAVE));
     sleep(LEAVE_MAX).await;
     caller.is_drained.set(true);
+
+    while caller.open_calls.used() > 0 {
+        sleep(DRAIN_CHECK).await;
+    }
+    let answered = Instant::now();
+    while caller.socket.blocked_since.get().is_some() && answered.elapsed() < LAST_FLUSH_MAX {
+        sleep(DRAIN_CHECK).await;
+    }
+    caller.socket.close(CloseCode::SERVICE_RESTART, "the server stops; connect to another");
 }
