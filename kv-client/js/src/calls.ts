@@ -225,6 +225,8 @@ export class Calls implements Listener {
     // The call's timer is late if the machine has slept, and the topic may have forgotten a publish's id by now.
     const leftMs = call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
     if (leftMs <= 0) throw this.#timedOut(call);
+    // A write that is sent at the last moment would turn a clean failure into an unknown outcome.
+    if (isWrite(call) && !call.isUncertain && leftMs < call.timeoutMs * MARGIN) throw this.#timedOut(call);
     // Each user has separate deduplication ids.
     if (call.isUncertain && call.user !== user) throw new KvError("Denied", "the new ticket names another user");
 
@@ -293,11 +295,12 @@ export class Calls implements Listener {
 
   #timedOut(call: Call): KvError {
     const cause = this.connection.outage ?? call.refusal;
-    const reason = cause?.message ?? "try again, or set a longer timeout";
+    const reason = cause?.message ?? "set a longer timeout, or start fewer calls at once";
     return new KvError("Timeout", `${call.method} timed out after ${call.timeoutMs} ms: ${reason}`, { cause });
   }
 
   #succeed(call: Call, result: unknown): void {
+    this.connection.recovered(call.refusal);
     call.resolve(result);
     this.#finish(call);
   }

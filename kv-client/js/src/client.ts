@@ -35,7 +35,7 @@ import {
 } from "./params.js";
 import { type Committed, Entry, readPublished, readWatchEvent, type WatchEvent } from "./results.js";
 import { openStream, type Stream } from "./stream.js";
-import { ticketKey, ticketValue } from "./tickets.js";
+import { readTicket, ticketKey, ticketValue } from "./tickets.js";
 import { Topic } from "./topic.js";
 import type * as wire from "./wire.js";
 
@@ -59,6 +59,7 @@ const TRANSACTION = {
 
 const ticketSource: Rule = (value, name) => {
   check(typeof value === "string" || typeof value === "function", name, "a string, or a function that returns one");
+  if (typeof value === "string") readTicket(value);
 };
 const CONNECT = record(
   { ticket: ticketSource },

@@ -6,6 +6,7 @@
 import { KvError } from "./errors.js";
 import type { ConnectOptions, Status } from "./options.js";
 import { readError } from "./results.js";
+import { readTicket } from "./tickets.js";
 import { backoffMs, stopwatch, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
 
@@ -14,6 +15,8 @@ const ATTEMPT_MS = 10_000;
 const SILENCE_MS = 40_000;
 /** A connection that ends sooner counts as a failed attempt, so that the pauses keep growing. */
 const STABLE_MS = 2_000;
+/** A server repeats its reports of trouble, but does not report the end. */
+const TROUBLE_MS = 45_000;
 const HELLO_ID = 0;
 
 export interface Listener {
@@ -44,6 +47,7 @@ export class Connection {
   #attempt = new AbortController();
   #socket: (WebSocket & { terminate?(): void }) | undefined;
   #timer: Timer | undefined;
+  #trouble: Timer | undefined;
   #overdue: Timer | undefined;
   #silentMs = stopwatch();
   #connectedMs = stopwatch();
@@ -106,6 +110,9 @@ export class Connection {
     const status = { state, url: this.#url, cause };
     this.status = status;
 
+    clearTimeout(this.#trouble);
+    if (cause && state === "connected") this.#trouble = setTimeout(() => this.recovered(cause), TROUBLE_MS);
+
     queueMicrotask(() => {
       if (cause && cause.kind !== "Closed") logger(`kv: ${state} (${status.url}): ${cause.message}`);
       try {
@@ -114,6 +121,11 @@ export class Connection {
         logger(`kv: onStatus threw ${error}`);
       }
     });
+  }
+
+  /** Takes back the report of a temporary error, unless another report has followed. */
+  recovered(cause: KvError | undefined): void {
+    if (cause && cause === this.status.cause) this.report();
   }
 
   async #connect(): Promise<void> {
@@ -128,7 +140,7 @@ export class Connection {
 
     try {
       const fetched = typeof ticket === "string" ? ticket : await ticket(signal);
-      if (!signal.aborted) this.#open(fetched, ageMs);
+      if (!signal.aborted) this.#open(readTicket(fetched), ageMs);
     } catch (cause) {
       if (signal.aborted) return;
 

@@ -113,7 +113,7 @@ export function record(required: Rules, others: Rules = {}): Rule {
 
 export const timeout: Rule = (value, name) => {
   const fits = typeof value === "number" && value > 0 && value <= LONGEST_TIMEOUT_MS;
-  check(fits, name, `more than 0 and at most ${LONGEST_TIMEOUT_MS} milliseconds`);
+  check(fits, name, `a number of milliseconds such as 5000, above 0 and at most ${LONGEST_TIMEOUT_MS}`);
 };
 
 const signal: Rule = (value, name) => {

@@ -55,6 +55,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
   #received = "";
   #id: number | undefined;
   #failures = 0;
+  #trouble: KvError | undefined;
   #retry: Timer | undefined;
   #isPaused = false;
   #isClosed = false;
@@ -122,7 +123,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
 
     const characters = Math.ceil(size / events.length);
     for (const raw of events) {
-      if (raw.event === "trouble") this.#calls.connection.report(readError(raw.error));
+      if (raw.event === "trouble") this.#report(readError(raw.error));
       else if (raw.event === "failed") this.#failed(readError(raw.error));
       else this.#keep(raw, characters);
 
@@ -152,9 +153,15 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
 
   /** The application reaches this place once it has read all that is unread now. */
   #advance(place: wire.Place): void {
+    this.#calls.connection.recovered(this.#trouble);
     this.#received = place.position ?? place.token ?? this.#received;
     const newest = this.#unread.at(-1) ?? this;
     newest.position = this.#received;
+  }
+
+  #report(error: KvError): void {
+    this.#trouble = error;
+    this.#calls.connection.report(error);
   }
 
   #failed(error: KvError): void {
@@ -164,7 +171,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     }
 
     this.#cancel();
-    this.#calls.connection.report(error);
+    this.#report(error);
     this.#retry = setTimeout(() => this.#resume(), (error.retryAfterMs ?? 0) + backoffMs(this.#failures++));
   }
 

@@ -21,13 +21,21 @@ const prefixes = listOf((value, name) => {
   const prefix = text(value, name);
   const overlaps = ["topics/", "tickets/"].some((own) => own.startsWith(prefix) || prefix.startsWith(own));
   check(!overlaps, name, "a prefix that overlaps neither topics/ nor tickets/");
+  check(!prefix.endsWith("*"), name, "a plain prefix, without a final *");
   return prefix;
 });
 
 const RIGHTS = record({ user }, { all: flag, subscribe: topics, publish: topics, read: prefixes, write: prefixes });
 
+/** Takes a ticket from the text of a file or a response. The error never quotes that text, which may be secret. */
+export function readTicket(value: unknown): string {
+  const ticket = text(value, "the ticket").trim();
+  check(/^[\w+/=-]{43,128}$/.test(ticket), "the ticket", "43 to 128 characters of hex or base64, not JSON or a page");
+  return ticket;
+}
+
 export async function ticketKey(ticket: string): Promise<string> {
-  return `tickets/${await sha256Hex(text(ticket, "the ticket"))}`;
+  return `tickets/${await sha256Hex(readTicket(ticket))}`;
 }
 
 /** The server checks the rights too, but would tell the ticket's holder, who can't mend them. */

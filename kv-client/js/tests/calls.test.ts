@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { connect, OutcomeUnknown } from "kv-client";
-import { later, PUBLISHED, Socket, scripted } from "./script.js";
+import { later, nthTicket, PUBLISHED, Socket, scripted } from "./script.js";
 
 scripted("after a break reads are resent, and writes are unknown", async (script, kv) => {
   const socket = await script.accept();
@@ -92,6 +92,13 @@ scripted("a write is repeated only if the server has not applied it", async (scr
   await assert.rejects(increment, OutcomeUnknown);
 });
 
+scripted("a write whose time is nearly up is not sent", async (script, kv) => {
+  const put = later(kv.put("a", "1", { timeout: 1000 }));
+  await script.pass(901);
+  assert.deepEqual((await script.accept()).requests, []);
+  await assert.rejects(put, { kind: "Timeout", outcome: "NotApplied" });
+});
+
 scripted("a refusal that outlasts the timeout is thrown at once", async (script, kv) => {
   const put = kv.put("a", "1", { timeout: 1000 });
   (await script.accept()).take("put").refuse("Overloaded", { retry_after_ms: 2000 });
@@ -175,6 +182,8 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
     [() => kv.put("a", "1", { ttl: Number.NaN }), /ttl/],
     [() => kv.increment("a", 2 ** 53), /safe integer/],
     [() => kv.get("a", { timeout: 60_001 }), /timeout/],
+    [() => kv.get("a", { timeout: "5s" as never }), /a number of/],
+    [() => kv.createTicket({ user: "ada", read: ["a/*"] }, { ttl: "1h" }), /plain prefix/],
     [() => kv.createTicket({ user: "ada" }), /ttl/],
     [() => kv.createTicket({ user: "" }, { ttl: "1h" }), /user/],
     [() => kv.createTicket({ user: "ada", read: ["t"] }, { ttl: "1h" }), /overlaps/],
@@ -187,7 +196,8 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
 });
 
 scripted("connect refuses settings that can never work", async () => {
-  assert.throws(() => connect([], { ticket: "t", WebSocket: Socket }), /addresses/);
-  assert.throws(() => connect("localhost:7401", { ticket: "t", WebSocket: Socket }), /wss:/);
+  assert.throws(() => connect("ws://a.invalid", { ticket: "short", WebSocket: Socket }), /43 to 128/);
+  assert.throws(() => connect([], { ticket: nthTicket(1), WebSocket: Socket }), /addresses/);
+  assert.throws(() => connect("localhost:7401", { ticket: nthTicket(1), WebSocket: Socket }), /wss:/);
   assert.throws(() => connect("ws://a.invalid", { ticket: undefined as never, WebSocket: Socket }), /ticket/);
 });

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { KvError } from "kv-client";
-import { later, message, read, scripted, settle } from "./script.js";
+import { later, message, nthTicket, read, scripted, settle } from "./script.js";
 
 scripted("the client tries its servers in turn forever, with growing pauses", async (script) => {
   for (let attempt = 0; attempt < 30; attempt++) (await script.attempt()).break();
@@ -37,13 +37,13 @@ scripted("an attempt that times out leaves no ghost connection", async (script, 
 });
 
 scripted("a ticket that comes after its attempt opens no socket", async (script) => {
-  script.ticket = () => new Promise((resolve) => setTimeout(() => resolve("late"), 15_000));
+  script.ticket = () => new Promise((resolve) => setTimeout(() => resolve(nthTicket(1)), 15_000));
   await settle();
-  script.ticket = () => "prompt";
+  script.ticket = () => nthTicket(2);
   await script.pass(16_000);
 
   assert.equal(script.sockets.length, 1);
-  assert.equal((await script.attempt()).open().params.ticket, "prompt");
+  assert.equal((await script.attempt()).open().params.ticket, nthTicket(2));
 });
 
 scripted("after standby the client fetches a new ticket", async (script) => {
@@ -51,7 +51,7 @@ scripted("after standby the client fetches a new ticket", async (script) => {
   script.slept += 3_600_000;
   socket.break(1008);
 
-  assert.equal((await script.attempt()).open().params.ticket, "ticket 2");
+  assert.equal((await script.attempt()).open().params.ticket, nthTicket(2));
 });
 
 scripted("only the refusal of a fresh ticket is final", async (script, kv) => {
@@ -77,6 +77,17 @@ scripted("a failing backend is asked again until it denies a ticket", async (scr
   await script.pass(10_000);
   assert.equal(kv.status.state, "closed");
 });
+
+for (const wrong of [`<html>${nthTicket(1)}</html>`, JSON.stringify(nthTicket(1)), "", undefined]) {
+  scripted(`a backend that returns [${wrong}] for a ticket is asked again`, async (script) => {
+    script.ticket = () => wrong as string;
+    await settle();
+    assert.match(script.log.join(), /the ticket must be/);
+
+    script.ticket = () => `${nthTicket(2)}\n`;
+    assert.equal((await script.attempt()).open().params.ticket, nthTicket(2));
+  });
+}
 
 scripted("a hidden page whose timers run once a minute keeps its connection", async (script) => {
   const { socket, call, stream } = await script.subscribe();

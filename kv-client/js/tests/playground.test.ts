@@ -179,7 +179,7 @@ test("a ticket names its sender, grants only its rights, and ends loops when it 
   assert.equal((await stream.next()).value.key, "ada");
 
   const waiting = later(stream.next());
-  assert.equal(await kv.revokeTicket(ticket), true);
+  assert.equal(await kv.revokeTicket(`${ticket}\n`), true);
   await assert.rejects(waiting, { kind: "Denied" });
   await assert.rejects(kv.renewTicket(ticket, "1h"), { kind: "Conflict" });
 });

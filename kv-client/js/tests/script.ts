@@ -24,6 +24,10 @@ export function later<T>(promise: Promise<T>): Promise<T> {
   return promise;
 }
 
+export function nthTicket(number: number): string {
+  return String(number).padStart(64, "0");
+}
+
 export function failure(kind: string, data = {}) {
   return { message: `the server says ${kind}`, data: { kind, outcome: "NotApplied", ...data } };
 }
@@ -104,7 +108,7 @@ class Script {
   /** The time that only the wall clock has counted. */
   slept = 0;
   tickets = 0;
-  ticket: Exclude<ConnectOptions["ticket"], string> = () => `ticket ${++this.tickets}`;
+  ticket: Exclude<ConnectOptions["ticket"], string> = () => nthTicket(++this.tickets);
 
   constructor() {
     const { sockets } = this;

@@ -54,6 +54,22 @@ scripted("a subscription outlasts and reports temporary errors", async (script) 
   assert.equal(script.log.length, 2 + TEMPORARY.length);
 });
 
+scripted("the status forgets trouble at the next message, or after 45 s", async (script, kv) => {
+  const { socket, call } = await script.subscribe();
+  const trouble = { event: "trouble", error: failure("Unavailable") };
+  const kind = () => kv.status.cause?.kind;
+  call.events(trouble, message(0));
+  assert.equal(kind(), undefined);
+
+  call.events(trouble);
+  await script.pass(30_000);
+  assert.equal(kind(), "Unavailable");
+
+  socket.say({ method: "beat" });
+  await script.pass(15_000);
+  assert.equal(kind(), undefined);
+});
+
 scripted("a lasting failure throws after the messages before it, and keeps throwing", async (script) => {
   const { call, stream } = await script.subscribe();
   call.events(message(0), { event: "failed", error: failure("HistoryLost") });
