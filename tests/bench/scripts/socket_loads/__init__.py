@@ -1,0 +1,1 @@
+"""The benchmark of socket servers, which tests/bench/scripts/sockets runs."""
