@@ -57,7 +57,7 @@ pub(crate) fn certified(text: &str) -> Arc<CertifiedKey> {
     pem.with_key(&pem).unwrap()
 }
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 

@@ -1,0 +1,303 @@
+//! A WebSocket client that shares no code with the server. It reads only when a test asks, so a test can stall it.
+
+use std::{collections::VecDeque, ops::Range, time::Duration};
+
+use serde_json::Value;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    time::{Instant, timeout, timeout_at},
+};
+
+use crate::tls::support::{PATIENCE, Stream};
+
+// The first bytes of final frames.
+pub(super) const TEXT: u8 = 0x81;
+pub(super) const BINARY: u8 = 0x82;
+pub(super) const CLOSE: u8 = 0x88;
+pub(super) const PING: u8 = 0x89;
+pub(super) const PONG: u8 = 0x8a;
+const FINAL: u8 = 0x80;
+
+/// The code that browsers report for a connection that ended without a close frame.
+pub(super) const DROPPED: u16 = 1006;
+
+pub(super) const ORIGIN: &str = "https://app.example";
+/// An upgrade with the key from the example in RFC 6455. The empty line at its end is left out.
+pub(super) const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: kv\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+    Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: kv.v1\r\n";
+
+pub(super) struct Socket {
+    io: Box<dyn Stream>,
+    unparsed: Vec<u8>,
+    fragments: Vec<u8>,
+    /// The id of the last call, which also names the stream that it opened.
+    pub(super) last_id: u64,
+    pub(super) answers: VecDeque<Value>,
+    /// The events of all streams. Each has gained the field `stream`.
+    pub(super) events: VecDeque<Value>,
+    /// The methods of all notifications so far.
+    pub(super) notifications: Vec<String>,
+    pub(super) pongs: Vec<Vec<u8>>,
+    pub(super) longest_message_bytes: usize,
+    pub(super) close_code: Option<u16>,
+}
+
+impl Socket {
+    /// Takes a connection before its upgrade.
+    pub(super) fn new(io: Box<dyn Stream>) -> Self {
+        Self {
+            io,
+            unparsed: Vec::new(),
+            fragments: Vec::new(),
+            last_id: 0,
+            answers: VecDeque::new(),
+            events: VecDeque::new(),
+            notifications: Vec::new(),
+            pongs: Vec::new(),
+            longest_message_bytes: 0,
+            close_code: None,
+        }
+    }
+
+    /// Upgrades the connection, with these further lines in the request.
+    pub(super) async fn upgrade(mut self, headers: &str) -> Self {
+        let response = self.http(&format!("{UPGRADE}{headers}\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 101"), "{response}");
+        self
+    }
+
+    /// Sends a request, and returns the head of the response.
+    pub(super) async fn http(&mut self, request: &str) -> String {
+        self.write(request.as_bytes()).await;
+        loop {
+            if let Some(end) = self.unparsed.windows(4).position(|bytes| bytes == b"\r\n\r\n") {
+                return String::from_utf8(self.unparsed.drain(..end + 4).collect()).unwrap();
+            }
+            let read = timeout(PATIENCE, self.io.read_buf(&mut self.unparsed)).await;
+            let Ok(Ok(1..)) = read else { return "no response".to_owned() };
+        }
+    }
+
+    pub(super) async fn write(&mut self, bytes: &[u8]) {
+        // The next read shows whether the server has closed the connection, and why.
+        let _ = timeout(PATIENCE, self.io.write_all(bytes)).await.expect("the server reads");
+        let _ = self.io.flush().await;
+    }
+
+    /// Sends a call such as `get {"key":"a"}`.
+    pub(super) async fn send(&mut self, call: &str) {
+        self.last_id += 1;
+        self.write(&frame(TEXT, request(self.last_id, call).as_bytes())).await;
+    }
+
+    /// Sends a call, and returns its whole answer.
+    pub(super) async fn ask(&mut self, call: &str) -> Value {
+        self.send(call).await;
+        let answer = self.answer().await;
+        assert_eq!(answer["id"], self.last_id, "{call:.200}: {answer}");
+        answer
+    }
+
+    /// Returns the result of a call that must succeed.
+    pub(super) async fn call(&mut self, call: &str) -> Value {
+        let mut answer = self.ask(call).await;
+        assert_eq!(verdict(&answer), "ok", "{call:.200}: {answer}");
+        answer["result"].take()
+    }
+
+    /// Runs lines of the form `CALL -> EXPECTED`, where that is a [`verdict`], or a pattern of the result.
+    pub(super) async fn script(&mut self, script: &str) {
+        for line in lines(script) {
+            let (call, expected) = line.split_once(" -> ").unwrap();
+            let answer = self.ask(call).await;
+            match serde_json::from_str(expected) {
+                Ok(pattern) => {
+                    let fits = answer.get("result").is_some_and(|result| matches(result, &pattern));
+                    assert!(fits, "{line:.300}: {answer}");
+                }
+                Err(_) => assert_eq!(verdict(&answer), expected, "{call:.200}: {answer}"),
+            }
+        }
+    }
+
+    pub(super) async fn hello(&mut self, ticket: &str) -> String {
+        verdict(&self.ask(&format!(r#"hello {{"ticket":"{ticket}"}}"#)).await)
+    }
+
+    /// Returns the position at which the subscription starts.
+    pub(super) async fn subscribe(&mut self, topic: &str, from: &str) -> String {
+        let result = self.call(&format!(r#"subscribe {{"topic":"{topic}","from":"{from}"}}"#)).await;
+        text(&result["position"]).to_owned()
+    }
+
+    pub(super) async fn answer(&mut self) -> Value {
+        self.read_until(PATIENCE, |socket| !socket.answers.is_empty()).await;
+        self.answers.pop_front().unwrap_or_else(|| panic!("no answer; close code {:?}", self.close_code))
+    }
+
+    pub(super) async fn event(&mut self) -> Value {
+        self.read_until(PATIENCE, |socket| !socket.events.is_empty()).await;
+        self.events.pop_front().unwrap_or_else(|| panic!("no event; close code {:?}", self.close_code))
+    }
+
+    /// Checks that the next events have the fields of these patterns, one in each line. Returns the last event.
+    pub(super) async fn expect(&mut self, patterns: &str) -> Value {
+        let mut event = Value::Null;
+        for line in lines(patterns) {
+            event = self.event().await;
+            let pattern: Value = line.parse().unwrap();
+            for (name, expected) in pattern.as_object().unwrap() {
+                assert!(matches(&event[name], expected), "expected {line}, got {event}");
+            }
+        }
+        event
+    }
+
+    /// Checks that the next events are these messages, each with its offset as its value. Returns the last position.
+    pub(super) async fn expect_messages(&mut self, offsets: Range<u64>) -> String {
+        let mut event = Value::Null;
+        for offset in offsets {
+            event = self.event().await;
+            assert_eq!(event["offset"], offset.to_string(), "{:.300}", event.to_string());
+            assert_eq!(text(&event["value"]).split(' ').next(), event["offset"].as_str());
+        }
+        text(&event["position"]).to_owned()
+    }
+
+    /// Reads for this long, and checks that nothing but beats came.
+    pub(super) async fn expect_quiet(&mut self, seconds: u64) {
+        self.listen(Duration::from_secs(seconds)).await;
+        assert_eq!(self.close_code, None);
+        assert_eq!(self.answers.front(), None);
+        assert_eq!(self.events.front(), None);
+    }
+
+    /// Reads to the end, and returns the close code.
+    pub(super) async fn closed(&mut self) -> u16 {
+        self.listen(PATIENCE).await;
+        self.close_code.expect("the server closes the socket")
+    }
+
+    /// Reads for this long, or until the socket closes.
+    pub(super) async fn listen(&mut self, time: Duration) {
+        self.read_until(time, |_| false).await;
+    }
+
+    pub(super) fn count(&self, notification: &str) -> usize {
+        self.notifications.iter().filter(|method| *method == notification).count()
+    }
+
+    pub(super) async fn read_until(&mut self, time: Duration, is_done: fn(&Self) -> bool) {
+        let deadline = Instant::now() + time;
+        while !is_done(self) && self.close_code.is_none() {
+            match take_frame(&mut self.unparsed) {
+                Some((PING, payload)) => self.write(&frame(PONG, &payload)).await,
+                Some((PONG, payload)) => self.pongs.push(payload),
+                Some((CLOSE, payload)) => {
+                    self.close_code = Some(u16::from_be_bytes([payload[0], payload[1]]));
+                    self.write(&frame(CLOSE, &payload)).await;
+                    let _ = self.io.shutdown().await;
+                }
+                Some((first_byte, payload)) => self.receive(first_byte, &payload),
+                None => match timeout_at(deadline, self.io.read_buf(&mut self.unparsed)).await {
+                    Ok(Ok(1..)) => {}
+                    Ok(_) => self.close_code = Some(DROPPED),
+                    Err(_) => return,
+                },
+            }
+        }
+    }
+
+    fn receive(&mut self, first_byte: u8, payload: &[u8]) {
+        assert_eq!(first_byte | FINAL, if self.fragments.is_empty() { TEXT } else { FINAL });
+        self.fragments.extend(payload);
+        if first_byte & FINAL == 0 {
+            return;
+        }
+
+        let message = String::from_utf8(std::mem::take(&mut self.fragments)).unwrap();
+        self.longest_message_bytes = self.longest_message_bytes.max(message.len());
+        let mut message: Value = message.parse().unwrap();
+        assert_eq!(message["jsonrpc"], "2.0");
+        let Some(method) = message["method"].as_str() else { return self.answers.push_back(message) };
+        self.notifications.push(method.to_owned());
+
+        let Value::Array(events) = message["params"]["events"].take() else { return };
+        for mut event in events {
+            event["stream"] = message["params"]["stream"].clone();
+            // A watch may report its progress at any time.
+            if event["event"] != "progress" {
+                self.events.push_back(event);
+            }
+        }
+    }
+}
+
+/// The message for a call such as `get {"key":"a"}`.
+pub(super) fn request(id: u64, call: &str) -> String {
+    let (method, params) = call.split_once(' ').unwrap();
+    format!(r#"{{"jsonrpc":"2.0","id":{id},"method":"{method}","params":{params}}}"#)
+}
+
+/// A client's frame. Its mask is zero, which leaves the payload as it is.
+pub(super) fn frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u64).to_be_bytes();
+    let (marker, extended) = match payload.len() {
+        0..126 => (length[7], &length[8..]),
+        126..65_536 => (126, &length[6..]),
+        _ => (127, &length[..]),
+    };
+    [&[first_byte, 0x80 | marker], extended, &[0; 4], payload].concat()
+}
+
+/// Removes a server's frame if it is complete, and returns its first byte and its payload.
+fn take_frame(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
+    let length = match bytes.get(1)? {
+        0..126 => 1..2,
+        126 => 2..4,
+        127 => 2..10,
+        _ => panic!("the server masked a frame"),
+    };
+    let start = length.end;
+    let end = start + bytes.get(length)?.iter().fold(0, |sum, byte| sum * 256 + usize::from(*byte));
+
+    let frame = (bytes[0], bytes.get(start..end)?.to_vec());
+    bytes.drain(..end);
+    Some(frame)
+}
+
+/// `ok`, or the kind of the error in an answer or event. The outcome follows, unless it is `NotApplied`.
+pub(super) fn verdict(answer: &Value) -> String {
+    let Some(error) = answer.get("error") else { return "ok".to_owned() };
+    assert_ne!(text(&error["message"]), "");
+    let kind = text(&error["data"]["kind"]);
+    match text(&error["data"]["outcome"]) {
+        "NotApplied" => kind.to_owned(),
+        outcome => format!("{kind} {outcome}"),
+    }
+}
+
+/// Whether a value equals a pattern, in which `"*"` stands for any string and `"N"` for any number.
+fn matches(value: &Value, pattern: &Value) -> bool {
+    match (value, pattern) {
+        (Value::Object(fields), Value::Object(patterns)) => {
+            fields.len() == patterns.len() && patterns.iter().all(|(name, pattern)| matches(&value[name], pattern))
+        }
+        (Value::Array(items), Value::Array(patterns)) => {
+            items.len() == patterns.len() && items.iter().zip(patterns).all(|(item, pattern)| matches(item, pattern))
+        }
+        (Value::String(_), _) if pattern == "*" => true,
+        (Value::Number(_), _) if pattern == "N" => true,
+        _ => value == pattern,
+    }
+}
+
+#[track_caller]
+pub(super) fn text(value: &Value) -> &str {
+    value.as_str().expect("the value is a string")
+}
+
+/// The rows of a table.
+pub(super) fn lines(table: &str) -> Vec<&str> {
+    table.lines().map(str::trim).filter(|line| !line.is_empty()).collect()
+}

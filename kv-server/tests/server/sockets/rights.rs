@@ -1,0 +1,140 @@
+//! A ticket allows exactly the calls that its rights name.
+
+use super::{
+    client::{lines, text, verdict},
+    support::{ADA, ALL, TestServer, paused},
+};
+
+/// Each call, after the right that it needs.
+const CALLS: &str = r#"
+    read get {"key":"room.7"}
+    read get {"key":"room.7","with_ttl":true}
+    read scan {"prefix":"room.7"}
+    read watch {"prefix":"room.7"}
+    read watch {"key":"room.7"}
+    write put {"key":"room.7","value":"1"}
+    write increment {"key":"room.7","by":"1"}
+    write renew {"key":"room.7","ttl":"1h"}
+    write delete {"key":"room.7"}
+    subscribe subscribe {"topic":"room.7"}
+    subscribe history {"topic":"room.7"}
+    publish publish {"topic":"room.7","value":"1"}
+
+    all publish {"topic":"room.7","value":"1","key":"bob"}
+    all publish {"topic":"room.7","value":"1","key64":"Ym9i"}
+    all publish {"topic":"room.7","value":"1","key":""}
+    all publish {"topic":"room.7","value":"1","delay":"1h"}
+    all transact {"get":[{"key":"room.7"}]}
+    all transact {"put":[{"key":"room.7","value":"1"}]}
+    all transact {"publish":[{"topic":"room.7","value":"1"}]}
+    all scan {"prefix":"tickets/"}
+    all put {"key":"tickets/0","value":"{}"}
+    all scan {"prefix":"topics/room.7/"}
+    all delete {"key":"topics/room.7/x"}
+    all describe_topic {"topic":"room.7"}
+    all delete_topic {"topic":"room.7"}
+    all create_topic {"topic":"room.7"}
+"#;
+
+#[test]
+fn each_call_needs_its_right() {
+    paused(async {
+        for granted in ["", "read", "write", "subscribe", "publish", "read write subscribe publish", "all"] {
+            // The key is named like the topic, so that a right for one could be mistaken for the other.
+            let fields: String = granted.split_whitespace().map(|right| format!(r#","{right}":["room.7"]"#)).collect();
+            let rights = if granted == "all" { ALL.to_owned() } else { format!(r#"{{"user":"ada"{fields}}}"#) };
+            let server = TestServer::with_room().await;
+            let mut socket = server.login(&rights).await;
+
+            // A feed that another socket has opened must not let this one in.
+            let mut other = server.login(ALL).await;
+            other.subscribe("room.7", "now").await;
+
+            for line in lines(CALLS) {
+                let (needed, call) = line.split_once(' ').unwrap();
+                let before = server.entries().await;
+                let answer = socket.ask(call).await;
+                if granted == "all" || granted.contains(needed) {
+                    assert_eq!(verdict(&answer), "ok", "{rights} {call}: {answer}");
+                } else {
+                    assert_eq!(verdict(&answer), "Denied", "{rights} {call}: {answer}");
+                    assert_eq!(server.entries().await, before, "{rights} {call}");
+                }
+            }
+        }
+    });
+}
+
+#[test]
+fn a_right_ends_at_its_prefix_or_name() {
+    const SCRIPT: &str = r#"
+        get {"key":"profile/"} -> null
+        get {"key":"profile"} -> Denied
+        get {"key":"profile0"} -> Denied
+        get {"key":"Profile/ada"} -> Denied
+        get {"key64":"c2VjcmV0"} -> Denied
+        put {"key":"profile/ada/name","value":"1"} -> ok
+        put {"key":"profile/adam","value":"1"} -> Denied
+        delete {"key":"profile/bob/name","if_revision":"9"} -> Denied
+        watch {"key":"profile"} -> Denied
+
+        subscribe {"topic":"room.8"} -> NotFound
+        subscribe {"topic":"room"} -> Denied
+        subscribe {"topic":"rooms"} -> Denied
+        history {"topic":"a.room.7"} -> Denied
+        history {"topic":"room.7/../secret"} -> Invalid
+        publish {"topic":"room.70","value":"1"} -> Denied
+        publish {"topic":"room.","value":"1"} -> Denied
+    "#;
+    paused(async { TestServer::with_room().await.login(ADA).await.script(SCRIPT).await });
+}
+
+#[test]
+fn a_range_must_lie_within_one_prefix() {
+    const RANGES: &str = r#"
+        {"prefix":"b/"} -> ok
+        {"prefix":"d/x"} -> ok
+        {"from":"b/","to":"b0"} -> ok
+        {"prefix":"b/","from":"a","to":"z"} -> ok
+        {} -> Denied
+        {"prefix":""} -> Denied
+        {"prefix":"b"} -> Denied
+        {"from":"b/"} -> Denied
+        {"to":"b0"} -> Denied
+        {"from":"b.","to":"b0"} -> Denied
+        {"from":"b/","to":"b0\u0000"} -> Denied
+        {"from":"b/1","to":"d/1"} -> Denied
+    "#;
+    paused(async {
+        let server = TestServer::start().await;
+        let mut socket = server.login(r#"{"user":"ada","read":["b/","d/"]}"#).await;
+        for range in lines(RANGES) {
+            socket.script(&format!("scan {range}\nwatch {range}")).await;
+        }
+    });
+}
+
+#[test]
+fn a_place_to_resume_widens_no_right() {
+    paused(async {
+        let server = TestServer::with_room().await;
+        let mut backend = server.login(ALL).await;
+        let watch = backend.call(r#"watch {"prefix":"secret"}"#).await;
+        backend.call(r#"create_topic {"topic":"secret"}"#).await;
+        let position = backend.subscribe("secret", "now").await;
+        for key in ["b", "secret"] {
+            server.client.put(key, "1").await.unwrap();
+        }
+
+        let token = text(&watch["token"]);
+        let script = format!(
+            r#"
+            scan {{"prefix":"profile/","after":"a"}} -> {{"entries":[],"more":false}}
+            scan {{"prefix":"profile/","after":"z","reverse":true}} -> {{"entries":[],"more":false}}
+            watch {{"prefix":"profile/","after":"{token}"}} -> Invalid
+            subscribe {{"topic":"room.7","from":"{position}"}} -> HistoryLost
+            "#
+        );
+        server.login(ADA).await.script(&script).await;
+    });
+}
