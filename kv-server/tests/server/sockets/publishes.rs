@@ -1,0 +1,84 @@
+//! Publishes: their sender, their order, and resends.
+
+use kv_client::{ErrorKind, Outcome, testing::Failure, topics::TopicOptions};
+use tokio::time::Instant;
+
+use super::support::{ADA, ALL, SECOND, TestServer, paused};
+
+const FIRST: &str = r#"publish {"topic":"room.7","value":"1","id":"x"}"#;
+const RESEND: &str = r#"publish {"topic":"room.7","value":"1","id":"x","resend":true}"#;
+
+#[test]
+fn the_key_names_the_sender_unless_a_backend_sets_it() {
+    const CALLS: &str = r#"
+        publish {"topic":"room.7","value":"late","delay":"9s"} -> {"partition":0,"offset":"*","duplicate":false,"delayed":true}
+        publish {"topic":"room.7","value":"2","key":"bob"} -> ok
+        publish {"topic":"room.7","value64":"/w==","key":""} -> ok
+    "#;
+    const EVENTS: &str = r#"
+        {"event":"message","stream":2,"partition":0,"offset":"0","key":"ada","value":"1","time_ms":"N","position":"*"}
+        {"key":"bob","value":"2"}
+        {"key":null,"value":null,"value64":"/w=="}
+        {"key":"backend","value":"late"}
+    "#;
+    paused(async {
+        let server = TestServer::with_room().await;
+        let mut ada = server.login(ADA).await;
+        ada.subscribe("room.7", "now").await;
+        ada.call(FIRST).await;
+
+        let began = Instant::now();
+        server.login(ALL).await.script(CALLS).await;
+        ada.expect(EVENTS).await;
+        assert_eq!(began.elapsed().as_secs(), 9);
+    });
+}
+
+#[test]
+fn no_id_suppresses_the_message_of_another_user() {
+    paused(async {
+        let server = TestServer::with_room().await;
+        server.room.publish("1").key("ada").id("mx").await.unwrap();
+
+        // Some of these pairs would be equal if user and id were merely joined.
+        for (user, id) in [("ada", "mx"), ("bob", "mx"), ("adam", "x"), ("ada", "m:x"), ("ada:m", "x")] {
+            let mut socket = server.login(&ADA.replace("ada", user)).await;
+            for is_duplicate in [false, true] {
+                assert_eq!(socket.call(&FIRST.replace('x', id)).await["duplicate"], is_duplicate, "{user} {id}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_resend_to_another_server_stores_the_message_once() {
+    paused(async {
+        for was_stored in [false, true] {
+            let server = TestServer::with_room().await;
+            let lost = Failure::new(ErrorKind::Timeout).transactions().outcome(Outcome::Unknown);
+            server.kv.fail(if was_stored { lost.after_the_fact() } else { lost });
+            server.login(ADA).await.script(&format!("{FIRST} -> Timeout Unknown")).await;
+
+            let second = server.beside(|_| {}).await;
+            let published = second.login(ADA).await.call(RESEND).await;
+            assert_eq!(published["offset"], "0");
+            assert_eq!(published["duplicate"], was_stored);
+        }
+    });
+}
+
+#[test]
+fn a_resend_is_unknown_if_the_topic_may_have_forgotten_its_id() {
+    paused(async {
+        let server = TestServer::with_room().await;
+        let room = &server.room;
+        let mut socket = server.login(ADA).await;
+        room.configure(&TopicOptions::default().dedup_window(120 * SECOND)).await.unwrap();
+        socket.call(RESEND).await;
+
+        room.configure(&TopicOptions::default().dedup_window(119 * SECOND)).await.unwrap();
+        let answer = socket.ask(&RESEND.replace('x', "y")).await;
+        assert_eq!(answer["error"]["data"]["outcome"], "Unknown", "{answer}");
+        assert_eq!(room.describe().await.unwrap().messages(), 1);
+    });
+}
