@@ -23,6 +23,7 @@ mod nodes;
 mod recovery;
 mod services;
 mod slow_nodes;
+mod sockets;
 mod stopping;
 mod support;
 mod tls;

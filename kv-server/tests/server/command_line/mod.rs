@@ -14,7 +14,7 @@ use std::{
 
 use kv_server::Trouble;
 
-const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
+pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 
 /// Runs the program with these arguments to its end.
 fn run(arguments: &[&str]) -> Output {
@@ -22,7 +22,7 @@ fn run(arguments: &[&str]) -> Output {
 }
 
 /// Checks that it ends with this exit code and this message on standard error.
-fn refused(arguments: &[&str], code: i32, says: &str) {
+pub(crate) fn refused(arguments: &[&str], code: i32, says: &str) {
     let ran = run(arguments);
     let said = String::from_utf8_lossy(&ran.stderr);
     assert_eq!(ran.status.code(), Some(code), "{arguments:?}: {said}");
@@ -148,7 +148,7 @@ fn the_help_lists_the_exit_codes() {
 }
 
 /// A process that is killed at the end of its test.
-struct Running(Child);
+pub(crate) struct Running(pub(crate) Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -180,17 +180,17 @@ impl Running {
         (running, addresses.split_whitespace().skip(1).step_by(2).map(str::to_owned).collect())
     }
 
-    fn terminate(&self) {
+    pub(crate) fn terminate(&self) {
         self.signal("-TERM");
     }
 
-    fn signal(&self, signal: &str) {
+    pub(crate) fn signal(&self, signal: &str) {
         let told = Command::new("kill").args([signal, &self.0.id().to_string()]).status().unwrap();
         assert!(told.success());
     }
 
     /// Waits for its exit code, while other tasks go on.
-    async fn ended(&mut self) -> Option<i32> {
+    pub(crate) async fn ended(&mut self) -> Option<i32> {
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
                 return status.code();
