@@ -80,6 +80,8 @@ def profiled(system: System, file: Path | None) -> Iterator[None]:
             yield
         finally:
             perf.send_signal(signal.SIGINT)
+            # perf leaves its file unfinished if its pipes close first.
+            perf.wait()
 
 
 def publish(load: Load, system: System, generators: list[Generator]) -> Counts:
