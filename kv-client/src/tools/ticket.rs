@@ -60,6 +60,9 @@ impl Rights {
                 "{pattern:?} names no topics; write a name such as room.7, or a prefix such as room.*"
             ));
         }
+        if let Some(prefix) = prefixes.clone().find(|prefix| prefix.ends_with('*')) {
+            return Err(format!("{prefix:?} is a prefix of keys already, in which `*` is no wildcard; leave that out"));
+        }
         if let Some(prefix) = prefixes.find(|prefix| is_reserved(prefix)) {
             return Err(format!("the prefix {prefix:?} overlaps {TOPICS} or {TICKETS}; name a prefix of other keys"));
         }

@@ -28,6 +28,7 @@ const INVALID_RIGHTS: &str = r#"
     {"user":"ada","write":["tickets/0"]}
     {"user":"ada","subscribe":["*.7"]}
     {"user":"ada","publish":["room.**"]}
+    {"user":"ada","read":["profile/*"]}
     {"user":"ada","publish":[""]}
 "#;
 
