@@ -54,6 +54,8 @@ pub(super) struct Caller {
     pub(super) allowance: Allowance,
     pub(super) outbox: Outbox,
 
+    /// The open calls, and the streams that are still opening.
+    pub(super) unanswered: Rc<Account>,
     pub(super) open_calls: Rc<Account>,
     /// Each stream, with the signal that cancels it.
     pub(super) streams: RefCell<HashMap<Id, Rc<Notify>>>,
@@ -74,13 +76,15 @@ impl Caller {
             Allowance { request_bytes: hub.limits.request_bytes, open_calls: 64, streams: 64, batches: 1 }
         };
 
+        let unanswered = Rc::new(Account::default());
         Ok(Self {
             hub: hub.clone(),
             socket: socket.clone(),
             rights,
             user,
             outbox: Outbox::new(socket.memory.charge(0)),
-            open_calls: Rc::default(),
+            open_calls: unanswered.child(),
+            unanswered,
             streams: RefCell::default(),
             publishes: Queues::default(),
             catch_up_turns: Semaphore::new(allowance.batches),

@@ -204,7 +204,7 @@ async fn leave(caller: Rc<Caller>) {
     sleep(LEAVE_MAX).await;
     caller.is_drained.set(true);
 
-    while caller.open_calls.used() > 0 {
+    while caller.unanswered.used() > 0 {
         sleep(DRAIN_CHECK).await;
     }
     let answered = Instant::now();

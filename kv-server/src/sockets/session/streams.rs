@@ -70,7 +70,11 @@ pub(super) fn open(
 
     let cancelled = Rc::new(Notify::new());
     streams.insert(id.clone(), cancelled.clone());
-    let opening = Box::pin(async move { timeout(time, opening).await.unwrap_or_else(|_| Err(Failure::timeout())) });
+    let unanswered = caller.unanswered.charge(1);
+    let opening = Box::pin(async move {
+        let _unanswered = unanswered;
+        timeout(time, opening).await.unwrap_or_else(|_| Err(Failure::timeout()))
+    });
     Ok(Box::pin(stream.run(opening, cancelled)))
 }
 

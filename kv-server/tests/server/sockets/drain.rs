@@ -88,3 +88,16 @@ fn a_drain_ends_in_spite_of_blocked_silent_and_late_sockets() {
         assert_eq!(late.closed().await, 1012);
     });
 }
+
+#[test]
+fn a_stream_that_is_still_opening_is_answered() {
+    paused(async {
+        let server = slow_server().await;
+        let mut socket = server.login(ADA).await;
+        let _drain = drain(&server, Duration::ZERO).await;
+        socket.expect_quiet(9).await;
+
+        assert_eq!(verdict(&socket.ask(r#"subscribe {"topic":"room.7"}"#).await), "Overloaded");
+        assert_eq!(socket.closed().await, 1012);
+    });
+}
