@@ -8209,7 +8209,7 @@ pub struct SubscribeRequest {
     /// The topic.
     #[prost(string, tag = "1")]
     pub topic: ::prost::alloc::string::String,
-    /// `start`, `now`, `offset:N`, `time:2027-01-31T08:00:00Z`, `ago:15m`, or the position of a response; empty = absent: `now`.
+    /// `start`, `now`, `last:N`, `offset:N`, `time:2027-01-31T08:00:00Z`, `ago:15m`, or the position of a response; empty = absent: `now`.
     #[prost(string, tag = "2")]
     pub position: ::prost::alloc::string::String,
 }
