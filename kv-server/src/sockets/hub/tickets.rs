@@ -101,7 +101,7 @@ impl Ticket {
         self.registration.alert.revision.get() > self.revision.0
     }
 
-    /// Closes the socket once the ticket is no longer known to grant these rights.
+    /// Closes the socket when its ticket changes, expires, or stays unreadable.
     pub(crate) async fn guard(mut self, socket: &Socket, rights: &Rights) {
         let mut next_read = self.valid_until;
         loop {
