@@ -1,6 +1,6 @@
-"""Measures kv with data far larger than its memory, beside etcd, and rewrites the tables of tests/bench/README.md.
+"""Measures kv with data far larger than its memory, and prints the figures.
 
-With --page it measures only the short table of docs/benchmarks.md.
+With --page it measures only the table of docs/benchmarks.md, and rewrites it.
 A set of data is written once for all its parts. It needs Linux, a C compiler, and a disk (not tmpfs) with 30 GB free.
 """
 
@@ -25,11 +25,10 @@ import pages
 import results
 import storage
 from data_set import DataSet
-from etcd import Etcd
 from host import machine
 from launcher import MIB, Failure, output
 
-Part = Callable[[Any], results.Figures]
+Part = Callable[[DataSet], results.Figures]
 ONE_NODE: list[Part] = [storage.fill, storage.overwrite, storage.start, storage.gets, storage.cold_puts, changes.member]
 SETS: dict[str, list[Part]] = {
     "long": ONE_NODE,
@@ -38,19 +37,15 @@ SETS: dict[str, list[Part]] = {
     "cluster": [storage.elections, changes.move],
     "slow-moves": [changes.join],
     "unsplit": [changes.split, changes.busy_split],
-    "like-etcd": [storage.start, storage.gets, changes.member, backups.backup],
-    "in-memory": [storage.in_turn],
-    "etcd": [Etcd.start, Etcd.gets, backups.backup, Etcd.member],
+    "single": [storage.start, storage.gets, changes.member, backups.backup],
 }
 # What --page runs, and its sizes. They keep it within about ten minutes on two slow cores.
-PAGE_SETS: dict[str, list[Part]] = {"like-etcd": SETS["like-etcd"], "unsplit": [changes.busy_split]}
-PAGE_DEFAULTS = {"size": "large", "etcd_mib": 2048, "split_mib": 512, "budget_mib": 256}
+PAGE_SETS: dict[str, list[Part]] = {"single": SETS["single"], "unsplit": [changes.busy_split]}
+PAGE_DEFAULTS = {"size": "large", "single_mib": 2048, "split_mib": 512, "budget_mib": 256}
 
 
-def system(name: str, size: str, options: Namespace) -> DataSet | Etcd:
+def system(name: str, size: str, options: Namespace) -> DataSet:
     scale = options.scale / (10 if size == "small" else 1)
-    if name == "etcd":
-        return Etcd(options, round(1024 * scale * (options.mib if size == "small" else options.etcd_mib)))
 
     # A join would otherwise split shards too.
     common = "--shards-per-node 0"
@@ -67,8 +62,7 @@ def system(name: str, size: str, options: Namespace) -> DataSet | Etcd:
         "cluster": (3, usual, 1024 * 1024, 1024),
         "slow-moves": (3, slow_moves, 320 * 1024, 1024),
         "unsplit": (3, f"{usual} --shards 1", options.split_mib * 1024, 1024),
-        "like-etcd": (1, alone, options.etcd_mib * 1024, 1024),
-        "in-memory": (3, "", 100_000, 128),
+        "single": (1, alone, options.single_mib * 1024, 1024),
     }[name]
     return DataSet(options, name, founders, f"{flags} {options.flags}", max(1, round(keys * scale)), value_bytes)
 
@@ -90,17 +84,15 @@ def command_line() -> ArgumentParser:
     parser.add_argument("--page", action="store_true", help="measure the table of docs/benchmarks.md, with its sizes")
     parser.add_argument("--render", action="store_true", help="only rewrite the pages from the saved results")
     option("--server", Path, target / "dist/kv-server", "the server to measure")
-    option("--baseline", Path, None, "the server that `in-turn` compares it with; without one that part is left out")
     option("--kv", Path, target / "dist/kv", "the command line")
-    option("--peers", Path, target / "release/peers", "etcd's client")
     option("--flags", str, "", "further flags for every kv-server")
     option("--data", Path, None, "keep kv's data here, for later runs; otherwise they are below TMPDIR, and deleted")
     option("--results", Path, None, "save the results in this file, and leave the pages alone")
     option("--mib", int, 8192, "MiB of values in the set `long`")
     option("--short-keys", int, 20_000_000, "keys in the set `short`")
-    option("--etcd-mib", int, 5120, "MiB of values in the sets `etcd` and `like-etcd`")
+    option("--single-mib", int, 5120, "MiB of values in the set `single`")
     option("--split-mib", int, 1024, "MiB of values in the set `unsplit`")
-    option("--budget-mib", int, 512, "the memory budget of a node, except in `slow-moves` and `in-memory`")
+    option("--budget-mib", int, 512, "the memory budget of a node, except in `slow-moves`")
     option("--scale", float, 1, "a factor for the sizes of all sets, to try the setup")
     option("--move-mib", float, 4, "the move rate of `join`, in MiB a second")
     option("--overwrite-share", float, 0.6, "puts for each key in `overwrite`")
@@ -122,15 +114,14 @@ def parse() -> Namespace:
     if unknown := set(options.names) - parts - set(known):
         parser.error(f"no such set or part: {', '.join(unknown)}")
 
-    parts = (parts & set(options.names) or parts) - (set() if options.baseline else {"in-turn"})
+    parts = parts & set(options.names) or parts
     sets = [name for name in options.names if name in known] or list(known)
     options.plan = {name: some for name in sets if (some := [part for part in known[name] if named(part) in parts])}
     if not options.plan:
-        parser.error("these sets have none of these parts, or `in-turn` lacks --baseline")
+        parser.error("these sets have none of these parts")
 
-    programs = [options.server, options.kv, options.baseline] if set(options.plan) != {"etcd"} else []
-    for program in ["cc", *programs, *(["etcd", "etcdctl", options.peers] if "etcd" in options.plan else [])]:
-        if program and not options.render and not shutil.which(program):
+    for program in ["cc", options.server, options.kv]:
+        if not options.render and not shutil.which(program):
             parser.error(f"{program} is missing")
     return options
 
@@ -141,7 +132,7 @@ def out_of_time(*_: object) -> None:
     raise Failure("not done within the time limit")
 
 
-def measure(part: Part, subject: DataSet | Etcd, options: Namespace) -> dict[str, Any]:
+def measure(part: Part, subject: DataSet, options: Namespace) -> dict[str, Any]:
     """Runs a part within its time limit. If it fails, the figures until then are kept."""
     figures: dict[str, float | str | None] = {}
 
@@ -151,7 +142,7 @@ def measure(part: Part, subject: DataSet | Etcd, options: Namespace) -> dict[str
 
     try:
         signal.alarm(options.fill_secs + options.limit_secs)
-        if part not in (storage.fill, storage.in_turn):
+        if part is not storage.fill:
             subject.prepare()
             writes: dict[Part, int] = {storage.overwrite: options.overwrite_secs, backups.backup: options.fill_secs}
             signal.alarm(options.limit_secs + writes.get(part, 0))
@@ -173,9 +164,9 @@ def measure(part: Part, subject: DataSet | Etcd, options: Namespace) -> dict[str
     column = f"{subject.keys / 1024:,.0f} MiB" if is_long else f"{subject.keys:,} of {subject.value_bytes} B"
     return {
         "part": named(part),
-        "column": f"etcd, {column}" if isinstance(subject, Etcd) else column,
+        "column": column,
         "figures": figures,
-        "server": output(subject.server, "--version").splitlines()[0].replace("Version: ", ""),
+        "server": output(subject.server, "--version").splitlines()[0],
         "machine": machine(options.data),
         "options": {name: value for name, value in vars(options).items() if isinstance(value, int | float | str)},
         "reports": subject.reports,
@@ -197,9 +188,9 @@ def main() -> None:
     options.shim = options.data / "slow_reads.so"
     output("cc", "-O2", "-shared", "-fPIC", "-o", options.shim, Path(__file__).with_name("slow_reads.c"), "-ldl")
 
-    raw = options.results or (results.LARGE if options.page else results.LARGE_SECONDARY)
+    raw = options.results or (results.LARGE if options.page else None)
     sizes = [options.size] if options.size else ["large", "small"]
-    subjects = [(size, name) for size in sizes for name in options.plan if (size, name) != ("small", "in-memory")]
+    subjects = [(size, name) for size in sizes for name in options.plan]
     has_failed = False
     began = time.monotonic()
     for size, name in subjects:
@@ -209,8 +200,9 @@ def main() -> None:
                     print(f"[{time.monotonic() - began:.0f} s] {name}, {size}: {named(part)}", flush=True)
                     run = {"set": name, "size": size} | measure(part, subject, options)
                     has_failed |= "failed" in run["figures"]
-                    results.save(raw, run)
-                    if not options.results:
+                    if raw:
+                        results.save(raw, run)
+                    if raw == results.LARGE:
                         pages.render()
             finally:
                 if not is_kept:

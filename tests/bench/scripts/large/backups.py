@@ -1,4 +1,4 @@
-"""The part on backups, beside `etcdctl snapshot`. tests/bench/README.md has its method."""
+"""The part on backups. tests/bench/storage.md has its method."""
 
 import json
 import os
@@ -11,17 +11,16 @@ from pathlib import Path
 
 from changes import at_half_load
 from data_set import DataSet
-from etcd import Etcd
 from host import evict
 from launcher import ENVIRONMENT, KEY_BYTES, MIB, Failure
 from results import Figures
 
 
-def backup(subject: DataSet | Etcd) -> Figures:
-    with tempfile.TemporaryDirectory(dir=subject.options.data) as store:
+def backup(cluster: DataSet) -> Figures:
+    with tempfile.TemporaryDirectory(dir=cluster.options.data) as store:
         os.sync()
-        subject.evict()
-        yield from of_etcd(subject, Path(store)) if isinstance(subject, Etcd) else of_kv(subject, Path(store))
+        cluster.evict()
+        yield from back_up_and_restore(cluster, Path(store))
 
 
 def run(name: str, command: list[str]) -> Generator[tuple[str, float], None, bytes]:
@@ -38,12 +37,12 @@ def run(name: str, command: list[str]) -> Generator[tuple[str, float], None, byt
     return printed
 
 
-def rate(name: str, subject: DataSet | Etcd, began: float) -> tuple[str, float]:
-    mib = subject.keys * (KEY_BYTES + subject.value_bytes) / MIB
+def rate(name: str, cluster: DataSet, began: float) -> tuple[str, float]:
+    mib = cluster.keys * (KEY_BYTES + cluster.value_bytes) / MIB
     return f"{name}, MiB of data per second", mib / (time.monotonic() - began)
 
 
-def of_kv(cluster: DataSet, store: Path) -> Figures:
+def back_up_and_restore(cluster: DataSet, store: Path) -> Figures:
     unlimited, began = f"backup {store} --bytes-per-second 0", time.monotonic()
     first = json.loads((yield from run("backup", cluster.command(unlimited))))
     yield rate("backup", cluster, began)
@@ -68,17 +67,3 @@ def of_kv(cluster: DataSet, store: Path) -> Figures:
         raise Failure(f"{restored['written']} of {cluster.keys} keys are restored")
     cluster.bench("--mix get --count 1000")
     cluster.filled.write_text(str(cluster.keys))
-
-
-def of_etcd(etcd: Etcd, store: Path) -> Figures:
-    snapshot, peer, began = store / "snapshot", f"http://{etcd.peers[0]}", time.monotonic()
-    yield from run("backup", f"etcdctl --endpoints {etcd.clients[0]} snapshot save {snapshot}".split())
-    yield rate("backup", etcd, began)
-    yield "size of the backup, MiB", snapshot.stat().st_size / MIB
-
-    etcd.wipe()
-    evict(store)
-    member, began = f"--name n0 --initial-cluster n0={peer} --initial-advertise-peer-urls {peer}", time.monotonic()
-    yield from run("restore", f"etcdctl snapshot restore {snapshot} {member} --data-dir {etcd.directory}/0".split())
-    etcd.add("").until(lambda: "kvs" in etcd.read_last_key(0))
-    yield rate("restore", etcd, began)

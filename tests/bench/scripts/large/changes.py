@@ -1,4 +1,4 @@
-"""The parts on moves and splits. tests/bench/README.md has their method."""
+"""The parts on moves and splits. tests/bench/storage.md has their method."""
 
 import json
 import time

@@ -1,6 +1,5 @@
 """The page cache, the disk and the description of this machine."""
 
-import ctypes
 import os
 import threading
 from collections.abc import Callable, Iterator
@@ -8,9 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from launcher import MIB, Failure, Server, files, output
-
-SYS_PROCESS_MADVISE, MADV_PAGEOUT = 440, 21
+from launcher import MIB, files, output
 
 
 @contextmanager
@@ -50,23 +47,6 @@ def cache(directory: Path) -> None:
         with suppress(FileNotFoundError), path.open("rb", 0) as file:
             while file.read(MIB):
                 pass
-
-
-def page_out(server: Server, path: Path) -> None:
-    """Drops the pages of a mapped file, which `evict` leaves. It needs CAP_SYS_NICE."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    process = os.pidfd_open(server.process.pid)
-    try:
-        for line in server.proc("maps").splitlines():
-            if line.endswith(str(path)):
-                first, end = (int(address, 16) for address in line.split()[0].split("-"))
-                # A call takes less than 2 GiB.
-                for start in range(first, end, 1024 * MIB):
-                    span = (ctypes.c_size_t * 2)(start, min(end - start, 1024 * MIB))
-                    if libc.syscall(SYS_PROCESS_MADVISE, process, span, ctypes.c_size_t(1), MADV_PAGEOUT, 0) < 0:
-                        raise Failure(f"mapped pages can't be evicted: {os.strerror(ctypes.get_errno())}")
-    finally:
-        os.close(process)
 
 
 def machine(directory: Path) -> str:

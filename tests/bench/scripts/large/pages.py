@@ -13,7 +13,6 @@ from launcher import ROOT
 from results import cell, median
 
 BENCHMARKS = ROOT / "docs/benchmarks.md"
-GUIDE = ROOT / "tests/bench/README.md"
 
 # The rows of docs/benchmarks.md: a label, the part that measures it, and a text with names of figures in braces.
 LARGE_ROWS = [
@@ -95,30 +94,6 @@ def with_figures(text: str, figures: dict[str, Any]) -> str:
     return re.sub(r"\{(.*?)\}", lambda name: cell(figures[name[1]]), text)
 
 
-def large_in_full(name: str, runs: list[Any]) -> str:
-    """The setup, or all figures of a part with a column for each set and size."""
-    if name == "setup":
-        return (
-            f"- Machine: {distinct(runs, 'machine')}.\n"
-            f"- Servers: {', '.join(dict.fromkeys(release(run['server']) for run in runs))}.\n"
-            f"- Failed operations: {failed_operations(runs):,}.\n"
-        )
-
-    shown = [run for run in runs if run["part"] == name]
-    if not shown:
-        return "Not measured.\n"
-    shown.sort(key=lambda run: (run["set"] == "etcd", run["set"], run["size"] == "large"))
-
-    figures = dict.fromkeys(figure for run in shown for figure in run["figures"])
-    rows = [[figure, *(cell(run["figures"].get(figure)) for run in shown)] for figure in figures]
-    return markdown(["", *(run["column"] for run in shown)], rows)
-
-
-def release(server: str) -> str:
-    """The name and the version of a server, without its commit."""
-    return server.partition(" (")[0]
-
-
 def real_data(name: str, runs: list[Any]) -> str:
     figures = {run["part"]: run["figures"] for run in runs}
     if name == "sizes":
@@ -146,4 +121,3 @@ def fill(page: Path, kind: str, table: Callable[[str], str]) -> None:
 def render() -> None:
     fill(BENCHMARKS, "large", lambda _: large_in_brief(results.read(results.LARGE)))
     fill(BENCHMARKS, "real data", lambda name: real_data(name, results.read(results.REAL_DATA)))
-    fill(GUIDE, "large", lambda name: large_in_full(name, results.read(results.LARGE_SECONDARY)))

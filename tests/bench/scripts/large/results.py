@@ -13,10 +13,8 @@ from launcher import ROOT
 PEERS = ROOT / "docs/benchmarks/results.jsonl"
 LARGE = ROOT / "docs/benchmarks/large.jsonl"
 REAL_DATA = ROOT / "docs/benchmarks/real-data.jsonl"
-# The results that tests/bench/README.md shows.
-LARGE_SECONDARY = ROOT / "tests/bench/results/large.jsonl"
 
-# What a part yields: the rows of its table, as soon as they are known.
+# A part yields the rows of its table, as soon as they are known.
 Figures = Iterator[tuple[str, float]]
 
 

@@ -1,16 +1,14 @@
-"""The parts on writes, starts and reads. tests/bench/README.md has their method."""
+"""The parts on writes, starts and reads. tests/bench/storage.md has their method."""
 
 import os
-import re
 import statistics
 from collections.abc import Mapping
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from data_set import DataSet
 from host import cache, disk_bytes, every, evict
-from launcher import KEY_BYTES, MIB, WRITTEN, Counts, Failure, fetch, ms, output
+from launcher import KEY_BYTES, MIB, WRITTEN, Counts, fetch, ms
 from results import Figures
 
 # Gets find in the page cache what was read within this time.
@@ -173,23 +171,3 @@ def elections(cluster: DataSet) -> Figures:
         if elected:
             # Leaderships would return to their preferred nodes in the next measurement, up to a minute later.
             cluster.restart()
-
-
-def in_turn(cluster: DataSet) -> Figures:
-    options = cluster.options
-    with closing(DataSet(options, "baseline", 3, cluster.flags, cluster.keys, cluster.value_bytes)) as baseline:
-        baseline.server, baseline.reports = options.baseline, cluster.reports
-        version = re.search(r"\d\S+", output(baseline.server, "--version"))
-        if not version:
-            raise Failure("the baseline names no version")
-        for each in (cluster, baseline):
-            each.fill()
-        for mix in ("put", "get"):
-            words = f"--mix {mix} --out 256 --warm-up 200ms --duration {options.secs * 60}ms"
-            # Short turns meet the same swings of a shared machine.
-            rounds = [[each.bench(words) for each in (cluster, baseline)] for _ in range(25)]
-            for name, reports in zip(("", f", version {version[0]}"), zip(*rounds, strict=True), strict=True):
-                yield f"{mix}s per second{name}", statistics.median(one["operations_per_second"] for one in reports)
-                cpu = statistics.median(one["servers"]["cpu_micros_per_operation"] for one in reports)
-                yield f"CPU per {mix}, µs{name}", cpu
-        baseline.wipe()
