@@ -48,15 +48,17 @@ sim-long:
 sim-century:
     cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
-# Measures kv beside etcd and Valkey for about fifteen minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
+# Measures kv beside etcd and Valkey for about twenty minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
+[positional-arguments]
 benchmarks *args:
-    tests/bench/scripts/benchmarks {{args}}
+    tests/bench/scripts/benchmarks "$@"
 
-# The same load on kv, etcd and Valkey (`etcd` and `valkey-server` in PATH), alternating: an hour for all workloads.
-# `just peers --bounds` measures scans, watches, transactions, expiry and failover beside etcd instead, and `--members 1,2` one host by its members.
+# The same load on kv, etcd and Valkey (`etcd` and `valkey-server` in PATH), without changing the manual.
+# `just peers --bounds` measures scans, watches, transactions and expiry beside etcd instead, and `--members 1,2` one host by its members.
+[positional-arguments]
 peers *args:
-    cargo build --profile dist -p kv-server
-    cargo run --profile dist -p kv-bench --features peers --bin peers -- {{args}}
+    cargo build --release -p kv-server
+    cargo run --release -p kv-bench --features peers --bin peers -- "$@"
 
 # Instructions an operation of fixed loads on the core, counted by callgrind, beside those of the releases.
 instructions *args:
@@ -72,11 +74,10 @@ members *parts:
     cargo build --profile dist -p kv-server -p kv-client
     python3 -B tests/bench/scripts/members.py {{parts}}
 
-# Data far larger than memory. `just large --page` rewrites its table in docs/benchmarks.md; tests/bench/README.md has the other parts.
+# Data far larger than memory. `just large --page` rewrites its table in docs/benchmarks.md; tests/bench/storage.md has the other parts.
 [positional-arguments]
 large *args:
     cargo build --profile dist -p kv-server -p kv-client
-    cargo build --release -p kv-bench --features peers --bin peers
     python3 -B tests/bench/scripts/large "$@"
 
 # Compression, deletes, expiry, many shards and repair with public data, beside RocksDB: `just real-data sizes cpu --older DIR`.

@@ -1,4 +1,4 @@
-"""Measures what snapshots cost their readers and the writers. tests/bench/README.md describes the rows."""
+"""Measures what snapshots cost their readers and the writers. tests/bench/operations.md describes the rows."""
 
 import random
 import re

@@ -1,8 +1,6 @@
-//! The faults of a leader through which `peers --bounds failover` sends puts, and the names of their figures.
+//! The faults of a leader through which `peers` sends puts, and the names of their figures.
 
 use std::time::Duration;
-
-use crate::kind::Kind;
 
 /// The puts begin so long before the fault.
 pub const HEALTHY: Duration = Duration::from_secs(2);
@@ -52,9 +50,8 @@ impl Fault {
         }
     }
 
-    /// The name of one of its figures in the results. kv has a figure for each placement of leaders.
-    pub fn figure(self, kind: Kind, name: &str) -> String {
-        let placement = if kind == Kind::KvGathered { ", gathered leaders" } else { "" };
-        format!("{}{placement}: {name}", self.name())
+    /// The name of one of its figures in the results.
+    pub fn figure(self, name: &str) -> String {
+        format!("{}: {name}", self.name())
     }
 }

@@ -3,93 +3,51 @@
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-use crate::workload::Tier;
-
-/// A system with its settings.
+/// A system with its settings. Each acknowledges a put once it is on the disks of a majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// kv with its defaults.
+    /// kv with its defaults, called through kv-client.
     Kv,
+    /// The same cluster by single calls to any node, as gRPC clients in any language make them.
+    KvUnary,
+    /// Another build of kv's server, called through kv-client.
+    KvBaseline,
     /// kv with all leaders on one node.
     KvGathered,
     /// kv with read leases.
     KvLease,
-    /// kv by single calls to any node, as gRPC clients in any language make them.
-    KvUnary,
-    /// kv with async writes.
-    KvAsync,
-    /// etcd with its defaults.
+    /// etcd, which compacts its history every minute.
     Etcd,
-    /// Valkey with `appendfsync always` on all three nodes and `WAITAOF` for one replica, with a connection for each caller.
-    RedisWait,
-    /// Valkey with its defaults, over 8 shared connections.
-    Redis,
-    /// No store: servers that speak kv's protocol and answer every operation at once. This is the limit of the machine.
-    Echo,
+    /// Valkey with `appendfsync always` on all three nodes, and `WAITAOF` for one replica.
+    Valkey,
 }
 
 impl Kind {
     /// All of them, in the order of their runs.
-    pub const ALL: [Self; 9] = [
-        Self::Kv,
-        Self::KvGathered,
-        Self::KvLease,
-        Self::KvUnary,
-        Self::KvAsync,
-        Self::Etcd,
-        Self::RedisWait,
-        Self::Redis,
-        Self::Echo,
-    ];
+    pub const ALL: [Self; 7] =
+        [Self::Kv, Self::KvUnary, Self::KvBaseline, Self::KvGathered, Self::KvLease, Self::Etcd, Self::Valkey];
 
     /// Its name.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kv => "kv",
+            Self::KvUnary => "kv, single calls",
+            Self::KvBaseline => "kv, baseline",
             Self::KvGathered => "kv, gathered leaders",
             Self::KvLease => "kv, read leases",
-            Self::KvUnary => "kv, single calls",
-            Self::KvAsync => "kv async",
             Self::Etcd => "etcd",
-            Self::RedisWait => "Valkey, synced",
-            Self::Redis => "Valkey, pipelined",
-            Self::Echo => "echo, the limit",
+            Self::Valkey => "Valkey",
         }
     }
 
     /// Whether it is a cluster of kv.
     pub fn is_kv(self) -> bool {
-        matches!(self, Self::Kv | Self::KvGathered | Self::KvLease | Self::KvUnary | Self::KvAsync)
+        !matches!(self, Self::Etcd | Self::Valkey)
     }
 
-    /// The promises under which it is compared.
-    pub fn tiers(self) -> &'static [Tier] {
-        match self {
-            Self::KvLease => &[Tier::Read],
-            Self::Kv | Self::KvGathered | Self::KvUnary | Self::Etcd | Self::RedisWait => {
-                &[Tier::QuorumDisk, Tier::Read]
-            }
-            Self::KvAsync => &[Tier::LeaderMemory],
-            Self::Redis => &[Tier::LeaderMemory, Tier::Read],
-            // The echo promises nothing. It stands beside the others as the limit that they can't exceed.
-            Self::Echo => &[Tier::QuorumDisk, Tier::LeaderMemory, Tier::Read],
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_table_mixes_durabilities() {
-        for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Echo) {
-            let is_memory = matches!(kind, Kind::KvAsync | Kind::Redis);
-            assert_eq!(kind.tiers().contains(&Tier::LeaderMemory), is_memory, "{}", kind.name());
-            // Leases change only reads, so that system is in no table of puts.
-            let is_synced = !is_memory && kind != Kind::KvLease;
-            assert_eq!(kind.tiers().contains(&Tier::QuorumDisk), is_synced, "{}", kind.name());
-        }
+    /// The system whose cluster it uses.
+    pub fn cluster(self) -> Self {
+        if self == Self::KvUnary { Self::Kv } else { self }
     }
 }

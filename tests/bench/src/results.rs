@@ -1,10 +1,11 @@
 //! The raw results of measurements, and the file that keeps them.
 //!
-//! The file has one JSON object on each line: first the [`Setup`], then each command with its [`Series`] behind it.
+//! The file has one JSON object on each line: the [`Setup`] of a measurement, and then its [`Series`]. Another
+//! measurement can be appended. It replaces the earlier results of the loads and systems that it has repeated.
 
 use serde::{Deserialize, Serialize};
 
-use crate::kind::Kind;
+use crate::{fault::TIMELINE, kind::Kind};
 
 /// Operations that succeeded, per second.
 pub const PER_SECOND: &str = "PER SECOND";
@@ -12,13 +13,45 @@ pub const PER_SECOND: &str = "PER SECOND";
 pub const P50: &str = "P50 ms";
 /// The 99th percentile of the latency.
 pub const P99: &str = "P99 ms";
+/// The 99.9th percentile of the latency.
+pub const P999: &str = "P99.9 ms";
+/// The highest latency.
+pub const LONGEST: &str = "longest ms";
 /// The servers' CPU time for an operation.
 pub const CPU: &str = "CPU us/op";
 /// Operations that failed.
 pub const ERRORS: &str = "ERRORS";
-/// All figures of a run of puts or gets, each with the number of digits to print behind its point.
-pub const FIGURES: [(&str, usize); 7] =
-    [(PER_SECOND, 0), (P50, 3), (P99, 3), (CPU, 2), ("OPS/CPU-s", 0), ("WAITS/op", 3), (ERRORS, 0)];
+
+/// The throughput over time.
+pub const RATE_TIMELINE: &str = "operations of each second";
+/// The 99th percentile over time.
+pub const P99_TIMELINE: &str = "p99 of each second, ms";
+
+/// The number of keys in the cluster.
+pub const KEYS: &str = "keys";
+/// The length of the warm-up of a cluster's first load.
+pub const WARM_UP: &str = "warm-up s";
+/// 1 if the cost levelled out in that warm-up, or else 0.
+pub const LEVELLED: &str = "levelled";
+/// The length of the measured window.
+pub const SECONDS: &str = "window s";
+/// The CPU of an operation in the second half of the window, divided by that in the first half.
+pub const DRIFT: &str = "drift";
+/// The checkpoints of one node in the window.
+pub const CHECKPOINTS: &str = "checkpoints";
+/// Its merges of deltas.
+pub const SMALL_MERGES: &str = "small merges";
+/// Its merges that rewrote a shard, or the rewrites of Valkey's append-only file.
+pub const BASE_MERGES: &str = "base merges";
+
+/// The bytes that system calls read for each byte that a replica stores.
+pub const READ: &str = "rchar per byte";
+/// The bytes that they write for it.
+pub const WRITTEN: &str = "wchar per byte";
+/// The peak of the nodes' mean resident memory.
+pub const MEMORY: &str = "memory MiB";
+/// The peak size of one node's files.
+pub const DISK: &str = "disk MiB";
 
 /// The mean number of members with which one shares a shard.
 pub const PARTNERS: &str = "partners";
@@ -44,19 +77,21 @@ pub const LAYOUTS: [(&str, Shape); 4] = [
     ("3 founders, 9 joined", Shape { founders: 3, joiners: 9, members: 1 }),
 ];
 
-/// What was measured, and where.
+/// The machine and the servers of a measurement. Servers that took no part are `None`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Setup {
     /// CPUs, memory and file system.
     pub machine: String,
     /// The speed of the disk alone.
     pub disk: String,
-    /// What `kv-server --version` prints. It names the commit.
-    pub kv: String,
-    /// The same of etcd.
-    pub etcd: String,
-    /// The same of Redis.
-    pub redis: String,
+    /// The output of `kv-server --version`, which names the commit, and any further flags.
+    pub kv: Option<String>,
+    /// The same of the baseline.
+    pub baseline: Option<String>,
+    /// The version of etcd.
+    pub etcd: Option<String>,
+    /// The version of Valkey.
+    pub redis: Option<String>,
 }
 
 /// One figure of one system, with its value in each run.
@@ -81,13 +116,18 @@ impl Series {
         let runs = runs.into_iter().map(|value| (value * 1e3).round() / 1e3).collect();
         Self { workload: workload.to_owned(), system, figure: figure.to_owned(), runs }
     }
+
+    /// Whether its values follow one another in time, within a single run.
+    pub fn is_timeline(&self) -> bool {
+        [TIMELINE, RATE_TIMELINE, P99_TIMELINE].contains(&self.figure.as_str())
+    }
 }
 
 /// A line of the file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Line {
-    /// The first line.
+    /// The beginning of a measurement.
     Setup(Setup),
     /// The beginning of a step.
     Command {
@@ -101,7 +141,8 @@ pub enum Line {
 /// The contents of the file.
 #[derive(Debug)]
 pub(crate) struct Results {
-    pub(crate) setup: Setup,
+    /// The measurements of which results are left.
+    pub(crate) setups: Vec<Setup>,
     pub(crate) commands: Vec<String>,
     pub(crate) series: Vec<Series>,
 }
@@ -110,19 +151,27 @@ impl Results {
     /// Parses the file.
     ///
     /// # Errors
-    /// If a line is invalid, or none has the setup.
+    /// If a line is invalid, or a result has no setup before it.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let mut setup = None;
+        let mut measurements: Vec<(Setup, Vec<Series>)> = Vec::new();
         let mut commands = Vec::new();
-        let mut series = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {
             match serde_json::from_str(line).map_err(|error| format!("line {number}: {error}"))? {
-                Line::Setup(found) => setup = Some(found),
+                Line::Setup(setup) => measurements.push((setup, Vec::new())),
                 Line::Command { command } => commands.push(command),
-                Line::Series(found) => series.push(found),
+                Line::Series(new) => {
+                    let ((_, current), earlier) = measurements.split_last_mut().ok_or("the setup must come first")?;
+                    for (_, series) in earlier {
+                        series.retain(|old| old.workload != new.workload || old.system != new.system);
+                    }
+                    current.push(new);
+                }
             }
         }
-        Ok(Self { setup: setup.ok_or("no line has the setup")?, commands, series })
+
+        measurements.retain(|(_, series)| !series.is_empty());
+        let (setups, series): (_, Vec<_>) = measurements.into_iter().unzip();
+        Ok(Self { setups, commands, series: series.concat() })
     }
 
     /// The value of a figure in each run, if it was measured.
@@ -159,6 +208,23 @@ pub fn number(value: f64, digits: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_repeated_load_replaces_only_its_own_results() {
+        let text = r#"{"machine":"first","disk":""}
+            {"workload":"a","system":"kv","figure":"x","runs":[1]}
+            {"workload":"a","system":"etcd","figure":"x","runs":[2]}
+            {"machine":"second","disk":""}
+            {"workload":"a","system":"kv","figure":"x","runs":[3]}
+            {"machine":"third","disk":""}
+            {"workload":"a","system":"kv","figure":"x","runs":[4]}"#;
+        let results = Results::parse(text).unwrap();
+
+        assert_eq!(results.median("a", Kind::Kv, "x"), Some(4.0));
+        assert_eq!(results.median("a", Kind::Etcd, "x"), Some(2.0));
+        let machines: Vec<_> = results.setups.iter().map(|setup| &setup.machine).collect();
+        assert_eq!(machines, ["first", "third"]);
+    }
 
     #[test]
     fn numbers_and_quantiles() {

@@ -1,90 +1,103 @@
-//! The workloads for all systems.
+//! The loads of the steady-state benchmark, and the data on which they run.
 
-/// The promise behind a system's answers. Only systems with the same promise are compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tier {
-    /// A write is on the disks of a majority.
-    QuorumDisk,
-    /// A write is in the memory of the leader or master.
-    LeaderMemory,
-    /// A read is linearizable or, for Redis, has the master's value.
-    Read,
+use crate::kind::Kind::{self, Etcd, Kv, KvBaseline, KvGathered, KvLease, KvUnary, Valkey};
+
+/// Keys that are written once into a new cluster, which then serves several loads.
+#[derive(Debug)]
+pub struct DataSet {
+    /// The number of keys.
+    pub keys: u64,
+    /// The size of each value.
+    pub value_bytes: usize,
+    /// The loads in their order. The share of puts falls, so that a load inherits few merges from the load before it.
+    pub workloads: &'static [Workload],
 }
 
 /// A load with a name.
 #[derive(Debug)]
 pub struct Workload {
-    /// Its name.
+    /// The name on the command line and in the results.
     pub name: &'static str,
-    /// The promise that it needs.
-    pub tier: Tier,
-    /// Number of outstanding operations.
-    pub out: u32,
-    /// Size of each value in bytes.
-    pub value_bytes: usize,
-    /// Whether each put creates a new key instead of changing an existing one.
-    pub is_new: bool,
+    /// The name in the manual.
+    pub label: &'static str,
+    /// The share of puts. The other operations are gets.
+    pub put_percent: u8,
+    /// Whether keys are chosen as YCSB does, or else uniformly.
+    pub is_zipf: bool,
+    /// The most operations that are outstanding.
+    pub callers: u32,
+    /// The length of the measured window.
+    pub secs: u32,
+    /// The systems that get this load.
+    pub systems: &'static [Kind],
 }
 
-const fn workload(name: &'static str, tier: Tier, out: u32, value_bytes: usize) -> Workload {
-    Workload { name, tier, out, value_bytes, is_new: false }
-}
-
-/// All workloads: 16-byte keys, chosen uniformly unless they are new.
-pub const ALL: &[Workload] = &[
-    workload("put-1", Tier::QuorumDisk, 1, 128),
-    workload("put-64", Tier::QuorumDisk, 64, 128),
-    workload("put-256", Tier::QuorumDisk, 256, 128),
-    workload("put-64-1k", Tier::QuorumDisk, 64, 1_024),
-    workload("put-16-64k", Tier::QuorumDisk, 16, 65_536),
-    Workload { is_new: true, ..workload("new-256", Tier::QuorumDisk, 256, 128) },
-    workload("get-1", Tier::Read, 1, 128),
-    workload("get-64", Tier::Read, 64, 128),
-    workload("get-256", Tier::Read, 256, 128),
-    workload("async-put-64", Tier::LeaderMemory, 64, 128),
-    workload("async-put-256", Tier::LeaderMemory, 256, 128),
+/// All data sets.
+pub const DATA_SETS: [DataSet; 3] = [
+    DataSet {
+        keys: 500_000,
+        value_bytes: 1_024,
+        workloads: &[OVERWRITE, HALF_RATE, YCSB_A, YCSB_B, YCSB_C, LONE_PUT, LONE_GET],
+    },
+    DataSet { keys: 4_000, value_bytes: 65_536, workloads: &[LONG_PUT] },
+    DataSet { keys: 100_000, value_bytes: 128, workloads: &[SHORT_PUT, SHORT_GET] },
 ];
 
-/// Workloads that keep kv's servers busy all the time. They run only if they are named.
-pub const SATURATING: &[Workload] =
-    &[workload("put-4096", Tier::QuorumDisk, 4_096, 128), workload("get-4096", Tier::Read, 4_096, 128)];
+/// Uniform overwrites, as fast as the system takes them.
+pub const OVERWRITE: Workload = Workload {
+    name: "overwrite",
+    label: "overwrites",
+    put_percent: 100,
+    is_zipf: false,
+    callers: 256,
+    secs: 60,
+    systems: &[Kv, KvUnary, KvBaseline, Etcd, Valkey],
+};
+/// Overwrites that are due at half the rate which the same system has reached in [`OVERWRITE`].
+pub const HALF_RATE: Workload = Workload { name: "half-rate", label: "overwrites at half rate", secs: 20, ..OVERWRITE };
 
-/// The workloads with these names, in this order; all if there are none.
-///
-/// # Errors
-/// An unknown name. The message lists the known ones.
-pub fn named(names: &[String]) -> Result<Vec<&'static Workload>, String> {
-    if names.is_empty() {
-        return Ok(ALL.iter().collect());
-    }
-    let find = |name: &String| {
-        ALL.iter().chain(SATURATING).find(|workload| workload.name == name).ok_or_else(|| {
-            let known: Vec<_> = ALL.iter().chain(SATURATING).map(|workload| workload.name).collect();
-            format!("there is no workload {name:?}; there are {}", known.join(", "))
-        })
-    };
-    names.iter().map(find).collect()
-}
+pub(crate) const YCSB_A: Workload =
+    Workload { name: "ycsb-a", label: "YCSB A", put_percent: 50, is_zipf: true, secs: 12, ..OVERWRITE };
+pub(crate) const YCSB_B: Workload = Workload { name: "ycsb-b", label: "YCSB B", put_percent: 5, secs: 6, ..YCSB_A };
+pub(crate) const YCSB_C: Workload = Workload { name: "ycsb-c", label: "YCSB C", put_percent: 0, secs: 3, ..YCSB_A };
 
-impl Workload {
-    /// The name of its operation.
-    pub fn operation(&self) -> &'static str {
-        match self.tier {
-            Tier::Read => "get",
-            Tier::LeaderMemory => "async put",
-            Tier::QuorumDisk if self.is_new => "put of new keys",
-            Tier::QuorumDisk => "put",
-        }
-    }
+pub(crate) const LONE_PUT: Workload = Workload {
+    name: "lone-put",
+    label: "puts of one caller",
+    callers: 1,
+    secs: 2,
+    systems: &[Kv, KvUnary, Etcd, Valkey],
+    ..OVERWRITE
+};
+pub(crate) const LONE_GET: Workload =
+    Workload { name: "lone-get", label: "gets of one caller", put_percent: 0, secs: 1, ..LONE_PUT };
 
-    /// A description.
-    pub fn describe(&self) -> String {
-        let what = match self.tier {
-            Tier::QuorumDisk if self.is_new => "puts of new keys, on the disks of a majority",
-            Tier::QuorumDisk => "puts, on the disks of a majority",
-            Tier::LeaderMemory => "puts, in one memory",
-            Tier::Read => "gets",
-        };
-        format!("{what}, {} outstanding, values of {} B", self.out, self.value_bytes)
-    }
+pub(crate) const LONG_PUT: Workload = Workload {
+    name: "put-64k",
+    label: "puts of 64 KiB",
+    callers: 16,
+    secs: 12,
+    systems: &[Kv, KvBaseline, Etcd, Valkey],
+    ..OVERWRITE
+};
+
+pub(crate) const SHORT_PUT: Workload = Workload {
+    name: "put-128",
+    label: "puts of 128 B",
+    secs: 10,
+    systems: &[Kv, KvUnary, KvBaseline, KvGathered, Etcd, Valkey],
+    ..OVERWRITE
+};
+pub(crate) const SHORT_GET: Workload = Workload {
+    name: "get-128",
+    label: "gets of 128 B",
+    put_percent: 0,
+    secs: 2,
+    systems: &[Kv, KvUnary, KvBaseline, KvGathered, KvLease, Etcd, Valkey],
+    ..OVERWRITE
+};
+
+/// The loads of all data sets.
+pub fn all() -> impl Iterator<Item = &'static Workload> {
+    DATA_SETS.iter().flat_map(|set| set.workloads)
 }

@@ -1,30 +1,26 @@
-//! Writes the tables and plots of docs/benchmarks.md, tests/bench/README.md and the README from the saved results.
+//! Writes the tables and plots of the manual from the saved results.
 //!
-//! `peers --manual` measures and saves [`RESULTS`], or with `--secondary` [`SECONDARY`]. This module reads nothing else,
+//! `just benchmarks` measures and saves [`RESULTS`], or with `--secondary` [`SECONDARY`]. This module reads nothing else,
 //! so `peers --render` can change the look of a table without a new measurement.
 
-mod tables;
+mod markdown;
+mod secondary;
+mod steady;
 
 use std::{fs, path::Path};
 
 use kv_judge::records::page::with_parts;
 
-use crate::{
-    kind::Kind,
-    plots::{self, Row},
-    results::{FIGURES, Results},
-    workload,
-};
+use crate::{plots, results::Results};
 
 /// The raw results of puts, gets and failover. Like all paths here, it starts at the root of the repository.
 pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
-/// The raw results of the other measurements, which only tests/bench/README.md shows. They have a setup of their own.
+/// The raw results of the other measurements, which only tests/bench/operations.md shows. They have a setup of their own.
 pub const SECONDARY: &str = "tests/bench/results/secondary.jsonl";
 /// The pages that have tables. A table of [`RESULTS`] follows `<!-- measured: NAME -->`, and a table of [`SECONDARY`]
 /// follows `<!-- secondary: NAME -->`. Both end at `<!-- end -->`.
-const PAGES: [&str; 3] = ["docs/benchmarks.md", "tests/bench/README.md", "README.md"];
-/// The plots that the manual shows, in docs/benchmarks.
-const PLOTS: [&str; 3] = ["puts.svg", "gets.svg", "cpu.svg"];
+const PAGES: [&str; 4] =
+    ["README.md", "docs/benchmarks.md", "tests/bench/steady-state.md", "tests/bench/operations.md"];
 
 /// Rewrites the tables and plots from the saved results.
 ///
@@ -43,27 +39,13 @@ fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
     let results = Results::parse(&read(RESULTS)?).map_err(|error| format!("{RESULTS}: {error}"))?;
     let secondary = Results::parse(&read(SECONDARY)?).map_err(|error| format!("{SECONDARY}: {error}"))?;
 
-    let plots = plots::files(&rows(&results)).into_iter().filter(|(name, _)| PLOTS.contains(name));
-    let mut files: Vec<_> = plots.map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).collect();
-    files.extend(plots::failover(&results.series).map(|svg| ("docs/benchmarks/failover.svg".to_owned(), svg)));
-
+    let mut files = plots::files(&results).map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).to_vec();
     for path in PAGES {
-        let page = with_parts(&read(path)?, "measured", |name| tables::named(name, &results))
-            .and_then(|page| with_parts(&page, "secondary", |name| tables::named(name, &secondary)));
+        let page = with_parts(&read(path)?, "measured", |name| steady::named(name, &results))
+            .and_then(|page| with_parts(&page, "secondary", |name| secondary::named(name, &secondary)));
         files.push((path.to_owned(), page.map_err(|error| format!("{path}: {error}"))?));
     }
     Ok(files)
-}
-
-/// The medians of puts and gets, as plots take them.
-fn rows(results: &Results) -> Vec<Row> {
-    let pairs = workload::ALL.iter().flat_map(|workload| Kind::ALL.map(|kind| (workload, kind)));
-    let row = |(workload, kind): (&'static workload::Workload, Kind)| {
-        let figures: Option<Vec<_>> =
-            FIGURES.iter().map(|(name, ..)| results.median(workload.name, kind, name)).collect();
-        Some(Row { workload, kind, figures: figures?.try_into().ok()?, latencies: Vec::new() })
-    };
-    pairs.filter_map(row).collect()
 }
 
 #[cfg(test)]

@@ -16,12 +16,12 @@ pub(crate) enum Driver {
     KvUnary(kv_proto::v1::kv_client::KvClient<Channel>),
     /// gRPC on a connection to one member.
     Etcd(KvClient<Channel>),
-    /// The redis crate on a connection to the master. It combines concurrent requests.
+    /// The redis crate on connections to the master.
     Redis {
-        /// The connection.
-        connection: MultiplexedConnection,
-        /// Puts wait until this number of replicas has synced the write. `WAITAOF` is in the same message.
-        replicas: u32,
+        /// The caller's own connection for puts, since `WAITAOF` blocks a connection.
+        writer: MultiplexedConnection,
+        /// A shared connection for gets. The crate pipelines concurrent requests.
+        reader: MultiplexedConnection,
         is_alone: bool,
     },
 }
@@ -42,8 +42,8 @@ impl Target for Driver {
                 let answer = client.clone().put(request).await;
                 answer.map(|_| ()).map_err(|status| format!("{:?}", status.code()))
             }
-            Self::Redis { connection, replicas, is_alone } => {
-                let put = redis_put(connection.clone(), *replicas, *is_alone, key, value).await;
+            Self::Redis { writer, is_alone, .. } => {
+                let put = redis_put(writer.clone(), *is_alone, key, value).await;
                 put.map_err(|error| error.category().to_owned())
             }
         }
@@ -63,37 +63,35 @@ impl Target for Driver {
                 let answer = client.clone().range(request).await.map_err(|status| format!("{:?}", status.code()))?;
                 Ok(!answer.into_inner().kvs.is_empty())
             }
-            Self::Redis { connection, .. } => {
+            Self::Redis { reader, .. } => {
                 let value: Result<Option<Vec<u8>>, _> =
-                    redis::cmd("GET").arg(key).query_async(&mut connection.clone()).await;
+                    redis::cmd("GET").arg(key).query_async(&mut reader.clone()).await;
                 value.map(|value| value.is_some()).map_err(|error| error.category().to_owned())
             }
         }
     }
 }
 
+/// The replicas that must have synced a put. With the master they are a majority.
+const REPLICAS: u32 = 1;
 /// Milliseconds that a put waits for replicas.
 const WAIT_MS: u32 = 5_000;
 
 async fn redis_put(
     mut connection: MultiplexedConnection,
-    replicas: u32,
     is_alone: bool,
     key: &str,
     value: &Bytes,
 ) -> Result<(), redis::RedisError> {
-    if replicas == 0 {
-        return redis::cmd("SET").arg(key).arg(value.as_ref()).query_async(&mut connection).await;
-    }
     let mut pipe = redis::pipe();
     pipe.cmd("SET").arg(key).arg(value.as_ref()).ignore();
     if is_alone {
         // A replica answers before it syncs, and then once a second. Without other callers, only a second question finds the sync.
-        pipe.cmd("WAIT").arg(replicas).arg(WAIT_MS).ignore();
+        pipe.cmd("WAIT").arg(REPLICAS).arg(WAIT_MS).ignore();
     }
-    pipe.cmd("WAITAOF").arg(1).arg(replicas).arg(WAIT_MS);
+    pipe.cmd("WAITAOF").arg(1).arg(REPLICAS).arg(WAIT_MS);
     let ((_, reached),): ((u32, u32),) = pipe.query_async(&mut connection).await?;
-    match reached >= replicas {
+    match reached >= REPLICAS {
         true => Ok(()),
         false => Err(redis::RedisError::from((redis::ErrorKind::Io, "too few replicas in time"))),
     }

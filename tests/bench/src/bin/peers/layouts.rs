@@ -1,50 +1,81 @@
 //! `peers --layouts`: the cost of a put on three members and on twelve, by how these have come together.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use kv_bench::{
     kind::Kind,
     results::{CPU, ERRORS, LAYOUTS, PARTNERS, PER_SECOND, Series, quantile},
-    workload::{SATURATING, Workload},
 };
-use kv_client::admin::{Layout, Shard};
+use kv_client::{
+    admin::{Layout, Shard},
+    load::{Load, Plan, fill},
+};
 
 use crate::{
-    compare::{fill, measure, plan},
+    drivers::Driver,
+    measure::Usage,
     options::Args,
     systems::{self, System},
 };
 
-const PUTS: &Workload = &SATURATING[0];
+/// The load runs for so long before each measured window.
+const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Loads the clusters in turn, and prints a table in Markdown.
 ///
 /// # Errors
 /// If a cluster does not start or settle.
 pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
+    let mut plan = Plan { put_percent: 100, out: 4_096, value_bytes: 128, ..Plan::default() };
+    plan.keys.count = args.keys;
+
     let data = systems::data(args.data.clone())?;
     let mut clusters = Vec::new();
     for (name, shape) in LAYOUTS {
         let place = data.path().join(clusters.len().to_string());
         let (system, layout) = System::start_shaped(args.server.clone(), shape, &["--shards", "48"], &place).await?;
-        fill(&system, PUTS, args.keys).await?;
-        clusters.push((name, system.drivers(PUTS.out).await?, system, partners(&layout), Vec::new()));
+        let drivers = system.drivers(Kind::Kv, plan.out).await?;
+        fill(&drivers, &Plan { out: 256, ..plan.clone() }).await?;
+        clusters.push((name, drivers, system, partners(&layout), Vec::new()));
     }
-    for run in 0..args.repeat {
-        for (_, drivers, system, _, cells) in &mut clusters {
-            cells.push(measure(system, drivers.clone(), plan(PUTS, args.keys, run), args.secs).await?);
+
+    for _ in 0..args.repeat {
+        for (_, drivers, system, _, runs) in &mut clusters {
+            runs.push(measure(system, drivers.clone(), plan.clone(), args.secs).await?);
         }
     }
+
     println!("| members | partners | per second | CPU us | errors |\n|---|---|---|---|---|");
     let mut all = Vec::new();
-    for (name, _, _, partners, cells) in clusters {
-        let of = |figure| Series::new(name, Kind::Kv, figure, cells.iter().filter_map(|cell| cell.figure(figure)));
+    for (name, _, _, partners, runs) in clusters {
+        let of = |figure| Series::new(name, Kind::Kv, figure, runs.iter().map(|run| run[figure]));
         let series = [Series::new(name, Kind::Kv, PARTNERS, [partners]), of(PER_SECOND), of(CPU), of(ERRORS)];
         let medians = series.each_ref().map(|series| format!("{:.1}", quantile(&series.runs, 0.5).unwrap_or(0.0)));
         println!("| {name} | {} |", medians.join(" | "));
         all.extend(series);
     }
     Ok(all)
+}
+
+/// The figures of one run, by name.
+async fn measure(
+    system: &System,
+    drivers: Vec<Driver>,
+    plan: Plan,
+    secs: u64,
+) -> Result<BTreeMap<&'static str, f64>, String> {
+    let load = Load::start(drivers, plan)?;
+    tokio::time::sleep(WARM_UP).await;
+    let before = Usage::of(&system.processes())?;
+    let window = load.window(Duration::from_secs(secs)).await;
+    let used = Usage::of(&system.processes())?.since(&before);
+    load.stop().await;
+
+    let cpu_micros = used.cpu.as_secs_f64() * 1e6 / window.operations().max(1) as f64;
+    Ok([(PER_SECOND, window.per_second()), (CPU, cpu_micros), (ERRORS, window.record.failures() as f64)].into())
 }
 
 /// The mean number of members with which one shares a shard of keys.

@@ -1,61 +1,34 @@
 //! `peers`: the same load on a cluster of kv, of etcd and of Valkey, in turn, on this machine.
 //!
-//! All clusters have three nodes with new directories on one disk and run at the same time. Only one has load at a
-//! time, in the order A B C A B C, so that other work of the machine affects all alike. A table contains only systems
-//! with the same promises. The CPU time of a system is that of its own processes in the measured window.
-//!
-//! The tables also show two limits of the machine: an echo over the stream that kv's clients use, and a loop of
-//! fdatasyncs.
-//!
-//! With `--bounds` it measures scans, watches, transactions, expiry and failover instead: see [`bounds`]. With `--members`
-//! it measures one host, and with `--layouts` twelve members: see [`members`] and [`layouts`]. With `--manual` it runs a
-//! fixed set of all these, and writes docs/benchmarks.md: see [`steps`]. With `--etcd` it is only the client of an etcd that runs: see
-//! [`large`]. With `--topics` it measures a queue: see [`topics`].
+//! By default it measures puts and gets in the steady state, and failover: see [`steady`]. Options select the other
+//! measurements: [`bounds`], [`members`], [`layouts`], a fixed set of these three in [`secondary`], and [`topics`].
 //!
 //! *Caveats*: the load and the servers share the machine. Valkey can lose acknowledged writes, as its manual says, and
-//! is linearizable in none of its settings. State that a system keeps between repetitions (page cache, compaction)
-//! stays.
+//! is linearizable in none of its settings.
 
 mod bounds;
-mod compare;
 mod drivers;
-mod echo;
 mod etcd;
-mod large;
 mod layouts;
 mod measure;
 mod members;
 mod options;
-mod report;
-mod steps;
+mod secondary;
+mod steady;
 mod systems;
 mod topics;
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use kv_bench::{manual, results::Series, workload};
+use kv_bench::{manual, results::Series};
 
 use options::Args;
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    if args.list {
-        for workload in workload::ALL.iter().chain(workload::SATURATING) {
-            println!("{:24} {}", workload.name, workload.describe());
-        }
-        return ExitCode::SUCCESS;
-    }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| match args.echo {
-        Some(node) => runtime.block_on(echo::serve(node, &args.echo_addresses)),
-        None if !args.etcd.is_empty() => runtime.block_on(large::run(&args)),
-        None if args.topics => runtime.block_on(topics::run(&args)).map_err(|error| error.to_string()),
-        None if args.render => manual::render(),
-        None if args.manual => runtime.block_on(steps::run(&args, measure)),
-        None => runtime.block_on(measure(&args)).map(drop),
-    });
-    match ran {
+    match runtime.map_err(|error| error.to_string()).and_then(|runtime| runtime.block_on(run(&args))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("peers: {error}");
@@ -64,15 +37,27 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the measurement that a command line asks for, and prints its table.
+async fn run(args: &Args) -> Result<(), String> {
+    if args.render {
+        manual::render()
+    } else if args.topics {
+        topics::run(args).await.map_err(|error| error.to_string())
+    } else if args.secondary {
+        secondary::run(args, measure).await
+    } else if args.bounds.parts.is_some() || !args.members.is_empty() || args.layouts {
+        measure(args).await.map(drop)
+    } else {
+        steady::run(args).await
+    }
+}
+
+/// Runs one of the measurements of which [`secondary`] consists, and prints its table.
 async fn measure(args: &Args) -> Result<Vec<Series>, String> {
     if args.bounds.parts.is_some() {
         bounds::run(args).await
-    } else if !args.members.is_empty() {
-        members::run(args).await
     } else if args.layouts {
         layouts::run(args).await
     } else {
-        compare::run(args).await
+        members::run(args).await
     }
 }

@@ -7,16 +7,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kv_proto::v1;
+use kv_bench::{kind::Kind, results::Setup};
 use procfs::{CpuInfo, Current, Meminfo, process::Process};
+
+use crate::{options::Args, systems};
 
 /// The resources that some processes have used since they started, together.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
-    /// CPU time, precise to 10 ms per process.
+    /// CPU time, precise to 10 ms per process. It includes children that have ended, such as Valkey's rewrites.
     pub(crate) cpu: Duration,
-    /// The number of voluntary waits of their current threads.
-    pub(crate) voluntary_switches: u64,
+    /// The bytes that their system calls have read and written: `rchar` and `wchar`.
+    pub(crate) read_bytes: u64,
+    pub(crate) written_bytes: u64,
     /// Their current memory.
     pub(crate) resident_bytes: u64,
 }
@@ -31,7 +34,8 @@ impl Usage {
         for process in processes {
             let one = read(*process).map_err(|error| format!("process {process} is not to be read: {error}"))?;
             sum.cpu += one.cpu;
-            sum.voluntary_switches += one.voluntary_switches;
+            sum.read_bytes += one.read_bytes;
+            sum.written_bytes += one.written_bytes;
             sum.resident_bytes += one.resident_bytes;
         }
         Ok(sum)
@@ -41,7 +45,8 @@ impl Usage {
     pub(crate) fn since(&self, before: &Self) -> Self {
         Self {
             cpu: self.cpu.saturating_sub(before.cpu),
-            voluntary_switches: self.voluntary_switches.saturating_sub(before.voluntary_switches),
+            read_bytes: self.read_bytes.saturating_sub(before.read_bytes),
+            written_bytes: self.written_bytes.saturating_sub(before.written_bytes),
             resident_bytes: self.resident_bytes,
         }
     }
@@ -62,37 +67,38 @@ pub(crate) fn cpu_of_threads(processes: &[u32]) -> Result<Duration, String> {
     Ok(Duration::from_nanos(nanos))
 }
 
-/// The resources that this process has used, in the form in which kv's servers report theirs.
-///
-/// # Errors
-/// If the system does not provide them.
-pub(crate) fn this_process() -> Result<v1::ProcessUsage, String> {
-    let process = Process::myself().and_then(|process| process.stat()).map_err(|error| error.to_string())?;
-    let used = read(std::process::id()).map_err(|error| error.to_string())?;
-    let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
-    let cpu_micros =
-        u64::try_from(cpu.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(cpu.tv_nsec).unwrap_or(0) / 1_000;
-    Ok(v1::ProcessUsage {
-        process: u64::from(std::process::id()),
-        started: process.starttime,
-        cpu_micros,
-        voluntary_switches: used.voluntary_switches,
-        resident_bytes: used.resident_bytes,
-    })
-}
-
 fn read(process: u32) -> procfs::ProcResult<Usage> {
     let process = Process::new(i32::try_from(process).unwrap_or(i32::MAX))?;
     let stat = process.stat()?;
-    let mut voluntary_switches = 0;
-    for task in process.tasks()? {
-        let status = task.and_then(|task| task.status());
-        voluntary_switches += status.ok().and_then(|status| status.voluntary_ctxt_switches).unwrap_or(0);
+    if stat.state == 'Z' {
+        return Err(procfs::ProcError::Other("it has ended".to_owned()));
     }
+
+    let io = process.io()?;
+    let ticks = (stat.utime + stat.stime) as f64 + (stat.cutime + stat.cstime) as f64;
     Ok(Usage {
-        cpu: Duration::from_secs_f64((stat.utime + stat.stime) as f64 / procfs::ticks_per_second() as f64),
-        voluntary_switches,
+        cpu: Duration::from_secs_f64(ticks / procfs::ticks_per_second() as f64),
+        read_bytes: io.rchar,
+        written_bytes: io.wchar,
         resident_bytes: stat.rss * procfs::page_size(),
+    })
+}
+
+/// Describes this machine, the disk of a directory, and the servers of these systems.
+///
+/// # Errors
+/// If a server is missing, or the directory can't be written.
+pub(crate) fn setup(args: &Args, kinds: &[Kind], directory: &Path) -> Result<Setup, String> {
+    let version = |is_it: fn(Kind) -> bool| {
+        kinds.iter().find(|kind| is_it(**kind)).map(|kind| systems::version_of(*kind, args)).transpose()
+    };
+    Ok(Setup {
+        kv: version(|kind| kind.is_kv() && kind != Kind::KvBaseline)?,
+        baseline: version(|kind| kind == Kind::KvBaseline)?,
+        etcd: version(|kind| kind == Kind::Etcd)?,
+        redis: version(|kind| kind == Kind::Valkey)?,
+        machine: machine(directory)?,
+        disk: disk_syncs(directory)?,
     })
 }
 
@@ -100,7 +106,7 @@ fn read(process: u32) -> procfs::ProcResult<Usage> {
 ///
 /// # Errors
 /// If `/proc` does not tell them.
-pub(crate) fn machine(directory: &Path) -> Result<String, String> {
+fn machine(directory: &Path) -> Result<String, String> {
     let directory = directory.canonicalize().map_err(|error| format!("{}: {error}", directory.display()))?;
     let read = || {
         let cpus = CpuInfo::current()?;
@@ -129,7 +135,7 @@ const SYNC_SECS: u64 = 1;
 ///
 /// # Errors
 /// If the file can't be written.
-pub(crate) fn disk_syncs(directory: &Path) -> Result<String, String> {
+fn disk_syncs(directory: &Path) -> Result<String, String> {
     let path = directory.join("syncs");
     let mut file = File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let said = sync_loop(&mut file).map_err(|error| format!("{}: {error}", path.display()));

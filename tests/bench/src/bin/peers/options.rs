@@ -2,92 +2,137 @@
 
 use std::path::PathBuf;
 
-use clap::{Parser, ValueEnum, value_parser};
-use kv_bench::kind::Kind;
+use clap::{ArgGroup, Parser, ValueEnum, builder::PossibleValuesParser, value_parser};
+use kv_bench::{
+    kind::Kind,
+    workload::{self, HALF_RATE, OVERWRITE},
+};
 
-/// Runs the same load on kv, etcd and Valkey.
+/// The name by which `--loads` selects the faults of a leader.
+pub(crate) const FAILOVER: &str = "failover";
+/// The systems whose failover is measured.
+pub(crate) const FAILOVER_SYSTEMS: [Kind; 2] = [Kind::Kv, Kind::Etcd];
+
+/// Runs the same loads on kv, etcd and Valkey. By default it measures the steady state and failover.
 #[derive(Debug, Parser)]
-#[command(name = "peers", version, about, args_override_self = true)]
+#[command(name = "peers", version, args_override_self = true)]
+#[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics"]))]
 pub(crate) struct Args {
-    /// Workloads by name, joined by commas; all if not given (see --list)
-    #[arg(long, value_delimiter = ',')]
-    pub(crate) workloads: Vec<String>,
-    /// Names the workloads, and ends
-    #[arg(long)]
-    pub(crate) list: bool,
-    /// The number of runs of each system
-    #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
-    pub(crate) repeat: u32,
-    /// Measured seconds of each run, after half a second to warm up
-    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..))]
-    pub(crate) secs: u64,
-    /// Different keys
-    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u64).range(1..))]
-    pub(crate) keys: u64,
-    /// Systems, joined by commas; all if not given
-    #[arg(long, value_delimiter = ',', value_enum)]
-    pub(crate) systems: Vec<Kind>,
     /// The server of kv; by default the one in this program's directory
     #[arg(long)]
     pub(crate) server: Option<PathBuf>,
     /// The directory for data, which must not exist; a temporary one if not given
     #[arg(long)]
     pub(crate) data: Option<PathBuf>,
-    /// Runs no benchmark, but one echo server with this number, for `kv bench`
-    #[arg(long, value_name = "NODE", requires = "echo_addresses")]
-    pub(crate) echo: Option<usize>,
-    /// The addresses of all echo servers, joined by commas; the first is that of node 1
-    #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', requires = "echo")]
-    pub(crate) echo_addresses: Vec<String>,
-    /// Writes all figures to this file, as JSON
-    #[arg(long)]
-    pub(crate) json: Option<PathBuf>,
-    /// Writes a page of plots to this file, as HTML
-    #[arg(long)]
-    pub(crate) html: Option<PathBuf>,
-    /// Writes the plots of throughput and CPU to this directory, as SVG
-    #[arg(long)]
-    pub(crate) plots: Option<PathBuf>,
-    /// Measures one host with each of these numbers of members, joined by commas. Prints a table in Markdown
-    #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
-    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds"])]
-    pub(crate) members: Vec<usize>,
-    /// Measures puts on three members and on twelve. Prints a table in Markdown
-    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members"])]
-    pub(crate) layouts: bool,
-    /// Measures a queue beside a stream of Valkey, with backlogs of --keys messages and of ten times as many
-    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts", "manual"])]
-    pub(crate) topics: bool,
-    /// Runs the fixed set of measurements of docs/benchmarks.md, and rewrites its results, tables and plots
-    #[arg(long, conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts"])]
-    pub(crate) manual: bool,
-    /// With --manual: runs the further measurements of tests/bench/README.md instead
-    #[arg(long, requires = "manual")]
-    pub(crate) secondary: bool,
-    /// With --manual: one run of a second on a few keys, to try the setup. Rewrites nothing
-    #[arg(long, requires = "manual")]
-    pub(crate) smoke: bool,
-    /// Rewrites the tables and plots of docs/benchmarks.md from the saved results, without measuring
+    /// Rewrites the manual's tables and plots from the saved results, without measuring
     #[arg(long, exclusive = true)]
     pub(crate) render: bool,
-    /// Starts nothing, but gets --keys keys for --secs from these members of etcd, joined by commas. Prints JSON
-    #[arg(long, value_name = "URLS", value_delimiter = ',')]
-    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo", "bounds", "members", "layouts", "manual"])]
-    pub(crate) etcd: Vec<String>,
-    /// With --etcd: writes each key once instead, with a value of 1 KiB, but stops after --secs
-    #[arg(long, requires = "etcd")]
-    pub(crate) fill: bool,
+
+    /// Measures one host with each of these numbers of members, joined by commas. Prints a table in Markdown
+    #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
+    pub(crate) members: Vec<usize>,
+    /// Measures puts on three members and on twelve. Prints a table in Markdown
+    #[arg(long)]
+    pub(crate) layouts: bool,
+    /// Measures a queue beside a stream of Valkey, with backlogs of --keys messages and of ten times as many
+    #[arg(long)]
+    pub(crate) topics: bool,
+    /// Runs the measurements of tests/bench/operations.md, and rewrites their results and tables
+    #[arg(long, conflicts_with_all = ["other", "repeat", "secs", "keys"])]
+    pub(crate) secondary: bool,
+
+    /// With --members, --layouts, --topics or --bounds: the number of runs of each system
+    #[arg(long, default_value_t = 5, requires = "other", value_parser = value_parser!(u32).range(1..))]
+    pub(crate) repeat: u32,
+    /// With the same: measured seconds of each run
+    #[arg(long, default_value_t = 10, requires = "other", value_parser = value_parser!(u64).range(1..))]
+    pub(crate) secs: u64,
+    /// With the same: different keys
+    #[arg(long, default_value_t = 100_000, requires = "other", value_parser = value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+
+    #[command(flatten)]
+    pub(crate) steady: Steady,
     #[command(flatten)]
     pub(crate) bounds: Bounds,
 }
 
+/// The options of the default measurement.
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "The steady state and failover")]
+#[group(conflicts_with_all = ["other", "secondary", "repeat", "secs", "keys"])]
+pub(crate) struct Steady {
+    /// Systems, joined by commas; all if not given
+    #[arg(long, value_delimiter = ',', value_enum)]
+    systems: Vec<Kind>,
+    /// Loads, joined by commas; all if not given. half-rate includes overwrite, which finds its rate
+    #[arg(long, value_delimiter = ',')]
+    #[arg(value_parser = PossibleValuesParser::new(workload::all().map(|workload| workload.name).chain([FAILOVER])))]
+    loads: Vec<String>,
+    /// Another kv-server to measure, as the system kv-baseline
+    #[arg(long, value_name = "SERVER")]
+    pub(crate) baseline: Option<PathBuf>,
+    /// Further flags for every kv-server, such as "--memory-bytes 268435456"
+    #[arg(long, allow_hyphen_values = true)]
+    flags: Option<String>,
+    /// Multiplies the number of keys of each data set
+    #[arg(long, default_value_t = 1.0, value_parser = factor)]
+    pub(crate) key_factor: f64,
+    /// Multiplies the length of each window, except in failover
+    #[arg(long, default_value_t = 1.0, value_parser = factor)]
+    pub(crate) time_factor: f64,
+    /// Appends the results of each load to this file, as lines of JSON
+    #[arg(long, value_name = "FILE")]
+    pub(crate) results: Option<PathBuf>,
+}
+
+impl Steady {
+    /// Whether the load with this name is to run.
+    pub(crate) fn has(&self, load: &str) -> bool {
+        let is_named = |load: &str| self.loads.iter().any(|name| name == load);
+        self.loads.is_empty() || is_named(load) || (load == OVERWRITE.name && is_named(HALF_RATE.name))
+    }
+
+    /// The systems that are to run.
+    ///
+    /// # Errors
+    /// If a named system or the baseline would not be measured.
+    pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
+        let has_load = |kind: &Kind| {
+            let fails_over = self.has(FAILOVER) && FAILOVER_SYSTEMS.contains(kind);
+            fails_over || workload::all().any(|workload| self.has(workload.name) && workload.systems.contains(kind))
+        };
+        if let Some(idle) = self.systems.iter().find(|kind| !has_load(kind)) {
+            return Err(format!("{} gets none of these loads: leave it out of --systems", idle.name()));
+        }
+
+        let mut kinds = self.systems.clone();
+        if kinds.is_empty() {
+            let has_server = |kind: &Kind| *kind != Kind::KvBaseline || self.baseline.is_some();
+            kinds.extend(Kind::ALL.into_iter().filter(has_load).filter(has_server));
+        }
+        if kinds.contains(&Kind::KvBaseline) != self.baseline.is_some() {
+            return Err("give --baseline exactly if the system kv-baseline gets a load".to_owned());
+        }
+        Ok(kinds)
+    }
+
+    /// The words of `--flags`.
+    pub(crate) fn server_flags(&self) -> Vec<&str> {
+        self.flags.iter().flat_map(|flags| flags.split_whitespace()).collect()
+    }
+}
+
+fn factor(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor)).ok_or("give a number from 0.001 to 1000")
+}
+
 /// The options of `--bounds`.
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Scans, watches, transactions, expiry and failover")]
+#[command(next_help_heading = "Scans, watches, transactions and expiry")]
 pub(crate) struct Bounds {
     /// Measures these parts on kv and etcd, joined by commas, or all if none is named. Prints a table in Markdown
     #[arg(id = "bounds", long = "bounds", value_name = "PARTS", value_delimiter = ',', value_enum, num_args = 0..)]
-    #[arg(conflicts_with_all = ["workloads", "systems", "json", "html", "plots", "echo"])]
     pub(crate) parts: Option<Vec<Part>>,
     /// Keys with deadlines that kv gets
     #[arg(long, default_value_t = 1_000_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
@@ -116,8 +161,6 @@ pub(crate) enum Part {
     Transactions,
     /// Many keys with deadlines; one run, whatever --repeat says
     Expiry,
-    /// The latency of puts while a leader is killed, frozen, or has a slow disk. Needs strace
-    Failover,
 }
 
 #[cfg(test)]
@@ -130,7 +173,9 @@ mod tests {
         assert_eq!(parts("peers"), Some(None));
         assert_eq!(parts("peers --bounds --repeat 1"), Some(Some(Vec::new())));
         assert_eq!(parts("peers --bounds scan,expiry"), Some(Some(vec![Part::Scan, Part::Expiry])));
-        for wrong in ["peers --bounds --json a", "peers --leases 100", "peers --bounds --deadlines 0"] {
+        for wrong in
+            ["peers --bounds --results a", "peers --secs 1", "peers --leases 100", "peers --bounds --deadlines 0"]
+        {
             assert_eq!(parts(wrong), None, "{wrong}");
         }
     }

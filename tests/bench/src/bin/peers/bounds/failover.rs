@@ -45,14 +45,15 @@ struct Put {
     took: Duration,
 }
 
-/// One run of each fault, on a new cluster each. kv has them with both placements of leaders.
+/// Runs each fault, on a new cluster each time.
 pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
-    let kinds: &[Kind] = if run.kind == Kind::Etcd { &[Kind::Etcd] } else { &[Kind::Kv, Kind::KvGathered] };
-    for &kind in kinds {
-        for fault in Fault::ALL {
-            let mut cluster = Run { kind, ..*run }.cluster(&[]).await?;
+    for fault in Fault::ALL {
+        // A pause depends on random election timeouts. The percentiles of a slow disk come from thousands of puts.
+        let rounds = if fault == Fault::SlowDisk { 1 } else { 3 };
+        for _ in 0..rounds {
+            let mut cluster = run.cluster(&run.args.steady.server_flags()).await?;
             let puts = put_through(fault, &mut cluster).await?;
-            report(fault, kind, &puts, table);
+            report(fault, run.kind, &puts, table);
         }
     }
     Ok(())
@@ -141,15 +142,14 @@ fn report(fault: Fault, kind: Kind, puts: &[Put], table: &mut Table) {
     };
     let end = HEALTHY + fault.lasts();
 
-    let mut add = |name, bound, value| table.row(&fault.figure(kind, name), 1, bound).add(kind, value);
+    let mut add = |name, value| table.row(&fault.figure(name), 1, Bound::None).add(kind, value);
     // The fault also meets the puts that began just before it.
     let longest = latency(HEALTHY - INTERVAL, end, 1.0);
     match fault {
-        Fault::Kill => add(LONGEST, Bound::AtMost(60.0), longest),
-        Fault::Freeze => add(LONGEST, Bound::AtMost(600.0), longest),
+        Fault::Kill | Fault::Freeze => add(LONGEST, longest),
         Fault::SlowDisk => {
-            add(P99_BEFORE, Bound::None, latency(Duration::ZERO, HEALTHY - INTERVAL, 0.99));
-            add(P99_AFTER, Bound::None, latency(HEALTHY + REACTION, end, 0.99));
+            add(P99_BEFORE, latency(Duration::ZERO, HEALTHY - INTERVAL, 0.99));
+            add(P99_AFTER, latency(HEALTHY + REACTION, end, 0.99));
         }
     }
 

@@ -1,4 +1,5 @@
-//! `peers --bounds`: the cost of scans, watches, transactions, expiry and failover beside etcd's, and whether each bound is met.
+//! `peers --bounds`: the cost of scans, watches, transactions and expiry beside etcd's, and whether each bound is met.
+//! The benchmark of the steady state measures [`failover`] on the same clusters.
 //!
 //! Each run has a new cluster of three nodes, and only one cluster runs at a time: kv, etcd, kv, etcd. Both get the same
 //! keys of 16 bytes and values of 100 bytes. All writes are on the disks of a majority, and all reads are linearizable.
@@ -77,7 +78,6 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
                 Part::Watchers => watch::memory(&run, &mut table).await,
                 Part::Transactions => transactions::measure(&run, &mut table).await,
                 Part::Expiry => expiry::measure(&run, &mut table).await,
-                Part::Failover => failover::measure(&run, &mut table).await,
             };
             if let Err(error) = ran {
                 println!("\n{table}");
@@ -88,6 +88,16 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
 
     versions.take().iter().for_each(|version| println!("{version}"));
     println!("\n{table}");
+    Ok(table.series())
+}
+
+/// Measures the failover of one system.
+///
+/// # Errors
+/// If a cluster does not start, or a put fails.
+pub(crate) async fn run_failover(args: &Args, kind: Kind, data: &Path) -> Result<Vec<Series>, String> {
+    let mut table = Table::default();
+    failover::measure(&Run { kind, args, data, versions: &RefCell::default() }, &mut table).await?;
     Ok(table.series())
 }
 

@@ -1,4 +1,4 @@
-//! etcd, with its defaults.
+//! etcd, with a quota of 8 GiB and a minute of history. By default it keeps all history, and stops at 2 GiB.
 
 use std::{path::Path, process::Command};
 
@@ -26,15 +26,23 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
             .args(["--listen-peer-urls", &url(peer), "--initial-advertise-peer-urls", &url(peer)])
             .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
             .args(["--initial-cluster", &members.join(","), "--initial-cluster-state", "new"])
+            .args(["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1m"])
+            .args(["--quota-backend-bytes", "8589934592"])
             .arg("--data-dir")
             .arg(place.join(&name));
         processes.push(Process::spawn_logged(&mut command, &place.join(format!("{name}.out")))?);
     }
-    Ok(System { kind, version, addresses: clients.iter().map(url).collect(), processes })
+    Ok(System {
+        kind,
+        version,
+        addresses: clients.iter().map(url).collect(),
+        processes,
+        first_directory: place.join("n1"),
+    })
 }
 
 /// Some connections to each member; callers take them in turn.
-pub(crate) async fn drivers(addresses: &[String]) -> Result<Vec<Driver>, String> {
+pub(super) async fn drivers(addresses: &[String]) -> Result<Vec<Driver>, String> {
     let mut drivers = Vec::new();
     for address in addresses.iter().cycle().take(UNARY_CONNECTIONS * addresses.len()) {
         let endpoint = Endpoint::from_shared(address.clone()).map_err(|error| error.to_string())?;

@@ -57,7 +57,7 @@ pub(super) async fn start(
         cluster.make_joiner(node, &[1]);
         cluster.spawn_with(node, Command::new(&server))?;
     }
-    Ok(System { kind, version, addresses, processes: cluster.into_processes() })
+    Ok(System { kind, version, addresses, first_directory: cluster.data(1), processes: cluster.into_processes() })
 }
 
 /// Starts the founders, has the others join, and waits until each member has its share and its leaderships.
@@ -119,11 +119,14 @@ async fn client(system: &System) -> Result<Client, String> {
 
 /// As few clients as so many callers need. Each has one connection to each node.
 pub(super) async fn drivers(system: &System, callers: u32) -> Result<Vec<Driver>, String> {
-    let durability = Some(if system.kind == Kind::KvAsync { Durability::Async } else { Durability::Sync });
     let mut drivers = Vec::new();
     for _ in 0..callers.div_ceil(CALLERS_OF_A_CLIENT) {
         let client = client(system).await?;
-        drivers.push(Driver::Kv(Kv { client, consistency: Consistency::Linearizable, durability }));
+        drivers.push(Driver::Kv(Kv {
+            client,
+            consistency: Consistency::Linearizable,
+            durability: Some(Durability::Sync),
+        }));
     }
     Ok(drivers)
 }

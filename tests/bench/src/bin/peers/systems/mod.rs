@@ -1,8 +1,7 @@
 //! The clusters. Each has three processes with new directories, which are killed by their handles when the cluster is
 //! dropped.
 
-mod echo;
-pub(crate) mod etcd;
+mod etcd;
 mod kv;
 mod redis;
 
@@ -20,7 +19,7 @@ use kv_tests::harness::{Process, until};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use crate::drivers::Driver;
+use crate::{drivers::Driver, options::Args};
 
 /// Connections to each node of a system that gets single gRPC calls. Several are needed, since a server handles
 /// the frames of a connection one at a time.
@@ -38,6 +37,8 @@ pub(crate) struct System {
     /// The address of each node for clients.
     pub(crate) addresses: Vec<String>,
     processes: Vec<Process>,
+    /// The data directory of the first node.
+    pub(crate) first_directory: PathBuf,
 }
 
 impl System {
@@ -54,12 +55,11 @@ impl System {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvUnary | Kind::KvAsync => {
+            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvUnary | Kind::KvBaseline => {
                 kv::start(kind, NODES, 0, server, settings, &place).await?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
-            Kind::Echo => echo::start(kind, &place)?,
-            Kind::RedisWait | Kind::Redis => redis::start(kind, &place)?,
+            Kind::Valkey => redis::start(kind, &place)?,
         };
         let system = system.serving().await?;
         if kind.is_kv() {
@@ -83,7 +83,7 @@ impl System {
     }
 
     async fn serving(self) -> Result<Self, String> {
-        let probe = async || self.drivers(1).await?[0].put("probe", &Bytes::from_static(b"probe")).await;
+        let probe = async || self.drivers(self.kind, 1).await?[0].put("probe", &Bytes::from_static(b"probe")).await;
         until(SERVES_WAIT, probe).await.map_err(|error| format!("{}: {error}", self.kind.name()))?;
         Ok(self)
     }
@@ -103,19 +103,16 @@ impl System {
         self.processes[node].signal(signal);
     }
 
-    /// The connections that so many callers share.
+    /// The connections that so many callers share, for a system that uses this cluster.
     ///
     /// # Errors
     /// If it does not answer.
-    pub(crate) async fn drivers(&self, callers: u32) -> Result<Vec<Driver>, String> {
-        match self.kind {
-            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvAsync | Kind::Echo => {
-                kv::drivers(self, callers).await
-            }
+    pub(crate) async fn drivers(&self, kind: Kind, callers: u32) -> Result<Vec<Driver>, String> {
+        match kind {
+            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvBaseline => kv::drivers(self, callers).await,
             Kind::KvUnary => kv::unary_drivers(self).await,
             Kind::Etcd => etcd::drivers(&self.addresses).await,
-            Kind::RedisWait => redis::drivers(self, callers as usize, 1).await,
-            Kind::Redis => redis::drivers(self, redis::SHARED_CONNECTIONS, 0).await,
+            Kind::Valkey => redis::drivers(self, callers as usize).await,
         }
     }
 }
@@ -152,16 +149,19 @@ pub(crate) fn data(given: Option<PathBuf>) -> Result<Data, String> {
     }
 }
 
-/// The versions of kv's server, etcd and Redis.
+/// The version of a system's server. That of kv is followed by any further flags.
 ///
 /// # Errors
-/// If a program is missing.
-pub(crate) fn versions(server: Option<PathBuf>) -> Result<[String; 3], String> {
-    Ok([
-        version(&kv::program(server)?, kv::PACKAGE)?,
-        version("etcd", etcd::PACKAGE)?,
-        version("valkey-server", redis::PACKAGE)?,
-    ])
+/// If the program is missing.
+pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
+    let server = match kind {
+        Kind::Etcd => return version("etcd", etcd::PACKAGE),
+        Kind::Valkey => return version("valkey-server", redis::PACKAGE),
+        Kind::KvBaseline => &args.steady.baseline,
+        _ => &args.server,
+    };
+    let version = version(&kv::program(server.clone())?, kv::PACKAGE)?;
+    Ok([vec![version.as_str()], args.steady.server_flags()].concat().join(" "))
 }
 
 /// The first line of a program's version output.

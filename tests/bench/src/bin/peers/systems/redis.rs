@@ -8,8 +8,8 @@ use super::{Kind, NODES, System, version};
 use crate::drivers::Driver;
 
 pub(super) const PACKAGE: &str = "the package valkey-server of conda-forge";
-/// Number of connections whose pipelines callers share.
-pub(super) const SHARED_CONNECTIONS: usize = 8;
+/// Number of connections whose pipelines the gets share.
+const SHARED_CONNECTIONS: usize = 8;
 
 /// Starts a master and its replicas.
 pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
@@ -21,28 +21,36 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
         std::fs::create_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
         let mut command = Command::new("valkey-server");
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"]).arg(&data);
-        if kind == Kind::RedisWait {
-            command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
-        }
+        command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
+        // The values are random, so a rewrite would only waste CPU on compressing them.
+        command.args(["--rdbcompression", "no"]);
+        // The master would wait five seconds for further replicas before it serves the first.
+        command.args(["--repl-diskless-sync-max-replicas", "2"]);
         if index > 0 {
             command.args(["--replicaof", &format!("127.0.0.1 {}", ports[0])]);
         }
         processes.push(Process::spawn_logged(&mut command, &place.join(format!("{index}.out")))?);
     }
     let addresses = vec![format!("redis://127.0.0.1:{}", ports[0])];
-    Ok(System { kind, version, addresses, processes })
+    Ok(System { kind, version, addresses, processes, first_directory: place.join("0") })
 }
 
-/// Connections to the master.
-pub(super) async fn drivers(system: &System, connections: usize, replicas: u32) -> Result<Vec<Driver>, String> {
+/// Connections to the master, with a driver for each caller.
+pub(super) async fn drivers(system: &System, callers: usize) -> Result<Vec<Driver>, String> {
     let client = redis::Client::open(system.addresses[0].as_str()).map_err(|error| error.to_string())?;
-    let mut drivers = Vec::new();
     // The last put of a run can wait a second for a replica's report, which is longer than the default.
     let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(std::time::Duration::from_secs(10)));
-    for _ in 0..connections {
-        let connection =
-            client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| error.to_string())?;
-        drivers.push(Driver::Redis { connection, replicas, is_alone: connections == 1 });
+    let connect =
+        async || client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| error.to_string());
+
+    let mut readers = Vec::new();
+    for _ in 0..SHARED_CONNECTIONS {
+        readers.push(connect().await?);
+    }
+
+    let mut drivers = Vec::new();
+    for reader in readers.into_iter().cycle().take(callers) {
+        drivers.push(Driver::Redis { writer: connect().await?, reader, is_alone: callers == 1 });
     }
     Ok(drivers)
 }

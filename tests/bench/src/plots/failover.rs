@@ -2,7 +2,7 @@
 
 use kv_judge::report::svg::{Scale, along, dot, line, short, text};
 
-use super::{Plot, class};
+use super::{Plot, class, polyline};
 use crate::{
     fault::{Fault, HEALTHY, INTERVAL, TIMELINE},
     kind::Kind,
@@ -18,13 +18,10 @@ const BOTTOM: f64 = HEIGHT - 48.0;
 /// Room between two panels.
 const GAP: f64 = 28.0;
 
-/// The plot; empty without measurements.
-pub(super) fn plot(series: &[Series]) -> Option<Plot> {
+/// The plot.
+pub(super) fn plot(series: &[Series]) -> Plot {
     let timelines = Fault::ALL.map(|fault| Kind::ALL.into_iter().filter_map(move |kind| median(series, fault, kind)));
     let latencies: Vec<_> = timelines.iter().cloned().flatten().flat_map(|timeline| timeline.runs.clone()).collect();
-    if latencies.is_empty() {
-        return None;
-    }
 
     let y = Scale::of(latencies, BOTTOM, TOP);
     let all_seconds: f64 = Fault::ALL.into_iter().map(seconds).sum();
@@ -41,7 +38,7 @@ pub(super) fn plot(series: &[Series]) -> Option<Plot> {
         }
         left += seconds(fault) * second + GAP;
     }
-    Some(Plot { width: WIDTH, height: HEIGHT, shapes: svg })
+    Plot { width: WIDTH, height: HEIGHT, shapes: svg }
 }
 
 /// The length of a fault's timeline.
@@ -78,12 +75,9 @@ fn axis(fault: Fault, left: f64, second: f64) -> String {
 /// The line of a system, with a dot at its longest put.
 fn curve(timeline: &Series, left: f64, second: f64, y: &Scale) -> String {
     let x = |interval: usize| left + (interval as f64 + 0.5) * INTERVAL.as_secs_f64() * second;
-    let class = class(timeline.system);
-    let place = |(interval, ms): (usize, &f64)| format!("{:.1},{:.1}", x(interval), y.at(*ms));
-    let places: Vec<_> = timeline.runs.iter().enumerate().map(place).collect();
+    let points = timeline.runs.iter().enumerate().map(|(interval, ms)| (x(interval), y.at(*ms)));
 
     let (interval, ms) = peak(timeline);
     let says = format!("{}: {} ms", timeline.system.name(), short(ms));
-    format!(r#"<polyline class="{class} curve" points="{}"/>"#, places.join(" "))
-        + &dot(class, x(interval), y.at(ms), &says)
+    polyline(timeline.system, points) + &dot(class(timeline.system), x(interval), y.at(ms), &says)
 }

@@ -1,0 +1,69 @@
+//! Gives each put a new value, and scatters the frequent keys.
+
+use std::sync::LazyLock;
+
+use bytes::Bytes;
+use kv_client::load::{Keys, Target};
+
+use crate::drivers::Driver;
+
+/// Values are cut from so many random bytes. That is far more than any of the stores compresses at once.
+const POOL_BYTES: usize = 64 << 20;
+/// A prime above any number of keys, so that multiplying by it permutes the keys.
+const SCATTER: u64 = 2_654_435_761;
+
+static POOL: LazyLock<Bytes> = LazyLock::new(|| {
+    let mut bytes = vec![0; POOL_BYTES];
+    fastrand::fill(&mut bytes);
+    bytes.into()
+});
+
+/// Random bytes, which cost the generator no copy.
+pub(super) fn new_value(bytes: usize) -> Bytes {
+    let start = fastrand::usize(..POOL_BYTES - bytes);
+    POOL.slice(start..start + bytes)
+}
+
+/// A connection to a cluster that holds all these keys.
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub(super) driver: Driver,
+    pub(super) keys: Keys,
+}
+
+impl Target for Caller {
+    async fn put(&self, key: &str, value: &Bytes) -> Result<(), String> {
+        // The generator always gives a key the same value, which would not change the stored data.
+        self.driver.put(&scattered(&self.keys, key), &new_value(value.len())).await
+    }
+
+    async fn get(&self, key: &str) -> Result<bool, String> {
+        let is_found = self.driver.get(&scattered(&self.keys, key)).await?;
+        if is_found { Ok(true) } else { Err("a key is missing".to_owned()) }
+    }
+}
+
+/// The generator's frequent keys are neighbours, and would share the blocks of a sorted file. YCSB scatters them too.
+fn scattered(keys: &Keys, key: &str) -> String {
+    let rank: u64 = key[keys.prefix.len()..].parse().expect("a key of the generator ends with its number");
+    keys.key(rank * SCATTER % keys.count)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use kv_client::load::Plan;
+
+    use super::*;
+
+    #[test]
+    fn scattering_permutes_the_keys() {
+        let keys = Plan::default().keys;
+        let all: Vec<_> = (0..keys.count).map(|number| keys.key(number)).collect();
+        let moved: Vec<_> = all.iter().map(|key| scattered(&keys, key)).collect();
+
+        assert_ne!(moved, all);
+        assert_eq!(BTreeSet::from_iter(moved), BTreeSet::from_iter(all));
+    }
+}

@@ -1,0 +1,73 @@
+//! Writes a data set into a new cluster, in the batches that each system takes fastest.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
+use kv_client::load::{Keys, Target};
+use tokio::time::timeout;
+
+use super::caller::new_value;
+use crate::{
+    drivers::Driver,
+    etcd::wire::{PutRequest, RequestOp, TxnRequest},
+    systems::{NODES, System},
+};
+
+/// The most puts that etcd takes in a transaction, and the most bytes of values in a batch.
+const BATCH_PUTS: usize = 128;
+const BATCH_BYTES: usize = 128 << 10;
+/// Batches that are outstanding.
+const BATCHES_OUT: usize = 8;
+/// A batch is tried so many times, and each attempt has this long.
+const ATTEMPTS: u32 = 3;
+const ATTEMPT_WAIT: Duration = Duration::from_secs(20);
+
+/// Writes each key once.
+pub(super) async fn fill(system: &System, keys: &Keys, value_bytes: usize) -> Result<(), String> {
+    let drivers = system.drivers(system.kind, BATCHES_OUT as u32).await?;
+    let puts = BATCH_PUTS.min(BATCH_BYTES / value_bytes);
+
+    let write_from = async |(first, driver): (u64, &Driver)| {
+        let numbers = (first..keys.count).take(puts);
+        let batch: Vec<_> = numbers.map(|number| (keys.key(number), new_value(value_bytes))).collect();
+        write_patiently(driver, &batch).await
+    };
+    let batches = (0..keys.count).step_by(puts).zip(drivers.iter().cycle());
+    stream::iter(batches).map(write_from).buffer_unordered(BATCHES_OUT).try_collect().await
+}
+
+async fn write_patiently(driver: &Driver, batch: &[(String, Bytes)]) -> Result<(), String> {
+    for _ in 0..ATTEMPTS {
+        match timeout(ATTEMPT_WAIT, write(driver, batch)).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => eprintln!("a batch of keys has failed: {error}"),
+            Err(_) => eprintln!("a batch of keys got no answer"),
+        }
+    }
+    Err("the keys could not be written".to_owned())
+}
+
+async fn write(driver: &Driver, batch: &[(String, Bytes)]) -> Result<(), String> {
+    match driver {
+        Driver::Kv(_) | Driver::KvUnary(_) => {
+            try_join_all(batch.iter().map(|(key, value)| driver.put(key, value))).await.map(drop)
+        }
+        Driver::Etcd(client) => {
+            let puts = batch.iter().cloned().map(|(key, value)| PutRequest { key: key.into(), value, lease: 0 });
+            let success = puts.map(|put| RequestOp { request_put: Some(put) }).collect();
+            let answer = client.clone().txn(TxnRequest { success, ..Default::default() }).await;
+            answer.map(drop).map_err(|status| status.to_string())
+        }
+        Driver::Redis { writer, .. } => {
+            let mut pipe = redis::pipe();
+            for (key, value) in batch {
+                pipe.cmd("SET").arg(key).arg(value.as_ref());
+            }
+
+            // A replica that fell far behind would be dropped, and would then copy all data during the measurement.
+            pipe.cmd("WAIT").arg(NODES - 1).arg(0);
+            pipe.exec_async(&mut writer.clone()).await.map_err(|error| error.to_string())
+        }
+    }
+}

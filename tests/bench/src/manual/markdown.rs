@@ -1,0 +1,77 @@
+//! The parts that all tables share: their setup, the rounding of figures, and Markdown.
+
+use std::collections::BTreeSet;
+
+use crate::results::{ERRORS, PER_SECOND, Results, Setup, number};
+
+/// The machines and servers from which the results come.
+pub(super) fn setup(results: &Results) -> String {
+    let item = |label: &str, of: fn(&Setup) -> Option<String>| {
+        let distinct: BTreeSet<_> = results.setups.iter().filter_map(of).collect();
+        if distinct.is_empty() {
+            String::new()
+        } else {
+            format!("- {label}: {}.\n", Vec::from_iter(distinct).join("; "))
+        }
+    };
+    let errors = results.series.iter().filter(|series| series.figure == ERRORS).flat_map(|series| &series.runs);
+
+    [
+        item("Machine", |setup| Some(setup.machine.clone())),
+        item("Disk alone", |setup| Some(setup.disk.replace(" us", " µs"))),
+        item("kv", |setup| setup.kv.clone()),
+        item("Baseline", |setup| setup.baseline.clone()),
+        item("etcd", |setup| version(setup.etcd.as_deref()?)),
+        item("Valkey", |setup| version(setup.redis.as_deref()?)),
+        format!("- Failed operations: {}.\n", errors.map(|count| *count as u64).sum::<u64>()),
+    ]
+    .concat()
+}
+
+/// The version of etcd or Valkey, from the line that the server prints.
+fn version(line: &str) -> Option<String> {
+    Some(line.split(' ').nth(2)?.trim_start_matches("v=").to_owned())
+}
+
+/// kv's figure and the peer's, if the peer's is better and the manual shows them as different.
+pub(super) fn loss(figure: &str, kv: f64, peer: f64) -> Option<String> {
+    let is_more_better = figure == PER_SECOND || figure.ends_with("CPU-second");
+    let is_lost = (peer > kv) == is_more_better && rounded(peer) != rounded(kv);
+    is_lost.then(|| format!("{} / {}", rounded(kv), rounded(peer)))
+}
+
+/// A figure with two significant digits below 100, and three from there on. Runs differ by more than that.
+pub(super) fn rounded(value: f64) -> String {
+    let magnitude = value.abs().max(0.01).log10().floor() as i32;
+    let step = 10_f64.powi(magnitude - if magnitude < 2 { 1 } else { 2 });
+    number((value / step).round() * step, usize::try_from(1 - magnitude).unwrap_or(0))
+}
+
+pub(super) fn head(headings: &[&str]) -> String {
+    line(headings) + &"|---".repeat(headings.len()) + "|\n"
+}
+
+pub(super) fn line(cells: &[&str]) -> String {
+    format!("| {} |\n", cells.join(" | "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::CPU;
+
+    #[test]
+    fn figures_are_rounded() {
+        let values = [0.0734, 0.504, 4.66, 42.4, 508.4, 51_353.0];
+        assert_eq!(values.map(rounded), ["0.073", "0.50", "4.7", "42", "508", "51,400"]);
+    }
+
+    #[test]
+    fn a_lower_rate_and_a_higher_cost_are_losses() {
+        for rate in [PER_SECOND, "entries a CPU-second"] {
+            assert_eq!((loss(rate, 10.0, 20.0).as_deref(), loss(rate, 20.0, 10.0)), (Some("10 / 20"), None));
+        }
+        assert_eq!((loss(CPU, 20.0, 10.0).as_deref(), loss(CPU, 10.0, 20.0)), (Some("20 / 10"), None));
+        assert_eq!(loss(CPU, 10.1, 10.0), None);
+    }
+}

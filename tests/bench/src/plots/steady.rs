@@ -1,0 +1,57 @@
+//! Throughput and p99 of overwrites over time: a panel for each figure, a line for each system.
+
+use kv_judge::report::svg::{Scale, along, line, text};
+
+use super::{Plot, polyline};
+use crate::{
+    results::{P99_TIMELINE, RATE_TIMELINE, Results},
+    workload::{HALF_RATE, OVERWRITE, Workload},
+};
+
+const WIDTH: f64 = 1_056.0;
+const LEFT: f64 = 56.0;
+const RIGHT: f64 = WIDTH - 24.0;
+/// The height of a panel, and of its title and its axis within that.
+const PANEL: f64 = 240.0;
+const TITLE: f64 = 40.0;
+const AXIS: f64 = 28.0;
+
+const PANELS: [(&str, &Workload, &str); 3] = [
+    ("Overwrites per second", &OVERWRITE, RATE_TIMELINE),
+    ("Their p99, in ms", &OVERWRITE, P99_TIMELINE),
+    ("The p99 at half of each system's rate, in ms", &HALF_RATE, P99_TIMELINE),
+];
+
+/// The plot.
+pub(super) fn plot(results: &Results) -> Plot {
+    let mut shapes = String::new();
+    let mut top = 0.0;
+    for (title, workload, figure) in PANELS {
+        shapes += &text(16.0, top + 26.0, "start", "title", title);
+        shapes += &panel(results, workload, figure, top + TITLE, top + PANEL - AXIS);
+        top += PANEL;
+    }
+    Plot { width: WIDTH, height: top, shapes }
+}
+
+fn panel(results: &Results, workload: &Workload, figure: &str, top: f64, bottom: f64) -> String {
+    let timeline = |&kind| Some((kind, results.runs(workload.name, kind, figure)?));
+    let timelines: Vec<_> = workload.systems.iter().filter_map(timeline).collect();
+    let Some(secs) = timelines.iter().map(|(_, values)| values.len()).max() else {
+        return text(LEFT, top + 16.0, "start", "name", "not measured");
+    };
+
+    let x = |second: f64| LEFT + (RIGHT - LEFT) * second / secs as f64;
+    let y = Scale::of(timelines.iter().flat_map(|(_, values)| values.iter().copied()), bottom, top);
+    let mut svg = along(&y, LEFT, RIGHT);
+    for second in (0..=secs).step_by(secs.div_ceil(12)) {
+        let at = x(second as f64);
+        svg += &line("grid", (at, top), (at, bottom));
+        svg += &text(at, bottom + 16.0, "middle", "tick", &format!("{second} s"));
+    }
+
+    for (kind, values) in timelines {
+        svg += &polyline(kind, values.iter().enumerate().map(|(second, value)| (x(second as f64 + 0.5), y.at(*value))));
+    }
+    svg
+}
