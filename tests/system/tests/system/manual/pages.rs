@@ -22,8 +22,7 @@ fn pages() -> Vec<Page> {
         let names = entries.filter(|name| name.to_string_lossy().ends_with(".md"));
         names.map(|name| Path::new(folder).join(name)).collect::<Vec<_>>()
     };
-    let guides = ["tests/README.md", "tests/bench/README.md"].map(PathBuf::from);
-    let paths = [markdown(""), markdown("docs"), guides.to_vec()].concat();
+    let paths = [markdown(""), markdown("docs"), vec!["tests/README.md".into()], markdown("tests/bench")].concat();
     paths.into_iter().map(|path| Page { text: fs::read_to_string(root().join(&path)).unwrap(), path }).collect()
 }
 
@@ -85,8 +84,14 @@ fn links_lead_to_files_and_headings() {
 #[test]
 fn the_readme_lists_every_page() {
     let readme = read("README.md");
+    let guide = read("tests/bench/README.md");
     for page in pages().iter().filter(|page| page.path != Path::new("README.md")) {
-        assert!(readme.contains(&format!("]({})", page.path.display())), "{}", page.path.display());
+        // The guide to the benchmarks lists the pages beside it.
+        let (list, link) = match page.path.strip_prefix("tests/bench") {
+            Ok(name) if name != Path::new("README.md") => (&guide, name),
+            _ => (&readme, page.path.as_path()),
+        };
+        assert!(list.contains(&format!("]({})", link.display())), "{}", page.path.display());
     }
 }
 
