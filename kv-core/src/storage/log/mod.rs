@@ -65,7 +65,8 @@ pub struct LogSettings {
     /// that still need the oldest segment.
     pub log_bytes_max: u64,
     /// Most segments that are kept for later use. A checkpoint frees many at a time, and a new segment costs as much as
-    /// writing it once more. Any further recycled segment is removed, to free its space.
+    /// writing it once more. Any further recycled segment is removed, to free its space. The default is half of
+    /// `log_bytes_max`, which one idle shard can hold and then free at once.
     pub spares_max: usize,
     /// The newest level whose blocks are read. Only simulations of older builds set another than the default.
     pub level_max: Level,
@@ -76,7 +77,7 @@ impl Default for LogSettings {
         Self {
             segment_bytes: 16 * 1024 * 1024,
             log_bytes_max: 1024 * 1024 * 1024,
-            spares_max: 8,
+            spares_max: 32,
             level_max: Level::NEWEST,
         }
     }
@@ -88,6 +89,11 @@ const SEGMENT_SECTORS_MIN: usize = 4;
 const CLOSE_BYTES: usize = SECTOR_BYTES;
 /// Segments in use to which the log shrinks on a full disk. With one, each new segment would force checkpoints.
 const FULL_DISK_SEGMENTS: u64 = 2;
+
+/// Spares that count for the usual size of the log, for which a nearly full disk keeps room.
+const USUAL_SPARES: usize = 8;
+/// An append recycles segments of at most so many bytes, or one. Each takes a sync, for which all writes wait.
+const RECYCLED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// The log of a node on its disk.
 #[derive(Debug)]
@@ -209,7 +215,13 @@ impl<D: LogDisk> Log<D> {
 
         // Usually one of the first shards still holds the oldest segment, which saves a walk over all shards for each
         // block.
-        let oldest = if self.table.held_by(self.oldest).next().is_some() { self.oldest } else { self.oldest_needed() };
+        let oldest = if self.table.held_by(self.oldest).next().is_some() {
+            self.oldest
+        } else if batch.is_disk_full {
+            self.oldest_needed()
+        } else {
+            self.oldest_kept()
+        };
         let applied = self.table.apply(&batch.records, self.tail.segment);
         applied.map_err(|what| LogError::Refused(what.to_owned()))?;
         debug_assert!(oldest >= self.oldest, "no entry is needed from a segment that was recycled");
@@ -297,7 +309,7 @@ impl<D: LogDisk> Log<D> {
         self.make_next()?;
         self.block_between.clear();
         self.block_between.put(&close_payload(self.tail.segment));
-        let oldest = self.oldest_needed();
+        let oldest = self.oldest_kept();
         self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Close, oldest)?;
 
         // The closing block has overwritten the table in their shared buffer, so the table is encoded again.
@@ -317,13 +329,19 @@ impl<D: LogDisk> Log<D> {
 
     /// Begins the segment with the table that has been encoded.
     fn write_table(&mut self) -> Result<(), LogError> {
-        let oldest = self.oldest_needed();
+        let oldest = self.oldest_kept();
         self.tail.write(&mut self.disk, &mut self.block_between, BlockKind::Table, oldest)
     }
 
     /// The oldest segment with a live entry, according to the synced blocks; at most the current one.
     fn oldest_needed(&self) -> SegmentNumber {
         self.table.lowest_held().map_or(self.tail.segment, |held| held.min(self.tail.segment))
+    }
+
+    /// The oldest segment that the next append leaves. Later appends recycle the other free ones.
+    fn oldest_kept(&self) -> SegmentNumber {
+        let recycled_max = (RECYCLED_BYTES_MAX / self.settings.segment_bytes).max(1);
+        self.oldest_needed().min(SegmentNumber(self.oldest.0 + recycled_max as u64))
     }
 
     /// Recycles all segments below this one. A synced block must have named it as the oldest.
@@ -377,7 +395,7 @@ impl<D: LogDisk> Log<D> {
             block_bytes: self.block.block_bytes() as u64,
             bytes,
             spare_bytes: (self.spares.len() * self.settings.segment_bytes) as u64,
-            usual_bytes: ((1 + self.settings.spares_max) * self.settings.segment_bytes) as u64,
+            usual_bytes: ((1 + self.settings.spares_max.min(USUAL_SPARES)) * self.settings.segment_bytes) as u64,
             can_shrink,
             pinned_by,
             sync_micros: 0,
@@ -402,7 +420,7 @@ impl Tail {
         debug_assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
         let stamp = Stamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
-        disk.write(self.segment, self.offset as u64, bytes)?;
+        disk.append(self.segment, self.offset as u64, bytes)?;
         // Recovery relies on this sync: only the last block of a log can be torn.
         disk.sync(self.segment)?;
         self.offset += bytes.len();

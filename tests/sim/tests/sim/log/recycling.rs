@@ -159,6 +159,22 @@ fn many_segments_freed_at_once_are_used_again_in_their_turn() {
 }
 
 #[test]
+fn an_append_recycles_only_one_large_segment() {
+    const LARGE: usize = 3 * 1024 * 1024;
+    let mut world = World::with(settings(LARGE));
+    world.append(vec![create(1)]);
+    for index in 2..=5 {
+        world.append(vec![entry(1, index, 1, LARGE / 2)]);
+    }
+    world.append(vec![boundary(1, 5, 1)]);
+
+    for segments in [3, 2, 1, 1] {
+        assert_eq!(world.append(vec![]).bytes, segments * LARGE as u64);
+        world.reopen();
+    }
+}
+
+#[test]
 fn a_full_disk_stops_the_log_and_what_was_acknowledged_is_there() {
     let mut world = World::new();
     world.append(vec![create(1)]);
