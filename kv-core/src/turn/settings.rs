@@ -30,7 +30,7 @@ pub struct Settings {
     /// A checkpoint is due once this share of `active_bytes_max` or `kept_bytes_max` is used, in percent. With a higher
     /// value, a key that is overwritten often is written to files and key index less often. With a lower value, log and
     /// memory are freed sooner. Twelve shards with even loads should stay below `kept_node_bytes_max` and half of
-    /// `tables_bytes_max`, since beyond these checkpoints are due in any case.
+    /// `tables_bytes_max`, since beyond these checkpoints are due in any case. Shards vary the share by up to a fifth.
     pub checkpoint_percent: usize,
     /// Bytes of a shard's active memtable. Beyond it, a checkpoint waits only a few ticks for a mark.
     pub active_bytes_max: usize,

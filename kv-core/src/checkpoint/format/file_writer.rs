@@ -24,8 +24,8 @@ use crate::{
 /// Suffix of the name of an unfinished file.
 pub(crate) const UNFINISHED: &str = ".new";
 
-/// A long file is synced after every so many bytes. One sync of gigabytes would hold up the log and all other tasks.
-const UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// A long file is synced after every so many bytes. A sync of the log waits at the device behind that much.
+const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
 
 /// A file being written.
 pub(crate) struct FileWriter {

@@ -54,7 +54,7 @@ use crate::{
     checkpoint::job::CheckpointJob,
     model::{
         configuration::Configuration,
-        types::{Digest, LogIndex, NodeId},
+        types::{Digest, LogIndex, NodeId, ShardId},
     },
     replica::consensus::Consensus,
     state::{
@@ -76,6 +76,9 @@ const OVERDUE_TICKS: u64 = 4;
 const LOG_FULL_TIMES: usize = 2;
 /// The same for a replica without a state, which counts all committed entries that it keeps.
 const STATELESS_LOG_FULL_TIMES: usize = 3;
+
+/// Smaller checkpoints end too soon to be worth staggering.
+const STAGGERED_BYTES_MIN: usize = 4 * 1024 * 1024;
 
 /// A replica's own checkpoints, and the counters by which the next one becomes due.
 #[derive(Debug, Default)]
@@ -187,7 +190,7 @@ impl Machine {
         let log_bytes = self.checkpointing.log_bytes;
 
         // A checkpoint is due well before the bounds, so that its mark has time to commit.
-        let share = |bytes_max: usize| bytes_max * settings.checkpoint_percent / 100;
+        let share = |bytes_max: usize| due_bytes(bytes_max, settings.checkpoint_percent, self.shard);
         let has_grown = active >= share(settings.active_bytes_max)
             || cx.pressure.needs_checkpoint_of(active)
             || log_bytes >= share(settings.kept_bytes_max)
@@ -432,6 +435,21 @@ impl Machine {
     }
 }
 
+/// The part of a bound at which a checkpoint of this shard is due.
+///
+/// Shards differ by up to a fifth either way. Under an even load they would otherwise all write their checkpoints at
+/// once, which saturates the disk for seconds, and frees more log segments than the log can keep for reuse.
+fn due_bytes(bytes_max: usize, percent: usize, shard: ShardId) -> usize {
+    let bytes = bytes_max * percent / 100;
+    if bytes < STAGGERED_BYTES_MIN {
+        return bytes;
+    }
+
+    // Steps of the golden ratio spread any run of shards evenly.
+    let own_percent = 80 + (shard.0 % 41) as usize * 25 % 41;
+    (bytes / 100 * own_percent).min(bytes_max)
+}
+
 /// The boundary that a checkpoint of this replica's would make of the log; `None` if the log does not tell its term.
 pub(super) fn place_of(index: LogIndex, header: &StateHeader, consensus: &Consensus) -> Option<Boundary> {
     let term = if index == header.index { Some(header.term) } else { consensus.log().term_at(index) }?;
@@ -441,4 +459,19 @@ pub(super) fn place_of(index: LogIndex, header: &StateHeader, consensus: &Consen
 
 fn configuration_at(header: &StateHeader, index: LogIndex) -> Option<&Configuration> {
     header.configurations.iter().rev().find(|(from, _)| *from <= index).map(|(_, configuration)| configuration)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checkpoints_of_twelve_shards_are_due_at_different_sizes_within_the_bound() {
+        let mut due: Vec<_> = (1..=12).map(|shard| due_bytes(20_000_000, 50, ShardId(shard))).collect();
+        due.sort_unstable();
+
+        assert!(due.is_sorted_by(|smaller, larger| smaller + 200_000 <= *larger), "{due:?}");
+        assert!(due.iter().all(|bytes| (8_000_000..=12_000_000).contains(bytes)), "{due:?}");
+        assert!((1..=12).all(|shard| due_bytes(20_000_000, 100, ShardId(shard)) <= 20_000_000));
+    }
 }
