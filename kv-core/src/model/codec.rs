@@ -75,6 +75,12 @@ impl Reader {
         Self { bytes, read: 0 }
     }
 
+    /// A reader at this position, or at the end if there are fewer bytes.
+    #[must_use]
+    pub fn at(bytes: Bytes, position: usize) -> Self {
+        Self { read: position.min(bytes.len()), bytes }
+    }
+
     /// Number of bytes not yet read.
     #[must_use]
     pub fn remaining(&self) -> usize {

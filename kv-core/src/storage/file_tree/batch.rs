@@ -28,6 +28,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn get_first(&self, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {
+        let are_ascending = keys.is_sorted();
         let mut values: Vec<Option<Bytes>> = vec![None; keys.len()];
         // The position of each key that is not found yet, and the number of files that may still have it.
         let mut open: Vec<_> = (0..keys.len()).map(|at| (at, self.files.len())).collect();
@@ -66,9 +67,13 @@ impl<F: OpenFile> FileTree<F> {
             let read: Vec<_> =
                 read.map(|((file, number), bytes)| file.check(number, bytes)).collect::<Result<_, _>>()?;
 
-            // A filter may admit a key that its file lacks. The next round looks for that key in the older files.
+            // Ascending keys need only one pass over each section.
+            let mut positions = vec![0; read.len()];
             for (at, file, slot) in wanted {
-                match read[slot].find(keys[at])? {
+                let position = if are_ascending { &mut positions[slot] } else { &mut 0 };
+
+                // A filter may admit a key that its file lacks. The next round looks for that key in the older files.
+                match read[slot].find_from(position, keys[at])? {
                     Some(value) => values[at] = value,
                     None => open.push((at, file)),
                 }

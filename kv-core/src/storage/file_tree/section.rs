@@ -59,8 +59,15 @@ impl Section {
 
     /// The value or tombstone of a key, if the section has the key.
     pub(super) fn find(&self, key: &[u8]) -> Result<Option<Option<Bytes>>, StoreError> {
-        for record in self.records() {
-            let record = record.map_err(undecodable)?;
+        self.find_from(&mut 0, key)
+    }
+
+    /// The same from the record at `position` on. Leaves `position` where the search for a higher key may begin.
+    pub(super) fn find_from(&self, position: &mut usize, key: &[u8]) -> Result<Option<Option<Bytes>>, StoreError> {
+        let mut reader = Reader::at(self.0.clone(), *position);
+        while reader.remaining() > 0 {
+            let record = self.next_record(&mut reader).map_err(undecodable)?;
+            *position = record.whole.start;
             match self.key(&record).cmp(key) {
                 Ordering::Less => {}
                 Ordering::Equal => return Ok(Some(self.value(&record))),
