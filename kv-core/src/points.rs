@@ -271,6 +271,7 @@ points! {
     BlockCompressed: "records became a compressed block",
     CompressedBlocksShareASection: "an index that was short of memory put compressed blocks into one section",
     ChainOfTwoFormats: "a delta of format 2 was written on top of files of format 1",
+    OldRecordCached: "a checkpoint took the hash of a replaced record from its cache",
     FileTreeMerged: "a merged file took the place of its sources in a tree of files",
     SectionRotten: "a read from a tree of files found that a file has changed",
     DeltasMerged: "many unconfirmed deltas became one",

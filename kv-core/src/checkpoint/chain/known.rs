@@ -1,6 +1,6 @@
 //! What the worker knows of one replica's files, so that it reads no directory between two loads.
 
-use super::{ChainFile, set_directory};
+use super::{ChainFile, hash_cache::HashCache, set_directory};
 use crate::{
     checkpoint::format::{Kind, stored_index::StateSize},
     model::types::{LogIndex, ReplicaId},
@@ -24,6 +24,10 @@ pub(crate) struct ReplicaFiles {
     pub(crate) is_loaded: bool,
     /// Whether the last attempt to load from this set failed.
     pub(crate) has_failed: bool,
+    /// Absent while a checkpoint is being written, and if the node has no memory to spare.
+    pub(crate) hashes: Option<HashCache>,
+    /// Whether most bytes of the newest checkpoint are [long values](super::hash_cache::is_long).
+    pub(crate) takes_long_values: bool,
 }
 
 impl ReplicaFiles {

@@ -9,6 +9,9 @@
 //! many obsolete bytes. A node that has left no delta raw for a while is *at rest*. It rewrites such a base if that
 //! shrinks the stored files by about a fifth, which also compresses the deltas that stayed raw.
 //!
+//! Base merges are most of the cost of overwriting long values. So under sustained writes of such values, a node with
+//! little data and a roomy disk lets a base wait for up to four times as many obsolete bytes.
+//!
 //! Invariant: no merge has sources on both sides of the confirmed checkpoint. Otherwise the replica would have nothing
 //! to give to a peer that lags, and if another replica were lost, no checkpoint could ever be confirmed again.
 //!
@@ -49,6 +52,10 @@ const OBSOLETE_PERCENT: Range<u64> = 22..33;
 /// Under sustained writes, a compressed base waits for so many times those bytes. Such a base takes at most half of its
 /// logical size, so its chain still takes less room than an uncompressed one.
 const COMPRESSED_PATIENCE: u64 = 2;
+/// The most [`busy_patience`]. A base then waits until about half of its chain is obsolete.
+const BUSY_PATIENCE_MAX: u64 = 4;
+/// That patience lets about so many obsolete bytes pile up on a node, at most.
+const BUSY_OBSOLETE_BYTES_MAX: u64 = 1_024 * MIB;
 /// At rest, deltas of less than this share of the state are left as they are, in percent. Otherwise a trickle of writes
 /// would rewrite a base the more often the better it compresses.
 const AT_REST_DELTAS_PERCENT: u64 = 10;
@@ -92,6 +99,15 @@ pub(crate) enum Compressing {
     },
 }
 
+/// The delay of a replica's base merge under sustained writes of long values.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Patience {
+    /// The node's [`busy_patience`].
+    pub(crate) factor: u64,
+    /// Whether the replica gets such writes.
+    pub(crate) is_busy: bool,
+}
+
 /// The merges that are due, as ranges of [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Due {
@@ -119,6 +135,7 @@ impl MergeBounds {
         pin: Option<LogIndex>,
         disk: DiskState,
         compressing: Compressing,
+        allowed: Patience,
     ) -> Due {
         let has_room = disk != DiskState::NoRoomForMerge;
         let files = &known.files;
@@ -155,11 +172,13 @@ impl MergeBounds {
         let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
 
         let is_compressed = compressing != Compressing::Off && 2 * base.description.bytes <= base.logical_bytes;
-        let patience = if is_compressed { COMPRESSED_PATIENCE } else { 1 };
+        let busy_factor = if allowed.is_busy { allowed.factor } else { 1 };
+        let patience = busy_factor.max(if is_compressed { COMPRESSED_PATIENCE } else { 1 });
 
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
-            frees(PINNED_PERCENT) || (is_full && small.is_none())
+            let put_off_percent = OBSOLETE_PERCENT.end * (busy_factor - 1);
+            frees(PINNED_PERCENT + put_off_percent) || (is_full && small.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
 
@@ -173,7 +192,8 @@ impl MergeBounds {
             };
 
             // A restore only adds keys, so this rule would rewrite the base each time that the shard has doubled.
-            let is_outweighed = bytes(deltas) > base.logical_bytes.max(worthwhile) && !known.footer.header.is_closed();
+            let base_weight = base.logical_bytes * busy_factor.div_ceil(2);
+            let is_outweighed = bytes(deltas) > base_weight.max(worthwhile) && !known.footer.header.is_closed();
 
             // Between a cut and the drop of its child the threshold is much higher, since the drop will have the base
             // rewritten anyway.
@@ -205,7 +225,7 @@ impl MergeBounds {
         // down. A few MiB don't endanger the disk, however small the state is. The patience counts at rest too, or a
         // pause of the writes would make a merge late that was not even due.
         let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
-        let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * patience);
+        let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * patience.max(allowed.factor));
         let lateness = (late_percent / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
         Due {
             lateness: if base.is_some() { lateness } else { 0 },
@@ -261,6 +281,14 @@ impl MergeBounds {
     }
 }
 
+/// The factor by which sustained writes of long values put off base merges, on a node with so much data, memory and free
+/// disk space. It falls step by step as the data grow or the disk fills, and is 1 before the data outgrow the memory.
+pub(crate) fn busy_patience(live_bytes: u64, memory_bytes: u64, free_bytes: u64) -> u64 {
+    let obsolete_bytes_max = BUSY_OBSOLETE_BYTES_MAX.min(memory_bytes / 4).min(free_bytes / 8);
+    let usual_bytes = (live_bytes / 4).max(1);
+    (obsolete_bytes_max / usual_bytes).clamp(1, BUSY_PATIENCE_MAX)
+}
+
 /// The size of a state is logical too. Compressed files would seem to have no obsolete bytes beside it.
 fn bytes(files: &[ChainFile]) -> u64 {
     files.iter().map(|file| file.logical_bytes).sum()
@@ -303,6 +331,7 @@ mod tests {
         pin: Option<LogIndex>,
         /// `None` stands for [`Compressing::Off`].
         compressing: Option<Compressing>,
+        patience: Option<Patience>,
         written: u64,
         most_files: usize,
         most_bytes: u64,
@@ -316,7 +345,14 @@ mod tests {
         }
 
         fn due(&self, pin: Option<LogIndex>, disk: DiskState, compressing: Compressing) -> Due {
-            MergeBounds::of(MERGE_FILES).due(ReplicaId(7), &self.known, pin, disk, compressing)
+            MergeBounds::of(MERGE_FILES).due(
+                ReplicaId(7),
+                &self.known,
+                pin,
+                disk,
+                compressing,
+                self.patience.unwrap_or(Patience { factor: 1, is_busy: false }),
+            )
         }
 
         fn file(&mut self, index: LogIndex, bytes: u64) -> ChainFile {
@@ -369,6 +405,33 @@ mod tests {
                 assert!(model.most_bytes < model.live_bytes / 10 * tenths_max);
             }
         }
+    }
+
+    #[test]
+    fn a_patient_node_writes_an_overwrite_about_twice() {
+        let mut model = Model { patience: Some(Patience { factor: 4, is_busy: true }), ..Model::of(50 * MIB) };
+        (0..100).for_each(|_| model.checkpoint(10 * MIB));
+
+        assert!(model.written <= 2_000 * MIB, "{}", model.written);
+        assert!(model.most_bytes <= 120 * MIB, "{}", model.most_bytes);
+    }
+
+    #[test]
+    fn a_merge_that_was_put_off_is_not_late_after_a_pause_or_a_restart() {
+        let mut model = Model { patience: Some(Patience { factor: 4, is_busy: true }), ..Model::of(100 * MIB) };
+        model.checkpoint(80 * MIB);
+        model.patience = Some(Patience { factor: 4, is_busy: false });
+
+        let due = model.due(None, DiskState::Ample, Compressing::Off);
+        assert_eq!(due, Due { long: Some(0..2), small: None, lateness: 0 });
+    }
+
+    #[test]
+    fn patience_ends_with_much_data_little_memory_or_little_room() {
+        let patience = |live, memory, free| busy_patience(live * MIB, memory * MIB, free * MIB);
+        assert_eq!([0, 1_000, 2_000, 2_100].map(|live| patience(live, 99_000, 99_000)), [4, 4, 2, 1]);
+        assert_eq!([2_000, 1_000, 900].map(|memory| patience(500, memory, 99_000)), [4, 2, 1]);
+        assert_eq!([4_000, 2_000, 1_900].map(|free| patience(500, 99_000, free)), [4, 2, 1]);
     }
 
     #[test]

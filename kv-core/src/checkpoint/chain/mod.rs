@@ -5,6 +5,7 @@
 //! after a crash there are either the old files or the new ones, never a mixture.
 
 pub(crate) mod confirmed;
+pub(crate) mod hash_cache;
 pub(crate) mod known;
 pub(crate) mod merge_policy;
 

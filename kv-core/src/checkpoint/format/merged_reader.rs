@@ -113,7 +113,7 @@ impl MergedReader {
 
             if let Some(value) = &value {
                 self.sum.add(&key, value);
-                self.size.add(&key, value);
+                self.size.add(&key, value.len());
             }
             records.push((key, value));
         }

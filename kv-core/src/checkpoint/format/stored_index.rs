@@ -54,14 +54,21 @@ impl StateSize {
         self.live_bytes = self.live_bytes.saturating_sub(dropped.live_bytes);
     }
 
-    pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) {
-        self.data_bytes += data_bytes(key, value);
-        self.live_bytes += (key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64;
+    fn of_record(key: &[u8], value_bytes: usize) -> Self {
+        let bytes = (key.len() + value_bytes) as u64;
+        Self { data_bytes: data_bytes(key, value_bytes), live_bytes: bytes + RECORD_OVERHEAD_BYTES as u64 }
     }
 
-    pub(crate) fn subtract(&mut self, key: &[u8], value: &[u8]) {
-        self.data_bytes = self.data_bytes.saturating_sub(data_bytes(key, value));
-        self.live_bytes = self.live_bytes.saturating_sub((key.len() + value.len() + RECORD_OVERHEAD_BYTES) as u64);
+    pub(crate) fn add(&mut self, key: &[u8], value_bytes: usize) {
+        let record = Self::of_record(key, value_bytes);
+        self.data_bytes += record.data_bytes;
+        self.live_bytes += record.live_bytes;
+    }
+
+    pub(crate) fn subtract(&mut self, key: &[u8], value_bytes: usize) {
+        let record = Self::of_record(key, value_bytes);
+        self.data_bytes = self.data_bytes.saturating_sub(record.data_bytes);
+        self.live_bytes = self.live_bytes.saturating_sub(record.live_bytes);
     }
 }
 

@@ -78,7 +78,7 @@ impl ChildSumTask {
                 sum.add(key, value);
                 child.records += 1;
                 child.bytes += (key.len() + value.len()) as u64;
-                child.data_bytes += data_bytes(key, value);
+                child.data_bytes += data_bytes(key, value.len());
             }
         }
         if !is_end {

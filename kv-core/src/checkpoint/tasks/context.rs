@@ -5,7 +5,13 @@ use std::collections::BTreeMap;
 use super::scrub::Scrub;
 use crate::{
     checkpoint::{
-        chain::{directory, known::ReplicaFiles, merge_policy::Compressing, set_directory, sets},
+        chain::{
+            directory,
+            hash_cache::LONG_VALUE_FACTOR,
+            known::ReplicaFiles,
+            merge_policy::{Compressing, Patience, busy_patience},
+            set_directory, sets,
+        },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
         step::{Failure, SLICE_RECORDS_MAX, Slice, StepReport},
         transfer::{offers::Offers, staging::Stagings},
@@ -43,6 +49,12 @@ pub(crate) struct WorkerContext {
     pub(crate) compressed_block_bytes: usize,
     /// The scrub slices that are left until the node is at rest.
     scrubs_before_rest: u32,
+    /// The memory for indexes and caches.
+    pub(crate) memory_bytes: u64,
+    /// [`LONG_VALUE_FACTOR`], or less in simulations.
+    pub(crate) long_value_factor: usize,
+    /// The size of all states, as of the last scrub slice.
+    live_bytes: u64,
 
     pub(crate) files: Box<dyn FileDisk>,
     pub(crate) store: Box<dyn FileTrees>,
@@ -84,6 +96,22 @@ impl WorkerContext {
     /// Called with each scrub slice, as a measure of time.
     pub(crate) fn count_scrub(&mut self) {
         self.scrubs_before_rest = self.scrubs_before_rest.saturating_sub(1);
+
+        self.live_bytes = self.replicas.values().map(|known| known.size().live_bytes).sum();
+        if !self.has_memory_for_hashes() {
+            self.replicas.values_mut().for_each(|known| known.hashes = None);
+        }
+    }
+
+    /// Whether the data are smaller than the memory. The caches of hashes then take at most about a sixth of it, which
+    /// the indexes of so little data don't need.
+    pub(crate) fn has_memory_for_hashes(&self) -> bool {
+        self.live_bytes < self.memory_bytes
+    }
+
+    pub(crate) fn patience(&self, known: &ReplicaFiles, free_bytes: u64) -> Patience {
+        let is_busy = known.takes_long_values && self.scrubs_before_rest > 0;
+        Patience { factor: busy_patience(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
     }
 
     /// The bound for a new step.
@@ -99,6 +127,9 @@ impl WorkerContext {
             slice_records_max: SLICE_RECORDS_MAX,
             compressed_block_bytes: COMPRESSED_BLOCK_BYTES,
             scrubs_before_rest: 0,
+            memory_bytes: 0,
+            long_value_factor: LONG_VALUE_FACTOR,
+            live_bytes: 0,
             files,
             store,
             replicas: BTreeMap::new(),

@@ -448,7 +448,7 @@ impl LoadTask {
                 confirmed: confirmed.unwrap_or_default(),
                 unproven: (self.trust == Trust::Stored).then_some(footer.header.index),
                 is_loaded: true,
-                has_failed: false,
+                ..ReplicaFiles::default()
             },
         );
         cx.replicas[&replica].assert_chain();

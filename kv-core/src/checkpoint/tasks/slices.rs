@@ -56,7 +56,7 @@ impl SlicesTask {
         let is_end = reader.read(cx, step, &mut records)?;
         for (key, value) in &records {
             if let Some(position) = position_of(key) {
-                slices.add(position, data_bytes(key, value));
+                slices.add(position, data_bytes(key, value.len()));
             }
         }
 

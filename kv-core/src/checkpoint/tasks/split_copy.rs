@@ -285,7 +285,7 @@ impl Copy {
                 for (key, old) in keys.iter().zip(cx.store.get_many(to, &keys)?) {
                     if let Some(old) = old {
                         self.sum.subtract(key, &old);
-                        self.made.size.subtract(key, &old);
+                        self.made.size.subtract(key, old.len());
                     }
                 }
             }
@@ -294,7 +294,7 @@ impl Copy {
             for (key, value) in some.iter().filter(|(_, value)| value.is_some() || self.is_delta) {
                 if let Some(value) = value {
                     self.sum.add(key, value);
-                    self.made.size.add(key, value);
+                    self.made.size.add(key, value.len());
                 }
                 self.writer.push(key, value.as_deref());
             }

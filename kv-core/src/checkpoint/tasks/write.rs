@@ -1,13 +1,19 @@
 //! Writes a checkpoint: a frozen memtable becomes a file, which the tree then reads.
 //!
-//! The tree still has the state of the previous checkpoint. The old record of every changed key is read from it, to
-//! compute the new digest from the previous one. The file is written under a temporary name, synced, read back, and
-//! renamed, and the rename is synced: then the checkpoint is durable. The tree gets the file in the same step, so that
-//! no merge can take the file away before. The first checkpoint of a replica is a base.
+//! The tree still has the state of the previous checkpoint. The old record of a changed key is read from it, to
+//! compute the new digest from the previous one, unless the [`HashCache`] has that record.
+//!
+//! The file is written under a temporary name, synced, read back, and renamed, and the rename is synced: then the
+//! checkpoint is durable. The tree gets the file in the same step, so that no merge can take the file away before. The
+//! first checkpoint of a replica is a base.
 
 use crate::{
     checkpoint::{
-        chain::{ChainFile, set_directory, sync_names},
+        chain::{
+            ChainFile,
+            hash_cache::{HashCache, HashedRecord, is_long},
+            set_directory, sync_names,
+        },
         format::{Kind, closing::ClosingFile, file_writer::FileWriter, stored_index::StateSize},
         job::{CheckpointEvent, FileDescription},
         step::{Damaged, Failure, Progress, StepReport},
@@ -21,7 +27,10 @@ use crate::{
         memtable::{FrozenMemtable, Place},
         record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any},
     },
-    storage::disk::{DiskError, FileDisk},
+    storage::{
+        disk::{DiskError, FileDisk, StoreError},
+        file_tree::FileTrees,
+    },
 };
 
 /// Number of old records that are read at once. Values may have 1 MiB each, and are all returned at once.
@@ -42,7 +51,19 @@ pub(crate) struct WriteTask {
     header: StateHeader,
     /// The size of the state with the records written so far.
     size: StateSize,
+    /// The replica's cache, with the records written so far.
+    hashes: Option<HashCache>,
+    /// The bytes of their long values.
+    long_bytes: usize,
     phase: Phase,
+}
+
+/// A key of the memtable, with its record after and before the checkpoint.
+struct Change<'a> {
+    key: &'a [u8],
+    value: Option<&'a [u8]>,
+    new: Option<HashedRecord>,
+    old: Option<HashedRecord>,
 }
 
 enum Phase {
@@ -58,7 +79,17 @@ enum Phase {
 
 impl WriteTask {
     pub(crate) fn new(shard: ShardId, replica: ReplicaId, table: FrozenMemtable, header: StateHeader) -> Self {
-        Self { shard, replica, table, order: Vec::new(), header, size: StateSize::default(), phase: Phase::Begin }
+        Self {
+            shard,
+            replica,
+            table,
+            order: Vec::new(),
+            header,
+            size: StateSize::default(),
+            hashes: None,
+            long_bytes: 0,
+            phase: Phase::Begin,
+        }
     }
 
     pub(crate) fn shard(&self) -> ShardId {
@@ -143,6 +174,10 @@ impl WriteTask {
         self.size = known.size();
         self.phase = Phase::Records { writer, sum, done: 0 };
 
+        let empty = || HashCache::new(self.table.seed(), cx.long_value_factor);
+        let hashes = known.hashes.take().unwrap_or_else(empty);
+        self.hashes = cx.has_memory_for_hashes().then_some(hashes);
+
         if stays_raw {
             cx.note_raw_delta();
         }
@@ -165,37 +200,36 @@ impl WriteTask {
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
 
         let mut slice = cx.slice();
-        let mut keys = Vec::new();
-        let mut values = Vec::new();
+        let mut changes = Vec::new();
         while !slice.is_full() && *done < self.order.len() {
             let (key, value) = self.table.record(self.order[*done]);
             slice.count(key, value);
-            keys.push(key);
-            values.push(value);
             *done += 1;
+
+            let new = value.map(|value| hashed(sum, key, value));
+            let old = self.hashes.as_mut().and_then(|hashes| hashes.replace(key, new));
+            point!(OldRecordCached if old.is_some());
+            changes.push(Change { key, value, new, old });
         }
+        read_old_records(&mut changes, sum, cx.store.as_ref(), self.replica)?;
 
-        // The digest is a sum over the records, so each changed key takes its old record out and adds its new one. The
-        // tree may answer for only the first few keys, if their values are large.
-        let mut looked_up = 0;
-        while looked_up < keys.len() {
-            for old in cx.store.get_first(self.replica, &keys[looked_up..])? {
-                let (key, value) = (keys[looked_up], values[looked_up]);
-                looked_up += 1;
-                if let Some(old) = &old {
-                    sum.subtract(key, old);
-                    self.size.subtract(key, old);
+        // The digest is a sum over the records, so each changed key takes its old record out and adds its new one.
+        for Change { key, value, new, old } in changes {
+            sum.replace(old.map_or(0, |old| old.hash), new.map_or(0, |new| new.hash));
+            if let Some(old) = old {
+                self.size.subtract(key, old.value_bytes);
+            }
+            if let Some(new) = new {
+                self.size.add(key, new.value_bytes);
+                if is_long(key, new.value_bytes, cx.long_value_factor) {
+                    self.long_bytes += new.value_bytes;
                 }
-                if let Some(value) = value {
-                    sum.add(key, value);
-                    self.size.add(key, value);
-                }
+            }
 
-                // A tombstone is needed only where it has a record to hide. Records of a child that this checkpoint
-                // drops are left out too: if the file is the first base, no merge would become due to remove them.
-                if (value.is_some() || old.is_some()) && !is_of_any(dropped, key) {
-                    writer.push(key, value);
-                }
+            // A tombstone is needed only where it has a record to hide. Records of a child that this checkpoint drops
+            // are left out too: if the file is the first base, no merge would become due to remove them.
+            if (value.is_some() || old.is_some()) && !is_of_any(dropped, key) {
+                writer.push(key, value);
             }
         }
 
@@ -207,6 +241,7 @@ impl WriteTask {
             // once, at the end.
             sum.subtract_dropped(dropped);
             self.size.subtract_dropped(dropped);
+            self.hashes.take_if(|hashes| !dropped.is_empty() || !hashes.fits(self.size.live_bytes));
 
             let footer = Footer { digest: sum.digest(&self.header), header: self.header.clone() };
             let description = writer.finish(cx.files.as_mut(), footer.clone())?;
@@ -234,8 +269,36 @@ impl WriteTask {
             .push(ChainFile { size: Some(self.size), ..ChainFile::new(description, saved_bytes, kind, &footer) });
         point!(ChainOfTwoFormats if known.files.len() > 1 && known.footer.header.level < Level::COMPRESSION && footer.header.level >= Level::COMPRESSION);
         known.footer = footer.clone();
+        known.hashes = self.hashes.take();
+        known.takes_long_values = 2 * self.long_bytes > self.table.bytes();
+
         let data_bytes = self.size.data_bytes;
         known.assert_chain();
         step.events.push(CheckpointEvent::Durable { shard: self.shard, replica: self.replica, footer, data_bytes });
     }
+}
+
+fn hashed(sum: &mut RecordSum, key: &[u8], value: &[u8]) -> HashedRecord {
+    HashedRecord { hash: sum.record_hash(key, value), value_bytes: value.len() }
+}
+
+/// Reads from a tree the old records that the cache did not have.
+fn read_old_records(
+    changes: &mut [Change<'_>],
+    sum: &mut RecordSum,
+    store: &dyn FileTrees,
+    tree: ReplicaId,
+) -> Result<(), StoreError> {
+    let mut missed: Vec<_> = changes.iter_mut().filter(|change| change.old.is_none()).collect();
+    let keys: Vec<_> = missed.iter().map(|change| change.key).collect();
+
+    // The tree may answer for only the first few keys, if their values are large.
+    let mut done = 0;
+    while done < keys.len() {
+        for old in store.get_first(tree, &keys[done..])? {
+            missed[done].old = old.map(|old| hashed(sum, keys[done], &old));
+            done += 1;
+        }
+    }
+    Ok(())
 }

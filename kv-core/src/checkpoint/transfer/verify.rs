@@ -167,11 +167,11 @@ impl Increment {
             for ((key, new), replaced) in records.iter().zip(store.get_many(tree, &keys)?) {
                 if let Some(replaced) = replaced {
                     self.sum.subtract(key, &replaced);
-                    self.size.subtract(key, &replaced);
+                    self.size.subtract(key, replaced.len());
                 }
                 if let Some(new) = new {
                     self.sum.add(key, new);
-                    self.size.add(key, new);
+                    self.size.add(key, new.len());
                 }
             }
         }

@@ -342,7 +342,9 @@ impl MergeLane {
             _ if self.is_disk_full => DiskState::NoRoomForPuts,
             _ => DiskState::Ample,
         };
-        let due = self.bounds.due(replica, known, self.pin(cx, splits, replica), disk, cx.compressing(self.free_bytes));
+        let pin = self.pin(cx, splits, replica);
+        let patience = cx.patience(known, self.free_bytes);
+        let due = self.bounds.due(replica, known, pin, disk, cx.compressing(self.free_bytes), patience);
 
         // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
         // them takes precedence over a base merge, which would break the pin to shorten the chain.

@@ -116,6 +116,21 @@ impl Worker {
         self
     }
 
+    /// Sets the memory for indexes and caches. While the data are smaller than that, the worker spends some memory and
+    /// disk space to read and write long values less often. The default is none.
+    #[must_use]
+    pub fn with_memory(mut self, bytes: u64) -> Self {
+        self.cx.memory_bytes = bytes;
+        self
+    }
+
+    /// Lets every value count as long. Only simulations call it, since they have short values.
+    #[must_use]
+    pub fn with_all_values_long(mut self) -> Self {
+        self.cx.long_value_factor = 0;
+        self
+    }
+
     /// Takes a job; [`Worker::step`] works on it.
     pub fn submit(&mut self, job: CheckpointJob) {
         let queue = match &job {

@@ -60,6 +60,10 @@ impl Memtable {
         Self { seed, ..Self::default() }
     }
 
+    pub(crate) fn seed(&self) -> u64 {
+        self.seed
+    }
+
     /// Sets a record; `None` sets a tombstone.
     pub fn set(&mut self, key: &[u8], value: Option<&[u8]>) {
         self.set_joined(key, value.map(|value| [value, b""]));
@@ -91,7 +95,7 @@ impl Memtable {
     }
 
     #[inline]
-    pub(super) fn place_of(&self, key: &[u8]) -> Option<Place> {
+    pub(crate) fn place_of(&self, key: &[u8]) -> Option<Place> {
         if self.slots.is_empty() {
             return None;
         }
@@ -117,10 +121,14 @@ impl Memtable {
     /// The places of its records, ascending by key, for [`Memtable::record`].
     #[must_use]
     pub fn order(&self) -> Vec<Place> {
-        let mut order: Vec<_> = self.slots.iter().filter_map(|slot| slot.place()).collect();
+        // The keys are scattered over megabytes. With their first bytes at hand, most comparisons miss no CPU cache.
+        let key = |place: Place| self.records.key(place);
+        let mut order = Vec::with_capacity(self.count);
+        order.extend(self.slots.iter().filter_map(|slot| slot.place()).map(|place| (prefix_of(key(place)), place)));
         debug_assert_eq!(order.len(), self.count, "each record has one slot");
-        order.sort_unstable_by(|a, b| self.records.key(*a).cmp(self.records.key(*b)));
-        order
+
+        order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(a.1).cmp(key(b.1))));
+        order.iter().map(|(_, place)| *place).collect()
     }
 
     /// The key and value of the record at this place; `None` stands for a tombstone.
@@ -172,6 +180,16 @@ impl Memtable {
             self.slots[at] = slot;
         }
     }
+}
+
+/// The first 16 bytes of a key, as numbers that have the order of the keys.
+fn prefix_of(key: &[u8]) -> (u64, u64) {
+    let mut prefix = [0; 16];
+    let count = key.len().min(prefix.len());
+    prefix[..count].copy_from_slice(&key[..count]);
+
+    let number = u128::from_be_bytes(prefix);
+    ((number >> 64) as u64, number as u64)
 }
 
 #[cfg(test)]

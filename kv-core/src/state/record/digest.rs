@@ -63,13 +63,19 @@ impl RecordSum {
         self.sum = self.sum.wrapping_sub(self.record_hash(key, value));
     }
 
+    /// Replaces one [hash of a record](Self::record_hash) by another. An absent record has the hash 0.
+    pub(crate) fn replace(&mut self, old: u128, new: u128) {
+        self.sum = self.sum.wrapping_sub(old).wrapping_add(new);
+    }
+
     /// The digest of these records with this header.
     #[must_use]
     pub fn digest(&self, header: &StateHeader) -> Digest {
         Digest(self.sum.wrapping_add(header_hash(header)))
     }
 
-    fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
+    /// The hash that a record adds to the sum.
+    pub(crate) fn record_hash(&mut self, key: &[u8], value: &[u8]) -> u128 {
         self.buffer.clear();
         put_bytes(&mut self.buffer, key);
         if value.len() < LONG_VALUE_BYTES {

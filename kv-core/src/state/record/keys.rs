@@ -39,8 +39,8 @@ pub fn is_resident(key: &[u8]) -> bool {
 
 /// The bytes that a record adds to the size of its shard. Only the entries of users count.
 #[must_use]
-pub fn data_bytes(key: &[u8], value: &[u8]) -> u64 {
-    if key.first() == Some(&SPACE_ENTRIES) { (key.len() + value.len()) as u64 } else { 0 }
+pub fn data_bytes(key: &[u8], value_bytes: usize) -> u64 {
+    if key.first() == Some(&SPACE_ENTRIES) { (key.len() + value_bytes) as u64 } else { 0 }
 }
 
 /// The key of a record. Up to 24 bytes, which is a user's key of up to 23, it needs no allocation.

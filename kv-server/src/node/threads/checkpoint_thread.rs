@@ -63,7 +63,9 @@ pub(crate) fn start(
         let _span = span.entered();
         let files = disks.files.counting_writes(written);
         let block_bytes = if disks.compresses { COMPRESSED_BLOCK_BYTES } else { 0 };
-        let mut worker = Worker::new(Box::new(files), Box::new(disks.index)).with_compression(block_bytes);
+        let memory_bytes = disks.index.memory_bytes_max();
+        let mut worker =
+            Worker::new(Box::new(files), Box::new(disks.index)).with_compression(block_bytes).with_memory(memory_bytes);
 
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop, measure))) {
             stop.panicked("the checkpoint thread", panic.as_ref());

@@ -61,7 +61,7 @@ fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
     assert!(kept.len() > 100);
     assert!(!kept.keys().any(|key| header.is_dropped(key)));
     let digest = whole.state.digest_of_all(&Tree::new(&whole.bench.store, REPLICA)).unwrap();
-    let size: u64 = kept.iter().map(|(key, value)| data_bytes(key, value)).sum();
+    let size: u64 = kept.iter().map(|(key, value)| data_bytes(key, value.len())).sum();
 
     for (steps, has_indexes) in (0..).flat_map(|steps| [(steps, true), (steps, false)]) {
         let mut parent = Parent::new(300);

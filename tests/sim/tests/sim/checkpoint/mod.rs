@@ -14,6 +14,7 @@ mod full_disks;
 mod history;
 mod install;
 mod levels;
+mod long_values;
 mod merge_room;
 mod merges;
 mod offers;

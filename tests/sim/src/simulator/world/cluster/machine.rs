@@ -325,6 +325,8 @@ impl Machine {
         self.store.begin(&self.disk, Plan::indexes(opening.seed));
         let store = ColdStore::new(self.store.clone(), plan, opening.run);
         let block_bytes = plan.storage.compressed_block_bytes(opening.seed);
+        // Replicas with and without a cache of hashes must come to the same digests.
+        let memory_bytes = if opening.run.is_multiple_of(3) { u64::MAX } else { 0 };
         let mut node = Node::open(opening, Box::new(store.clone()), outputs)
             .map_err(|error| StartError::Corrupt(error.to_string()))?;
         node.watch_applied();
@@ -333,7 +335,9 @@ impl Machine {
             .with_chunks_of(plan.chunk_bytes_max)
             .with_slices_of(plan.slice_records_max)
             .with_merges_of(plan.merge_deltas)
-            .with_compression(block_bytes);
+            .with_compression(block_bytes)
+            .with_memory(memory_bytes)
+            .with_all_values_long();
         self.process = Some(Process {
             node,
             store,

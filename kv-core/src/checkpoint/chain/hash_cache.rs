@@ -1,0 +1,117 @@
+//! A cache of the hashes that a replica's long records have in its digest.
+//!
+//! A checkpoint takes each replaced record out of the digest. With the record's hash at hand, it need not find, read,
+//! decompress and hash that record. The cache learns the hashes as checkpoints write the records, and is not stored.
+//!
+//! Invariant: each entry describes a record of the newest checkpoint. So the next checkpoint takes the cache with it,
+//! and returns it only when it is durable. A failed checkpoint and a load both lose the cache.
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::state::memtable::Memtable;
+
+/// A value is long if it has so many times the bytes of its entry in the cache.
+pub(crate) const LONG_VALUE_FACTOR: usize = 8;
+/// Memory of an entry beside its key, about.
+const ENTRY_BYTES: usize = 48;
+
+/// All that a record's key lacks to tell the record's part in the digest and in the size of a state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HashedRecord {
+    pub(crate) hash: u128,
+    pub(crate) value_bytes: usize,
+}
+
+impl HashedRecord {
+    /// Entries may stay in memory for months, and a flipped bit would spoil every later digest. So each has a checksum.
+    fn encode(self, key: &[u8]) -> [u8; 24] {
+        let mut entry = [0; 24];
+        entry[..16].copy_from_slice(&self.hash.to_le_bytes());
+        entry[16..20].copy_from_slice(&(self.value_bytes as u32).to_le_bytes());
+
+        let checksum = xxh3_64_with_seed(&entry[..20], xxh3_64_with_seed(key, 0)) as u32;
+        entry[20..].copy_from_slice(&checksum.to_le_bytes());
+        entry
+    }
+
+    fn decode(key: &[u8], entry: &[u8]) -> Option<Self> {
+        let (hash, rest) = entry.split_first_chunk()?;
+        let value_bytes = u32::from_le_bytes(*rest.first_chunk()?) as usize;
+        let record = Self { hash: u128::from_le_bytes(*hash), value_bytes };
+        (record.encode(key) == entry).then_some(record)
+    }
+}
+
+/// Whether a value has `factor` times the bytes of its entry.
+pub(crate) fn is_long(key: &[u8], value_bytes: usize, factor: usize) -> bool {
+    value_bytes >= factor * (key.len() + ENTRY_BYTES)
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct HashCache {
+    entries: Memtable,
+    /// [`LONG_VALUE_FACTOR`], or less in simulations.
+    factor: usize,
+}
+
+impl HashCache {
+    pub(crate) fn new(seed: u64, factor: usize) -> Self {
+        Self { entries: Memtable::with_seed(seed), factor }
+    }
+
+    /// Notes the new record of a key, or its deletion. Returns the old record if the cache had it.
+    pub(crate) fn replace(&mut self, key: &[u8], new: Option<HashedRecord>) -> Option<HashedRecord> {
+        let entry = self.entries.place_of(key).and_then(|place| self.entries.record(place).1);
+        let had_entry = entry.is_some();
+        let old = entry.and_then(|entry| HashedRecord::decode(key, entry));
+
+        match new.filter(|new| is_long(key, new.value_bytes, self.factor)) {
+            Some(new) => self.entries.set(key, Some(&new.encode(key))),
+            None if had_entry => self.entries.set(key, None),
+            None => {}
+        }
+        old
+    }
+
+    /// Whether the cache is no larger than that of a state of this size can be. Deleted keys keep their memory, so a
+    /// queue's cache outgrows that.
+    pub(crate) fn fits(&self, live_bytes: u64) -> bool {
+        (self.entries.bytes() * self.factor) as u64 <= live_bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LONG: HashedRecord = HashedRecord { hash: u128::MAX / 7, value_bytes: 1_000 };
+
+    #[test]
+    fn an_entry_with_a_flipped_bit_or_of_another_key_is_a_miss() {
+        let entry = LONG.encode(b"a");
+        assert_eq!(HashedRecord::decode(b"a", &entry), Some(LONG));
+        assert_eq!(HashedRecord::decode(b"b", &entry), None);
+
+        for bit in 0..8 * entry.len() {
+            let mut flipped = entry;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(HashedRecord::decode(b"a", &flipped), None, "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn short_values_take_no_memory_and_deleted_keys_outgrow_their_state() {
+        let mut cache = HashCache::new(1, LONG_VALUE_FACTOR);
+        cache.replace(b"short", Some(HashedRecord { value_bytes: 128, ..LONG }));
+        assert!(cache.fits(0));
+
+        cache.replace(b"kept", Some(LONG));
+        assert!(cache.fits(1_000));
+
+        for key in 0..10 {
+            cache.replace(&[key], Some(LONG));
+            assert_eq!(cache.replace(&[key], None), Some(LONG));
+        }
+        assert!(!cache.fits(1_000));
+    }
+}

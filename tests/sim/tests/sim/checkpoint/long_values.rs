@@ -1,0 +1,68 @@
+//! Overwrites of long values on a node with memory to spare: the cache of hashes, and base merges that wait.
+
+use kv_core::{
+    checkpoint::job::CheckpointEvent,
+    points::{self, Point},
+};
+use kv_sim::disk::AMPLE_PLAN;
+
+use crate::checkpoint::{bench::Bench, history::History};
+
+fn start(history: &History, memory_bytes: u64) -> Bench {
+    Bench::new().start_with(history, AMPLE_PLAN, |worker| worker.with_memory(memory_bytes))
+}
+
+fn puts(keys: usize, value_bytes: usize) -> Vec<(usize, Option<usize>)> {
+    (0..keys).map(|key| (key, Some(value_bytes))).collect()
+}
+
+#[test]
+fn digests_are_right_while_keys_get_long_values_short_ones_and_none() {
+    let history = History::new(1, 30, 20, 3_000);
+    let written = start(&history, u64::MAX).write(&history, 1..=30);
+
+    assert_eq!(written.durable, Some(history.index(30)));
+    assert!(points::take().of(Point::OldRecordCached) > 100);
+}
+
+#[test]
+fn an_overwrite_reads_the_old_record_only_if_the_data_are_larger_than_the_memory() {
+    let history = History::of(&[puts(100, 1_000), puts(100, 1_001)]);
+    for (memory_bytes, reads) in [(200_000, false), (100_000, true)] {
+        let mut bench = start(&history, memory_bytes);
+        bench.write(&history, [1]);
+        bench.scrub(1);
+
+        bench.store.fail_read_after(0);
+        bench.submit_write(&history, 2);
+        let events = bench.run();
+        assert_eq!(matches!(events[0], CheckpointEvent::TreeFailed { .. }), reads, "{events:?}");
+    }
+}
+
+#[test]
+fn a_checkpoint_that_had_no_room_leaves_no_hashes_behind() {
+    let history = History::of(&[puts(100, 1_000), puts(100, 1_001)]);
+    let mut bench = start(&history, u64::MAX);
+    bench.write(&history, [1]);
+
+    bench.disk.set_bytes_max(Some(bench.disk.bytes_used()));
+    bench.submit_write(&history, 2);
+    assert!(matches!(bench.run()[..], [CheckpointEvent::NoRoom { .. }]));
+
+    bench.disk.set_bytes_max(None);
+    assert_eq!(bench.write(&history, [2]).durable, Some(history.index(2)));
+}
+
+#[test]
+fn a_base_merge_that_sustained_writes_have_put_off_follows_at_rest() {
+    let history = History::of(&[puts(160, 65_000), puts(80, 65_001)]);
+    let mut bench = start(&history, u64::MAX);
+    bench.write(&history, [1, 2]);
+    bench.scrub(1);
+    assert_eq!(bench.checkpoint_files().len(), 2);
+
+    (0..90).for_each(|_| bench.pass_second());
+    bench.scrub(1);
+    assert_eq!(bench.checkpoint_files().len(), 1);
+}
