@@ -18,7 +18,7 @@ use kv_client::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
 use prometheus::IntCounter;
 
-use super::{disk_error, open, read_directory, sync_directory};
+use super::{disk_error, open, read_directory, removal, sync_directory};
 
 /// The largest unit of the page cache on common machines. The kernel drops a unit only as a whole.
 const CACHE_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
@@ -221,7 +221,7 @@ impl FileDisk for RealFiles {
         self.forget(&path);
         let removed = match fs::symlink_metadata(&path) {
             Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(&path),
-            Ok(_) => fs::remove_file(&path),
+            Ok(metadata) => removal::remove(&path, metadata.len()),
             Err(error) => Err(error),
         };
         match removed {

@@ -13,6 +13,7 @@ mod log;
 mod next_segment;
 mod offline_directory;
 mod promises;
+mod removal;
 mod stored;
 
 use std::{

@@ -34,7 +34,7 @@ use kv_core::{
 use lru::LruCache;
 
 use self::{meters::Meters, pins::Pins, readers::Readers, section_cache::SectionCache, stalls::Stalls};
-use super::{bytes_below, patiently, stored::StoredIndexes};
+use super::{bytes_below, patiently, removal::open_to_keep, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
@@ -105,8 +105,6 @@ struct TreeFile {
     kept: OnceLock<Arc<File>>,
     /// Whether it has left its replica's tree.
     is_replaced: AtomicBool,
-    /// The offset of the last section that the event loop has read.
-    last_read: AtomicU64,
     used: Used,
     share: Arc<Share>,
 }
@@ -128,7 +126,7 @@ impl Share {
         self.meters.memory.set(used.memory_bytes as f64);
         self.meters.filter_memory.set(used.filter_bytes as f64);
 
-        // The other half stays free for the indexes of the files that are being written.
+        // The other half is for the indexes of the files that are being written, and for the cache of hashes.
         let unused_bytes = self.limits.memory_bytes_max.saturating_sub(used.memory_bytes);
         let extra_bytes = (unused_bytes / 2).min(used.decompressed_bytes);
         drop(used);
@@ -154,7 +152,7 @@ impl TreeFile {
         if let Some(file) = self.opened() {
             return Ok(file);
         }
-        let file = File::open(self.share.root.join(&self.path));
+        let file = open_to_keep(&self.share.root.join(&self.path));
         // A merge keeps a file before it takes its name. So if it is not kept now, the path was still its own.
         if let Some(kept) = self.kept.get() {
             return Ok(Arc::clone(kept));
@@ -318,7 +316,6 @@ impl FileTrees for KeyIndex {
             number,
             kept: OnceLock::new(),
             is_replaced: AtomicBool::new(false),
-            last_read: AtomicU64::new(u64::MAX),
             used,
             share,
         };

@@ -8,7 +8,7 @@ use kv_core::{
         Worker,
         job::{CheckpointEvent, CheckpointJob},
     },
-    disk::{Lookup, OwnedSpan},
+    disk::{FileDisk, Lookup, OwnedSpan},
     level::Level,
     state::{memtable::Memtable, record::StateHeader},
     types::{LogIndex, ShardId, Term},
@@ -131,6 +131,18 @@ fn a_reader_keeps_the_files_that_a_merge_removes() {
 }
 
 #[test]
+fn a_reader_keeps_the_end_of_a_large_file_that_is_removed() {
+    let mut bench = Bench::new(1 << 20, 1);
+    let replica = ReplicaId(1);
+    bench.load(replica);
+    bench.write(replica, 2, 0..30_000);
+
+    let mut files = RealFiles::at(bench.directory.path().join("checkpoints"));
+    files.remove("r1/set-1/base-2").unwrap();
+    assert_eq!(bench.store.get(replica, &key(29_999)).unwrap().unwrap(), [2; 130][..]);
+}
+
+#[test]
 fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
     let mut bench = Bench::new(1 << 20, 100);
     let replica = ReplicaId(1);
@@ -241,6 +253,24 @@ fn the_loop_reads_a_compressed_section_once() {
 
     bench.run(CheckpointJob::Forget { replica });
     assert_eq!(bench.used(), Used::default());
+}
+
+#[test]
+fn the_loop_reads_the_raw_sections_of_hot_keys_twice() {
+    let mut bench = Bench::new(1 << 20, 100);
+    let replica = ReplicaId(1);
+    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
+    bench.load(replica);
+    bench.write(replica, 2, 0..2_000);
+
+    let reads = &bench.store.share.meters.reads;
+    let before = reads.get();
+    for number in [7, 700, 1_400].repeat(5) {
+        // A busy machine must not make the loop give up its reads.
+        *lock(&bench.store.share.stalls) = Stalls::default();
+        assert_eq!(bench.store.try_get(replica, &key(number)).unwrap().unwrap(), [2; 130][..]);
+    }
+    assert_eq!(reads.get() - before, 6);
 }
 
 #[test]
