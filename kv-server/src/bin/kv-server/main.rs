@@ -2,8 +2,8 @@
 //! back that has lost a majority of its nodes (`recover`). It also makes certificates (`certificates`)
 //! and administrators (`new-administrator`), and serves WebSockets (`sockets`).
 //!
-//! Everything that is global to the process is set up here: the logger, signals, the limit of open files, the exit
-//! code.
+//! Everything that is global to the process is set up here: the allocator, the logger, signals, the limit of open
+//! files, the exit code.
 
 mod administrator;
 mod certificates;
@@ -28,6 +28,11 @@ use kv_client::text::{arguments_have_controls, shown_lines};
 use kv_server::{Failure, Trouble};
 
 use crate::cli::{Cli, Command};
+
+/// Under sustained writes glibc's heap fragments, and its allocator then takes four times as much CPU as this one.
+#[cfg(not(test))] // The tests count allocations with an allocator of their own.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
