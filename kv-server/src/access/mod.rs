@@ -10,7 +10,8 @@
 //! | peers | a request to join | a node's certificate with the new node's host, and an invitation for it |
 //! | peers | calls that a node passes on | a node's certificate with the host of any member |
 //!
-//! Invariant: [`guard`] wraps all routes of a port, so a call that the table lacks is for administrators only.
+//! Invariant: [`guard_grpc`] or [`guard_http`] wraps all routes of a port, so a call that the table lacks is for
+//! administrators only.
 
 mod caller;
 mod operations;
@@ -51,6 +52,7 @@ use self::{
 use crate::{
     convert::{error_to_status, unknown_call},
     net::{
+        accept::call_accounting::Route,
         port::Port,
         tls::{ClientCertificates, Credentials, NODE_NAME, TlsMode},
     },
@@ -86,9 +88,29 @@ impl Attempt<'_> {
     }
 }
 
-/// Has each call of a port checked before its body is read.
-pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router {
+/// Has each call of a gRPC port checked before its body is read.
+pub(crate) fn guard_grpc(route: Route, port: Port, shared: &Arc<Shared>) -> Route {
     // Inside the guard, so that only a caller who is let in can have spans sent.
+    #[cfg(feature = "traces")]
+    let route: Route = match shared.traces.get().cloned() {
+        Some(traces) => Arc::new(move |request| {
+            Box::pin(crate::telemetry::traces::within(traces.of_caller(request.headers()), route(request)))
+        }),
+        None => route,
+    };
+    if shared.security.tls.is_none() {
+        return route;
+    }
+
+    let shared = Arc::clone(shared);
+    Arc::new(move |mut request| match admit(&shared, port, &mut request) {
+        Ok(()) => route(request),
+        Err(refusal) => Box::pin(std::future::ready(refusal.into_http())),
+    })
+}
+
+/// The same for the HTTP port.
+pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
     #[cfg(feature = "traces")]
     let routes = crate::telemetry::traces::Traces::wrap(shared.traces.get(), routes);
     if shared.security.tls.is_none() {
@@ -97,22 +119,23 @@ pub(crate) fn guard(routes: Router, port: Port, shared: &Arc<Shared>) -> Router 
 
     let shared = Arc::clone(shared);
     routes.layer(from_fn(move |mut request: Request, next: Next| {
-        let passed = enter(&shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers());
+        let passed = admit(&shared, Port::Http, &mut request);
         let takes_tokens = shared.security.users.are_on();
         async move {
             match passed {
-                Ok(caller) => {
-                    request.extensions_mut().insert(caller);
-                    next.run(request).await
-                }
+                Ok(()) => next.run(request).await,
                 // Under `HTTP_DATA` the port makes JSON of the refusal.
-                Err(refusal) if port == Port::Http => {
-                    (Extension(refusal.clone()), page(&refusal, takes_tokens)).into_response()
-                }
-                Err(refusal) => refusal.into_http(),
+                Err(refusal) => (Extension(refusal.clone()), page(&refusal, takes_tokens)).into_response(),
             }
         }
     }))
+}
+
+/// Adds the caller to a request that may pass.
+fn admit<B>(shared: &Shared, port: Port, request: &mut Request<B>) -> Result<(), Status> {
+    let caller = enter(shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers())?;
+    request.extensions_mut().insert(caller);
+    Ok(())
 }
 
 fn page(refusal: &Status, takes_tokens: bool) -> Response {

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use tonic::transport::{Endpoint, Server};
+use hyper::server::conn::http2::Builder;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use tonic::transport::Endpoint;
 
 /// Streams of one connection at a time. The client's library delays calls beyond it.
 const STREAMS_MAX: u32 = 256;
@@ -39,17 +41,25 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
         .http2_adaptive_window(false)
 }
 
-/// A server with all limits set. The listener sets nodelay: tonic does so only for sockets that it accepts itself.
+/// The settings with which connections are served.
+pub(crate) type Server = Builder<TokioExecutor>;
+
+/// A server with all limits set. The listener sets nodelay.
 pub(crate) fn server(pending_resets_max: usize) -> Server {
-    Server::builder()
+    let mut server = Builder::new(TokioExecutor::new());
+    server
+        .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        .http2_max_pending_accept_reset_streams(Some(pending_resets_max))
-        .http2_max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
-        .http2_max_header_list_size(HEADER_BYTES_MAX)
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_WAIT))
-        .http2_adaptive_window(Some(false))
+        .max_pending_accept_reset_streams(pending_resets_max)
+        .max_local_error_reset_streams(ERROR_RESETS_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_WAIT)
+        .adaptive_window(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
+        // gRPC has no use for a date.
+        .auto_date_header(false);
+    server
 }

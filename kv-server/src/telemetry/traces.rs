@@ -68,7 +68,8 @@ impl Traces {
         }))
     }
 
-    fn of_caller(&self, headers: &HeaderMap) -> Option<Trace> {
+    /// The trace that a caller's headers ask for, within the limit of traced calls.
+    pub(crate) fn of_caller(&self, headers: &HeaderMap) -> Option<Trace> {
         let field = |name: &str| Some((name.to_owned(), headers.get(name)?.to_str().ok()?.to_owned()));
         let fields: HashMap<_, _> = [field("traceparent")?].into_iter().chain(field("tracestate")).collect();
         let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &fields);

@@ -15,8 +15,8 @@ use super::{kv_stream, kv_watch::WatchStream};
 use crate::{
     access::Caller,
     api::gateway::Gateway,
-    convert::{error_to_status, parse_timeout},
-    net::limits::connection_state::ConnectionState,
+    convert::error_to_status,
+    net::{accept::call_errors::timeout_in, limits::connection_state::ConnectionState},
     shared::Shared,
     telemetry::metrics::Method,
 };
@@ -50,32 +50,33 @@ impl KvService {
         Ok(WatchStream::open(self.gateway(&metadata, Method::Watch)?, Caller::of(&extensions), requests))
     }
 
-    async fn call(&self, request: Request<Operation>) -> Result<Answered, Status> {
+    /// Runs a single call. This is no `async fn`, so that the call neither keeps nor copies its headers while it waits.
+    fn call(&self, request: Request<Operation>) -> impl Future<Output = Result<Answered, Status>> {
         let (metadata, extensions, call) = request.into_parts();
-        let gateway = self.gateway(&metadata, Method::of_wire(Some(&call)))?;
-        let result =
-            gateway.call(&Caller::of(&extensions), timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT), call).await;
-        result.map_err(|error| error_to_status(&error))
+        let gateway = self.gateway(&metadata, Method::of_wire(Some(&call)));
+        let caller = Caller::of(&extensions);
+        let timeout = timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT);
+        async move { gateway?.call(&caller, timeout, call).await.map_err(|error| error_to_status(&error)) }
     }
+}
 
-    async fn transaction(&self, request: Request<Operation>) -> Result<Response<v1::TransactResponse>, Status> {
-        match self.call(request).await? {
-            Answered::Transact(response) => Ok(Response::new(response)),
-            _ => Err(mismatch()),
-        }
+fn transacted(answer: Answered) -> Result<Response<v1::TransactResponse>, Status> {
+    match answer {
+        Answered::Transact(response) => Ok(Response::new(response)),
+        _ => Err(mismatch()),
     }
+}
 
-    async fn write(&self, request: Request<Operation>) -> Result<Response<v1::WriteResponse>, Status> {
-        match self.call(request).await? {
-            Answered::Write(response) => Ok(Response::new(response)),
-            _ => Err(mismatch()),
-        }
+fn written(answer: Answered) -> Result<Response<v1::WriteResponse>, Status> {
+    match answer {
+        Answered::Write(response) => Ok(Response::new(response)),
+        _ => Err(mismatch()),
     }
 }
 
 /// The time that the node has for a call. It is shorter than the caller's: see `call_errors.rs`.
 pub(super) fn timeout_of(metadata: &MetadataMap) -> Option<Duration> {
-    parse_timeout(metadata.get("grpc-timeout")?.to_str().ok()?)
+    timeout_in(metadata.as_ref())
 }
 
 /// The leader returned another kind of result than requested. Whatever it did may have taken effect.
@@ -114,14 +115,14 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        self.write(request.map(Operation::Put)).await
+        written(self.call(request.map(Operation::Put)).await?)
     }
 
     pub(super) async fn delete(
         self: Arc<Self>,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        self.write(request.map(Operation::Delete)).await
+        written(self.call(request.map(Operation::Delete)).await?)
     }
 
     pub(super) async fn open_session(
@@ -159,14 +160,14 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::PutWithTtlRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        self.write(request.map(Operation::PutWithTtl)).await
+        written(self.call(request.map(Operation::PutWithTtl)).await?)
     }
 
     pub(super) async fn renew(
         self: Arc<Self>,
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        self.write(request.map(Operation::Renew)).await
+        written(self.call(request.map(Operation::Renew)).await?)
     }
 
     pub(super) async fn get_ttl(
@@ -193,13 +194,13 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::TransactRequest>,
     ) -> Result<Response<v1::TransactResponse>, Status> {
-        self.transaction(request.map(Operation::Transact)).await
+        transacted(self.call(request.map(Operation::Transact)).await?)
     }
 
     pub(super) async fn execute(
         self: Arc<Self>,
         request: Request<v1::ExecuteRequest>,
     ) -> Result<Response<v1::TransactResponse>, Status> {
-        self.transaction(request.map(|request| Operation::Execute(Box::new(request)))).await
+        transacted(self.call(request.map(|request| Operation::Execute(Box::new(request)))).await?)
     }
 }

@@ -9,11 +9,11 @@ mod kv_stream;
 mod kv_watch;
 mod routes;
 mod topics;
+mod unary;
 mod watch_route;
 
 use std::sync::Arc;
 
-use axum::Router;
 use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, PEER_MESSAGE_BYTES_MAX},
     methods::Method,
@@ -29,13 +29,13 @@ use self::{
     cluster::ClusterService,
     health::HealthService,
     kv::KvService,
-    routes::{Limits, ServiceRoutes},
+    routes::{Limits, Router, ServiceRoutes},
 };
 use crate::{
-    access::guard,
+    access::guard_grpc,
     net::{
         accept::{
-            call_accounting::CountCalls,
+            call_accounting::CountedCalls,
             listener::PortListener,
             serve::{OtherProtocol, serve},
         },
@@ -57,40 +57,41 @@ pub(crate) async fn serve_clients(listener: PortListener, shared: Arc<Shared>) {
     let health = HealthServer::new(HealthService { lifecycle: Arc::clone(&shared.lifecycle) })
         .max_decoding_message_size(HEALTH_BYTES_MAX);
     let router = backup_routes(access_routes(store_routes(&shared), &shared), &shared);
-    let routes = Routes::from(router).add_service(health);
     let reflection = "the committed descriptors decode";
-    let routes = routes.add_service(descriptions().build_v1().expect(reflection));
-    let routes = routes.add_service(descriptions().build_v1alpha().expect(reflection));
-    let server =
-        http2::server(PENDING_RESETS_MAX).layer(CountCalls { closing: Some(shared.lifecycle.closing.clone()) });
-    serve(server, guarded(routes, Port::Clients, &shared), None, listener, shared.lifecycle.closing.clone()).await;
+    let others = Routes::new(health)
+        .add_service(descriptions().build_v1().expect(reflection))
+        .add_service(descriptions().build_v1alpha().expect(reflection));
+
+    let closing = shared.lifecycle.closing.clone();
+    let route = guard_grpc(router.or_else(others), Port::Clients, &shared);
+    let calls = CountedCalls { route, closing: Some(closing.clone()) };
+    serve(http2::server(PENDING_RESETS_MAX), calls, None, listener, closing).await;
 }
 
 /// Serves peers until the node closes.
 pub(crate) async fn serve_peers(listener: PortListener, shared: Arc<Shared>) {
     // With TLS, nodes pass calls on at this port.
-    let router =
-        if shared.security.tls.is_some() { peer_access_routes(store_routes(&shared), &shared) } else { no_routes() };
-    let routes = Routes::from(peer_routes(router, &shared));
-    let server = http2::server(PEER_PENDING_RESETS_MAX).layer(CountCalls { closing: None });
+    let router = if shared.security.tls.is_some() {
+        peer_access_routes(store_routes(&shared), &shared)
+    } else {
+        Router::default()
+    };
+    let route = guard_grpc(peer_routes(router, &shared).or_else(Routes::default()), Port::Peers, &shared);
+    let calls = CountedCalls { route, closing: None };
+
+    let server = http2::server(PEER_PENDING_RESETS_MAX);
     let own = Arc::clone(&shared);
     let frames = OtherProtocol {
         first_byte: PREFACE[0],
         serve: Arc::new(move |connection| Box::pin(serve_frames(Arc::clone(&own), connection))),
     };
-    serve(server, guarded(routes, Port::Peers, &shared), Some(frames), listener, shared.lifecycle.closing_last.clone())
-        .await;
-}
-
-/// A router that answers every call with `Unimplemented`.
-fn no_routes() -> Router {
-    Routes::default().into_axum_router()
+    serve(server, calls, Some(frames), listener, shared.lifecycle.closing_last.clone()).await;
 }
 
 /// The services `Kv`, `Topics` and `Cluster`.
 fn store_routes(shared: &Arc<Shared>) -> Router {
     let service = Arc::new(KvService::new(shared));
-    let router = kv_routes(no_routes(), Arc::clone(&service));
+    let router = kv_routes(Router::default(), Arc::clone(&service));
     cluster_routes(topic_routes(router, service), shared)
 }
 
@@ -180,10 +181,6 @@ fn peer_access_routes(router: Router, shared: &Arc<Shared>) -> Router {
         .unary(Method::Apply, AccessService::apply)
         .unary(Method::Confirm, AccessService::confirm)
         .finish()
-}
-
-fn guarded(routes: Routes, port: Port, shared: &Arc<Shared>) -> Routes {
-    guard(routes.into_axum_router(), port, shared).into()
 }
 
 /// Descriptions for gRPC reflection. They cover everything that clients may call, but not the service between nodes.

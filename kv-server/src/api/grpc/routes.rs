@@ -6,12 +6,11 @@
 //! The methods are plain `async fn`s, not those of the generated traits. `async_trait` gives each method lifetime bounds of
 //! its own, and rustc then proves anew for each that all of the node's state is `Send`. That took a third of its checks.
 
-use std::{any::Any, convert::Infallible, sync::Arc};
+use std::{any::Any, collections::HashMap, sync::Arc};
 
-use axum::Router;
 use bytes::{Buf, Bytes};
 use futures_util::{
-    StreamExt, TryStreamExt,
+    FutureExt, StreamExt, TryStreamExt,
     future::BoxFuture,
     stream::{BoxStream, Stream},
 };
@@ -22,12 +21,17 @@ use kv_proto::{
 use prost::Message;
 use tonic::{
     Request, Response, Status, Streaming,
-    body::Body,
     codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    codegen::http,
     server::Grpc,
+    service::Routes,
 };
-use tower::service_fn;
+use tower::{ServiceExt, service_fn};
+
+use super::unary;
+use crate::net::accept::call_accounting::Route;
+
+/// tonic's limit for a request.
+const REQUEST_BYTES_DEFAULT: usize = 4 * 1024 * 1024;
 
 /// The future of a method.
 pub(super) trait Answering<A>: Future<Output = Result<Response<A>, Status>> + Send + 'static {}
@@ -38,8 +42,20 @@ impl<A, F: Future<Output = Result<Response<A>, Status>> + Send + 'static> Answer
 type ErasedHandler<A> =
     Arc<dyn Fn(Request<AnyRequest>) -> BoxFuture<'static, Result<Response<A>, Status>> + Send + Sync>;
 
-/// Answers a call, from its HTTP request to its HTTP response.
-pub(super) type Route = Arc<dyn Fn(axum::extract::Request) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
+/// The routes of a port's methods, by their paths.
+#[derive(Default)]
+pub(super) struct Router(HashMap<&'static str, Route>);
+
+impl Router {
+    /// One route for all calls. Other paths go to `others`, which answer those that they lack with `Unimplemented`.
+    pub(super) fn or_else(self, others: Routes) -> Route {
+        let others = others.prepare();
+        Arc::new(move |call| match self.0.get(call.uri().path()) {
+            Some(route) => route(call),
+            None => others.clone().oneshot(call).map(|Ok(response)| response).boxed(),
+        })
+    }
+}
 
 /// The messages that a service takes and sends.
 #[derive(Clone, Copy, Default)]
@@ -117,7 +133,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
 
     /// Adds a method that does its own framing.
     pub(super) fn route(mut self, method: Method, route: Route) -> Self {
-        self.router = add_route(self.router, method, route);
+        self.router.0.insert(method.path().expect("only a method with a path gets a route"), route);
         self
     }
 
@@ -141,19 +157,21 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
     }
 }
 
-fn add_route(router: Router, method: Method, route: Route) -> Router {
-    let path = method.path().expect("only a method with a path gets a route");
-    let service = service_fn(move |call| {
-        let response = route(call);
-        async move { Ok::<_, Infallible>(response.await) }
-    });
-    router.route_service(path, service)
-}
-
 fn unary_route(handler: ErasedHandler<AnyResponse>, codec: AnyCodec, limits: Limits) -> Route {
-    Arc::new(move |call| {
+    Arc::new(move |mut call| {
         let handler = Arc::clone(&handler);
-        Box::pin(async move { limits.apply_to(codec).unary(service_fn(&*handler), call).await })
+        let answer = async move {
+            let bytes_max = limits.request_bytes_max.unwrap_or(REQUEST_BYTES_DEFAULT);
+            let Some(message) = unary::read(&mut call, bytes_max, codec.decode).await? else {
+                // The box keeps the future of a usual call small.
+                return Ok(Box::pin(limits.apply_to(codec).unary(service_fn(&*handler), call)).await);
+            };
+
+            let (metadata, response, _) = handler(Request::from_http(call.map(|_| message))).await?.into_parts();
+            let framed = response.frame(limits.response_bytes_max.unwrap_or(usize::MAX))?;
+            Ok(unary::respond(metadata.into_headers(), framed))
+        };
+        answer.map(|answer| answer.unwrap_or_else(Status::into_http)).boxed()
     })
 }
 
@@ -176,11 +194,17 @@ type AnyResponse = Box<dyn Encode>;
 /// [`Message::encode`], which a trait object can't offer.
 trait Encode: Send {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>);
+
+    fn frame(&self, bytes_max: usize) -> Result<Bytes, Status>;
 }
 
 impl<M: Message> Encode for M {
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) {
         self.encode(buffer).expect("the buffer grows as needed");
+    }
+
+    fn frame(&self, bytes_max: usize) -> Result<Bytes, Status> {
+        unary::frame(self, bytes_max)
     }
 }
 

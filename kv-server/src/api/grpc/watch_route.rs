@@ -29,14 +29,13 @@ use tonic::{
     server::{Grpc, StreamingService},
 };
 
-use super::{kv::KvService, kv_watch::WatchStream, routes::Route};
+use super::{kv::KvService, kv_watch::WatchStream};
+use crate::net::accept::call_accounting::{PREFIX_BYTES, Route};
 
 /// First size of the buffer for requests. It grows as they need it.
 const REQUEST_BUFFER_BYTES: usize = 128;
 /// Responses that are ready are sent together, until they have so many bytes.
 const PIECE_BYTES: usize = 32 * 1024;
-/// Prefix of each gRPC message: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
 
 pub(super) fn route(service: Arc<KvService>) -> Route {
     Arc::new(move |call| {
@@ -46,7 +45,7 @@ pub(super) fn route(service: Arc<KvService>) -> Route {
 }
 
 /// Answers a call. tonic decodes its requests and makes the head of the response.
-async fn serve(service: &KvService, call: axum::extract::Request) -> http::Response<Body> {
+async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response<Body> {
     let mut opened = None;
     let response = Grpc::new(WatchCodec::default())
         .accept_compressed(CompressionEncoding::Gzip)

@@ -52,7 +52,7 @@ use crate::{
     access::{self, Caller, HTTP_DATA, Origin, PAGE_EVENTS},
     api::gateway::Gateway,
     config::Sites,
-    net::{accept::listener::PortListener, port::Port},
+    net::accept::listener::PortListener,
     shared::Shared,
     support::stop::stopping,
 };
@@ -73,7 +73,7 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
     let router = probes::routes(&shared).merge(files).merge(data.with_state(Arc::clone(&api)));
 
     let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
-    let router = access::guard(router, Port::Http, &shared)
+    let router = access::guard_http(router, &shared)
         .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
         .layer(from_fn(keep_browsers_trying))
         .layer(map_response(close_unless_kept));

@@ -4,82 +4,65 @@
 //! This layer sees each call from start to end, so it also runs the [`CallMonitor`] that completes failed calls.
 
 use std::{
+    convert::Infallible,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
 };
 
 use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
 use http_body::{Body, Frame, SizeHint};
+use hyper::body::Incoming;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::{
-    Status,
-    body::Body as TonicBody,
-    codegen::{Service, http},
-};
-use tower::Layer;
+use tonic::{Status, body::Body as TonicBody, codegen::http};
 
-use super::call_errors::CallMonitor;
+use super::call_errors::{CallMonitor, timeout_in};
 use crate::net::limits::connection_state::{ConnectionState, OpenCall};
 
 /// Overhead that HTTP/2 counts for each header beside its name and value.
 const HEADER_BYTES: usize = 32;
 /// Prefix of each gRPC message: a compression flag and the length.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// Wraps a server's services.
+/// Answers a call, from its HTTP request to its HTTP response.
+pub(crate) type Route =
+    Arc<dyn Fn(http::Request<TonicBody>) -> BoxFuture<'static, http::Response<TonicBody>> + Send + Sync>;
+
+/// Answers and counts the calls of a port.
 #[derive(Clone)]
-pub(crate) struct CountCalls {
+pub(crate) struct CountedCalls {
+    pub(crate) route: Route,
     /// On the port for clients: cancelled when the node stops. Failed calls get an `ErrorDetail` there.
     pub(crate) closing: Option<CancellationToken>,
 }
 
-impl<S> Layer<S> for CountCalls {
-    type Service = CountedService<S>;
-
-    fn layer(&self, inner: S) -> CountedService<S> {
-        CountedService { inner, closing: self.closing.clone() }
-    }
-}
-
-/// A service whose calls are counted.
-#[derive(Clone)]
-pub(crate) struct CountedService<S> {
-    inner: S,
-    closing: Option<CancellationToken>,
-}
-
-impl<S> Service<http::Request<TonicBody>> for CountedService<S>
-where
-    S: Service<http::Request<TonicBody>, Response = http::Response<TonicBody>>,
-    S::Future: Send + 'static,
-{
-    type Response = http::Response<ResponseBody>;
-    type Error = S::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, S::Error>> + Send>>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: http::Request<TonicBody>) -> Self::Future {
-        let connection = request.extensions().get::<Arc<ConnectionState>>();
+impl CountedCalls {
+    /// Answers a call. Its route finds the connection's state in the request's extensions.
+    pub(super) fn answer(
+        &self,
+        connection: &Arc<ConnectionState>,
+        request: http::Request<Incoming>,
+    ) -> BoxFuture<'static, Result<http::Response<ResponseBody>, Infallible>> {
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
-        let call = connection.map(|connection| Arc::new(connection.call(header_bytes.sum())));
-        let monitor = call
-            .as_ref()
-            .zip(self.closing.as_ref())
-            .and_then(|(call, closing)| CallMonitor::new(closing, call, &mut request));
-        let request = match &call {
-            Some(call) => request.map(|body| TonicBody::new(RequestBody::new(body, Arc::clone(call)))),
-            None => request,
-        };
-        let response = self.inner.call(request);
+        let call = Arc::new(connection.call(header_bytes.sum()));
+        let mut request = request.map(|body| TonicBody::new(RequestBody::new(body, Arc::clone(&call))));
+        request.extensions_mut().insert(Arc::clone(connection));
+
+        let monitor = self.closing.as_ref().and_then(|closing| CallMonitor::new(closing, &call, &mut request));
+        let time_limit = if monitor.is_none() { timeout_in(request.headers()) } else { None };
+        let response = (self.route)(request);
+
+        // The box keeps the future from being copied several times on its way into a task.
         Box::pin(async move {
-            let response = match &monitor {
-                Some(monitor) => monitor.run(response).await?,
-                None => response.await?,
+            let response = match (&monitor, time_limit) {
+                (Some(monitor), _) => monitor.run(response).await,
+                (None, Some(limit)) => {
+                    timeout(limit, response).await.unwrap_or_else(|_| Status::cancelled("Timeout expired").into_http())
+                }
+                (None, None) => response.await,
             };
             Ok(response.map(|body| ResponseBody { body, call, monitor }))
         })
@@ -87,8 +70,8 @@ where
 }
 
 /// A request body. Counts the message that has not arrived completely.
-struct RequestBody {
-    body: TonicBody,
+struct RequestBody<B> {
+    body: B,
     call: Arc<OpenCall>,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
@@ -101,8 +84,8 @@ struct RequestBody {
     whole: usize,
 }
 
-impl RequestBody {
-    fn new(body: TonicBody, call: Arc<OpenCall>) -> Self {
+impl<B> RequestBody<B> {
+    fn new(body: B, call: Arc<OpenCall>) -> Self {
         Self { body, call, prefix: [0; PREFIX_BYTES], prefix_bytes: 0, missing: 0, received: 0, counted: 0, whole: 0 }
     }
 
@@ -154,17 +137,17 @@ impl RequestBody {
     }
 }
 
-impl Drop for RequestBody {
+impl<B> Drop for RequestBody<B> {
     fn drop(&mut self) {
         self.count(0);
     }
 }
 
-impl Body for RequestBody {
+impl<B: Body<Data = Bytes> + Unpin> Body for RequestBody<B> {
     type Data = Bytes;
-    type Error = Status;
+    type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
         let mut is_over = false;
         match &polled {
@@ -196,7 +179,7 @@ impl Body for RequestBody {
 pub(crate) struct ResponseBody {
     body: TonicBody,
     /// The call is open until its response body is dropped.
-    call: Option<Arc<OpenCall>>,
+    call: Arc<OpenCall>,
     monitor: Option<CallMonitor>,
 }
 
@@ -207,7 +190,7 @@ impl Body for ResponseBody {
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         // An aborted connection gets no more data. Otherwise its streams would go on until its own task runs and ends
         // them.
-        if self.call.as_ref().is_some_and(|call| call.connection().is_aborted()) {
+        if self.call.connection().is_aborted() {
             return Poll::Pending;
         }
         let mut polled = Pin::new(&mut self.body).poll_frame(context);
@@ -216,8 +199,7 @@ impl Body for ResponseBody {
         {
             monitor.add_detail(trailers);
         }
-        let Some(call) = &self.call else { return polled };
-        polled.map_ok(|frame| frame.map_data(|piece| call.connection().hold(piece)))
+        polled.map_ok(|frame| frame.map_data(|piece| self.call.connection().hold(piece)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -247,7 +229,7 @@ mod tests {
         assert!(!connection.is_idle());
 
         let mut asked = RequestBody::new(TonicBody::empty(), Arc::clone(&call));
-        let counts = |asked: &mut RequestBody, piece: &[u8]| {
+        let counts = |asked: &mut RequestBody<_>, piece: &[u8]| {
             asked.take(piece);
             memory.request_bytes() - own
         };

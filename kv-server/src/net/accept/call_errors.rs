@@ -4,8 +4,8 @@
 //! Errors of the node itself carry a detail already. Errors of tonic get theirs here. A message that is too long or
 //! can't be decoded was never executed; a call that tonic ends after it took the message may have been.
 //!
-//! A call is answered shortly before its deadline. At the deadline, tonic and the client's library would end it, and
-//! neither knows whether it took effect. For the same reason a call that is still open when its connection closes or
+//! A call is answered shortly before its deadline. At the deadline, the client's library would end it, and that does
+//! not know whether it took effect. For the same reason a call that is still open when its connection closes or
 //! the node stops is answered before that.
 
 use std::{sync::Arc, time::Duration};
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{
     Code, Status,
     body::Body,
-    codegen::http::{HeaderMap, HeaderValue, Request, Response},
+    codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response},
 };
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
     net::limits::{connection_state::OpenCall, eviction::CLOSE_WAIT},
 };
 
-const TIMEOUT: &str = "grpc-timeout";
+const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// A call is answered at least this long before its deadline, or a tenth of its time if that is less, so that the
 /// response still reaches a distant client. The node gets a deadline that is earlier by as much again, two ticks,
 /// because its own error says more.
@@ -60,10 +60,7 @@ impl CallMonitor {
     }
 
     /// Waits for the response, until the deadline is near or the connection is about to close.
-    pub(crate) async fn run<E>(
-        &self,
-        response: impl Future<Output = Result<Response<Body>, E>>,
-    ) -> Result<Response<Body>, E> {
+    pub(crate) async fn run(&self, response: impl Future<Output = Response<Body>>) -> Response<Body> {
         let late = async {
             match self.answer_by {
                 Some(last) => sleep_until(last).await,
@@ -85,17 +82,16 @@ impl CallMonitor {
 
         let (kind, message) = tokio::select! {
             biased;
-            response = response => {
-                let mut response = response?;
+            mut response = response => {
                 self.add_detail(response.headers_mut());
-                return Ok(response);
+                return response;
             }
             () = late => (ErrorKind::Timeout, "the deadline passed before the node had an answer"),
             message = closed => (ErrorKind::NoQuorum, message),
         };
 
         let error = Error::not_applied(kind, message).with_outcome(self.outcome());
-        Ok(error_to_status(&error).into_http())
+        error_to_status(&error).into_http()
     }
 
     /// Adds a detail to an error that has none.
@@ -151,9 +147,14 @@ impl CallMonitor {
     }
 }
 
+/// The time that a call has by its headers.
+pub(crate) fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
+    parse_timeout(headers.get(TIMEOUT)?.to_str().ok()?)
+}
+
 /// Shortens the deadline in the headers. Returns how long the call may take at most.
 fn shorten(headers: &mut HeaderMap) -> Option<Duration> {
-    let theirs = parse_timeout(headers.get(TIMEOUT)?.to_str().ok()?)?;
+    let theirs = timeout_in(headers)?;
     let early = (theirs / 10).min(ANSWER_MARGIN);
     let own = theirs.saturating_sub(2 * early).min(DEADLINE_MAX);
     // gRPC allows at most 8 digits.
@@ -175,8 +176,6 @@ fn kind(code: Code) -> v1::ErrorKind {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use kv_proto::status::from_details;
 
     use super::*;
@@ -191,7 +190,7 @@ mod tests {
     #[test]
     fn a_call_is_answered_before_its_deadline_and_the_node_has_less_time() {
         let shortened = |timeout: &str| {
-            let mut headers = HeaderMap::from_iter([(TIMEOUT.parse().unwrap(), timeout.parse().unwrap())]);
+            let mut headers = HeaderMap::from_iter([(TIMEOUT, timeout.parse().unwrap())]);
             let last = shorten(&mut headers).unwrap();
             (last.as_micros(), headers[TIMEOUT].to_str().unwrap().to_owned())
         };
@@ -220,7 +219,7 @@ mod tests {
     }
 
     async fn ended(ends: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
-        told(ends.run(std::future::pending::<Result<_, Infallible>>()).await.unwrap().headers())
+        told(ends.run(std::future::pending()).await.headers())
     }
 
     #[tokio::test]

@@ -9,7 +9,6 @@ use std::{
 };
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tonic::transport::server::Connected;
 
 use super::{socket::Socket, upload::Upload};
 use crate::net::limits::{connection_state::ConnectionState, rate_limit::RateLimiter};
@@ -81,14 +80,6 @@ impl Connection {
             return Poll::Ready(Err(io::Error::other("the node aborted the connection")));
         }
         polled
-    }
-}
-
-impl Connected for Connection {
-    type ConnectInfo = Arc<ConnectionState>;
-
-    fn connect_info(&self) -> Arc<ConnectionState> {
-        Arc::clone(&self.state)
     }
 }
 

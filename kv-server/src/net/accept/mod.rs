@@ -3,12 +3,13 @@
 //! * [`listener`] accepts it, within the limits of its port.
 //! * [`socket`] does the handshake of TLS.
 //! * [`connection`] reads and writes it, at the allowed rate. [`upload`] notices long messages that arrive slowly.
-//! * [`serve`] runs an HTTP/2 server for it. A peer may speak frames instead.
+//! * [`serve`] runs an HTTP/2 server for it, whose short writes are [`gathered`]. A peer may speak frames instead.
 //! * [`call_accounting`] counts the memory of its calls, and [`call_errors`] completes the errors of those that fail.
 
 pub(crate) mod call_accounting;
 pub(crate) mod call_errors;
 pub(crate) mod connection;
+mod gathered;
 pub(crate) mod listener;
 pub(crate) mod serve;
 pub(crate) mod socket;

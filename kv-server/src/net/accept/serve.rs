@@ -1,21 +1,18 @@
-//! Serves a port with one server for each connection, so that connections can be closed one by one.
+//! Serves a port with one task for each connection.
 //!
-//! tonic closes connections in order (GOAWAY, open calls, end) either all at once or by age. A server for each
-//! connection costs one more task.
+//! The tasks run hyper's server. tonic's can't close connections one by one, and wraps every call in layers that kv does
+//! not use.
 
-use std::{convert::Infallible, io, sync::Arc};
+use std::{convert::Infallible, pin::pin, sync::Arc};
 
-use futures_util::{StreamExt, future::BoxFuture, stream};
-use tokio::{sync::mpsc, time::sleep};
+use futures_util::future::BoxFuture;
+use hyper::service::service_fn;
+use hyper_util::rt::TokioIo;
+use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::{service::Routes, transport::Server};
-use tower::layer::util::{Identity, Stack};
 
-use super::{call_accounting::CountCalls, connection::Connection, listener::PortListener};
-use crate::net::limits::eviction::CLOSE_WAIT;
-
-/// The server of one connection.
-pub(crate) type ConnectionServer = Server<Stack<CountCalls, Identity>>;
+use super::{call_accounting::CountedCalls, connection::Connection, gathered::gather_writes, listener::PortListener};
+use crate::net::{http2::Server, limits::eviction::CLOSE_WAIT};
 
 /// A second protocol at a port.
 #[derive(Clone)]
@@ -28,13 +25,12 @@ pub(crate) struct OtherProtocol {
 
 /// Serves until `closing` is cancelled, then waits until all connections are closed.
 pub(crate) async fn serve(
-    server: ConnectionServer,
-    routes: Routes,
+    server: Server,
+    calls: CountedCalls,
     other: Option<OtherProtocol>,
     mut listener: PortListener,
     closing: CancellationToken,
 ) {
-    let routes = routes.prepare();
     let (open, mut all_gone) = mpsc::channel::<Infallible>(1);
     loop {
         let (connection, _) = tokio::select! {
@@ -44,13 +40,13 @@ pub(crate) async fn serve(
         };
 
         let server = server.clone();
-        let routes = routes.clone();
+        let calls = calls.clone();
         let other = other.clone();
         let open = open.clone();
         let closing = closing.clone();
         tokio::spawn(async move {
             if let Some(connection) = offer(other, connection, &closing).await {
-                serve_one(server, routes, connection, closing).await;
+                serve_one(server, calls, connection, closing).await;
             }
             drop(open);
         });
@@ -85,26 +81,30 @@ async fn offer(
     }
 }
 
-async fn serve_one(server: ConnectionServer, routes: Routes, connection: Connection, closing: CancellationToken) {
-    let state = Arc::clone(connection.state());
-    let one = stream::iter([Ok::<_, io::Error>(connection)]).chain(stream::pending());
-    // A dropped connection counts as closing, which ends the server.
-    let served = server.serve_with_incoming_shutdown(routes, one, state.told_to_close());
-    let ends = async {
+async fn serve_one(server: Server, calls: CountedCalls, connection: Connection, closing: CancellationToken) {
+    let state = &Arc::clone(connection.state());
+    let served = gather_writes(connection, |stream| async move {
+        let service = service_fn(move |request| calls.answer(state, request));
+        let mut served = pin!(server.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
+            biased;
             () = closing.cancelled() => state.close(),
             () = state.told_to_close() => {}
+            ended = &mut served => return ended,
         }
-        sleep(CLOSE_WAIT).await;
+
+        // The client gets a GOAWAY, and its open calls have some time to end.
+        served.as_mut().graceful_shutdown();
+        if let Ok(ended) = timeout(CLOSE_WAIT, &mut served).await {
+            return ended;
+        }
         state.abort();
-        std::future::pending::<()>().await;
-    };
-    tokio::select! {
-        served = served => {
-            if let Err(error) = served {
-                tracing::error!(%error, "a connection can't be served");
-            }
-        }
-        () = ends => {}
+        served.await
+    });
+
+    match served.await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(?error, "a connection has failed"),
+        Err(error) => tracing::debug!(%error, "a connection can't be written"),
     }
 }
