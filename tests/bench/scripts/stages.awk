@@ -23,7 +23,7 @@ function innermost(stack,    frames, count, at, frame) {
     count = split(stack, frames, ";")
     for (at = count; at > 0; at--) {
         frame = frames[at]
-        if (frame ~ /malloc|^_*c?free|^_int_free|realloc|mprotect|memmove|memcpy|memset|madvise/) return "malloc, memmove, and what has no stack"
+        if (frame ~ /^_?mi_|malloc|^_*c?free|^_int_free|realloc|mprotect|memmove|memcpy|memset|madvise/) return "malloc, memmove, and what has no stack"
         if (frame ~ /kv_core::state|kv_core::checkpoint|kv_core::model::command/) return "turn: applying, or reading"
         if (frame ~ /^<?kv_core::/) return "turn: admission, proposals, Readies, batching"
         if (frame ~ /^<?kv_(server|client)::/) return "loop: requests, answers, conversions, inbox"
