@@ -7,13 +7,11 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
-    io::{self, IoSlice},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
 };
 
-use kv_core::disk::{DiskError, LogDisk, PAGE_BYTES, SegmentNumber};
-use rustix::io::{pwritev, retry_on_intr};
+use kv_core::disk::{DiskError, LogDisk, SegmentNumber};
 
 use super::{disk_error, next_segment::NextSegment, open, read_directory, sync_directory};
 
@@ -22,8 +20,6 @@ use super::{disk_error, next_segment::NextSegment, open, read_directory, sync_di
 pub struct RealLog {
     directory: PathBuf,
     open: BTreeMap<SegmentNumber, File>,
-    /// The segment of the last append, with its size.
-    current: Option<(SegmentNumber, u64)>,
     next: NextSegment,
 }
 
@@ -46,7 +42,7 @@ impl RealLog {
         }
         sync_directory(&directory)?;
         let next = NextSegment::new(directory.join("next.new"));
-        Ok(Self { directory, open: BTreeMap::new(), current: None, next })
+        Ok(Self { directory, open: BTreeMap::new(), next })
     }
 
     fn path(&self, segment: SegmentNumber) -> PathBuf {
@@ -60,17 +56,6 @@ impl RealLog {
             self.open.insert(segment, file.map_err(|error| disk_error("open", &path, &error))?);
         }
         Ok(&self.open[&segment])
-    }
-
-    fn size(&mut self, segment: SegmentNumber) -> Result<u64, DiskError> {
-        if let Some((_, bytes)) = self.current.filter(|(current, _)| *current == segment) {
-            return Ok(bytes);
-        }
-
-        let metadata = self.file(segment)?.metadata();
-        let bytes = metadata.map_err(|error| disk_error("look at", &self.path(segment), &error))?.len();
-        self.current = Some((segment, bytes));
-        Ok(bytes)
     }
 }
 
@@ -124,14 +109,6 @@ impl LogDisk for RealLog {
             .map_err(|error| disk_error("write", &self.path(segment), &error))
     }
 
-    /// Fills the last page. The kernel would otherwise read that page first, if it has left the cache.
-    fn append(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        let end = offset + bytes.len() as u64;
-        let zeros = end.next_multiple_of(PAGE_BYTES as u64).min(self.size(segment)?).saturating_sub(end);
-        write_padded(self.file(segment)?, offset, bytes, zeros as usize)
-            .map_err(|error| disk_error("write", &self.path(segment), &error))
-    }
-
     fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
         self.file(segment)?.sync_data().map_err(|error| disk_error("sync", &self.path(segment), &error))
     }
@@ -139,15 +116,6 @@ impl LogDisk for RealLog {
     fn sync_directory(&mut self) -> Result<(), DiskError> {
         sync_directory(&self.directory)
     }
-}
-
-fn write_padded(file: &File, offset: u64, bytes: &[u8], zeros: usize) -> io::Result<()> {
-    static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
-    let parts = [IoSlice::new(bytes), IoSlice::new(&ZEROS[..zeros])];
-    let written = retry_on_intr(|| pwritev(file, &parts, offset))?;
-
-    // After a short write the zeros don't matter.
-    file.write_all_at(bytes.get(written..).unwrap_or_default(), offset + written as u64)
 }
 
 fn paths(directory: &Path) -> Result<Vec<PathBuf>, DiskError> {
@@ -186,21 +154,6 @@ mod tests {
         assert_eq!(log.read(SegmentNumber(1), 0, &mut read).unwrap_err().kind, DiskErrorKind::NotFound);
         log.remove(SegmentNumber(7)).unwrap();
         assert_eq!(log.segments().unwrap(), []);
-    }
-
-    #[test]
-    fn an_append_fills_its_last_page_but_never_grows_the_segment() {
-        let directory = tempfile::tempdir().unwrap();
-        let segment = SegmentNumber(1);
-        let mut log = RealLog::open(directory.path()).unwrap();
-        log.create(segment, 6_144).unwrap();
-        log.write(segment, 0, &[1; 6_144]).unwrap();
-
-        log.append(segment, 512, &[2; 512]).unwrap();
-        log.append(segment, 5_120, &[3; 512]).unwrap();
-
-        let sectors = [1, 2, 0, 0, 0, 0, 0, 0, 1, 1, 3, 0].map(|byte| [byte; 512]);
-        assert_eq!(fs::read(log.path(segment)).unwrap(), sectors.concat());
     }
 
     #[test]

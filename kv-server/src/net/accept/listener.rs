@@ -1,8 +1,8 @@
 //! Accepts connections: limits their number and sets up their sockets.
 //!
 //! An error of `accept` never ends the loop, since a server that stops accepting is down for good. A full port makes
-//! room as described in `eviction.rs`, for one new connection after the other. tonic sets nodelay only on sockets that
-//! it accepts itself, so it is set here; without it a single small message is delayed by 40 ms.
+//! room as described in `eviction.rs`, for one new connection after the other. Each socket gets nodelay; without it a
+//! single small message is delayed by 40 ms.
 
 use std::{
     io,

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, PAGE_BYTES, SegmentNumber};
+use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 
-use super::{SECTOR_BYTES, SimDisk, io};
+use super::{SimDisk, io};
 
 const DIRECTORY: &str = "log";
 
@@ -91,21 +91,6 @@ impl LogDisk for SimLogDisk {
             return Err(io(format!("{path}: a write past the end")));
         }
         inner.write(&path, offset, bytes)
-    }
-
-    /// In every other segment zeros fill the last page, and reach the device even if the block does not.
-    fn append(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.write(segment, offset, bytes)?;
-        if segment.0.is_multiple_of(2) {
-            let end = offset as usize + bytes.len();
-            self.disk.damage(&Self::path(segment), |file| {
-                let page_end = end.next_multiple_of(PAGE_BYTES).min(file.content().len());
-                for sector in end.div_ceil(SECTOR_BYTES)..page_end / SECTOR_BYTES {
-                    file.misplace(sector as u64, &[0; SECTOR_BYTES]);
-                }
-            });
-        }
-        Ok(())
     }
 
     fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
