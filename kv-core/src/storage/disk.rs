@@ -20,9 +20,6 @@ pub use super::{
     store::{Change, Replaced, StateStore},
 };
 
-/// The usual size of a page of the system's cache, and of a block of a file system.
-pub const PAGE_BYTES: usize = 4 * 1024;
-
 /// The kind of a disk error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskErrorKind {
@@ -104,14 +101,6 @@ pub trait LogDisk {
     /// # Errors
     /// If it can't be written completely. The disk's content is then unknown.
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
-
-    /// The same at the end of the log. The rest of the segment is free, so the disk may fill the last page with zeros.
-    ///
-    /// # Errors
-    /// As [`LogDisk::write`].
-    fn append(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.write(segment, offset, bytes)
-    }
 
     /// Makes all earlier writes to the segment durable.
     ///

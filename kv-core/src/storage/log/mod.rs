@@ -83,6 +83,13 @@ impl Default for LogSettings {
     }
 }
 
+impl LogSettings {
+    /// The spares for which a nearly full disk keeps room: all that were chosen, or a quarter of the generous default.
+    fn usual_spares(&self) -> usize {
+        if self.spares_max == Self::default().spares_max { self.spares_max / 4 } else { self.spares_max }
+    }
+}
+
 /// Least number of sectors of a segment: a table, a batch and the end.
 const SEGMENT_SECTORS_MIN: usize = 4;
 /// Bytes that are reserved in a segment for its last block.
@@ -90,8 +97,6 @@ const CLOSE_BYTES: usize = SECTOR_BYTES;
 /// Segments in use to which the log shrinks on a full disk. With one, each new segment would force checkpoints.
 const FULL_DISK_SEGMENTS: u64 = 2;
 
-/// Spares that count for the usual size of the log, for which a nearly full disk keeps room.
-const USUAL_SPARES: usize = 8;
 /// An append recycles segments of at most so many bytes, or one. Each takes a sync, for which all writes wait.
 const RECYCLED_BYTES_MAX: usize = 4 * 1024 * 1024;
 
@@ -395,7 +400,7 @@ impl<D: LogDisk> Log<D> {
             block_bytes: self.block.block_bytes() as u64,
             bytes,
             spare_bytes: (self.spares.len() * self.settings.segment_bytes) as u64,
-            usual_bytes: ((1 + self.settings.spares_max.min(USUAL_SPARES)) * self.settings.segment_bytes) as u64,
+            usual_bytes: ((1 + self.settings.usual_spares()) * self.settings.segment_bytes) as u64,
             can_shrink,
             pinned_by,
             sync_micros: 0,
@@ -420,7 +425,7 @@ impl Tail {
         debug_assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
         let stamp = Stamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
-        disk.append(self.segment, self.offset as u64, bytes)?;
+        disk.write(self.segment, self.offset as u64, bytes)?;
         // Recovery relies on this sync: only the last block of a log can be torn.
         disk.sync(self.segment)?;
         self.offset += bytes.len();
