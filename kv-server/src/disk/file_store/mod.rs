@@ -105,6 +105,8 @@ struct TreeFile {
     kept: OnceLock<Arc<File>>,
     /// Whether it has left its replica's tree.
     is_replaced: AtomicBool,
+    /// The offset of the last section that the event loop has read.
+    last_read: AtomicU64,
     used: Used,
     share: Arc<Share>,
 }
@@ -316,6 +318,7 @@ impl FileTrees for KeyIndex {
             number,
             kept: OnceLock::new(),
             is_replaced: AtomicBool::new(false),
+            last_read: AtomicU64::new(u64::MAX),
             used,
             share,
         };

@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use kv_core::{
     disk::{Lookup, NotRead, StoreError},
-    file_tree::{Extent, OpenFile, SECTION_BYTES},
+    file_tree::{Extent, OpenFile},
     io::Fetch,
 };
 
@@ -77,11 +77,10 @@ impl TreeFile {
         let records = stored.and_then(|stored| self.decompress(extent, stored).ok());
         stalls.note_read(began, began.elapsed(), extent.record_bytes);
 
-        // A section that is soon read twice will be read again: it has a hot key, or a consumer's next messages.
-        let place = (self.number, extent.offset);
-        let is_long_record = extent.is_one_record && extent.bytes > SECTION_BYTES;
-        if extent.is_compressed() || (!is_long_record && self.share.sections.is_repeated(place)) {
-            self.share.sections.put(place, records.clone()?);
+        // Consumers read their messages in order, so a section that is read twice in a row will be read again.
+        let is_repeated = self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset;
+        if extent.is_compressed() || (is_repeated && !extent.is_one_record) {
+            self.share.sections.put((self.number, extent.offset), records.clone()?);
         }
         records
     }

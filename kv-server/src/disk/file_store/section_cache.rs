@@ -1,13 +1,9 @@
 //! Keeps fetched sections until the event loop has used them. Under pressure the page cache may not keep them so long.
 //!
-//! It also keeps decompressed sections, so that a hot one is decompressed only once, and hot raw sections, which then
-//! need no system call.
+//! It also keeps decompressed sections, so that a hot one is decompressed only once.
 
 use std::{
-    sync::{
-        Condvar, Mutex,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Condvar, Mutex},
     time::Duration,
 };
 
@@ -24,8 +20,6 @@ const TURNS_KEPT: usize = 3;
 const EVICTION_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes for which a section counts beside its own.
 const ENTRY_BYTES: usize = 128;
-/// The cache remembers about 2 to this power of the last reads that missed it.
-const MISSES_BITS: u32 = 10;
 /// A fetch begins after this time in any case, since the loop may have ended.
 const TURN_WAIT: Duration = Duration::from_millis(200);
 
@@ -35,8 +29,6 @@ type Place = (u64, u64);
 pub(super) struct SectionCache {
     state: Mutex<State>,
     turned: Condvar,
-    /// The hashes of the places of these reads. A later one replaces that with the same first bits.
-    misses: Vec<AtomicU64>,
 }
 
 struct State {
@@ -78,14 +70,7 @@ impl SectionCache {
                 turn_bytes: 0,
             }),
             turned: Condvar::new(),
-            misses: (0..1 << MISSES_BITS).map(|_| AtomicU64::new(0)).collect(),
         }
-    }
-
-    /// Notes a read that has missed the cache. Returns whether a recent one had the same place.
-    pub(super) fn is_repeated(&self, (file, offset): Place) -> bool {
-        let hash = (file << 40 | offset).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.misses[(hash >> (64 - MISSES_BITS)) as usize].swap(hash, Ordering::Relaxed) == hash
     }
 
     pub(super) fn get(&self, place: Place) -> Option<Bytes> {

@@ -256,24 +256,6 @@ fn the_loop_reads_a_compressed_section_once() {
 }
 
 #[test]
-fn the_loop_reads_the_raw_sections_of_hot_keys_twice() {
-    let mut bench = Bench::new(1 << 20, 100);
-    let replica = ReplicaId(1);
-    bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
-    bench.load(replica);
-    bench.write(replica, 2, 0..2_000);
-
-    let reads = &bench.store.share.meters.reads;
-    let before = reads.get();
-    for number in [7, 700, 1_400].repeat(5) {
-        // A busy machine must not make the loop give up its reads.
-        *lock(&bench.store.share.stalls) = Stalls::default();
-        assert_eq!(bench.store.try_get(replica, &key(number)).unwrap().unwrap(), [2; 130][..]);
-    }
-    assert_eq!(reads.get() - before, 6);
-}
-
-#[test]
 fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
     let mut bench = Bench { level: Level::COMPRESSION, ..Bench::new(1 << 20, 100) };
     let replica = ReplicaId(1);
