@@ -227,6 +227,6 @@ impl Node {
     /// alone.
     #[doc(hidden)]
     pub fn damage_state(&mut self, shard: ShardId, random: u64) -> bool {
-        self.replicas.get_mut(shard).is_some_and(|replica| replica.damage_state(random))
+        self.replicas.damage_state(shard, random)
     }
 }
