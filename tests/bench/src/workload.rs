@@ -50,16 +50,17 @@ pub const OVERWRITE: Workload = Workload {
     put_percent: 100,
     is_zipf: false,
     callers: 256,
-    secs: 60,
+    secs: 48,
     systems: &[Kv, KvUnary, KvBaseline, Etcd, Valkey],
 };
 /// Overwrites that are due at half the rate which the same system has reached in [`OVERWRITE`].
 pub const HALF_RATE: Workload = Workload { name: "half-rate", label: "overwrites at half rate", secs: 20, ..OVERWRITE };
 
-pub(crate) const YCSB_A: Workload =
-    Workload { name: "ycsb-a", label: "YCSB A", put_percent: 50, is_zipf: true, secs: 12, ..OVERWRITE };
-pub(crate) const YCSB_B: Workload = Workload { name: "ycsb-b", label: "YCSB B", put_percent: 5, secs: 6, ..YCSB_A };
-pub(crate) const YCSB_C: Workload = Workload { name: "ycsb-c", label: "YCSB C", put_percent: 0, secs: 3, ..YCSB_A };
+/// The first load with gets.
+pub const YCSB_A: Workload =
+    Workload { name: "ycsb-a", label: "YCSB A", put_percent: 50, is_zipf: true, secs: 20, ..OVERWRITE };
+pub(crate) const YCSB_B: Workload = Workload { name: "ycsb-b", label: "YCSB B", put_percent: 5, secs: 10, ..YCSB_A };
+pub(crate) const YCSB_C: Workload = Workload { name: "ycsb-c", label: "YCSB C", put_percent: 0, secs: 8, ..YCSB_A };
 
 pub(crate) const LONE_PUT: Workload = Workload {
     name: "lone-put",
@@ -84,7 +85,7 @@ pub(crate) const LONG_PUT: Workload = Workload {
 pub(crate) const SHORT_PUT: Workload = Workload {
     name: "put-128",
     label: "puts of 128 B",
-    secs: 10,
+    secs: 36,
     systems: &[Kv, KvUnary, KvBaseline, KvGathered, Etcd, Valkey],
     ..OVERWRITE
 };
@@ -92,7 +93,7 @@ pub(crate) const SHORT_GET: Workload = Workload {
     name: "get-128",
     label: "gets of 128 B",
     put_percent: 0,
-    secs: 2,
+    secs: 4,
     systems: &[Kv, KvUnary, KvBaseline, KvGathered, KvLease, Etcd, Valkey],
     ..OVERWRITE
 };

@@ -6,6 +6,7 @@
 mod caller;
 mod files;
 mod fill;
+mod prepare;
 mod window;
 
 use std::{
@@ -37,7 +38,7 @@ const ZIPF_SKEW: f64 = 0.99;
 /// The window of overwrites grows up to this length, to cover a whole cycle of merges.
 const OVERWRITE_SECS_MAX: u32 = 140;
 /// Single calls share kv's cluster, whose merges the client's long window has already shown.
-const SINGLE_CALLS_SECS_MAX: u32 = 15;
+const SINGLE_CALLS_SECS_MAX: u32 = 10;
 /// The warm-up of a load that follows another load on the same data.
 const WARM_UP: Duration = Duration::from_secs(1);
 /// A system has failed if the last operations of a load take longer than this.
@@ -115,6 +116,7 @@ impl Run<'_> {
                 plan.pace = Pace::Open { per_second: best_rates[&kind] / 2.0 };
             }
 
+            prepare::prepare(&system, workload, directory.path()).await?;
             let secs = window_secs(workload, kind, options.time_factor);
             let figures = measure_load(&system, kind, plan, secs, number == 0).await?;
 
