@@ -104,6 +104,7 @@ impl LogDisk for RealLog {
     }
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        self.next.note_log_write(bytes.len());
         self.file(segment)?
             .write_all_at(bytes, offset)
             .map_err(|error| disk_error("write", &self.path(segment), &error))

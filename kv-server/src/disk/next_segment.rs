@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
@@ -21,10 +21,10 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 
 use super::{disk_error, open};
 
-/// Bytes that are written and synced at a time. A sync of the log in between waits for at most this much. (Four times
-/// as much raises the p99.9 of puts by 3 to 5 ms, on a disk that writes 1 GiB a second. A pause between the pieces
+/// Bytes that are usually written and synced at a time. A sync of the log in between waits for at most this much. (Four
+/// times as much raises the p99.9 of puts by 3 to 5 ms, on a disk that writes 1 GiB a second. A pause between the pieces
 /// gains nothing.)
-const PIECE_BYTES: usize = 256 * 1024;
+const PIECE_BYTES: u64 = 256 * 1024;
 /// Shortest time between attempts while the disk is full, since each attempt uses the remaining space for a moment.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -40,9 +40,27 @@ pub(super) struct NextSegment {
 #[derive(Debug)]
 enum State {
     None,
-    Making { thread: JoinHandle<io::Result<File>>, stop: Arc<AtomicBool> },
+    Making { thread: JoinHandle<io::Result<File>>, demand: Arc<Demand> },
     Made(File),
     Failed { error: DiskError, at: Instant },
+}
+
+/// The log thread's news for the thread that makes the file.
+#[derive(Debug, Default)]
+struct Demand {
+    is_withdrawn: AtomicBool,
+    /// The bytes that the log has written since the file was begun.
+    log_bytes: AtomicU64,
+}
+
+impl Demand {
+    /// Whether to sync a file that has so many bytes.
+    ///
+    /// The syncs of both threads take turns at the device. With a sync after each piece, a log with larger blocks would
+    /// fill its segment first, and all requests would wait. So the file skips syncs to grow twice as fast as the log.
+    fn allows_a_sync(&self, file_bytes: u64) -> bool {
+        file_bytes >= 2 * self.log_bytes.load(Relaxed)
+    }
 }
 
 impl NextSegment {
@@ -77,14 +95,21 @@ impl NextSegment {
         // No usable file exists or is being made. One of another length is given up first.
         self.stop();
         self.bytes = bytes;
-        let stop = Arc::new(AtomicBool::new(false));
+        let demand = Arc::<Demand>::default();
         let path = self.path.clone();
-        let stopped = Arc::clone(&stop);
-        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || make(&path, bytes, &stopped));
+        let shared = Arc::clone(&demand);
+        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || make(&path, bytes, &shared));
         // Without a thread, the file is created when it is taken.
         let Ok(thread) = thread else { return Ok(true) };
-        self.state = State::Making { thread, stop };
+        self.state = State::Making { thread, demand };
         Ok(false)
+    }
+
+    /// Notes a write of the log, with which a file that is being made must keep up.
+    pub(super) fn note_log_write(&self, bytes: usize) {
+        if let State::Making { demand, .. } = &self.state {
+            demand.log_bytes.fetch_add(bytes as u64, Relaxed);
+        }
     }
 
     /// Returns the complete and synced file, which still has to be renamed.
@@ -101,7 +126,7 @@ impl NextSegment {
             State::Failed { error, .. } if error.kind != DiskErrorKind::Full => Err(error),
             // The disk may have room by now, and the caller can't wait.
             State::None | State::Making { .. } | State::Failed { .. } => {
-                make(&self.path, bytes, &AtomicBool::new(false)).map_err(|error| self.failure(&error))
+                make(&self.path, bytes, &Demand::default()).map_err(|error| self.failure(&error))
             }
         }
     }
@@ -121,8 +146,8 @@ impl NextSegment {
 
     /// Stops the thread early, and waits for it.
     fn stop(&mut self) {
-        if let State::Making { stop, .. } = &self.state {
-            stop.store(true, Relaxed);
+        if let State::Making { demand, .. } = &self.state {
+            demand.is_withdrawn.store(true, Relaxed);
         }
         self.join();
         self.state = State::None;
@@ -140,8 +165,8 @@ impl Drop for NextSegment {
 }
 
 /// Writes and syncs the zeros. An incomplete file is removed.
-fn make(path: &Path, bytes: u64, stop: &AtomicBool) -> io::Result<File> {
-    let made = write_zeros(path, bytes, stop);
+fn make(path: &Path, bytes: u64, demand: &Demand) -> io::Result<File> {
+    let made = write_zeros(path, bytes, demand);
     if made.is_err() {
         // The first error matters more than one from removing the file.
         let _ = fs::remove_file(path);
@@ -149,19 +174,20 @@ fn make(path: &Path, bytes: u64, stop: &AtomicBool) -> io::Result<File> {
     made
 }
 
-fn write_zeros(path: &Path, bytes: u64, stop: &AtomicBool) -> io::Result<File> {
+fn write_zeros(path: &Path, bytes: u64, demand: &Demand) -> io::Result<File> {
     let file = open(OpenOptions::new().read(true).write(true).create(true).truncate(true), path)?;
-    let zeros = vec![0; PIECE_BYTES];
+    let zeros = vec![0; PIECE_BYTES as usize];
     let mut offset = 0;
     while offset < bytes {
-        if stop.load(Relaxed) {
+        if demand.is_withdrawn.load(Relaxed) {
             return Err(io::Error::other("it is not needed any more"));
         }
-        let count = (bytes - offset).min(PIECE_BYTES as u64);
+        let count = (bytes - offset).min(PIECE_BYTES);
         file.write_all_at(&zeros[..usize::try_from(count).expect("at most a piece")], offset)?;
-        // Each piece is synced at once, so that a sync of the log never waits behind more than one.
-        file.sync_data()?;
         offset += count;
+        if demand.allows_a_sync(offset) {
+            file.sync_data()?;
+        }
     }
     file.sync_all()?;
     Ok(file)
@@ -171,7 +197,7 @@ fn write_zeros(path: &Path, bytes: u64, stop: &AtomicBool) -> io::Result<File> {
 mod tests {
     use super::*;
 
-    const BYTES: u64 = PIECE_BYTES as u64 + 512;
+    const BYTES: u64 = PIECE_BYTES + 512;
 
     fn prepared(next: &mut NextSegment) {
         while !next.prepare(BYTES).unwrap() {
@@ -195,6 +221,27 @@ mod tests {
         file.read_exact_at(&mut bytes[..4], 512).unwrap();
         assert_eq!(&bytes[..4], b"mark");
         assert!(!next.prepare(BYTES).unwrap(), "the next one is begun");
+    }
+
+    #[test]
+    fn a_segment_needs_fewer_syncs_than_the_log_takes_to_fill_one() {
+        const PIECES: u64 = 64;
+        let directory = tempfile::tempdir().unwrap();
+        for (block_bytes, expected) in [(4_096, PIECES), (512 * 1024, 17), (4 * 1024 * 1024, 3)] {
+            let mut next = NextSegment::new(directory.path().join("next.new"));
+            next.prepare(512).unwrap();
+            let State::Making { demand, .. } = &next.state else { panic!("{next:?}") };
+
+            // The log writes one block during each sync of the segment.
+            let mut syncs = 0;
+            for pieces in 1..=PIECES {
+                if demand.allows_a_sync(pieces * PIECE_BYTES) {
+                    syncs += 1;
+                    next.note_log_write(block_bytes);
+                }
+            }
+            assert_eq!(syncs, expected, "blocks of {block_bytes} B");
+        }
     }
 
     #[test]
