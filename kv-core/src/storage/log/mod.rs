@@ -43,7 +43,7 @@ mod table;
 use std::collections::VecDeque;
 
 use crate::{
-    model::level::Level,
+    model::{level::Level, types::META_SHARD},
     storage::disk::{LogDisk, SegmentNumber},
 };
 
@@ -65,8 +65,7 @@ pub struct LogSettings {
     /// that still need the oldest segment.
     pub log_bytes_max: u64,
     /// Most segments that are kept for later use. A checkpoint frees many at a time, and a new segment costs as much as
-    /// writing it once more. Any further recycled segment is removed, to free its space. The default is half of
-    /// `log_bytes_max`, which one idle shard can hold and then free at once.
+    /// writing it once more. Any further recycled segment is removed, to free its space.
     pub spares_max: usize,
     /// The newest level whose blocks are read. Only simulations of older builds set another than the default.
     pub level_max: Level,
@@ -77,16 +76,9 @@ impl Default for LogSettings {
         Self {
             segment_bytes: 16 * 1024 * 1024,
             log_bytes_max: 1024 * 1024 * 1024,
-            spares_max: 32,
+            spares_max: 8,
             level_max: Level::NEWEST,
         }
-    }
-}
-
-impl LogSettings {
-    /// The spares for which a nearly full disk keeps room: all that were chosen, or a quarter of the generous default.
-    fn usual_spares(&self) -> usize {
-        if self.spares_max == Self::default().spares_max { self.spares_max / 4 } else { self.spares_max }
     }
 }
 
@@ -96,6 +88,10 @@ const SEGMENT_SECTORS_MIN: usize = 4;
 const CLOSE_BYTES: usize = SECTOR_BYTES;
 /// Segments in use to which the log shrinks on a full disk. With one, each new segment would force checkpoints.
 const FULL_DISK_SEGMENTS: u64 = 2;
+
+/// The meta shard gives up the oldest segment once the log has more segments than this. That shard writes too little to
+/// reach its own limits, so it would keep the log at its largest, and then free more segments at once than can be reused.
+const META_SEGMENTS_MAX: u64 = 3;
 
 /// An append recycles segments of at most so many bytes, or one. Each takes a sync, for which all writes wait.
 const RECYCLED_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -387,8 +383,15 @@ impl<D: LogDisk> Log<D> {
             bytes > self.settings.log_bytes_max / 2 || (batch.is_disk_full && segments > FULL_DISK_SEGMENTS);
 
         // Checkpoints can't free the current segment, so no shard is asked for one if that is all there is.
-        let pinned = is_too_large && self.oldest < self.tail.segment;
-        let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
+        let pinned_by = if self.oldest == self.tail.segment {
+            Vec::new()
+        } else if is_too_large {
+            self.table.held_by(self.oldest).collect()
+        } else if segments > META_SEGMENTS_MAX && self.table.holds(META_SHARD, self.oldest) {
+            vec![META_SHARD]
+        } else {
+            Vec::new()
+        };
 
         // Shards that were told to let go will write a record when they have. Empty blocks until then would only use
         // up the last segment.
@@ -400,7 +403,7 @@ impl<D: LogDisk> Log<D> {
             block_bytes: self.block.block_bytes() as u64,
             bytes,
             spare_bytes: (self.spares.len() * self.settings.segment_bytes) as u64,
-            usual_bytes: ((1 + self.settings.usual_spares()) * self.settings.segment_bytes) as u64,
+            usual_bytes: ((1 + self.settings.spares_max) * self.settings.segment_bytes) as u64,
             can_shrink,
             pinned_by,
             sync_micros: 0,

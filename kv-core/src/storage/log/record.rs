@@ -44,6 +44,7 @@ pub struct LogReport {
     /// Whether a further batch would bring the log closer to its size on a full disk.
     pub can_shrink: bool,
     /// If the log is past half of its bound, or has to shrink for a full disk: the shards that still need the oldest segment.
+    /// The meta shard is named much sooner.
     pub pinned_by: Vec<ShardId>,
     /// The time that the write and the sync took. The log has no clock, so its thread fills this in.
     pub sync_micros: u64,

@@ -77,8 +77,12 @@ impl ShardTable {
 
     /// Shards with live entries in the segment, which must be the oldest.
     pub(crate) fn held_by(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
-        let holds = move |row: &Row| row.held.front().is_some_and(|(segment, _)| *segment <= oldest);
-        self.rows.iter().filter(move |(_, row)| holds(row)).map(|(shard, _)| *shard)
+        self.rows.iter().filter(move |(_, row)| row.holds(oldest)).map(|(shard, _)| *shard)
+    }
+
+    /// Whether a shard is among them.
+    pub(crate) fn holds(&self, shard: ShardId, oldest: SegmentNumber) -> bool {
+        self.rows.get(&shard).is_some_and(|row| row.holds(oldest))
     }
 
     /// The lowest segment that holds a live entry.
@@ -190,6 +194,10 @@ impl ShardTable {
 }
 
 impl Row {
+    fn holds(&self, oldest: SegmentNumber) -> bool {
+        self.held.front().is_some_and(|(segment, _)| *segment <= oldest)
+    }
+
     fn apply_entry(&mut self, index: LogIndex, segment: SegmentNumber) -> Result<(), &'static str> {
         if index <= self.boundary.index {
             return Err("an entry at or below the shard's boundary");

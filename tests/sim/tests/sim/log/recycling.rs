@@ -237,3 +237,17 @@ fn recycled_segments_are_used_again_and_none_is_made() {
     assert!(counters.bytes_written < 100 * 2_560 + 36 * 1_024, "no segment is zeroed: {counters:?}");
     assert!(most <= 4, "{most} files");
 }
+
+#[test]
+fn the_meta_shard_is_named_long_before_the_others() {
+    let mut world = World::with(LogSettings { log_bytes_max: 8 * SEGMENT_BYTES as u64, ..settings(SEGMENT_BYTES) });
+    world.append(vec![create(0), create(1), create(2)]);
+    world.append(vec![entry(0, 2, 1, 100), entry(2, 2, 1, 100)]);
+
+    let mut named = Vec::new();
+    for index in 2..60 {
+        named.push(world.append(vec![entry(1, index, 1, 1_000), boundary(1, index - 1, 1)]).pinned_by);
+    }
+    named.dedup();
+    assert_eq!(named, [vec![], vec![ShardId(0)], vec![ShardId(0), ShardId(2)]]);
+}
