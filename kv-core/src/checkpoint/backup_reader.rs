@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::Xxh3;
+use twox_hash::XxHash3_128;
 
 use super::{
     format::{HASH_BYTES, merged_reader::MergedReader},
@@ -190,7 +190,7 @@ impl BackupShard {
 
 /// Checks a file while it is copied, since it may have rotted on its node.
 pub struct FileCheck {
-    hasher: Xxh3,
+    hasher: XxHash3_128,
     /// Bytes that the hash covers and that are still to come.
     left: u64,
     end: Vec<u8>,
@@ -202,7 +202,7 @@ impl FileCheck {
     #[must_use]
     pub fn new(file: &FileDescription) -> Self {
         Self {
-            hasher: Xxh3::new(),
+            hasher: XxHash3_128::new(),
             left: file.bytes.saturating_sub(HASH_BYTES as u64),
             end: Vec::new(),
             hash: file.hash,
@@ -212,7 +212,7 @@ impl FileCheck {
     /// Takes the next piece.
     pub fn take(&mut self, piece: &[u8]) {
         let (covered, end) = piece.split_at(self.left.min(piece.len() as u64) as usize);
-        self.hasher.update(covered);
+        self.hasher.write(covered);
         self.left -= covered.len() as u64;
         self.end.extend_from_slice(end);
     }
@@ -220,6 +220,6 @@ impl FileCheck {
     /// Whether the pieces are the file.
     #[must_use]
     pub fn is_whole(&self) -> bool {
-        self.hasher.digest128() == self.hash && self.end == self.hash.to_le_bytes()
+        self.hasher.finish_128() == self.hash && self.end == self.hash.to_le_bytes()
     }
 }

@@ -4,7 +4,7 @@
 //! when the hash of the file and the count of records have been checked. No input makes this module panic.
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::Xxh3;
+use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
@@ -71,7 +71,7 @@ pub(crate) struct FileReader {
     end: FileEnd,
     /// The offset at which the next bytes are read.
     offset: u64,
-    hasher: Xxh3,
+    hasher: XxHash3_128,
     buffer: Bytes,
     block: Reader,
     head: Option<(Bytes, Option<Bytes>)>,
@@ -101,7 +101,7 @@ impl FileReader {
             saved_bytes_left: end.footer.saved_bytes,
             end,
             offset: 0,
-            hasher: Xxh3::new(),
+            hasher: XxHash3_128::new(),
             buffer: Bytes::new(),
             block: Reader::new(Bytes::new()),
             head: None,
@@ -199,7 +199,7 @@ impl FileReader {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
         let rest = usize::try_from(rest).map_err(|_| self.damaged(CodecError("a footer")))?;
         self.take(files, rest)?;
-        if self.hasher.digest128() != self.end.description.hash {
+        if self.hasher.finish_128() != self.end.description.hash {
             return Err(self.damaged(CodecError("the hash of the file")));
         }
         if self.records != self.end.footer.records {
@@ -220,7 +220,7 @@ impl FileReader {
     /// Takes the next bytes of the file, and adds them to the hash.
     fn take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, Damaged> {
         let taken = if self.buffer.len() < count { self.read_on(files, count)? } else { self.buffer.split_to(count) };
-        self.hasher.update(&taken);
+        self.hasher.write(&taken);
         Ok(taken)
     }
 

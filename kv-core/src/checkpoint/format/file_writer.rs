@@ -1,7 +1,7 @@
 //! Writes a checkpoint file under a temporary name. It gets its final name only when it is complete, synced and read
 //! back.
 
-use xxhash_rust::xxh3::Xxh3;
+use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
@@ -33,7 +33,7 @@ pub(crate) struct FileWriter {
     name: String,
     based_on: Option<(LogIndex, Digest)>,
     offset: u64,
-    hasher: Xxh3,
+    hasher: XxHash3_128,
     /// The bytes from `offset` on. Records go straight to their place here, so that a value is copied only once.
     buffer: Vec<u8>,
     /// The bytes of the buffer that can be written. The raw block that is being filled follows them.
@@ -62,7 +62,7 @@ impl FileWriter {
             name: file_name(kind, header.index),
             based_on,
             offset: 0,
-            hasher: Xxh3::new(),
+            hasher: XxHash3_128::new(),
             sealed: buffer.len(),
             buffer,
             undecided: 0,
@@ -176,7 +176,7 @@ impl FileWriter {
             files.sync(&path)?;
         }
 
-        self.hasher.update(sealed);
+        self.hasher.write(sealed);
         self.offset += sealed.len() as u64;
         self.buffer.drain(..self.sealed);
         self.sealed = 0;
@@ -197,7 +197,7 @@ impl FileWriter {
         self.flush(files)?;
 
         // The hash covers all bytes before it, including the rest of the tail, so it needs a write of its own.
-        let hash = self.hasher.digest128();
+        let hash = self.hasher.finish_128();
         files.write(&self.unfinished_path(), self.offset, &hash.to_le_bytes())?;
         self.offset += 16;
         Ok(FileDescription { name: self.name.clone(), bytes: self.offset, hash })

@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use xxhash_rust::xxh3::Xxh3;
+use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
@@ -51,7 +51,7 @@ pub(crate) struct Scrub {
 #[derive(Default)]
 struct Part {
     offset: u64,
-    hasher: Box<Xxh3>,
+    hasher: Box<XxHash3_128>,
     tail: Vec<u8>,
 }
 
@@ -124,14 +124,14 @@ impl Part {
         // The hash covers all bytes but the last ones, which store it. Those can rot too, so they are compared as well.
         let hashed = (file.bytes - HASH_BYTES as u64).saturating_sub(self.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(hashed).unwrap_or(bytes.len()));
-        self.hasher.update(hashed);
+        self.hasher.write(hashed);
         self.tail.extend_from_slice(tail);
         self.offset += bytes.len() as u64;
 
         // An empty read before the expected end means that the file was cut short.
         let is_over = self.offset >= file.bytes || bytes.is_empty();
         let is_whole =
-            self.offset == file.bytes && self.hasher.digest128() == file.hash && self.tail == file.hash.to_le_bytes();
+            self.offset == file.bytes && self.hasher.finish_128() == file.hash && self.tail == file.hash.to_le_bytes();
         if is_over && !is_whole {
             return Err(Damaged(format!("{path} has changed since it was written")));
         }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::Xxh3;
+use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
@@ -42,7 +42,7 @@ struct Offer {
 struct Reading {
     file: u32,
     offset: u64,
-    hasher: Box<Xxh3>,
+    hasher: Box<XxHash3_128>,
 }
 
 /// An offered file that has been damaged since it was loaded.
@@ -211,7 +211,7 @@ impl Offer {
         let Some(mut reading) = next else { return Some((bytes, None)) };
 
         let hashed = size.saturating_sub(HASH_BYTES).saturating_sub(offset).min(bytes.len() as u64);
-        reading.hasher.update(&bytes[..usize::try_from(hashed).map_or(0, |hashed| hashed)]);
+        reading.hasher.write(&bytes[..usize::try_from(hashed).map_or(0, |hashed| hashed)]);
         reading.offset += bytes.len() as u64;
         if reading.offset < size {
             self.reading = Some(reading);
@@ -220,7 +220,7 @@ impl Offer {
 
         // A file ends with the hash of all its other bytes.
         let stated = files.read(path, size.saturating_sub(HASH_BYTES), HASH_BYTES as usize).unwrap_or_default();
-        let is_whole = stated[..] == reading.hasher.digest128().to_le_bytes();
+        let is_whole = stated[..] == reading.hasher.finish_128().to_le_bytes();
         let damage = if is_whole { None } else { damage("was offered and is damaged") };
         Some((bytes, damage))
     }

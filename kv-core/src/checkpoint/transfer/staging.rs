@@ -20,7 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::Xxh3;
+use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
@@ -172,7 +172,7 @@ struct Copy {
     from: Option<String>,
     to: String,
     offset: u64,
-    hasher: Xxh3,
+    hasher: XxHash3_128,
     /// The hash at the end of the copied file. It can be damaged too.
     tail: Vec<u8>,
 }
@@ -237,7 +237,7 @@ impl StageTask {
         } else {
             // The replica's own file may have rotted, so it counts as received only once its hash is checked.
             let from = (!is_linked).then_some(from);
-            self.copy = Some(Copy { from, to, offset: 0, hasher: Xxh3::new(), tail: Vec::new() });
+            self.copy = Some(Copy { from, to, offset: 0, hasher: XxHash3_128::new(), tail: Vec::new() });
         }
         Ok(Progress::More)
     }
@@ -327,7 +327,7 @@ impl StageTask {
         let hashed = file.bytes - HASH_BYTES as u64;
         let before_hash = hashed.saturating_sub(copy.offset).min(bytes.len() as u64);
         let (hashed, tail) = bytes.split_at(usize::try_from(before_hash).unwrap_or(bytes.len()));
-        copy.hasher.update(hashed);
+        copy.hasher.write(hashed);
         copy.tail.extend_from_slice(tail);
 
         if copy.from.is_some() && !bytes.is_empty() {
@@ -337,7 +337,7 @@ impl StageTask {
         step.bytes += bytes.len();
 
         let is_whole =
-            copy.offset == file.bytes && copy.hasher.digest128() == file.hash && copy.tail == file.hash.to_le_bytes();
+            copy.offset == file.bytes && copy.hasher.finish_128() == file.hash && copy.tail == file.hash.to_le_bytes();
         point!(FileWasHere if is_whole);
         if is_whole {
             self.received[self.next] = file.bytes;

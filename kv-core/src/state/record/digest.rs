@@ -11,7 +11,8 @@
 //! Of the configurations in the header only the newest is included, because the start of the list depends on the start
 //! of a replica's own log.
 
-use xxhash_rust::xxh3::{Xxh3Default, xxh3_128, xxh3_128_with_seed};
+use twox_hash::XxHash3_128;
+use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use crate::{
     model::{
@@ -80,14 +81,14 @@ impl RecordSum {
         put_bytes(&mut self.buffer, key);
         if value.len() < LONG_VALUE_BYTES {
             put_bytes(&mut self.buffer, value);
-            return xxh3_128(&self.buffer);
+            return XxHash3_128::oneshot(&self.buffer);
         }
 
         put_varint(&mut self.buffer, value.len() as u64);
-        let mut hasher = Xxh3Default::new();
-        hasher.update(&self.buffer);
-        hasher.update(value);
-        hasher.digest128()
+        let mut hasher = XxHash3_128::new();
+        hasher.write(&self.buffer);
+        hasher.write(value);
+        hasher.finish_128()
     }
 }
 
@@ -97,6 +98,8 @@ fn header_hash(header: &StateHeader) -> u128 {
 
 #[cfg(test)]
 mod tests {
+    use xxhash_rust::xxh3::xxh3_128;
+
     use super::*;
     use crate::model::{configuration::Configuration, types::LogIndex};
 
