@@ -26,6 +26,10 @@ pub(crate) const UNFINISHED: &str = ".new";
 
 /// A long file is synced after every so many bytes. A sync of the log waits at the device behind that much.
 const UNSYNCED_BYTES_MAX: u64 = 1024 * 1024;
+/// Long records get more. The log takes so many of their bytes with each sync that checkpoints would fall behind it.
+const LONG_UNSYNCED_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// The records of a file are long if they have more bytes than this on average.
+const LONG_RECORD_BYTES: u64 = 4 * 1024;
 
 /// A file being written.
 pub(crate) struct FileWriter {
@@ -172,12 +176,16 @@ impl FileWriter {
 
         let sealed = &self.buffer[..self.sealed];
         files.write(&path, self.offset, sealed)?;
-        if self.offset % UNSYNCED_BYTES_MAX + sealed.len() as u64 >= UNSYNCED_BYTES_MAX {
+
+        let end = self.offset + sealed.len() as u64;
+        let has_long_records = end > self.records * LONG_RECORD_BYTES;
+        let sync_bytes = if has_long_records { LONG_UNSYNCED_BYTES_MAX } else { UNSYNCED_BYTES_MAX };
+        if end / sync_bytes > self.offset / sync_bytes {
             files.sync(&path)?;
         }
 
         self.hasher.write(sealed);
-        self.offset += sealed.len() as u64;
+        self.offset = end;
         self.buffer.drain(..self.sealed);
         self.sealed = 0;
         Ok(())
