@@ -66,3 +66,18 @@ fn a_base_merge_that_sustained_writes_have_put_off_follows_at_rest() {
     bench.scrub(1);
     assert_eq!(bench.checkpoint_files().len(), 1);
 }
+
+#[test]
+fn a_file_of_long_records_takes_fewer_syncs_than_one_of_short_records() {
+    let [short, long] = [puts(3_200, 3_250), puts(160, 65_000)].map(|delta| {
+        let history = History::of(&[puts(170, 65_001), delta]);
+        let mut bench = start(&history, u64::MAX);
+        bench.write(&history, [1]);
+        bench.scrub(1);
+
+        bench.disk.take_counters();
+        bench.write(&history, [2]);
+        bench.disk.take_counters().syncs
+    });
+    assert!(long + 4 < short, "{long} and {short} syncs");
+}
