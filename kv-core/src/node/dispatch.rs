@@ -398,6 +398,9 @@ impl Node {
         for shard in &report.pinned_by {
             self.replicas.work_on(*shard, cx, |replica, cx| replica.relieve_log(cx));
         }
+        if report.wants_meta_checkpoint {
+            self.replicas.work_on(META_SHARD, cx, |replica, cx| replica.unpin_log(cx));
+        }
     }
 
     fn fetched(&mut self, fetch: &Fetch, outputs: &mut Vec<Output>) {

@@ -210,7 +210,8 @@ impl<D: LogDisk> Log<D> {
         self.encode(batch)?;
 
         // A block never spans two segments, and each segment keeps room for the block that closes it.
-        if self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes {
+        let begins_segment = self.tail.offset + self.block.block_bytes() + CLOSE_BYTES > self.settings.segment_bytes;
+        if begins_segment {
             self.rotate()?;
         }
 
@@ -242,7 +243,7 @@ impl<D: LogDisk> Log<D> {
             "a segment keeps room for the block that closes it"
         );
         self.failed = false;
-        Ok(self.report(batch))
+        Ok(self.report(batch, begins_segment))
     }
 
     /// Prepares the next segment if none is ready, so that no append has to do it. To be called in idle moments.
@@ -376,22 +377,18 @@ impl<D: LogDisk> Log<D> {
         Ok(())
     }
 
-    fn report(&self, batch: &LogBatch) -> LogReport {
+    fn report(&self, batch: &LogBatch, begins_segment: bool) -> LogReport {
         let segments = self.tail.segment.0 - self.oldest.0 + 1;
         let bytes = segments * self.settings.segment_bytes as u64;
         let is_too_large =
             bytes > self.settings.log_bytes_max / 2 || (batch.is_disk_full && segments > FULL_DISK_SEGMENTS);
 
         // Checkpoints can't free the current segment, so no shard is asked for one if that is all there is.
-        let pinned_by = if self.oldest == self.tail.segment {
-            Vec::new()
-        } else if is_too_large {
-            self.table.held_by(self.oldest).collect()
-        } else if segments > META_SEGMENTS_MAX && self.table.holds(META_SHARD, self.oldest) {
-            vec![META_SHARD]
-        } else {
-            Vec::new()
-        };
+        let pinned = is_too_large && self.oldest < self.tail.segment;
+        let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
+        let wants_meta_checkpoint = begins_segment
+            && segments > META_SEGMENTS_MAX
+            && self.table.held_by(self.oldest).any(|shard| shard == META_SHARD);
 
         // Shards that were told to let go will write a record when they have. Empty blocks until then would only use
         // up the last segment.
@@ -406,6 +403,7 @@ impl<D: LogDisk> Log<D> {
             usual_bytes: ((1 + self.settings.spares_max) * self.settings.segment_bytes) as u64,
             can_shrink,
             pinned_by,
+            wants_meta_checkpoint,
             sync_micros: 0,
         }
     }

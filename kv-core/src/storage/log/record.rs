@@ -44,8 +44,9 @@ pub struct LogReport {
     /// Whether a further batch would bring the log closer to its size on a full disk.
     pub can_shrink: bool,
     /// If the log is past half of its bound, or has to shrink for a full disk: the shards that still need the oldest segment.
-    /// The meta shard is named much sooner.
     pub pinned_by: Vec<ShardId>,
+    /// Whether the meta shard should give up the oldest segment. That is not urgent, so the log asks once per new segment.
+    pub wants_meta_checkpoint: bool,
     /// The time that the write and the sync took. The log has no clock, so its thread fills this in.
     pub sync_micros: u64,
 }

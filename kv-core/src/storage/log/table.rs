@@ -77,12 +77,8 @@ impl ShardTable {
 
     /// Shards with live entries in the segment, which must be the oldest.
     pub(crate) fn held_by(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
-        self.rows.iter().filter(move |(_, row)| row.holds(oldest)).map(|(shard, _)| *shard)
-    }
-
-    /// Whether a shard is among them.
-    pub(crate) fn holds(&self, shard: ShardId, oldest: SegmentNumber) -> bool {
-        self.rows.get(&shard).is_some_and(|row| row.holds(oldest))
+        let holds = move |row: &Row| row.held.front().is_some_and(|(segment, _)| *segment <= oldest);
+        self.rows.iter().filter(move |(_, row)| holds(row)).map(|(shard, _)| *shard)
     }
 
     /// The lowest segment that holds a live entry.
@@ -194,10 +190,6 @@ impl ShardTable {
 }
 
 impl Row {
-    fn holds(&self, oldest: SegmentNumber) -> bool {
-        self.held.front().is_some_and(|(segment, _)| *segment <= oldest)
-    }
-
     fn apply_entry(&mut self, index: LogIndex, segment: SegmentNumber) -> Result<(), &'static str> {
         if index <= self.boundary.index {
             return Err("an entry at or below the shard's boundary");

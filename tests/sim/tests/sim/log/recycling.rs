@@ -239,15 +239,18 @@ fn recycled_segments_are_used_again_and_none_is_made() {
 }
 
 #[test]
-fn the_meta_shard_is_named_long_before_the_others() {
-    let mut world = World::with(LogSettings { log_bytes_max: 8 * SEGMENT_BYTES as u64, ..settings(SEGMENT_BYTES) });
-    world.append(vec![create(0), create(1), create(2)]);
-    world.append(vec![entry(0, 2, 1, 100), entry(2, 2, 1, 100)]);
+fn the_meta_shard_is_asked_for_a_checkpoint_once_per_segment_from_the_fourth_on() {
+    for (idle_shard, expected) in [(0, vec![4, 5]), (2, vec![])] {
+        let mut world = World::new();
+        world.append(vec![create(0), create(1), create(2)]);
+        world.append(vec![entry(idle_shard, 2, 1, 100)]);
 
-    let mut named = Vec::new();
-    for index in 2..60 {
-        named.push(world.append(vec![entry(1, index, 1, 1_000), boundary(1, index - 1, 1)]).pinned_by);
+        let asked_at: Vec<_> = (2..)
+            .map(|index| world.append(vec![entry(1, index, 1, 1_000), boundary(1, index - 1, 1)]))
+            .map(|report| (report.bytes / SEGMENT_BYTES as u64, report.wants_meta_checkpoint))
+            .take_while(|(segments, _)| *segments <= 5)
+            .filter_map(|(segments, is_asked)| is_asked.then_some(segments))
+            .collect();
+        assert_eq!(asked_at, expected);
     }
-    named.dedup();
-    assert_eq!(named, [vec![], vec![ShardId(0)], vec![ShardId(0), ShardId(2)]]);
 }
