@@ -70,7 +70,7 @@ fn a_base_merge_that_sustained_writes_have_put_off_follows_at_rest() {
 #[test]
 fn a_file_of_long_records_takes_fewer_syncs_than_one_of_short_records() {
     let [short, long] = [puts(3_200, 3_250), puts(160, 65_000)].map(|delta| {
-        let history = History::of(&[puts(170, 65_001), delta]);
+        let history = History::of(&[puts(1, 10), delta]);
         let mut bench = start(&history, u64::MAX);
         bench.write(&history, [1]);
         bench.scrub(1);
