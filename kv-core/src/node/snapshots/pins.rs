@@ -124,7 +124,12 @@ impl Pins {
         shards: Vec<ShardId>,
         scope: &mut Scope<'_>,
     ) {
-        let Some(cut) = self.cuts.get_mut(&name) else { return scope.report(name, CutStep::Lost(self.loss_of(name))) };
+        let Some(cut) = self.cuts.get_mut(&name) else {
+            // A node whose pins are not needed forgets the cut. A duplicate of this step must not end the snapshot.
+            let answer = if shards.is_empty() { CutStep::Settled } else { CutStep::Lost(self.loss_of(name)) };
+            return scope.report(name, answer);
+        };
+
         let shards = BTreeSet::from_iter(shards);
         let (needed, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
             std::mem::take(&mut cut.shards).into_iter().partition(|(_, pinned)| shards.contains(&pinned.shard));
