@@ -5,10 +5,11 @@ use std::{
     fs::File,
     io::BufReader,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use kv_client::{
     Client,
     load::{self, Keys, Kv, Pace, Plan},
@@ -63,6 +64,8 @@ pub(crate) struct Honest {
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers {
     seen: Mutex<Seen>,
+    /// The first read that missed the newcomer's own write. It fails the run, also outside a window or without times.
+    wrong_read: OnceLock<String>,
 }
 
 /// The results of newcomers in a period.
@@ -85,20 +88,24 @@ impl Newcomers {
     /// A newcomer connects, writes, reads its write, and leaves. It knows only the attacked node.
     async fn come(self: Arc<Self>, address: String, number: u64) {
         let began = Instant::now();
-        let key = format!("newcomer/{}", number % 100);
+        let key = format!("newcomer/{number}");
         let value = format!("{number}");
         let served = async {
             let client = Client::builder().endpoints([address]).deadline(DEADLINE).connect().await?;
             client.put(&key, value.clone()).await?;
             client.get(&key).await
         };
-        let served: kv_client::Result<_> = served.await;
-        let mut seen = self.lock();
-        match served {
-            // Keys repeat after a hundred newcomers. So another value can only come from one that took 25 s.
-            Ok(Some(entry)) if entry.value == value => seen.took.push(began.elapsed()),
-            Ok(other) => seen.failed.push(format!("it read {other:?} where it had written {value}")),
-            Err(error) => seen.failed.push(error.to_string()),
+        let read = served.await.map(|entry| entry.map(|entry| entry.value));
+        self.record(&value, read, began.elapsed());
+    }
+
+    fn record(&self, written: &str, read: kv_client::Result<Option<Bytes>>, took: Duration) {
+        match read {
+            Ok(Some(value)) if value == written => self.lock().took.push(took),
+            Ok(other) => {
+                self.wrong_read.get_or_init(|| format!("a newcomer wrote {written}, and then read {other:?}"));
+            }
+            Err(error) => self.lock().failed.push(error.to_string()),
         }
     }
 }
@@ -170,7 +177,7 @@ impl Honest {
         self.load.stop().await;
         self.judged.stop().await?;
         let (keys, unread) = self.judged.final_reads(self.client.clone()).await;
-        let mut broken = Vec::new();
+        let mut broken = Vec::from_iter(self.newcomers.wrong_read.get().cloned());
         if !unread.is_empty() {
             broken.push(format!("{} of {keys} keys could not be read in the end", unread.len()));
         }
@@ -203,4 +210,22 @@ fn failures(run: &Run) -> BTreeMap<String, u64> {
         }
     }
     failures
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newcomers_wrong_read_outlasts_its_window() {
+        for wrong in [None, Some(Bytes::from("6"))] {
+            let newcomers = Newcomers::default();
+            newcomers.record("7", Ok(Some("7".into())), DEADLINE);
+            assert_eq!(newcomers.wrong_read.get(), None);
+
+            newcomers.record("7", Ok(wrong), DEADLINE);
+            assert_eq!(newcomers.take().took.len(), 1);
+            assert!(newcomers.wrong_read.get().is_some());
+        }
+    }
 }
