@@ -18,7 +18,8 @@
 //! - the attacked node's memory grows by no more than a bound, and it closes the attackers' files afterwards;
 //! - there is no election, and no process has ended.
 //!
-//! With `--no-times` the p99, elections and failed newcomers are reported, and not judged.
+//! With `--no-times` the p99, elections and failed newcomers are reported, and not judged. One newcomer must still be
+//! served while the attack lasts.
 //!
 //! A line of JSON for each kind goes to a file: see [`report::Line`].
 //!

@@ -31,6 +31,10 @@ const BEGIN_WAIT: Duration = Duration::from_secs(20);
 /// Time between the beginning of an attack and the first measurement. The kernel makes thousands of connections at
 /// first, which is not part of the test.
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
+/// With `--no-times`, an attack goes on for up to this time until a newcomer is served. A newcomer queues behind the
+/// attackers' first calls, which can take a slow build longer than a window. A much longer wait would prove nothing,
+/// because the server closes silent connections after 15 s.
+const NEWCOMER_WAIT: Duration = Duration::from_secs(10);
 /// Maximum time until an attack's connections are closed. The server pings silent ones every 10 s, and waits 5 s for
 /// the answer.
 const BACK_WAIT: Duration = Duration::from_secs(30);
@@ -96,6 +100,7 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
     let mut attacked = Sum::default();
     let mut tally = Tally::default();
     let mut attacker_cpu = Duration::ZERO;
+    let mut attacked_time = Duration::ZERO;
     let mut back_secs = 0.0_f64;
     let mut broken = Vec::new();
     for _ in 0..options.rounds {
@@ -106,11 +111,20 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
         let mut attackers = Attackers::start(kind, &target.to_string(), options)?;
         peak.during(node, attackers.begun()).await??;
         peak.during(node, sleep(SETTLE_PAUSE)).await?;
-        let cpu = peak.look(node)?.cpu;
         let own = attackers.cpu()?;
-        let (window, newcomers) = peak.during(node, honest.window(length)).await?;
-        attacked.add(window, newcomers, peak.look(node)?.cpu.saturating_sub(cpu));
+        let began = Instant::now();
+        loop {
+            let cpu = peak.look(node)?.cpu;
+            let (window, newcomers) = peak.during(node, honest.window(length)).await?;
+            let awaits_newcomer = options.no_times && newcomers.took.is_empty();
+            attacked.add(window, newcomers, peak.look(node)?.cpu.saturating_sub(cpu));
+            if !awaits_newcomer || began.elapsed() >= NEWCOMER_WAIT {
+                break;
+            }
+        }
+        attacked_time += began.elapsed();
         attacker_cpu += attackers.cpu()?.saturating_sub(own);
+
         let one = attackers.end().await?;
         tally.opened += one.opened;
         tally.refused += one.refused;
@@ -129,6 +143,7 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
             broken.push(ended);
         }
     }
+
     let most = peak.most();
     let mut line = Line {
         kind: kind.name(),
@@ -146,7 +161,7 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
         files_after: usage::usage(node)?.files,
         files_back_secs: back_secs,
         elections: terms(&status().await?).saturating_sub(terms_before),
-        attacker_cores: attacker_cpu.as_secs_f64() / (length.as_secs_f64() * f64::from(options.rounds)),
+        attacker_cores: attacker_cpu.as_secs_f64() / attacked_time.as_secs_f64(),
         attackers: tally,
         broken,
     };
