@@ -9,9 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use kv_client::{
-    Client,
+    Bytes, Client,
     load::{self, Keys, Kv, Pace, Plan},
 };
 use kv_judge::{

@@ -19,7 +19,7 @@
 //! - there is no election, and no process has ended.
 //!
 //! With `--no-times` the p99, elections and failed newcomers are reported, and not judged. One newcomer must still be
-//! served while the attack lasts.
+//! served while the attack lasts, in at least one round.
 //!
 //! A line of JSON for each kind goes to a file: see [`report::Line`].
 //!

@@ -30,7 +30,8 @@ pub(crate) struct Options {
     /// Operations a second that the measuring honest client offers: half puts, half gets.
     #[arg(long, default_value_t = 300)]
     pub(crate) rate: u32,
-    /// Do not judge times, or failures that may be due to lateness. For machines that do other work too.
+    /// Do not judge the p99, elections or late newcomers. For slow or busy machines. An attack then gets further
+    /// windows, for up to 10 s, until one newcomer is served.
     #[arg(long)]
     pub(crate) no_times: bool,
     /// The kv-server to attack. By default cargo builds it; if this program was not started by cargo, it takes the one

@@ -29,7 +29,7 @@ pub(crate) struct Line {
     pub(crate) version: &'static str,
     /// The seed of all choices.
     pub(crate) seed: u64,
-    /// The number of windows of each sort, and seconds of each.
+    /// The number of rounds, and the seconds of a window.
     pub(crate) rounds: u32,
     pub(crate) secs: u64,
     /// Offered operations a second.

@@ -113,12 +113,15 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
         peak.during(node, sleep(SETTLE_PAUSE)).await?;
         let own = attackers.cpu()?;
         let began = Instant::now();
+        let mut next_length = length;
         loop {
             let cpu = peak.look(node)?.cpu;
-            let (window, newcomers) = peak.during(node, honest.window(length)).await?;
+            let (window, newcomers) = peak.during(node, honest.window(next_length)).await?;
             let awaits_newcomer = options.no_times && newcomers.took.is_empty();
             attacked.add(window, newcomers, peak.look(node)?.cpu.saturating_sub(cpu));
-            if !awaits_newcomer || began.elapsed() >= NEWCOMER_WAIT {
+
+            next_length = length.min(NEWCOMER_WAIT.saturating_sub(began.elapsed()));
+            if !awaits_newcomer || next_length.is_zero() {
                 break;
             }
         }
