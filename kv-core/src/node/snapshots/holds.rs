@@ -57,6 +57,11 @@ impl Holds {
 
     /// Tells the coordinator which leaders can take part.
     pub(super) fn ready(&self, cut: CutName, purpose: &CutPurpose, pins: &mut Pins, scope: &mut Scope<'_>) {
+        // A duplicate would make room a second time, at the cost of another snapshot.
+        if self.last == Some(cut) || pins.has(cut) {
+            return;
+        }
+
         let leaders: Vec<_> = scope.replicas.iter().filter_map(|own| own.ready_for_cut(purpose.backup())).collect();
         let shards: Vec<_> = leaders.iter().map(|leader| leader.shard).collect();
         if let CutPurpose::Snapshots(users) = purpose

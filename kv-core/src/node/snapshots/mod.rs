@@ -173,7 +173,7 @@ impl Snapshots {
             }
 
             CutStep::Kept => tables.confirm(cut, from, scope.time()),
-            CutStep::Lost(loss) if tables.has(cut) => tables.lose(cut, loss, scope),
+            CutStep::Lost(loss) if tables.depends_on(cut, from) => tables.lose(cut, loss, scope),
             answer => cuts.answered(cut, from, answer, tables, scope),
         }
     }

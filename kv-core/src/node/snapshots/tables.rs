@@ -67,8 +67,9 @@ impl Tables {
         self.cuts.values().flat_map(|cut| cut.snapshots.values()).map(|snapshot| snapshot.user)
     }
 
-    pub(super) fn has(&self, cut: CutName) -> bool {
-        self.cuts.contains_key(&cut)
+    /// Whether an open cut has pins at this node.
+    pub(super) fn depends_on(&self, cut: CutName, node: NodeId) -> bool {
+        self.cuts.get(&cut).is_some_and(|cut| cut.confirmed.contains_key(&node))
     }
 
     pub(super) fn renew(&mut self, id: SnapshotId, now: Time) -> SnapshotAnswer {

@@ -8,7 +8,10 @@ use crate::{
         snapshot::{Loss, SnapshotAnswer, SnapshotTable},
     },
     storage::disk::Replaced,
-    turn::{io::SnapshotRequest, message::CutStep},
+    turn::{
+        io::SnapshotRequest,
+        message::{CutMessage, CutPurpose, CutStep},
+    },
 };
 
 const ADA: UserId = UserId(1);
@@ -54,7 +57,11 @@ impl Scene {
     }
 
     fn open(&mut self, user: UserId) -> Result<SnapshotTable, Error> {
-        let answer = self.call(self.coordinator, SnapshotRequest::Open(KeyRange::default(), user))?;
+        self.open_range(KeyRange::default(), user)
+    }
+
+    fn open_range(&mut self, range: KeyRange, user: UserId) -> Result<SnapshotTable, Error> {
+        let answer = self.call(self.coordinator, SnapshotRequest::Open(range, user))?;
         let SnapshotAnswer::Table(table) = snapshot_answer(answer) else { panic!("a cut gives a table") };
         Ok(table)
     }
@@ -65,6 +72,13 @@ impl Scene {
         self.cluster.delay(move |_, message| matches!(message, PeerMessage::Cut(cut) if is_release(&cut.step)));
         let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::default(), ADA)));
         self.cluster.ask(self.coordinator, META_SHARD, open);
+        self.cluster.settle();
+    }
+
+    /// Delivers a step of a snapshot's cut, as if the network had delayed or duplicated it.
+    fn deliver(&mut self, table: &SnapshotTable, from: NodeId, to: NodeId, step: CutStep) {
+        let message = PeerMessage::Cut(Box::new(CutMessage { from, to, cut: table.id.cut, step }));
+        self.cluster.give(to, Input::Peer { from, message });
         self.cluster.settle();
     }
 
@@ -143,6 +157,31 @@ fn at_the_limit_the_user_with_the_most_snapshots_loses_its_newest() {
     scene.open(BOB).unwrap();
     assert_eq!(scene.renew(&tables[63]), Some(Loss::Fairness));
     assert_eq!(scene.renew(&tables[62]), None);
+}
+
+#[test]
+fn a_duplicate_of_ready_ends_no_other_snapshot() {
+    let mut scene = Scene::new();
+    let tables: Vec<_> = (0..63).map(|_| scene.open(ADA).unwrap()).collect();
+    let last = scene.open(BOB).unwrap();
+    scene.cluster.run_ticks(TICKS_IN_A_SECOND);
+
+    scene.deliver(&last, scene.coordinator, scene.leader, CutStep::Ready(CutPurpose::Snapshots(vec![BOB])));
+    assert_eq!(scene.renew(&tables[62]), None);
+}
+
+#[test]
+fn only_a_node_with_a_part_of_a_snapshot_can_lose_it() {
+    let mut scene = Scene::new();
+    let table = scene.open_range(KeyRange::key(&key(&scene.name)), ADA).unwrap();
+    let bystander = (1..=3).map(NodeId).find(|node| ![scene.coordinator, scene.leader].contains(node)).unwrap();
+
+    scene.deliver(&table, scene.coordinator, bystander, CutStep::Settle { committed: vec![], shards: vec![] });
+    scene.deliver(&table, bystander, scene.coordinator, CutStep::Lost(Loss::Memory));
+    assert_eq!(scene.renew(&table), None);
+
+    scene.deliver(&table, scene.leader, scene.coordinator, CutStep::Lost(Loss::Memory));
+    assert_eq!(scene.renew(&table), Some(Loss::Memory));
 }
 
 #[test]
