@@ -1,8 +1,8 @@
 //! A restore or an import writes a topic, and a blob, whole or not at all.
 
-use std::{fs, io::Write};
+use std::{collections::BTreeSet, fs, io::Write};
 
-use kv_core::level::Level;
+use kv_core::{level::Level, ring};
 use kv_server::testing::TestCluster;
 
 use super::{Cluster, files, flip_a_bit, until};
@@ -40,6 +40,12 @@ impl Cluster {
 
         fs::write(self.path("upload"), content).unwrap();
         self.ok(&format!("blob put films/{name} {}", self.path("upload")));
+    }
+
+    fn has_blobs_in_several_shards(&self) -> bool {
+        let third_of_ring = |key: &str| ring::position(key.as_bytes()).0 / (u64::MAX / 3);
+        let thirds: BTreeSet<_> = self.ok("scan blobs/ --keys-only").lines().map(third_of_ring).collect();
+        thirds.len() > 1
     }
 
     /// The first byte of a blob, if it is there. It must be whole.
@@ -177,7 +183,8 @@ fn keys_of_an_application_below_the_same_prefixes_are_ordinary() {
 
 #[test]
 fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
-    let cluster = with_all_kinds();
+    // Pieces have random keys. If one shard had the whole blob, no key would be left by which the restore could name it.
+    let cluster = (0..20).map(|_| with_all_kinds()).find(Cluster::has_blobs_in_several_shards).unwrap();
     let new = Cluster::start();
     let url = cluster.path("store");
     cluster.fill(100, 10);
