@@ -19,7 +19,7 @@ use kv_core::{
     io::{Answer, Operation},
     level::Level,
     refusal::Refusal,
-    topic::{KeyKind, Name, Partition, Publication, Slot, TopicAction, TopicResult},
+    topic::{KeyKind, Name, Partition, Publication, Slot, TopicAction, TopicResult, WAIT_MILLIS_MAX},
     types::{Key, META_SHARD, Ttl},
     watch,
 };
@@ -245,7 +245,7 @@ impl World {
         }
         self.data.topics.is_draining = true;
         self.wake_topic_users();
-        self.wait_for(self.now + self.plan.quiet_micros_max, DELIVERED, |world| {
+        self.wait_for(self.now + self.plan.quiet_micros_max + self.refused_wait_micros(), DELIVERED, |world| {
             world.data.topics.users.iter().find_map(|user| match user.role {
                 Role::Publisher | Role::Ended if !user.rests => Some(format!("{user:?} has not ended")),
                 _ => Some(format!(
@@ -255,6 +255,21 @@ impl World {
             })
         });
         self.data.topics.is_draining = false;
+    }
+
+    /// The time that a drain may lose if a shard has no room for the waits of all readers.
+    ///
+    /// A refused consumer claims only after the deadline of its wait. In an ordered group it then gets a single message.
+    fn refused_wait_micros(&self) -> u64 {
+        let users = &self.data.topics.users;
+        let readers = users.iter().filter(|user| matches!(user.role, Role::Consumer { .. } | Role::Subscriber { .. }));
+        if readers.count() <= self.plan.settings.waiting_requests_max {
+            return 0;
+        }
+
+        let ordered = users.iter().filter(|user| matches!(user.style, Style::Ordered));
+        let messages = ordered.filter_map(|user| Some(self.data.topic_judge.ledger(&user.partition)?.next())).max();
+        messages.unwrap_or(0) * (1_000 * WAIT_MILLIS_MAX + self.plan.workload.deadline_micros)
     }
 }
 
