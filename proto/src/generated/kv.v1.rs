@@ -1142,7 +1142,7 @@ pub struct ProcessUsage {
     /// Microseconds of CPU time, in user mode and in the kernel.
     #[prost(uint64, tag = "3")]
     pub cpu_micros: u64,
-    /// Voluntary context switches of the threads that still run.
+    /// Voluntary context switches of all its threads.
     #[prost(uint64, tag = "4")]
     pub voluntary_switches: u64,
     /// Resident memory in bytes, now.

@@ -88,7 +88,7 @@ pub struct ProcessUsage {
     pub started: u64,
     /// CPU time, in user mode and in the kernel.
     pub cpu: Duration,
-    /// Voluntary context switches of the threads that still run.
+    /// Voluntary context switches of all its threads.
     pub voluntary_switches: u64,
     /// Resident memory in bytes, now.
     pub resident_bytes: u64,

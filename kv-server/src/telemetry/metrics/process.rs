@@ -22,18 +22,18 @@ impl Process {
             let help = "When the process started, in seconds since 1970.";
             registry.gauge("process_start_time_seconds", help).set(seconds);
         }
-        Self(process_usage::of_this_process().map(|_| Known {
-            cpu_seconds: registry.counter_of_parts(
-                "process_cpu_seconds_total",
-                "CPU time of the process, in user code and in the kernel.",
-            ),
-            resident_bytes: registry.gauge("process_resident_memory_bytes", "Memory that the process holds."),
-            voluntary_switches: registry.counter(
-                "process_voluntary_context_switches_total",
-                "Voluntary context switches of the threads that are running.",
-            ),
-            open_files: registry.gauge("process_open_fds", "Files and connections that the process has open."),
-            files_max: registry.gauge("process_max_fds", "Files and connections that the process may have open."),
+        Self(process_usage::of_this_process().map(|_| {
+            Known {
+                cpu_seconds: registry.counter_of_parts(
+                    "process_cpu_seconds_total",
+                    "CPU time of the process, in user code and in the kernel.",
+                ),
+                resident_bytes: registry.gauge("process_resident_memory_bytes", "Memory that the process holds."),
+                voluntary_switches: registry
+                    .counter("process_voluntary_context_switches_total", "Voluntary context switches of all threads."),
+                open_files: registry.gauge("process_open_fds", "Files and connections that the process has open."),
+                files_max: registry.gauge("process_max_fds", "Files and connections that the process may have open."),
+            }
         }))
     }
 

@@ -1,7 +1,6 @@
 //! Resource usage of this process as the system reports it, for metrics and for status responses.
 //!
-//! Linux only. *Not included*: context switches of threads that have ended (in a running node only short-lived ones do,
-//! such as `log-next`), and usage of each node where several share a process. Written bytes are missing because Linux
+//! Linux only. *Not included*: usage of each node where several share a process. Written bytes are missing because Linux
 //! counts whole folios of the page cache for every small write (measured: 550 KiB for a block of 6 KiB); the node
 //! counts those of its log itself.
 
@@ -55,17 +54,17 @@ pub(crate) fn started_unix_seconds() -> Option<f64> {
 
 #[cfg(target_os = "linux")]
 fn read() -> procfs::ProcResult<ProcessUsage> {
-    let process = procfs::process::Process::myself()?;
-    let stat = process.stat()?;
+    use nix::sys::resource::{UsageWho, getrusage};
+
+    let stat = procfs::process::Process::myself()?.stat()?;
     let cpu = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     let cpu_micros =
         u64::try_from(cpu.tv_sec).unwrap_or(0) * 1_000_000 + u64::try_from(cpu.tv_nsec).unwrap_or(0) / 1_000;
-    let mut voluntary_switches = 0;
-    for thread in process.tasks()? {
-        // Threads that end in the meantime are not counted.
-        let status = thread.and_then(|thread| thread.status());
-        voluntary_switches += status.ok().and_then(|status| status.voluntary_ctxt_switches).unwrap_or(0);
-    }
+
+    // `/proc` has the switches only in a file for each thread, and a program that embeds a node may have thousands.
+    let usage = getrusage(UsageWho::RUSAGE_SELF).map_err(std::io::Error::from)?;
+    let voluntary_switches = u64::try_from(usage.voluntary_context_switches()).unwrap_or(0);
+
     Ok(ProcessUsage {
         process: u64::try_from(stat.pid).unwrap_or(0),
         started: stat.starttime,
@@ -92,5 +91,21 @@ mod tests {
         }
         assert!(after.cpu_micros > before.cpu_micros);
         assert_eq!((after.process, after.started), (before.process, before.started));
+    }
+
+    /// The metric is a counter, so it must not fall when a thread ends.
+    #[test]
+    fn the_switches_of_a_thread_still_count_after_its_end() {
+        let switches = || of_this_process().expect("Linux tells").voluntary_switches;
+        let sleeper = std::thread::spawn(move || {
+            for _ in 0..1_000 {
+                std::thread::sleep(std::time::Duration::from_micros(1));
+            }
+            switches()
+        });
+
+        let before_its_end = sleeper.join().expect("it only sleeps");
+        assert!(before_its_end > 0);
+        assert!(switches() >= before_its_end);
     }
 }

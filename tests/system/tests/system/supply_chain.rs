@@ -211,6 +211,17 @@ fn the_server_compiles_nothing_of_the_command_line_or_of_backups() {
 }
 
 #[test]
+fn an_application_that_embeds_a_node_compiles_nothing_of_the_program() {
+    let program = compiled(&["-p", "kv-server", "-e", "normal"]);
+    let embedded = compiled(&["-p", "kv-server", "-e", "normal", "--no-default-features"]);
+    for name in ["mimalloc", "rustyline", "clap_mangen", "clap_complete", "indicatif", "toml", "tracing-subscriber"] {
+        let is_named = |package: &String| package.starts_with(&format!("{name} v"));
+        assert!(program.iter().any(is_named), "the program lacks {name}");
+        assert!(!embedded.iter().any(is_named), "an application compiles {name}");
+    }
+}
+
+#[test]
 fn the_simulator_builds_without_a_runtime_or_grpc() {
     let output = cargo().args(["tree", "--locked", "--offline", "-p", "kv-sim", "--prefix", "none"]).output();
     let tree = String::from_utf8(output.expect("cargo runs").stdout).expect("cargo speaks UTF-8");
