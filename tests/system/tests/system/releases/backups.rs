@@ -5,18 +5,22 @@ use std::{fs, path::Path};
 use futures_util::TryStreamExt;
 use kv_client::{
     Client, Keys,
-    backup::{Backup, Store, StoreOptions, Verified},
+    backup::{Backup, Retention, Store, StoreOptions, Verified},
 };
 use kv_server::testing::TestCluster;
 
 use super::{
     data::{WAIT, check, unpack, until_newest_level},
+    pages::{check_pages_and_skip, check_stored_pages},
+    tickets::check_tickets,
     timers::{Origin, check_stored_keys, check_timers},
     topics_and_blobs::{check_blob, check_queue},
 };
 
-/// The keys of an archive that belong to no topic: 81 plain ones, and those of the blobs.
+/// The keys that every archive has outside its topics: 81 plain ones, and those of the blobs.
 const OTHER_KEYS: usize = 81 + 6;
+/// The tickets that were not revoked, in the archives from 0.1.4 on.
+const TICKETS: usize = 2;
 
 /// The store of an archive, with its plain and its encrypted backup.
 async fn open(folder: &Path) -> (Store, [Backup; 2]) {
@@ -29,6 +33,11 @@ async fn open(folder: &Path) -> (Store, [Backup; 2]) {
     (store, backups.try_into().unwrap())
 }
 
+async fn topic_keys(verified: &Verified) -> Vec<String> {
+    let entries = verified.scan(Keys::prefix("topics/")).try_concat().await.unwrap();
+    entries.iter().map(|entry| String::from_utf8(entry.key.to_vec()).unwrap()).collect()
+}
+
 async fn empty_cluster() -> TestCluster {
     TestCluster::start_secure_with(1, None, |config| config.shards = 2).await.unwrap()
 }
@@ -38,10 +47,10 @@ async fn connect(cluster: &TestCluster, token: &str) -> Client {
 }
 
 /// Restores a backup into an empty cluster, and checks what all releases have written.
-async fn restore_whole(folder: &Path, verified: &Verified, topic_keys: usize) -> TestCluster {
+async fn restore_whole(folder: &Path, verified: &Verified, further_keys: usize) -> TestCluster {
     let cluster = empty_cluster().await;
     let admin = connect(&cluster, "").await;
-    assert_eq!(verified.restore(&admin).await.unwrap(), (OTHER_KEYS + topic_keys) as u64);
+    assert_eq!(verified.restore(&admin).await.unwrap(), (OTHER_KEYS + further_keys) as u64);
     assert_eq!(verified.restore_users(&admin).await.unwrap(), ["app", "nightly"]);
 
     let token = fs::read_to_string(folder.join("app.token")).unwrap();
@@ -70,8 +79,7 @@ async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
 
     let into_empty_cluster = async |backup: &Backup| {
         let verified = store.verify(backup).await.unwrap();
-        let entries = verified.scan(Keys::prefix("topics/")).try_concat().await.unwrap();
-        let keys = Vec::from_iter(entries.iter().map(|entry| String::from_utf8(entry.key.to_vec()).unwrap()));
+        let keys = topic_keys(&verified).await;
         check_stored_keys(&keys);
 
         let cluster = restore_whole(folder.path(), &verified, keys.len()).await;
@@ -91,4 +99,60 @@ async fn the_retries_delays_and_ids_of_0_1_3_are_restored_into_a_serving_cluster
 
     store.verify(&plain).await.unwrap().restore_prefix(&client, b"topics/").await.unwrap();
     check_timers(&client, Origin::Backup).await;
+}
+
+#[tokio::test]
+async fn a_protected_backup_of_0_1_4_outlasts_a_prune_and_is_restored_with_its_pages_and_tickets() {
+    let folder = unpack("0.1.4/backups");
+    let (store, [protected, newer]) = open(folder.path()).await;
+    assert!(protected.is_protected);
+    assert!(!newer.is_protected);
+
+    let mut retention = Retention::default();
+    retention.last = 1;
+    assert_eq!(store.prune(&retention).await.unwrap().kept, 2);
+
+    let verified = store.verify(&protected).await.unwrap();
+    let keys = topic_keys(&verified).await;
+    check_stored_keys(&keys);
+    check_stored_pages(&keys);
+
+    let cluster = restore_whole(folder.path(), &verified, keys.len() + TICKETS).await;
+    let client = connect(&cluster, "").await;
+    check_pages_and_skip(&client).await;
+    check_tickets(&client, folder.path()).await;
+    check_timers(&client, Origin::Backup).await;
+
+    // Nothing but its protection has kept it.
+    fs::remove_dir_all(folder.path().join("store/protected")).unwrap();
+    assert_eq!(store.prune(&retention).await.unwrap().removed, [protected.id]);
+}
+
+#[tokio::test]
+async fn the_pages_of_an_encrypted_backup_of_0_1_4_are_restored_into_a_serving_cluster() {
+    let folder = unpack("0.1.4/backups");
+    let (store, [_, encrypted]) = open(folder.path()).await;
+    let verified = store.verify(&encrypted).await.unwrap();
+    check_stored_pages(&topic_keys(&verified).await);
+
+    let cluster = empty_cluster().await;
+    let client = connect(&cluster, "").await;
+    until_newest_level(&client).await;
+
+    verified.restore_prefix(&client, b"topics/").await.unwrap();
+    check_pages_and_skip(&client).await;
+    check_timers(&client, Origin::Backup).await;
+}
+
+#[tokio::test]
+async fn the_orphans_that_0_1_4_has_listed_stay_until_they_are_given_up() {
+    let folder = unpack("0.1.4/backups");
+    let place = folder.path().join("orphaned");
+    // A list holds for 30 days from its file's date, so it is written anew.
+    let list = fs::read_dir(place.join("orphans")).unwrap().next().expect("the store has a list").unwrap().path();
+    fs::write(&list, fs::read(&list).unwrap()).unwrap();
+
+    let store = Store::open(place.to_str().unwrap(), StoreOptions::default()).await.unwrap();
+    assert_eq!(store.prune(&Retention::default()).await.unwrap().freed_bytes, 0);
+    assert!(store.prune_with_orphans(&Retention::default()).await.unwrap().freed_bytes > 0);
 }

@@ -182,3 +182,8 @@ async fn a_cluster_of_0_1_2_opens_whole() {
 async fn a_cluster_of_0_1_3_opens_whole() {
     opens_whole("0.1.3", "files", "files").await;
 }
+
+#[tokio::test]
+async fn a_cluster_of_0_1_4_opens_whole() {
+    opens_whole("0.1.4", "files", "files").await;
+}

@@ -23,10 +23,12 @@ fn has_compressed_file(path: &Path) -> bool {
 }
 
 #[test]
-fn each_archive_of_0_1_3_has_compressed_files() {
+fn each_archive_from_0_1_3_on_has_compressed_files() {
     for (archive, files) in [("files-cluster", "1/checkpoints"), ("hosts", "3/checkpoints"), ("backups", "store/files")]
     {
-        let folder = unpack(&format!("0.1.3/{archive}"));
-        assert!(has_compressed_file(&folder.path().join(files)), "{archive}");
+        for release in ["0.1.3", "0.1.4"] {
+            let folder = unpack(&format!("{release}/{archive}"));
+            assert!(has_compressed_file(&folder.path().join(files)), "{release}/{archive}");
+        }
     }
 }

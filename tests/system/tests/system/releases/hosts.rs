@@ -8,6 +8,8 @@ use kv_tests::harness::until;
 
 use super::{
     data::{WAIT, check, unpack, until_newest_level},
+    pages::{check_pages_and_skip, check_stored_pages},
+    tickets::check_tickets,
     timers::{Origin, check_stored_keys, check_timers},
     topics_and_blobs::{check_blob, check_queue},
 };
@@ -74,4 +76,24 @@ async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_
 
     let (_cluster, _host, client) = open_whole(folder.path()).await;
     check_timers(&client, Origin::Directories).await;
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_runs() {
+    let folder = unpack("0.1.4/hosts");
+    let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
+    let keys = Vec::from_iter(read("topic-keys.txt").lines().map(str::to_owned));
+    check_stored_keys(&keys);
+    check_stored_pages(&keys);
+    let released_run = read("2/runs");
+    assert!(released_run.ends_with(" killed\n"), "{released_run}");
+
+    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    check_pages_and_skip(&client).await;
+    check_tickets(&client, folder.path()).await;
+    check_timers(&client, Origin::Directories).await;
+
+    // A node drops the lines that it can't read.
+    let runs = read("2/runs");
+    assert_eq!(runs.strip_prefix(&released_run).map(|since| since.lines().count()), Some(1), "{runs}");
 }

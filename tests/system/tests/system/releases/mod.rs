@@ -12,5 +12,7 @@ mod clusters;
 mod compression;
 mod data;
 mod hosts;
+mod pages;
+mod tickets;
 mod timers;
 mod topics_and_blobs;

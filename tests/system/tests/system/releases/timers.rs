@@ -4,12 +4,14 @@
 //! A shard's time stands still in an archive, so the age of an archive does not matter. The short timers fire some
 //! seconds after it is opened, and no check depends on whether they have.
 //!
-//! | queue | its retries beyond the first 128 | their messages |
+//! | queue | its retries beyond the first 128 | their messages, in 0.1.3 |
 //! |---|---|---|
 //! | `due` | are due, and wait in the group's return queue | are parked |
 //! | `shared` | the same | are only pinned, since the group `audit` has yet to get them |
 //! | `soon` | wait in short timers | are parked |
 //! | `postponed` | wait in timers of 300 days | are parked |
+//!
+//! Later releases park no message, and only pin these.
 
 use std::time::Duration;
 
@@ -98,12 +100,12 @@ async fn take_jobs(queue: &Topic, group: &str, attempt: u32) {
     assert_eq!(jobs, published);
 }
 
-fn job(queue: &str, offset: u64) -> String {
+pub(super) fn job(queue: &str, offset: u64) -> String {
     format!("{queue} job {offset}.")
 }
 
 /// Waits for messages and acknowledges them. Returns their offsets and texts, in the order of their deliveries.
-async fn take(queue: &Topic, group: &str, count: usize, attempt: u32) -> Vec<(u64, String)> {
+pub(super) async fn take(queue: &Topic, group: &str, count: usize, attempt: u32) -> Vec<(u64, String)> {
     let mut claims = queue.consume(group).visibility(WAIT).claims().await.unwrap();
     let mut taken = Vec::new();
     while taken.len() < count {
