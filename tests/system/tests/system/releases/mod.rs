@@ -8,6 +8,7 @@ mod client_data;
 mod client_jobs;
 mod client_messaging;
 mod client_operations;
+mod client_snapshots;
 mod clusters;
 mod compression;
 mod data;
