@@ -4,19 +4,19 @@
 # Formatting, lints and docs, without writing anything.
 check:
     cargo fmt --all -- --check
-    cargo clippy --locked --workspace --exclude kv-unit-tests --all-targets --features kv-bench/peers,kv-bench/micro -- -D warnings
+    cargo clippy --locked --workspace --all-targets --features kv-bench/peers,kv-bench/micro -- -D warnings
     RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --features kv-bench/peers,kv-bench/micro
 
 # The same, fixing what can be fixed.
 fix:
     cargo fmt --all
-    cargo clippy --fix --allow-dirty --workspace --exclude kv-unit-tests --all-targets
+    cargo clippy --fix --allow-dirty --workspace --all-targets
 
 # The checks that take hours, with their records: `just long --list`, `just long seeds fuzz`.
 long *steps:
     .ci/long {{steps}}
 
-# All tests.
+# The README's tests. .ci/run adds the slow ones.
 test:
     cargo test --locked --workspace
 
@@ -161,7 +161,7 @@ chaos-each secs="120" seed="1":
 
 # Plants known bugs one by one: the simulator must find each.
 mutants:
-    @cargo run --profile sim -q -p kv-sim -- --mutants
+    @cargo run -q -p kv-sim -- --mutants
 
 # Writes the tables of docs/reliability.md anew, from the files in tests/records: simulated.txt, chaos.jsonl, mutants.md (`just mutants > tests/records/mutants.md`), proofs.jsonl.
 reliability:

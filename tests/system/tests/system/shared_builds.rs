@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use crate::supply_chain::compiled;
 
 /// The packages and features of `cargo playground`.
-const PLAYGROUND: [&str; 4] = ["-p", "kv-server", "--features", "kv-features/tests"];
+const PLAYGROUND: [&str; 4] =
+    ["--package", "kv-server", "--features", "kv-features/tests,kv-core/serde,kv-core/testing"];
 
 /// The dependencies of a build along these kinds of edges, each with its version and features.
 fn dependencies(build: &[&str], edges: &str) -> BTreeSet<String> {
@@ -26,12 +27,19 @@ fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
 #[test]
 fn the_playground_has_the_features_of_the_tests() {
     let alias = include_str!("../../../../.cargo/config.toml");
-    assert!(alias.contains(r#""--package", "kv-server", "--features", "kv-features/tests""#), "{alias}");
+    assert!(alias.contains(&PLAYGROUND.join(r#"", ""#)), "{alias}");
 
     let playground = dependencies(&PLAYGROUND, "normal,build");
     let tests = dependencies(&["--workspace"], "normal,build,dev");
     let again: Vec<_> = playground.difference(&tests).collect();
     assert!(again.is_empty(), "tests give these other features; name them in packaging/features: {again:#?}");
+}
+
+#[test]
+fn the_playground_and_the_tests_share_one_build_of_the_core() {
+    let core = |build: &[&str]| compiled(build).into_iter().find(|package| package.starts_with("kv-core v")).unwrap();
+    let playground = core(&[&PLAYGROUND[..], &["-e", "normal"]].concat());
+    assert_eq!(playground, core(&["--workspace"]), "name the core's features in .cargo/config.toml");
 }
 
 #[test]

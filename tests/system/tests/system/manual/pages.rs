@@ -185,9 +185,7 @@ fn chaos_takes_the_arguments_that_are_written() {
 fn integration_tests_are_one_program_for_each_crate() {
     let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();
     for package in metadata.unwrap().packages {
-        // tests/unit has the unit tests of two other crates.
-        let tests =
-            package.targets.iter().filter(|target| target.is_test() && !target.src_path.ends_with("src/lib.rs"));
+        let tests = package.targets.iter().filter(|target| target.is_test());
         let programs: Vec<_> = tests.map(|target| &target.name).collect();
         assert!(programs.len() <= 1, "{}: make these modules of one program: {programs:?}", package.name);
     }
