@@ -3,11 +3,12 @@
 //! The page's Rust program is compiled as a doctest. The commands that make a project for it are skipped, because they
 //! would build every dependency again.
 
-use std::{env, path::PathBuf, process::Command};
+use std::{env, process::Command};
 
 use kv_tests::harness::free_ports;
 
-use super::{read, root};
+use super::read;
+use crate::programs;
 
 /// The ports that the page uses.
 const PORTS: [u16; 8] = [7101, 7102, 7103, 7104, 7201, 7202, 7203, 7204];
@@ -32,22 +33,6 @@ fn steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// Runs the page's build command, and returns the directory of the programs.
-fn build(command: &str) -> PathBuf {
-    let mut cargo = Command::new(env!("CARGO"));
-    cargo.args(command.strip_prefix("cargo ").unwrap().split(' ')).current_dir(root());
-    // Some build scripts watch the variables that cargo sets for a test, and would run again.
-    for (name, _) in env::vars_os() {
-        if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
-            cargo.env_remove(name);
-        }
-    }
-    let built = cargo.output().unwrap();
-    assert!(built.status.success(), "{command}: {}", String::from_utf8_lossy(&built.stderr));
-    let metadata = cargo_metadata::MetadataCommand::new().current_dir(root()).no_deps().exec().unwrap();
-    metadata.target_directory.join("debug").into()
-}
-
 /// Whether the line is the one shown, in which `...` stands for any text. The width of columns does not count.
 fn is_shown_as(line: &str, shown: &str) -> bool {
     let narrow = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -68,7 +53,7 @@ fn the_commands_print_what_the_page_shows() {
         page = page.replace(&format!(":{shown}"), &format!(":{free}"));
     }
     let mut steps = steps(&page);
-    let programs = build(steps.remove(0).commands.lines().next().unwrap());
+    assert_eq!(steps.remove(0).commands.lines().next(), Some(programs::BUILD));
     steps.retain(|step| !step.commands.starts_with("cargo "));
     assert!(steps.iter().filter(|step| !step.shown.is_empty()).count() >= 6);
 
@@ -77,7 +62,7 @@ fn the_commands_print_what_the_page_shows() {
     let directory = tempfile::tempdir().unwrap();
     let mut shell = Command::new("bash");
     shell.args(["-c", &script]).current_dir(directory.path()).env_clear().env("HOME", directory.path());
-    shell.env("PATH", format!("{}:{}", programs.display(), env::var("PATH").unwrap()));
+    shell.env("PATH", format!("{}:{}", programs::directory().display(), env::var("PATH").unwrap()));
     // Tables as on a terminal, and a deadline that holds on a busy machine.
     let ran = shell.env("KV_OUTPUT", "table").env("KV_TIMEOUT", "60s").output().unwrap();
     let output = String::from_utf8_lossy(&ran.stdout);
