@@ -35,10 +35,15 @@ pub(super) fn living_member(stage: &mut Stage) -> Reached {
     let mut rng = stage.world.plan.stream("restarts");
     let member = rng.usize(..6);
     claim(stage, 0, member);
-    for _ in 0..4 {
+    for round in 0..8 {
         keeps(stage, member, rng.u64(5..9), "no living member is replaced");
         let restarted = if rng.bool() { member } else { stage.nodes(META_SHARD)[0] };
-        stage.crash(restarted);
+        // After a power cut the connections seem open until the node is back. Only after a kill does the leader miss it.
+        if round < 4 {
+            stage.crash(restarted);
+        } else {
+            stage.world.stop(restarted, false, "killed");
+        }
         stage.world.schedule_start(restarted, 3 * SECOND / 2);
     }
     stage.pass(2 * SECOND);
