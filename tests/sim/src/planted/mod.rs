@@ -5,6 +5,7 @@
 //! ```text
 //! what: a vote leaves before it is synced
 //! search: seeds
+//! witness: 4
 //!
 //! --- find
 //! if !is_synced {
@@ -16,6 +17,7 @@
 //! |---|---|
 //! | `what` | the bug in a sentence |
 //! | `search` | the kind of run that finds it: `seeds`, or an option of `sim` such as `changes` |
+//! | `witness` | a seed of that search which fails with the bug; `sim --mutants` writes it, and `.ci/run` plays it |
 //! | `hint` | optional: choices for `sim --set` that make a chain of rare faults frequent |
 //! | `tests` | optional: a filter for this package's tests, of which one must fail with the bug |
 //!
@@ -70,6 +72,8 @@ pub struct Bug {
     pub what: String,
     /// One of [`SEARCHES`].
     pub search: String,
+    /// A seed of the search that fails with the bug, and holds without it.
+    pub witness: Option<u64>,
     /// Choices that each run of the search overrides, separated by spaces.
     pub hint: String,
     /// A filter for tests, of which one must fail with the bug.
@@ -85,9 +89,16 @@ impl Bug {
             match line.split_once(": ") {
                 Some(("what", what)) => what.clone_into(&mut bug.what),
                 Some(("search", search)) if SEARCHES.contains(&search) => search.clone_into(&mut bug.search),
+                Some(("witness", seed)) => {
+                    bug.witness = Some(seed.parse().map_err(|_| format!("`{seed}` is no seed"))?)
+                }
                 Some(("hint", hint)) => hint.clone_into(&mut bug.hint),
                 Some(("tests", tests)) => bug.tests = Some(tests.to_owned()),
-                _ => return Err(format!("`{line}` is no `what`, `hint`, `tests`, or `search` among {SEARCHES:?}")),
+                _ => {
+                    return Err(format!(
+                        "`{line}` is no `what`, `witness`, `hint`, `tests`, or `search` among {SEARCHES:?}"
+                    ));
+                }
             }
         }
 
@@ -102,6 +113,37 @@ impl Bug {
         }
         Ok(bug)
     }
+
+    /// Writes a new witness into the bug's file, in the workspace at `root`.
+    ///
+    /// # Errors
+    /// If the file can't be read or written.
+    pub fn store_witness(&self, root: &Path, seed: u64) -> Result<(), String> {
+        let path = root.join(BUGS).join(&self.area).join(format!("{}.bug", self.name));
+        fs::write(&path, with_witness(&read(&path)?, seed)).map_err(failed(&path))
+    }
+}
+
+/// The text of a bug's file with this witness, which follows the search.
+fn with_witness(text: &str, seed: u64) -> String {
+    let (head, edits) = text.split_at(text.find("--- find\n").unwrap_or(text.len()));
+    let mut changed = String::new();
+    for line in head.split_inclusive('\n').filter(|line| !line.starts_with("witness: ")) {
+        changed.push_str(line);
+        if line.starts_with("search: ") {
+            changed.push_str(&format!("witness: {seed}\n"));
+        }
+    }
+    changed + edits
+}
+
+/// The arguments with which `sim` runs a search, from the seed `first` on.
+#[must_use]
+pub fn search_arguments(search: &str, hint: &str, first: u64) -> Vec<String> {
+    let mut arguments = vec!["--brief".to_owned(), "--shrink-secs=0".to_owned(), format!("--seed={first}")];
+    arguments.extend((search != "seeds").then(|| format!("--{search}")));
+    arguments.extend(hint.split_whitespace().map(|choice| format!("--set={choice}")));
+    arguments
 }
 
 /// Reads all bugs of the workspace at `root`, in the order of their areas and names.
@@ -219,6 +261,15 @@ mod tests {
         for name in all.split("planted!(\"").skip(1).filter_map(|rest| rest.split('"').next()) {
             assert!(bugs.iter().any(|bug| bug.name == name), "an edit asks for {name}, which is no bug");
         }
+    }
+
+    #[test]
+    fn a_new_witness_replaces_the_old_one_and_leaves_the_edits_alone() {
+        let text = "what: it breaks\nsearch: seeds\n\n--- find\nsearch: a\n--- replace\nwitness: planted!()\n";
+        let twice = with_witness(&with_witness(text, 3), 7);
+        assert_eq!(twice, text.replace("seeds\n", "seeds\nwitness: 7\n"));
+        assert_eq!(Bug::parse("log", "b", &twice).unwrap().witness, Some(7));
+        assert!(Bug::parse("log", "b", &twice.replace('7', "seven")).is_err());
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Shows that the simulator finds bugs: builds a copy of itself with the [planted] bugs, and runs it with
 //! each of them.
 //!
-//! The copy runs seeds from 1 on until one fails, for at most a minute of CPU time for each bug. That seed must hold
+//! The copy first plays the bug's *witness*, the seed that found it last. If that seed holds now, the copy runs seeds from
+//! 1 on, for at most a minute of CPU time, and the first that fails is stored as the new witness. A witness must hold
 //! without the bug, and so must some control runs. The standard output gets a Markdown table and nothing else.
 //!
 //! The copy has no assertions: a check that watches the core from outside must find each bug.
@@ -13,14 +14,14 @@ use std::{
 };
 
 use kv_sim::{
-    planted::{self, Bug, SEARCHES, VARIABLE},
+    planted::{self, Bug, SEARCHES, VARIABLE, search_arguments},
     simulator::scenarios::{changes, limits, pauses, troubles},
 };
 
 use super::out::say;
 
 /// A bug that is not found within so many CPU seconds counts as missed.
-const CPU_SECS_MAX: u64 = 60;
+const CPU_SECS_MAX: f64 = 60.0;
 
 /// The number of seeds in a control run without a bug.
 const CONTROL_RUNS: u64 = 5;
@@ -32,13 +33,18 @@ struct Variant {
     bugs: Vec<Bug>,
 }
 
-/// The result of a search.
+/// The result of some runs.
 #[derive(Default)]
 struct Searched {
-    /// The property that did not hold, if any.
-    by: Option<String>,
-    seed: String,
+    failure: Option<Failure>,
     seconds: String,
+}
+
+/// The first run that failed.
+struct Failure {
+    seed: u64,
+    /// The property that did not hold.
+    by: String,
 }
 
 /// Whether this process is the copy, with a bug switched on.
@@ -66,8 +72,8 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     // A search that fails without any bug would seem to find every bug.
     if only.is_empty() {
         for search in SEARCHES {
-            let searched = variant.search(search, None);
-            let holds = searched.as_ref().is_some_and(|searched| searched.by.is_none());
+            let searched = variant.control(search);
+            let holds = searched.as_ref().is_some_and(|searched| searched.failure.is_none());
             failed += u32::from(!holds);
             let found = if holds { "no" } else { "FAILS WITHOUT A BUG" };
             row(["-", &format!("no bug, in runs of `{search}`"), found, &searched.unwrap_or_default().seconds, "", ""]);
@@ -75,21 +81,35 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
     }
 
     for bug in &bugs {
-        let Searched { by, seed, seconds } = variant.search(&bug.search, Some(bug)).unwrap_or_default();
+        let name = format!("[{0}](../sim/bugs/{1}/{0}.bug)", bug.name, bug.area);
+        let Searched { failure, seconds } = variant.find(bug).unwrap_or_default();
+        let Some(Failure { seed, by }) = failure else {
+            failed += 1;
+            row([&name, &bug.what, "NO", &seconds, "", ""]);
+            continue;
+        };
+
         let found = match &bug.tests {
-            _ if by.is_none() => Err("NO"),
-            _ if !variant.holds_without(bug, &seed) => Err("FAILS WITHOUT THE BUG"),
+            _ if !variant.holds_without(bug, seed) => Err("FAILS WITHOUT THE BUG"),
             Some(tests) if !variant.tests_pass(tests, None) => Err("ITS TESTS FAIL WITHOUT THE BUG"),
             Some(tests) if variant.tests_pass(tests, Some(&bug.name)) => Err("NOT BY ITS TESTS"),
             _ => Ok(if bug.hint.is_empty() { "yes" } else { "hinted" }),
         };
+        if found.is_ok() && bug.witness != Some(seed) {
+            bug.store_witness(&root(), seed)?;
+            eprintln!("{} has the new witness {seed}: commit its file", bug.name);
+        }
         failed += u32::from(found.is_err());
-        let name = format!("[{0}](../sim/bugs/{1}/{0}.bug)", bug.name, bug.area);
-        row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed, &by.unwrap_or_default()]);
+        row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed.to_string(), &by]);
     }
 
     say(format_args!("\n{} bugs looked for, {failed} failed", bugs.len()));
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// The root of the workspace.
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 fn row(cells: [&str; 6]) {
@@ -99,7 +119,7 @@ fn row(cells: [&str; 6]) {
 impl Variant {
     /// Plants all bugs and builds the copy, unless one of `wanted` is no bug.
     fn build(wanted: &[String]) -> Result<Self, String> {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+        let root = root();
         let variant = Self { folder: root.join("target/mutants"), bugs: planted::read_all(&root)? };
         if let Some(name) = wanted.iter().find(|name| variant.bugs.iter().all(|bug| bug.name != **name)) {
             return Err(format!("no bug is named {name}: use the name of a file in tests/sim/bugs, without `.bug`"));
@@ -125,55 +145,81 @@ impl Variant {
         sim
     }
 
-    /// Runs of one kind, with the hint of `bug`.
-    fn runs(&self, search: &str, bug: Option<&Bug>, is_on: bool) -> Command {
-        let mut sim = self.sim(bug.filter(|_| is_on).map(|bug| bug.name.as_str()));
-        sim.args(["--brief", "--shrink-secs", "0"]).args((search != "seeds").then(|| format!("--{search}")));
-        sim.args(bug.iter().flat_map(|bug| bug.hint.split_whitespace()).flat_map(|choice| ["--set", choice]));
-        sim
+    /// Plays the bug's witness, or searches for a new one.
+    fn find(&self, bug: &Bug) -> Option<Searched> {
+        let from = |seed| {
+            let mut sim = self.sim(Some(&bug.name));
+            sim.args(search_arguments(&bug.search, &bug.hint, seed));
+            sim
+        };
+
+        let replayed = bug.witness.and_then(|seed| run(&mut from(seed), seed));
+        if replayed.as_ref().is_some_and(|replayed| replayed.failure.is_some()) {
+            return replayed;
+        }
+
+        let mut first = 1;
+        let mut secs_left = CPU_SECS_MAX;
+        loop {
+            let searched = run(from(first).args(["--runs", "1000000", "--cpu-secs", &secs_left.to_string()]), first)?;
+            let Some(Failure { seed, .. }) = searched.failure else { return Some(searched) };
+            if seed == first {
+                return Some(searched);
+            }
+
+            // Some bugs keep state from one run to the next, but a witness must fail by itself. So the search starts
+            // again at this seed.
+            first = seed;
+            secs_left = (secs_left - searched.seconds.parse::<f64>().ok()?).max(0.0);
+        }
     }
 
-    /// Whether the seed that has found a bug holds without it. The run under load has no seed, and is a control run itself.
-    fn holds_without(&self, bug: &Bug, seed: &str) -> bool {
-        let mut run = self.runs(&bug.search, Some(bug), false);
-        bug.search == "overload" || run.args(["--seed", seed]).output().is_ok_and(|ended| ended.status.success())
+    /// Whether the seed that has found a bug holds without it.
+    fn holds_without(&self, bug: &Bug, seed: u64) -> bool {
+        let ended = self.sim(None).args(search_arguments(&bug.search, &bug.hint, seed)).output();
+        ended.is_ok_and(|ended| ended.status.success())
     }
 
+    /// Whether these tests pass at their small size, as `cargo test` runs them.
     fn tests_pass(&self, filter: &str, bug: Option<&str>) -> bool {
         let mut tests = self.cargo("test");
-        tests.env(VARIABLE, bug.unwrap_or_default()).args(["--test", "sim", filter]);
+        tests.env(VARIABLE, bug.unwrap_or_default()).env_remove("KV_SWEEP").args(["--test", "sim", filter]);
         tests.output().is_ok_and(|ended| ended.status.success())
     }
 
-    /// Searches for a bug, or does a control run; `None` if the copy could not be run or failed in another way.
-    fn search(&self, search: &str, bug: Option<&Bug>) -> Option<Searched> {
-        let mut command = self.runs(search, bug, true);
-        match (search, bug) {
-            ("overload", _) => &mut command,
-            (_, Some(_)) => command.args(["--runs", "1000000", "--cpu-secs", &CPU_SECS_MAX.to_string()]),
-            ("changes", None) => command.args(["--runs", &(CONTROL_RUNS * changes::SEEDS_FOR_ALL).to_string()]),
-            ("limits", None) => command.args(["--runs", &(CONTROL_RUNS * limits::SEEDS_FOR_ALL).to_string()]),
-            ("pauses", None) => command.args(["--runs", &(CONTROL_RUNS * pauses::SEEDS_FOR_ALL).to_string()]),
-            ("troubles", None) => command.args(["--runs", &(CONTROL_RUNS * troubles::SEEDS_FOR_ALL).to_string()]),
-            (_, None) => command.args(["--runs", &CONTROL_RUNS.to_string()]),
+    /// Runs the first seeds of a search without any bug.
+    fn control(&self, search: &str) -> Option<Searched> {
+        let scenarios = match search {
+            "changes" => changes::SEEDS_FOR_ALL,
+            "limits" => limits::SEEDS_FOR_ALL,
+            "pauses" => pauses::SEEDS_FOR_ALL,
+            "troubles" => troubles::SEEDS_FOR_ALL,
+            _ => 1,
         };
-        let output = command.stderr(Stdio::inherit()).output().ok()?;
-        let text = String::from_utf8_lossy(&output.stdout);
-        let seconds = text.lines().last()?.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
-        let (by, seed) = match search {
-            "overload" => (text.lines().find_map(|line| line.strip_prefix("FAILED: ")).map(str::to_owned), None),
-            _ => failed_seed(&text).unzip(),
-        };
-        // Status 3 means that the time was over before a seed failed.
-        let is_verdict = by.is_some() || matches!(output.status.code(), Some(0 | 3));
-        is_verdict.then(|| Searched { by, seed: seed.unwrap_or_default(), seconds })
+        let runs = (CONTROL_RUNS * scenarios).to_string();
+        run(self.sim(None).args(search_arguments(search, "", 1)).args(["--runs", &runs]), 1)
     }
 }
 
-/// The property that did not hold in the first failed seed, and that seed.
-fn failed_seed(text: &str) -> Option<(String, String)> {
+/// Runs the copy from the seed `first` on; `None` if it could not be run, or failed without a verdict.
+fn run(sim: &mut Command, first: u64) -> Option<Searched> {
+    let output = sim.stderr(Stdio::inherit()).output().ok()?;
+    let text = String::from_utf8_lossy(&output.stdout);
+    let seconds = text.lines().last()?.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
+
+    // `--overload` runs one seed, and does not name it.
+    let under_load = text.lines().find_map(|line| line.strip_prefix("FAILED: "));
+    let failure = failed_seed(&text).or_else(|| under_load.map(|by| Failure { seed: first, by: by.to_owned() }));
+
+    // Status 3 means that the time was over before a seed failed.
+    let is_verdict = failure.is_some() || matches!(output.status.code(), Some(0 | 3));
+    is_verdict.then_some(Searched { failure, seconds })
+}
+
+/// The first seed that the output of `sim` reports as failed.
+fn failed_seed(text: &str) -> Option<Failure> {
     let mut lines = text.lines().skip_while(|line| !line.ends_with(": FAILED"));
-    let seed = lines.next()?.strip_prefix("seed ")?.strip_suffix(": FAILED")?;
+    let seed = lines.next()?.strip_prefix("seed ")?.strip_suffix(": FAILED")?.parse().ok()?;
     let by = lines.next().unwrap_or_default().trim();
-    Some((by.split(" does not hold").next().unwrap_or(by).to_owned(), seed.to_owned()))
+    Some(Failure { seed, by: by.split(" does not hold").next().unwrap_or(by).to_owned() })
 }
