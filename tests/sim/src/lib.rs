@@ -10,9 +10,11 @@
 //! | [`script`] | runs the golden scripts of `tests/sim/scripts` |
 //! | [`simulator`] | whole clusters with clients and faults, drawn from a seed |
 //! | [`planted`] | plants the bugs of `tests/sim/bugs` in a copy of the sources |
+//! | [`sweep`] | the small and the full size of tests with many cases |
 
 pub mod disk;
 pub mod invariants;
 pub mod planted;
 pub mod script;
 pub mod simulator;
+pub mod sweep;

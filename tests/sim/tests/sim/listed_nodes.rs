@@ -179,6 +179,7 @@ fn run(seed: u64, ignores_greetings: bool) -> Result<(u32, u32), &'static str> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_empty_disk_takes_an_old_id_and_only_nodes_that_know_of_no_cluster_found_one() {
     let counts: Vec<_> = (0..200).map(|seed| run(seed, false).unwrap_or_else(|why| panic!("{seed}: {why}"))).collect();
     assert!(counts.iter().any(|(second_clusters, _)| *second_clusters > 0));

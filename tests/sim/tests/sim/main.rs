@@ -3,6 +3,7 @@
 
 mod checkpoint;
 mod crash_points;
+mod founding_steps;
 mod fuzz;
 mod hard_places;
 mod listed_nodes;
@@ -13,3 +14,4 @@ mod protocol_model;
 mod scenarios;
 mod scripts;
 mod seeds;
+mod witnesses;

@@ -1,18 +1,22 @@
-//! Plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses` and `--troubles` play them with many
-//! more seeds.
+//! `.ci/run` plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses` and `--troubles` play them with
+//! many more seeds.
 
-use kv_sim::simulator::{
-    self,
-    plan::{Options, Plan},
-    report::trace::Trace,
-    scenarios::{
-        changes::{self, Played},
-        limits, pauses, troubles,
+use kv_sim::{
+    simulator::{
+        self,
+        plan::{Options, Plan},
+        report::trace::Trace,
+        scenarios::{
+            changes::{self, Played},
+            digraphs, every_network, limits, overload, pauses, troubles,
+        },
     },
+    sweep,
 };
 
+/// Plays each scenario twice. The small sweep has only the first few scenarios.
 fn play_twice(scenarios: u64, run: fn(u64, Trace) -> Played) {
-    for seed in 1..=2 * scenarios {
+    for seed in 1..=sweep::size(3, 2 * scenarios) {
         let played = run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
     }
@@ -24,6 +28,7 @@ fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SEEDS_FOR_ALL, limits::run);
 
@@ -42,6 +47,7 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() {
     for seed in 1..=pauses::SEEDS_FOR_ALL {
         let played = pauses::run(seed, Trace::new(None));
@@ -50,6 +56,7 @@ fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn shards_commit_and_keys_expire_while_troubles_last() {
     // A leader loses long messages. Its disk hangs too in the first of these, and it misses a slow follower in the second.
     let kept = [146, 182];
@@ -60,6 +67,7 @@ fn shards_commit_and_keys_expire_while_troubles_last() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backups_under_faults_are_complete_and_tear_no_transaction() {
     let judged = (1..=6).map(|seed| {
         let mut plan = Plan::draw(seed, Options::default());
@@ -72,6 +80,7 @@ fn backups_under_faults_are_complete_and_tear_no_transaction() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshots_under_faults_show_one_moment() {
     let mut unseen = vec!["cut", "one-tag", "read", "closed", "retried"];
     for seed in 1..=8 {
@@ -85,6 +94,7 @@ fn snapshots_under_faults_show_one_moment() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn topics_under_faults_keep_their_promises() {
     let mut unseen = vec!["appended", "redelivered", "acknowledged", "late", "full", "dead"];
     unseen.extend(["delayed", "fired", "duplicate", "failed", "pinned", "returned", "rewound", "purged"]);
@@ -98,4 +108,24 @@ fn topics_under_faults_keep_their_promises() {
         unseen.retain(|kind| !report.counts.operations.contains_key(&("topic", *kind)));
     }
     assert!(unseen.is_empty(), "no command came to {unseen:?}");
+}
+
+/// A few arbitrary networks, the empty and the complete one. `sim --networks` tries all.
+#[test]
+#[ignore = "slow"]
+fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {
+    let all = digraphs::all();
+    for number in (0..all.len()).step_by(343).chain([all.len() - 1]) {
+        let borne = every_network::bear(number, all[number], Trace::new(None));
+        if let Some(what) = borne.broken() {
+            panic!("network {number} ({}): {what}", borne.network);
+        }
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn ten_times_the_load_costs_neither_goodput_nor_elections() {
+    let figures = overload::measure_briefly(1);
+    assert_eq!(figures.broken(), Vec::<String>::new(), "{figures:#?}");
 }

@@ -14,18 +14,18 @@ use std::{
     rc::Rc,
 };
 
-use kv_sim::simulator::{
-    plan::{Options, Plan},
-    report::trace::Trace,
-    run,
-    scenarios::{
-        recovery::{self, Told},
-        restores::{self, Restore},
+use kv_sim::{
+    simulator::{
+        plan::{Options, Plan},
+        report::trace::Trace,
+        run,
+        scenarios::{
+            recovery::{self, Told},
+            restores::{self, Restore},
+        },
     },
+    sweep,
 };
-
-/// Ordinary seeds.
-const SEEDS: std::ops::RangeInclusive<u64> = 1..=12;
 
 fn holds(plan: Plan, again: &str) {
     let (report, _) = run(plan, Trace::new(None));
@@ -36,10 +36,13 @@ fn holds(plan: Plan, again: &str) {
 
 #[test]
 fn fixed_seeds_hold() {
-    SEEDS.for_each(|seed| holds(Plan::draw(seed, Options::default()), &format!("--seed {seed}")));
+    for seed in sweep::size(4..=5, 1..=12) {
+        holds(Plan::draw(seed, Options::default()), &format!("--seed {seed}"));
+    }
 }
 
 #[test]
+#[ignore = "slow"]
 fn seeds_that_once_found_something_hold() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds");
     let mut paths: Vec<_> = directory.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -54,6 +57,7 @@ fn seeds_that_once_found_something_hold() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn clusters_that_lost_a_majority_go_on() {
     // In the first large seed two members of one host are left without their first. In the second a kept replica has a
     // rotten delta, and its log still reaches back to an older checkpoint. In the third it replays the promotion of a
@@ -71,6 +75,7 @@ fn clusters_that_lost_a_majority_go_on() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_does_no_harm_to_clients_that_live_on() {
     // In seed 94 a replica of an idle shard installs a snapshot with a dropped half, and must still merge it away.
     // In the next the shard splits while its replicas are asked. The last draws as many watches as may wait.
@@ -103,7 +108,7 @@ impl Write for Shared {
 #[test]
 fn a_seed_does_the_same_each_time_byte_for_byte() {
     // Seed 15 has a topic.
-    for seed in [1, 5, 9, 15] {
+    for seed in sweep::size(vec![5], vec![1, 5, 9, 15]) {
         let once = || {
             let text = Shared::default();
             let options = Options { sim_secs: Some(20), ..Options::default() };

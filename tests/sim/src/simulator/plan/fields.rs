@@ -173,6 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn a_plan_is_read_back_as_it_was_written() {
         for seed in 0..1_000 {
             let mut plan = Plan::draw(seed, Options::default());

@@ -160,6 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn there_are_9608_kinds_and_none_is_another_renamed() {
         let kinds = all();
         assert_eq!(kinds.len(), 9_608);

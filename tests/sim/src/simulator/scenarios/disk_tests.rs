@@ -43,6 +43,7 @@ fn end(world: World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
     let mut world = World::new(calm(60), Trace::new(None));
     world.run_until(5_000_000);
@@ -62,6 +63,7 @@ fn a_node_whose_disk_answers_nothing_leads_nothing_until_it_does() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_log_that_cannot_shrink_refuses_writes_at_its_bound_and_takes_them_again_afterwards() {
     let mut plan = calm(60);
     plan.nodes = 1;

@@ -133,18 +133,6 @@ mod tests {
     use super::*;
     use crate::simulator::scenarios::digraphs;
 
-    /// A few arbitrary networks, the empty and the complete one. `sim --networks` tries all.
-    #[test]
-    fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {
-        let all = digraphs::all();
-        for number in (0..all.len()).step_by(343).chain([all.len() - 1]) {
-            let borne = bear(number, all[number], Trace::new(None));
-            if let Some(what) = borne.broken() {
-                panic!("network {number} ({}): {what}", borne.network);
-            }
-        }
-    }
-
     #[test]
     fn the_list_of_exceptions_is_what_the_rule_says() {
         let mut list = String::from(
@@ -153,7 +141,7 @@ mod tests {
              # links go, it has no majority of its own, but entries of its last moments reach voters; no node with a majority\n\
              # hears it, and each of these needs the vote of a voter that did. The voter can't know that the newer entries are\n\
              # not decided, so Raft has it refuse; nobody who could be elected can get at the entries. It ends when a link\n\
-             # comes back. Written by `KV_REGENERATE=1 cargo test --workspace --test sim-units exceptions`.\n",
+             # comes back. Written by `KV_REGENERATE=1 cargo test -p kv-sim --lib exceptions`.\n",
         );
         for (number, network) in digraphs::all().into_iter().enumerate() {
             if let Some(leader) = network.trap() {

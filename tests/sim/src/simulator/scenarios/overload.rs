@@ -241,12 +241,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_times_the_load_costs_neither_goodput_nor_elections() {
-        let figures = measure_briefly(1);
-        assert_eq!(figures.broken(), Vec::<String>::new(), "{figures:#?}");
-    }
-
-    #[test]
     fn a_collapse_is_seen() {
         let measured = |goodput| Measured {
             offered: 1,

@@ -38,6 +38,7 @@ fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
 }
 
 #[test]
+#[ignore = "slow"]
 fn on_a_full_disk_a_base_merge_is_due_before_it_frees_a_quarter() {
     // No merge is due for less than 4 MiB. The deletes of both checkpoints free a little more, a fifth of the rest.
     let history = values_and_deletes(400, &[0..60, 60..68]);

@@ -17,6 +17,7 @@ fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_at_any_step_of_a_small_merge_loses_nothing() {
     let history = History::of(&changes(50, DUE));
     let mut random = fastrand::Rng::with_seed(1);
@@ -58,6 +59,7 @@ fn an_offer_at_any_step_of_a_small_merge_gives_whole_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_small_merge_overtakes_a_base_merge() {
     let mut changes = changes(10, MERGE_WIDTH);
     changes.insert(1, (0..30_000).map(|key| (key, Some(150))).collect());

@@ -83,6 +83,7 @@ fn a_disk_without_links_copies() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_at_any_step_of_a_further_round_leaves_the_state_that_the_log_names() {
     let mut round = Round::second(Bench::new());
     round.receiver.disk.record_images();

@@ -19,6 +19,7 @@ use crate::checkpoint::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn a_step_handles_no_more_than_a_slice() {
     let history = History::new(16, 3, 1_500, 9_000);
     let mut bench = Bench::found(&history);

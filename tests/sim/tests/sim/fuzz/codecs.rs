@@ -33,7 +33,7 @@ use crate::fuzz::{
     samples::{
         DROPPED, changed_map, cluster_commands, commands, description, leader_commands, record, split, user_commands,
     },
-    with_mode,
+    sized, with_mode,
 };
 
 const BYTES_MAX: usize = 4 * 1024;
@@ -65,7 +65,7 @@ fn command() {
     let leaders = encode_batch(&leader_commands()).to_vec();
 
     let seeds = vec![all, many, most, cluster, users, leaders];
-    let target = Target { name: "command", runs: 100_000, bytes_max: BATCH_BYTES_MAX, seeds };
+    let target = Target { name: "command", runs: sized(100_000), bytes_max: BATCH_BYTES_MAX, seeds };
     target.run(|input| {
         let data = Bytes::copy_from_slice(input);
         match bounded(COMMAND_TIMES, input.len(), || decode_batch(&data).map(|commands| commands.len())) {
@@ -89,7 +89,7 @@ fn shard_map() {
     let seeds =
         [map.encode(), next.encode(), few.encode(), changed_map().encode()].map(|bytes| bytes.to_vec()).to_vec();
 
-    let target = Target { name: "shard_map", runs: 80_000, bytes_max: BYTES_MAX, seeds };
+    let target = Target { name: "shard_map", runs: sized(80_000), bytes_max: BYTES_MAX, seeds };
     let known = CheckedMap::new(map).unwrap();
     target.run(|input| {
         let bytes = Bytes::copy_from_slice(input);
@@ -154,7 +154,7 @@ fn founding() {
     let mut seeds = vec![with_mode(16, &record.encode()), with_mode(17, &identity.encode())];
     seeds.extend(messages.iter().map(|message| with_mode(2, &message.encode())));
 
-    let target = Target { name: "founding", runs: 150_000, bytes_max: BYTES_MAX, seeds };
+    let target = Target { name: "founding", runs: sized(150_000), bytes_max: BYTES_MAX, seeds };
     target.run(|input| {
         let (mode, rest) = mode(input);
         let mut rest = rest.to_vec();
@@ -296,7 +296,7 @@ fn state() {
         with_mode(3, &encode_entry(Revision(300), &Value::new("value").unwrap())),
     ];
 
-    let target = Target { name: "state", runs: 150_000, bytes_max: BYTES_MAX, seeds };
+    let target = Target { name: "state", runs: sized(150_000), bytes_max: BYTES_MAX, seeds };
     target.run(|input| {
         let (mode, rest) = mode(input);
         let bytes = Bytes::copy_from_slice(rest);

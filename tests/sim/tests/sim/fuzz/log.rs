@@ -32,7 +32,7 @@ use kv_core::{
 use kv_judge::fuzz::Target;
 use kv_sim::disk::MemoryStore;
 
-use crate::fuzz::{bounded, mode};
+use crate::fuzz::{bounded, mode, sized};
 
 const SECTOR: usize = 512;
 const SEGMENT: usize = 4_096;
@@ -272,7 +272,7 @@ fn begin(recovered: Recovered) -> String {
 fn log_recovery() {
     let seeds = seeds();
     assert!(seeds.len() > 5);
-    let target = Target { name: "log", runs: 50_000, bytes_max: 2 + SEGMENTS_MAX * SEGMENT, seeds };
+    let target = Target { name: "log", runs: sized(50_000), bytes_max: 2 + SEGMENTS_MAX * SEGMENT, seeds };
     target.run(|input| {
         let disk = segments(input);
         let bytes = disk.0.borrow().len() * SEGMENT;

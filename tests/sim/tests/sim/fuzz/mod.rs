@@ -24,8 +24,15 @@ mod topics;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use kv_sim::sweep;
+
 /// The memory that is allowed beyond a multiple of the input.
 const SPARE_BYTES: u64 = 64 * 1024;
+
+/// The number of generated inputs for a target, given that of the full sweep. The corpus always runs whole.
+fn sized(full: u64) -> u64 {
+    sweep::size(full / 50, full)
+}
 
 /// Runs a decoder. It may hold at most `times` times the size of its input at once, and 64 KiB.
 fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kv_core::codec::{Reader, put_varint};
 use kv_judge::fuzz::Target;
 
-use crate::fuzz::{bounded, mode};
+use crate::fuzz::{bounded, mode, sized};
 
 const BYTES_MAX: usize = 512;
 const STEPS_MAX: usize = 16;
@@ -99,7 +99,7 @@ fn reader() {
     let lengths = [&[6, 7, 5, 0x35, 10, 0x1a, 0x4a][..], &[3, 9, 9, 9, 1, 2, 3, 8, 4, 2], &[7; 9]].concat();
     let seeds = vec![varints, fixed, lengths];
 
-    let target = Target { name: "reader", runs: 200_000, bytes_max: BYTES_MAX, seeds };
+    let target = Target { name: "reader", runs: sized(200_000), bytes_max: BYTES_MAX, seeds };
     target.run(|input| {
         let (count, rest) = mode(input);
         let (steps, mut rest) = rest.split_at((usize::from(count) % (STEPS_MAX + 1)).min(rest.len()));

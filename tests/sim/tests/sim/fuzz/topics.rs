@@ -20,7 +20,7 @@ use kv_core::{
 };
 use kv_judge::fuzz::Target;
 
-use crate::fuzz::{bounded, codecs::COMMAND_TIMES, mode, with_mode};
+use crate::fuzz::{bounded, codecs::COMMAND_TIMES, mode, sized, with_mode};
 
 /// All records have this revision, so that no group counts as restored.
 const MOMENT: Moment = Moment { time: LogTime(5), revision: Revision(9), level: Level::NEWEST };
@@ -166,7 +166,7 @@ fn topic_records() {
         |entries: &Entries| [0, 1].map(|mode| with_mode(mode, entries[&keys[usize::from(mode)]].value.as_bytes()));
     let seeds = queues[1..].iter().flat_map(records).collect();
 
-    Target { name: "topic_records", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
+    Target { name: "topic_records", runs: sized(40_000), bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
         let kind = usize::from(mode % 2);
         let record = entry(rest);
@@ -248,7 +248,7 @@ fn topic_timers() {
     assert_eq!(keys.len(), 12, "{keys:?}");
 
     let seeds = (0..).zip(&keys).map(|(mode, key)| with_mode(mode, queue[key].value.as_bytes())).collect();
-    Target { name: "topic_timers", runs: 4_000, bytes_max: 4 * 1024, seeds }.run(|input| {
+    Target { name: "topic_timers", runs: sized(4_000), bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
         let key = &keys[usize::from(mode) % keys.len()];
         let decoded = bounded(4 * RECORD_TIMES, input.len(), || decode(key, entry(rest)));
@@ -279,7 +279,7 @@ fn topic_commands() {
         seeds.push(with_mode(0, &encode_batch(&[Command::Transact(Box::new(transaction))])));
     }
 
-    Target { name: "topic_commands", runs: 60_000, bytes_max: 4 * 1024, seeds }.run(|input| {
+    Target { name: "topic_commands", runs: sized(60_000), bytes_max: 4 * 1024, seeds }.run(|input| {
         let (mode, rest) = mode(input);
         let bytes = Bytes::copy_from_slice(rest);
         let said = match mode % 3 {

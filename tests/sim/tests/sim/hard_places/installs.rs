@@ -87,6 +87,7 @@ fn crash_at_each_step(node: NodeId, steps_min: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_at_each_step_of_an_install_on_the_receiver() {
     crash_at_each_step(RECEIVER, 15);
 }

@@ -1,6 +1,7 @@
 //! Damage at every place of a small log that was completely synced: the log is refused, or returns everything.
 
 use kv_core::log::LogError;
+use kv_sim::sweep;
 
 use crate::log::sample::{SAMPLE_SEGMENT_BYTES, Sample};
 
@@ -58,7 +59,7 @@ pub(crate) fn every_flipped_bit_is_harmless_or_refused() {
     let mut states = 0;
     let mut refused = 0;
     for path in sample.disk.paths() {
-        for bit in 0..SAMPLE_SEGMENT_BYTES as u64 * 8 {
+        for bit in (0..SAMPLE_SEGMENT_BYTES as u64 * 8).step_by(sweep::size(31, 1)) {
             let disk = sample.disk.fork();
             disk.flip_bit(&path, bit);
             states += 1;

@@ -8,7 +8,7 @@ use kv_core::{
     },
     types::{Digest, LogIndex, ReplicaId, ShardId, Term},
 };
-use kv_sim::disk::SimDisk;
+use kv_sim::{disk::SimDisk, sweep};
 use proptest::prelude::*;
 
 use crate::log::sample::{Model, SimLog, batch, boundary, create, entry, settings, vote};
@@ -16,7 +16,7 @@ use crate::log::sample::{Model, SimLog, batch, boundary, create, entry, settings
 const SEGMENT_BYTES: usize = 8 * 1024;
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 400, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: sweep::size(40, 400), failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
     fn the_log_tells_what_was_acknowledged(seed: u64) {

@@ -33,8 +33,9 @@
 //!
 //! # Running it
 //!
-//! `cargo test --workspace --test sim protocol_model` walks the small scenarios and plants the faults. With `-- --nocapture` it prints
-//! the shortest trace of each fault. With `--release` and `-- --ignored --test-threads 1` it walks the large scenarios.
+//! `cargo test --workspace --test sim protocol_model` walks the smallest scenarios and plants the faults. With
+//! `-- --nocapture` it prints the shortest trace of each fault. `.ci/run` adds the slow scenarios, and `.ci/long model`
+//! the large ones.
 
 mod cut;
 mod faults;

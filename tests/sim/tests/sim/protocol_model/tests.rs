@@ -97,6 +97,7 @@ fn walk(scenario: Scenario) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_transactions_share_a_primary() {
     assert_eq!(walk(ONE_PRIMARY), 105_556);
 }
@@ -107,26 +108,31 @@ fn two_transactions_cross() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_split_moves_the_primary_key() {
     assert_eq!(walk(PRIMARY_KEY_MOVES), 140_275);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_split_moves_another_key_of_the_primary() {
     assert_eq!(walk(OWN_KEY_MOVES), 192_985);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_foreign_shard_splits() {
     assert_eq!(walk(FOREIGN_SHARD_SPLITS), 56_780);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_read_only_transaction_runs_beside_a_writer() {
     assert_eq!(walk(READ_ONLY), 122_858);
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_requests_have_one_number() {
     assert_eq!(walk(ONE_NUMBER), 98_104);
 }

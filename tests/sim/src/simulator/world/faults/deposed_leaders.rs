@@ -420,6 +420,7 @@ mod tests {
     };
 
     #[test]
+    #[ignore = "slow"]
     fn leaders_are_deposed_without_hearing_of_it_and_no_read_is_old() {
         let mut plan = Plan::draw(1, Options { sim_secs: Some(20), light: true });
         plan.unaware.often = 60.0;
@@ -441,6 +442,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn leases_give_no_old_read_while_clocks_keep_their_bound() {
         let reports: Vec<Report> = (1..=6).map(|seed| with_leases(seed, 0.0)).collect();
         for report in &reports {
@@ -452,6 +454,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn leases_give_old_reads_where_one_clock_runs_four_times_as_fast_as_another() {
         let failure = (1..=40).find_map(|seed| with_leases(seed, 120.0).failure).expect("a judge finds it");
         assert!(failure.to_string().contains("revisions does not hold"), "{failure}");

@@ -35,6 +35,7 @@ fn counts_of(seed: u64, members: Members) -> Counts {
 }
 
 #[test]
+#[ignore = "slow"]
 fn machines_join_and_replicas_move_among_all() {
     let counts = counts(Members { joins: 2, moves: 30.0, ..Members::default() });
     assert_eq!(counts.joined, 2);
@@ -44,6 +45,7 @@ fn machines_join_and_replicas_move_among_all() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_are_drained_removed_and_taken_back() {
     let members = Members { joins: 3, stands: 30.0, ..Members::default() };
     let counts: Vec<_> = (1..=4).map(|seed| counts_of(seed, members.clone())).collect();
@@ -124,6 +126,7 @@ fn shards_after(joins: u64, split_bytes: u64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_splits_for_new_nodes_and_for_size_and_for_nothing_else() {
     assert_eq!(shards_after(0, 1 << 30), 4);
     assert_eq!(shards_after(1, 1 << 30), 16);
@@ -131,6 +134,7 @@ fn a_cluster_splits_for_new_nodes_and_for_size_and_for_nothing_else() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_an_upgraded_cluster_waits_for_acceptance() {
     for older in [0, 3] {
         let mut world = World::new(plan(Members { older, ..Members::default() }), Trace::new(None));
@@ -143,6 +147,7 @@ fn only_an_upgraded_cluster_waits_for_acceptance() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn changes_of_users_reach_nodes_that_join() {
     let mut world = World::new(plan(Members { joins: 3, users: 60.0, ..Members::default() }), Trace::new(None));
     world.run_until(40_000_000);

@@ -27,7 +27,7 @@ use self::{
     disk::{Files, run, worker},
     seal::{footer, logical_bytes, seal, seal_digests},
 };
-use crate::fuzz::{bounded, mode};
+use crate::fuzz::{bounded, mode, sized};
 
 const SHARD: ShardId = ShardId(1);
 const REPLICA: ReplicaId = ReplicaId(7);
@@ -166,7 +166,7 @@ fn gather(files: Vec<(String, Vec<u8>)>) -> String {
 
 #[test]
 fn checkpoint_files() {
-    let target = Target { name: "checkpoint", runs: 50_000, bytes_max: 4_096, seeds: seeds::all() };
+    let target = Target { name: "checkpoint", runs: sized(50_000), bytes_max: 4_096, seeds: seeds::all() };
     target.run(|input| {
         let files = files(input);
         let said = if mode(input).0 & 4 == 0 { load(files) } else { gather(files) };

@@ -29,7 +29,7 @@ use super::{
     disk::run,
     seeds::{BLOCK_BYTES, header, record_key},
 };
-use crate::fuzz::{bounded, mode, with_mode};
+use crate::fuzz::{bounded, mode, sized, with_mode};
 
 /// Raw sections have two records, or one that is longer.
 const PLAN: IndexPlan = IndexPlan { section_bytes: 160, ..AMPLE_PLAN };
@@ -177,7 +177,7 @@ fn stored_indexes() {
         seeds.push(with_mode(flags, &index));
     }
 
-    Target { name: "stored_index", runs: 10_000, bytes_max: 1_024, seeds }.run(|input| {
+    Target { name: "stored_index", runs: sized(10_000), bytes_max: 1_024, seeds }.run(|input| {
         let (flags, index) = mode(input);
         let (chain, file) = chosen(flags);
         chain.start_with(file, index)

@@ -188,7 +188,7 @@ fn three_nodes() {
     let mut script =
         |first: u8| std::iter::once(first).chain((0..8 * u16::from(first)).map(|_| random.u8(..))).collect();
     let seeds = (1..=40).map(&mut script).collect();
-    let target = Target { name: "cluster", runs: 2_500, bytes_max: 1_024, seeds };
+    let target = Target { name: "cluster", runs: super::sized(2_500), bytes_max: 1_024, seeds };
 
     let sums = Sums::default();
     target.run(|input| {

@@ -89,6 +89,7 @@ fn a_split_hides_no_key_lock_or_commit_list() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_of_one_tag_agrees_with_a_cut() {
     let locked = Scenario { shards: &[&[A], &[B, X]], reads: &[&[B, X]], ..PUTS };
     check(locked, &[(ReadsIgnoreLocks, Cycle)]);
@@ -98,6 +99,7 @@ fn a_snapshot_of_one_tag_agrees_with_a_cut() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_at_level_5_is_one_moment() {
     let puts = Scenario { modes: [Backup; 3], ..PUTS };
     check(Scenario { reads: &[&[X]], ..puts }, &[(ReadsIgnoreTheCutIndex, Cycle), (ProveOvertakesRelease, Cycle)]);
@@ -112,6 +114,7 @@ fn a_direct_backup_is_one_moment_without_older_nodes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_beside_an_older_node_tears_no_transaction() {
     let newer_primary = Scenario { modes: [DirectBackup, OlderBackup, OlderBackup], ..TRANSACTION };
     check(Scenario { deposes_a_leader: true, ..newer_primary }, &[(NoProof, Torn), (GrownLogPasses, Torn)]);

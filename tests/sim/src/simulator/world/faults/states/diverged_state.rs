@@ -276,6 +276,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_state_that_differs_is_found_at_the_next_mark_and_replaced_by_the_majoritys() {
         for follower in [false, true] {
             let mut world = calm();
@@ -288,6 +289,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_record_of_the_key_index_that_rots_unread_is_found_by_the_scrub() {
         let mut world = calm();
         let node = (leader(&world) + 1) % 3;
@@ -298,6 +300,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn without_a_majority_the_shard_stops_and_says_so_until_there_is_one() {
         let mut world = calm();
         let wrong = leader(&world);
@@ -317,6 +320,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_wrong_leader_with_a_lagging_follower_never_spreads_its_state() {
         let mut world = calm();
         let wrong = leader(&world);
