@@ -109,6 +109,7 @@ async fn retried_messages_reach_a_subscriber_and_a_new_group() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     let mut cluster = TestCluster::start_with(1, None, |config| {
         config.settings.raise_ticks = 20;

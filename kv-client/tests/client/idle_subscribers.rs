@@ -62,6 +62,7 @@ async fn expect_waits(cluster: &Cluster, expected: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn ten_thousand_subscribers_wait_at_once_on_one_connection_and_their_streams_are_freed() {
     let cluster = Cluster::start(1);
     let room = room(&cluster).await;

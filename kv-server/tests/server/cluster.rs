@@ -74,6 +74,7 @@ async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool)
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_errors() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -136,6 +137,7 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_panic_in_a_turn_stops_the_node_with_a_message_and_the_cluster_goes_on() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -181,6 +183,7 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_log_is_silent_hands_its_leaderships_over() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();

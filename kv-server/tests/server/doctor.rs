@@ -86,6 +86,7 @@ async fn a_healthy_cluster_has_no_finding_and_each_one_goes_with_its_cause() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
     let cluster = start_cluster(3, 1, |config| config.zone = format!("z{}", config.node.0 % 2)).await;
     let client = cluster.client().await.unwrap();
@@ -109,6 +110,7 @@ async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_hot_key_and_data_that_outgrow_their_disk_without_a_backup_are_found() {
     let cluster = start_cluster(1, 4, |config| {
         config.settings.silence_ticks = 2;

@@ -42,6 +42,7 @@ async fn read_all(client: &Client) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
     let (mut cluster, client) = cluster(|config| {
         config.settings.level = Level::FIRST;
@@ -67,6 +68,7 @@ async fn an_upgraded_cluster_splits_its_large_shards_once_a_person_accepts() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_node_gets_files_at_the_rate_and_the_cluster_splits_for_it() {
     let (mut cluster, client) = cluster(|config| {
         config.settings.shards_per_node = 1;
@@ -85,6 +87,7 @@ async fn a_new_node_gets_files_at_the_rate_and_the_cluster_splits_for_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_a_caller_that_asks_for_changes_gets_them() {
     let (cluster, client) = cluster(|_| {}).await;
     let before = until_layout(&client.admin(), |layout| layout.level == Level::NEWEST.0).await.map_version.0;

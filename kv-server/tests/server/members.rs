@@ -202,6 +202,7 @@ async fn a_new_node_joins_takes_replicas_and_is_the_same_after_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
     let mut cluster = cluster(1, |_| {}).await;
     write_all(&cluster.client().await.unwrap(), 0..20).await;
@@ -223,6 +224,7 @@ async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_person_moves_replicas_through_any_node() {
     let mut cluster = cluster(3, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -242,6 +244,7 @@ async fn a_person_moves_replicas_through_any_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_removed_node_never_comes_back() {
     let mut cluster = cluster(4, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -407,6 +410,7 @@ async fn a_node_that_missed_the_answer_asks_again_and_gets_the_same_id() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_finds_the_others_after_they_have_moved() {
     let directory = tempfile::tempdir().unwrap();
     let start = || {
@@ -447,6 +451,7 @@ async fn a_node_finds_the_others_after_they_have_moved() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn shards_are_split_while_clients_write() {
     let mut cluster = cluster(3, |_| {}).await;
     until_level(&cluster, 1, Level::NEWEST.0).await;

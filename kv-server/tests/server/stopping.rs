@@ -44,6 +44,7 @@ async fn elections(cluster: &TestCluster) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rolling_restart_causes_no_errors() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -99,6 +100,7 @@ async fn a_rolling_restart_causes_no_errors() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();

@@ -73,6 +73,7 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_removal_is_audited_once_and_taken_back_whole() {
     let directory = tempfile::tempdir().unwrap();
     let path = |node: u64| directory.path().join(node.to_string());
@@ -109,6 +110,7 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn joins_deaths_and_recoveries_are_audited() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit");

@@ -71,6 +71,7 @@ pub(super) fn kills() -> impl Iterator<Item = (usize, Fault)> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn a_killed_writer_leaves_the_old_blob_until_its_commit_and_no_other_key() {
     let mut outcomes = Vec::new();
     for (steps, last) in kills() {

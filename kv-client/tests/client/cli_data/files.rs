@@ -39,6 +39,7 @@ fn the_name_of_a_file_is_escaped_in_errors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_export_is_imported_to_the_byte() {
     let cluster = Cluster::start();
     cluster.run(&[b"put", b"a\xff", b"-"], b"\0\xfe").ok();

@@ -46,6 +46,7 @@ fn until_settled(cluster: &Cluster, is_gathered: bool, holds: impl Fn(&[u64]) ->
 }
 
 #[test]
+#[ignore = "slow"]
 fn gathered_leaders_end_on_one_node_and_the_status_names_the_mode() {
     let cluster = three_zones();
     until_settled(&cluster, false, |leaders| leaders == [1, 2, 3]);

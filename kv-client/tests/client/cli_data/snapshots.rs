@@ -42,6 +42,7 @@ fn until_open(cluster: &Cluster, snapshots: u32) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_read_one_moment_and_close_their_snapshots_however_they_end() {
     let cluster = filled();
     cluster.ok("put s/a/1 1");

@@ -80,7 +80,7 @@ async fn a_watch_resumes_behind_its_last_response_until_it_is_denied() {
 }
 
 #[tokio::test]
-#[ignore = "takes 45 seconds"]
+#[ignore = "slow"]
 async fn a_watch_leaves_a_silent_node_and_reports_a_long_failure_without_ending() {
     let cluster = Cluster::start(1);
     cluster.store.lock().keeps_watches_open = true;

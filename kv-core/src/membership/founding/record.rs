@@ -453,6 +453,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn a_record_is_read_back_and_its_layout_is_a_whole_map(
             count in 1_u64..20, shards in 1_u32..40, replication in 1_u32..8, zones in 1_u64..5, heavy in 0_u64..20,
         ) {

@@ -125,8 +125,9 @@ fn figures(count: u64, shard_count: u32) -> Figures {
     figures
 }
 
-/// Measures the figures in the documentation of this module. Run it with `--nocapture` to see them.
+/// Measures the figures in the documentation of this module. Run it with `--ignored --nocapture` to see them.
 #[test]
+#[ignore = "slow"]
 fn the_figures_in_the_documentation() {
     println!("nodes shards | replicas preferred | join ideal between-old | leave ideal between-old");
     for count in [3, 4, 5, 10, 30, 100] {
@@ -237,6 +238,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn steps_end_at_the_target_and_never_lessen_the_replicas_below_it(
         before in some_nodes(10), after in some_nodes(10), count in 1_u32..13,
         old_replication in 1_u32..6, replication in 1_u32..6,

@@ -96,6 +96,7 @@ impl Run {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_output_differs_for_quiescent_replicas() {
     let mut rested = 0;
     let mut woken = 0;

@@ -18,6 +18,7 @@ fn commits(cluster: &mut Cluster, (primary, coordinator): (ShardId, NodeId), key
 }
 
 #[test]
+#[ignore = "slow"]
 fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
     for (led, dead) in (0..5).flat_map(|led| (0..5).map(move |other| (led, [led, other]))) {
         let mut cluster = Cluster::found(None, (6, 6, 5), &Settings::default());

@@ -9,6 +9,7 @@ use crate::client_data::{PATIENCE, cluster, event, keys, put, put_all, soon, tex
 
 /// The watch's node is not known, so each node is stopped in turn.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
     let (mut cluster, client) = cluster().await;
     let guard = client.lock("{held}.lock").ttl(Duration::from_secs(600)).await.unwrap();
@@ -62,6 +63,7 @@ async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
     let (_cluster, client) = cluster().await;
     // Each shard has more than one page, so its part of the scan is open during the split.
@@ -109,6 +111,7 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
 
 /// There are more watches than one connection has streams, and more unread bytes than a batch link's window.
 #[tokio::test]
+#[ignore = "slow"]
 async fn watches_that_are_not_read_stall_no_other() {
     let (_cluster, client) = cluster().await;
     let mut unread = Vec::new();

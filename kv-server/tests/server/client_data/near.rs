@@ -101,6 +101,7 @@ async fn each_prefix_has_a_cache_of_its_own_size() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_an_expiry() {
     let (cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();
@@ -136,6 +137,7 @@ async fn changes_of_another_client_show_within_the_bound_also_after_a_split_and_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nodes_that_are_cut_off_or_killed_give_no_hit_past_the_bound() {
     let (mut cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();

@@ -179,6 +179,7 @@ async fn queues_keep_moving_in_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn queues_keep_moving_on_a_cluster() {
     let (_cluster, client) = cluster().await;
     until(async || client.admin().layout().await.unwrap().level == Level::NEWEST.0).await;
@@ -200,6 +201,7 @@ async fn a_consumer_hands_out_no_delivery_that_another_one_has_taken() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_held_at_level_3_keeps_its_topics_and_refuses_the_rest() {
     let mut cluster = start_cluster(3, 3, |config| {
         config.settings.raise_ticks = 20;

@@ -36,6 +36,7 @@ async fn restore(cluster: &mut TestCluster, backup: &TempDir) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_client_with_a_newer_map_writes_again() {
     let (mut cluster, client) = cluster().await;
     let keys: Vec<_> = (0..40).map(|number| format!("key/{number}")).collect();

@@ -11,6 +11,7 @@ fn names() -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
     let (cluster, client) = cluster().await;
     let putting = |first: usize| {

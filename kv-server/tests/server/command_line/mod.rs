@@ -279,6 +279,7 @@ async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported() {
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();

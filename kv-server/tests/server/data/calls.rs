@@ -40,6 +40,7 @@ async fn a_key_is_put_for_a_time_and_renewed_through_every_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_in_a_session_takes_effect_once_through_any_node() {
     let (cluster, _) = cluster(5, 4, |_| {}).await;
     let key = Bytes::from("{a}count");

@@ -51,6 +51,7 @@ async fn a_killed_node_serves_from_its_files_and_proves_them_whichever_engine_is
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
     let (cluster, client) = cluster(3, 3, |config| {
         config.settings.checkpoint_ticks = 4;

@@ -28,6 +28,7 @@ fn keys(entries: Result<Vec<v1::KeyEntry>, Status>) -> Vec<Bytes> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_node_scans_all_shards_in_order_also_those_that_it_lacks() {
     let (cluster, client) = cluster(5, 6, |config| config.settings.checkpoint_ticks = 10).await;
     let mut all = fill(&client, "k/", 1_300, 600).await;

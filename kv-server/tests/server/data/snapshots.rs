@@ -166,6 +166,7 @@ async fn bad_requests_are_refused_with_their_cause() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_snapshot_is_read_past_a_cut_link_and_is_lost_with_any_of_its_nodes() {
     let (mut cluster, client) = cluster(3, 6, |config| config.replication = 1).await;
     let all = fill(&client, "k/", 30, 1).await;

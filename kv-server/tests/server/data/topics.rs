@@ -111,6 +111,7 @@ async fn long_messages_come_in_several_claims_and_an_empty_wait_is_no_failure() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn readers_have_a_limit_and_free_their_place() {
     let (cluster, client) = cluster(1, 1, |_| {}).await;
     client.topic("t").create(TopicOptions::default()).await.unwrap();

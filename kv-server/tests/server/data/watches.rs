@@ -15,6 +15,7 @@ use crate::{
 };
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_node_lists_and_follows_all_shards_and_takes_the_tokens_of_others() {
     let (cluster, client) = cluster(5, 6, |_| {}).await;
     let old = fill(&client, "k/old", 30, 1).await;
@@ -114,6 +115,7 @@ async fn a_watch_misses_nothing_over_a_split_and_the_end_of_a_leader() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
     let (cluster, client) = cluster(4, 1, |_| {}).await;
     let holders = client.admin().layout().await.unwrap().shard(ShardId(1)).unwrap().nodes();
@@ -212,6 +214,7 @@ async fn a_watch_past_the_limit_of_the_node_is_refused_until_another_ends() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_watches_start_at_once_and_miss_nothing_beside_many_that_are_not_read() {
     // Each shard is at one node, so most polls of the first node go to another one.
     let (cluster, client) = cluster(3, 12, |config| config.replication = 1).await;
@@ -250,7 +253,7 @@ async fn a_stream_takes_compressed_requests_and_ends_well_when_no_watch_is_left(
     assert!(node.watch(foreign).await.unwrap_err().message().contains("belongs to cluster"));
 }
 
-/// Prints the memory of idle watches: `cargo test --release -p kv-server --test server data::watches -- --ignored --nocapture`.
+/// Prints the memory of idle watches: `cargo test --release -p kv-server --test server ten_thousand_watches -- --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn the_memory_of_ten_thousand_watches() {

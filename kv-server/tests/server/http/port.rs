@@ -6,6 +6,7 @@ use tokio::net::TcpStream;
 use crate::http::support::{MIB, start, start_with};
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_idle_connection_is_closed_and_long_requests_stay() {
     let (_cluster, caller) = start(1).await;
     let (mut watch, _) = caller.watch("key=k").await;

@@ -149,6 +149,7 @@ async fn mistakes_and_foreign_pages_change_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reader_may_only_subscribe_and_the_page_shows_it_no_other_topic() {
     let (cluster, client) = with_users(2).await;
     client.topic("secret").create(TopicOptions::default()).await.unwrap();

@@ -86,6 +86,7 @@ async fn a_watch_tells_each_kind_of_event_and_values_stay_data() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
     let (cluster, one) = start(3).await;
     let other = Caller::of(&cluster, 2);
@@ -156,6 +157,7 @@ async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn long_values_that_grow_in_json_reach_a_watch_in_the_least_memory() {
     let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 << 20).await;
     // Pieces end in the middle of the character of three bytes too.

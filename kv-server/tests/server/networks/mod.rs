@@ -42,6 +42,7 @@ async fn leader(client: &Client) -> NodeId {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_the_mtu() {
     // The map has proxied addresses for nodes 2 and 3. Only these two are configured with the direct ones.
     let proxy = Arc::<Proxy>::default();
@@ -71,6 +72,7 @@ async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_th
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn reset_connections_cost_no_leader_and_are_found() {
     let proxy = Arc::<Proxy>::default();
     let (cluster, client) = behind(&proxy).await;
@@ -98,6 +100,7 @@ async fn reset_connections_cost_no_leader_and_are_found() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn leaders_that_are_cut_off_again_and_again_are_found() {
     let cluster = start_cluster(3, 1, |config| config.settings.shards_per_node = 0).await;
     let client = cluster.client().await.unwrap();

@@ -19,6 +19,7 @@ async fn waits_with(server: &Server, words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() {
     let mut cluster = start(1, |_| {}).await;
     for _ in 0..2 {

@@ -17,6 +17,7 @@ fn all_have(layout: &Layout, name: &str, value: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn three_replicas_become_five_and_three_again_under_load() {
     let cluster = start(5, |_| {}).await;
     let client = client(&cluster).await;

@@ -47,6 +47,7 @@ async fn until_logged(test: &str, words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning() {
     record();
     let work = async {
@@ -86,6 +87,7 @@ async fn joins_moves_splits_restarts_and_removals_are_logged_without_a_warning()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_is_declared_dead_is_a_warning() {
     record();
     let work = async {

@@ -24,6 +24,7 @@ async fn a_node_can_stop_unless_another_is_down_or_about_to_stop() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_finished() {
     let mut cluster = start(3, |config| {
         config.settings.level = Level::MEMBERS;

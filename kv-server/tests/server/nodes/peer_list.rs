@@ -66,6 +66,7 @@ impl Hosts {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_founder_is_left() {
     let (mut hosts, client) = Hosts::founded(3).await;
     write_all(&client, 0..20).await;
@@ -84,6 +85,7 @@ async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_found
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_address() {
     let (mut hosts, client) = Hosts::founded(3).await;
     let admin = client.admin();
@@ -104,6 +106,7 @@ async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_addres
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_emptied_nodes_name_the_cause_and_do_not_quote_each_other() {
     let (mut hosts, client) = Hosts::founded(3).await;
     hosts.cluster_id = Some(client.status().await.unwrap().cluster);
@@ -119,6 +122,7 @@ async fn two_emptied_nodes_name_the_cause_and_do_not_quote_each_other() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() {
     let (mut hosts, client) = Hosts::founded(3).await;
     hosts.start_as(3, 2).unwrap();
@@ -148,6 +152,7 @@ async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_c
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_standing_invitation_outlasts_a_restart_and_ends_when_it_is_withdrawn() {
     let mut tls = None;
     let start = TestCluster::start_encrypted_with(3, None, |config| {

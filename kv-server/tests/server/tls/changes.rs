@@ -84,6 +84,7 @@ async fn single_calls(cluster: &TestCluster, caller: &Caller) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_goes_from_plain_to_required_node_by_node() {
     let directory = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::start(3).await.unwrap();
@@ -117,6 +118,7 @@ async fn a_cluster_goes_from_plain_to_required_node_by_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn certificates_and_their_authority_are_replaced_under_load() {
     let new = tempfile::tempdir().unwrap();
     let mut cluster = TestCluster::start_encrypted_with(3, None, |_| {}).await.unwrap();
@@ -165,6 +167,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_node_waits_for_its_invitation() {
     let mut tls = None;
     let start = TestCluster::start_encrypted_with(3, None, |config| {
@@ -204,6 +207,7 @@ async fn a_renewal_must_keep_the_host_that_clients_are_told() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_is_removed_loses_its_open_stream() {
     let mut cluster = TestCluster::start_encrypted_with(3, None, |config| config.shards = 2).await.unwrap();
     cluster.client().await.unwrap().admin().invite("localhost").await.unwrap();

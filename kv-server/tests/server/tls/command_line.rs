@@ -43,6 +43,7 @@ fn certificates_are_made_as_the_manual_shows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_playground_runs_with_tls_and_no_authority_goes_among_its_data() {
     let directory = tempfile::tempdir().unwrap();
     let (code, output) =

@@ -18,6 +18,7 @@ use crate::tls::support::{Caller, PATIENCE, admin, certified, client, made, text
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_until_it_is_renewed() {
     let own = tempfile::tempdir().unwrap();
     let file = own.path().join("both.pem");

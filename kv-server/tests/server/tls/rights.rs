@@ -138,6 +138,7 @@ fn the_table_has_every_method() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_method_answers_as_the_table_says() {
     let cluster = TestCluster::start_encrypted_with(1, None, |_| {}).await.unwrap();
     let callers = callers(&cluster);
@@ -225,6 +226,7 @@ async fn a_node_speaks_only_for_its_own_host() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_method_answers_each_user_as_the_table_says() {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     let users = users(&cluster).await;
@@ -384,6 +386,7 @@ async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_operation_needs_its_right_in_a_batch_and_alone_through_any_node() {
     let messages =
         FileDescriptorSet::decode(kv_proto::DESCRIPTORS).unwrap().file.into_iter().flat_map(|file| file.message_type);

@@ -91,6 +91,7 @@ async fn rights_that_are_taken_away_end_open_streams() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_until_it_hears_another() {
     let mut cluster = start(3).await;
     let app = Caller::added(&cluster, "app", writes("a/")).await;

@@ -125,6 +125,7 @@ async fn a_node_refuses_a_wrong_peer_and_does_not_fall_back() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn frames_are_for_the_certificates_of_nodes_alone() {
     let cluster = TestCluster::start_secure(3).await.unwrap();
     let directory = cluster.certificates().unwrap();

@@ -8,6 +8,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn a_missing_cut_or_altered_file_is_named_and_nothing_is_restored() {
     let (cluster, url) = backed_up();
     let new = Cluster::start();

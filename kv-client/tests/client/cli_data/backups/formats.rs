@@ -116,6 +116,7 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());

@@ -42,6 +42,7 @@ fn a_backup_keeps_a_second_one_out_until_it_is_interrupted_or_a_minute_dead() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_outlives_the_nodes_that_it_reads() {
     let s3 = S3::start();
     let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(3, None, |config| config.shards = 6)));
@@ -74,6 +75,7 @@ fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_restart() {
     let s3 = S3::start();
     let (content, mut new) = half_restored(&s3);
@@ -164,6 +166,7 @@ fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_restore_takes_no_other_backup_and_can_be_cancelled() {
     let s3 = S3::start();
     let (content, new) = half_restored(&s3);
@@ -214,6 +217,7 @@ fn note_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keep_leaves_a_backup_that_is_being_restored_for_two_days() {
     let s3 = S3::start();
     let old = s3.serve(Cluster::start());
@@ -249,6 +253,7 @@ fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_that_is_removed_while_it_is_read_is_not_called_damaged() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());

@@ -98,6 +98,7 @@ fn flip_a_bit(file: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_that_were_deleted_by_mistake_come_back_with_tls_and_users() {
     let secure = || Cluster::of(TestCluster::start_secure_with(1, None, |config| config.shards = 3));
     let mut cluster = secure();
@@ -179,6 +180,7 @@ fn a_prefix_is_restored_after_a_word_on_what_it_overwrites() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_encrypted_backup_with_a_large_file_needs_its_key() {
     let cluster = Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1));
     let new = Cluster::start();

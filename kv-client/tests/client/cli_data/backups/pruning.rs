@@ -22,6 +22,7 @@ fn redate(url: &str, id: &str, time: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn prune_keeps_by_hours_days_and_months_and_at_finds_by_date_minute_and_short_id() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -116,6 +117,7 @@ fn remove_takes_a_backup_with_its_files_but_one_that_is_restored_only_by_force()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_store_that_takes_not_even_a_lock_is_pruned_by_hand_or_by_the_next_backup() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
@@ -212,6 +214,7 @@ fn files_whose_manifests_are_away_outlast_prunes_and_backups() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());

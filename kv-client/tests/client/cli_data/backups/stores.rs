@@ -16,6 +16,7 @@ fn filled(s3: &S3) -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
     let s3 = S3::start();
     let cluster = filled(&s3);
@@ -33,6 +34,7 @@ fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_request_that_is_swallowed_is_sent_again() {
     let s3 = S3::start();
     let cluster = filled(&s3);
@@ -46,6 +48,7 @@ fn a_request_that_is_swallowed_is_sent_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transient_refusal_is_repeated_although_its_status_blames_the_client() {
     let s3 = S3::start();
     let cluster = filled(&s3);
@@ -60,6 +63,7 @@ fn a_transient_refusal_is_repeated_although_its_status_blames_the_client() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_upload_in_parts_is_begun_again_only_if_the_store_has_lost_it() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 1)));

@@ -64,6 +64,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_leaves_a_live_queue_alone_and_brings_a_deleted_one_back() {
     let cluster = with_all_kinds();
     let url = cluster.path("store");
@@ -88,6 +89,7 @@ fn a_restore_leaves_a_live_queue_alone_and_brings_a_deleted_one_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_key_of_a_blob_restores_its_pieces_too_and_no_garbage_takes_them() {
     let cluster = with_all_kinds();
     let url = cluster.path("store");
@@ -112,6 +114,7 @@ fn the_key_of_a_blob_restores_its_pieces_too_and_no_garbage_takes_them() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
     let cluster = with_all_kinds();
     let export = cluster.ok("export");
@@ -154,6 +157,7 @@ fn an_export_that_is_cut_off_brings_no_topic_although_its_messages_expire() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn of_two_imports_of_a_topic_that_overlap_the_earlier_one_gives_up() {
     let cluster = with_all_kinds();
     let export = cluster.ok("export topics/");

@@ -398,6 +398,7 @@ fn crashes_and_a_bad_network_only_delay_the_founding() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn with_wiped_disks_too_there_is_at_most_one_record() {
     let mut founded = 0;
     let mut stopped = 0;

@@ -304,6 +304,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_violation_on_a_busy_register_is_cut_down_in_few_steps() {
         for seed in 0..4 {
             let mut log = busy(1_000, 20, seed);

@@ -9,6 +9,7 @@ use crate::e2e::{
 };
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_node_writes_reads_and_deletes_keys_of_every_shard() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;

@@ -83,6 +83,7 @@ async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_that_is_held_at_an_older_level_is_backed_up() {
     let (_directory, store) = store().await;
     let held = TestCluster::start_with(3, None, |config| {

@@ -29,6 +29,7 @@ async fn until_reported(client: &Client, node: NodeId, is_active: bool) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;

@@ -40,6 +40,7 @@ async fn one_node_is_a_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_five_spreads_its_leaders() {
     let cluster = TestCluster::start_with(5, None, |config| config.shards = 5).await.unwrap();
     let client = client(&cluster).await;

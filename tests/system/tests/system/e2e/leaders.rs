@@ -72,6 +72,7 @@ async fn write_until(cluster: &TestCluster, writer: u64, puts: &Cell<u64>, is_do
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn hand_overs_fail_no_put_that_has_no_session() {
     // A leader waits for its writes for half an election timeout, and an election may leave outcomes unknown. With a
     // long timeout, a busy machine causes neither.

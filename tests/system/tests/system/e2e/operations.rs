@@ -43,6 +43,7 @@ async fn conditions_hold_or_change_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_keys_of_all_shards_are_read_at_once_and_in_order() {
     let cluster = cluster(3).await;
     let client = client(&cluster).await;

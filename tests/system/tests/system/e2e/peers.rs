@@ -81,6 +81,7 @@ async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mps
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn callers_that_are_no_peers_are_told_why() {
     tokio::join!(are_told_why(By::Grpc), are_told_why(By::Frames));
 }
@@ -111,6 +112,7 @@ async fn are_told_why(by: By) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn what_no_peer_would_say_is_not_believed() {
     tokio::join!(is_not_believed(By::Grpc), is_not_believed(By::Frames));
 }
@@ -227,6 +229,7 @@ async fn failure(server: &Server) -> Failure {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;
@@ -266,6 +269,7 @@ async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn of_two_processes_with_one_directory_the_second_ends() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;

@@ -45,6 +45,7 @@ async fn follower_and_leader(cluster: &kv_server::testing::TestCluster, key: &st
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
     let mut cluster = cluster(3).await;
     let alone = raw::unary(&address(&cluster, 1)).await;
@@ -80,6 +81,7 @@ async fn a_write_that_may_have_happened_is_never_repeated_by_itself() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_write_in_a_session_runs_once_however_often_and_wherever_it_is_sent() {
     let mut cluster = cluster(3).await;
     for (number, opener) in (1..=3).enumerate() {

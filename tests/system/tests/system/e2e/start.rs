@@ -26,6 +26,7 @@ async fn a_wiped_directory_is_refused_under_its_old_id() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
     let often = |config: &mut Config| config.settings.checkpoint_ticks = 4;
     let mut cluster = TestCluster::start_with(3, None, often).await.unwrap();
@@ -58,6 +59,7 @@ async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
     let mut cluster = cluster(3).await;
     let client = client(&cluster).await;

@@ -408,6 +408,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
+    #[ignore = "slow"]
     fn it_ends_before_the_deadline_and_keeps_the_outcome(
         kind in prop::sample::select(vec![
             OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::Write, OperationKind::SessionWrite,

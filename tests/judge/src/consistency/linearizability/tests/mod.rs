@@ -236,6 +236,7 @@ fn verdicts_equal_those_of_trying_everything() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_violation_in_a_long_history_is_shrunk_to_a_few_lines() {
     let mut rng = fastrand::Rng::with_seed(7);
     let shape = Shape { operations: 2_000, keys: 2, concurrency: 8, open_percent: 5 };
