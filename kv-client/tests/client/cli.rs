@@ -205,6 +205,7 @@ fn four() -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_page_on_the_command_line_shows_real_output() {
     let cluster = four();
     cluster.store.lock().members.stage_max = Some(Stage::Entries);

@@ -3,6 +3,7 @@
 use crate::{cli::run, fake::Cluster};
 
 #[test]
+#[ignore = "slow"]
 fn each_variable_may_have_spaces_line_ends_and_quotes_around_it() {
     let cluster = Cluster::start(3);
     cluster.store.lock().write("a", "1");

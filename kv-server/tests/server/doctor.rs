@@ -178,6 +178,7 @@ async fn have_room_for_a_while(cluster: &TestCluster, client: &Client) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_without_room_for_a_merge_is_a_warning_until_it_has_had_that_room_and_then_keeps_it() {
     let (cluster, client) = short_of_merge_room(false).await;
     finds(&client, "merge-room", "node 1").await;

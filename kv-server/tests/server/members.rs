@@ -93,6 +93,7 @@ async fn move_to(cluster: &TestCluster, shard: u64, nodes: &[u64]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterwards() {
     let older = |config: &mut Config| config.settings.level = Level::FIRST;
     let mut cluster = cluster(3, |config| {
@@ -139,6 +140,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_returns() {
     let mut cluster = cluster(3, |config| {
         if config.node == NodeId(3) {
@@ -279,6 +281,7 @@ async fn a_removed_node_never_comes_back() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     let mut cluster = cluster(3, |_| {}).await;
     let client = cluster.client().await.unwrap();

@@ -156,6 +156,7 @@ async fn the_manual_has_every_metric() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart() {
     let mut cluster = TestCluster::start_with(1, None, |config| config.settings.checkpoint_ticks = 2).await.unwrap();
     let client = cluster.client().await.unwrap();

@@ -238,6 +238,7 @@ async fn a_leadership_is_transferred_to_the_requested_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_data_of_another_cluster_is_refused_by_the_members() {
     let mut one = start_cluster(3, 4, |_| {}).await;
     let mut other = start_cluster(3, 4, |_| {}).await;

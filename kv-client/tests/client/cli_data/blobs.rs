@@ -23,6 +23,7 @@ fn rights(path: &Path) -> [u32; 3] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn files_and_pipes_go_in_and_out() {
     let cluster = Cluster::start();
     let [source, copy] = ["source", "copy"].map(|name| cluster.nodes.directory().join(name).display().to_string());

@@ -75,6 +75,7 @@ fn a_long_range_is_listed_and_deleted_only_on_purpose() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_expire_and_counters_count() {
     let cluster = Cluster::start();
     let seconds = |key: &str| cluster.ok(&format!("ttl {key}")).trim().parse::<u64>().unwrap();

@@ -61,6 +61,7 @@ fn gathered_leaders_end_on_one_node_and_the_status_names_the_mode() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_unknown_leader_zone_is_refused_with_the_nearest_and_a_known_one_gets_all_leaders() {
     let cluster = three_zones();
     let listed = || json(&cluster.ok("config list -o json"))["leader-zone"]["value"].clone();

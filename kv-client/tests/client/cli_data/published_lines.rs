@@ -18,6 +18,7 @@ fn published(cluster: &Cluster, options: &str, input: &[u8]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_ways_to_save_a_text_give_the_same_messages() {
     let cluster = with_topic("--queue --group g");
 

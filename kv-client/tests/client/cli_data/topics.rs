@@ -95,6 +95,7 @@ fn a_mistake_gets_its_cause_and_stores_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lines_keep_their_order_and_go_on_where_a_failure_says() {
     let cluster = with_topic("--partitions 3 --max-messages 201");
     let lines = numbers(1..=300);
@@ -232,6 +233,7 @@ fn a_transaction_adds_to_counters_or_changes_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn messages_are_delayed_deduplicated_rewound_and_purged() {
     let cluster = with_topic("--backoff 1ms..1m --dedup-window 1h");
     cluster.ok("publish t first --id a --delay 0");

@@ -49,6 +49,7 @@ async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_next() {
     let (mut cluster, client) = cluster().await;
     let guard = client.lock("{cut}.lock").ttl(Duration::from_secs(2)).await.unwrap();

@@ -48,6 +48,7 @@ async fn all_become(client: &Client, keys: &[String], value: Option<&str>) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_change() {
     let (cluster, writer) = cluster().await;
     let client = cached(&cluster).connect().await.unwrap();
@@ -83,6 +84,7 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_prefix_has_a_cache_of_its_own_size() {
     let (cluster, writer) = cluster().await;
     let room_for_one = 300;

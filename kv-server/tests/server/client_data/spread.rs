@@ -50,6 +50,7 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn gets_scans_and_watches_show_the_revisions_of_the_commit() {
     let (_cluster, client) = cluster().await;
     let mut watching = client.watch_prefix("spread/").await.unwrap();

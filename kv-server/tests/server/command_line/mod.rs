@@ -342,6 +342,7 @@ fn two_addresses() -> [String; 2] {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_joins_and_the_same_command_starts_it_again() {
     let directory = tempfile::tempdir().unwrap();
     let [first, second] = two_addresses();

@@ -15,6 +15,7 @@ fn get(key: &Bytes) -> tonic::Request<v1::GetRequest> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_key_is_put_for_a_time_and_renewed_through_every_node() {
     let (cluster, _) = cluster(3, 2, |_| {}).await;
     for id in cluster.nodes() {

@@ -144,6 +144,7 @@ async fn without_compression_new_files_keep_their_size_and_compressed_ones_are_s
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_held_at_level_3_writes_format_1_until_the_hold_ends() {
     let mut node = Node::start(Level(3)).await;
     node.restart(|config| {

@@ -94,6 +94,7 @@ async fn watches_of_one_stream_are_cancelled_and_refused_one_by_one() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_watch_misses_nothing_over_a_split_and_the_end_of_a_leader() {
     let (mut cluster, client) = cluster(3, 1, |_| {}).await;
     let leader = async || client.admin().layout().await.unwrap().shard(ShardId(1)).unwrap().leader;

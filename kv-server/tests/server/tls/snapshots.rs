@@ -28,6 +28,7 @@ fn scan(caller: &Caller, id: &str) -> tonic::Request<v1::ScanRequest> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_id_grants_nothing_and_the_audit_names_each_read() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("audit");

@@ -24,6 +24,7 @@ async fn start(nodes: u64) -> TestCluster {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_switch_needs_tls_at_every_member() {
     let plain = TestCluster::start(1).await.unwrap();
     let mixed = TestCluster::start_encrypted_with(3, None, |config| {

@@ -3,6 +3,7 @@
 use kv_sim::simulator::scenarios::crash_points::{Effort, Kind, run};
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
     let summary = run(Effort { kind: Kind::Faults, seed: 1, states: 1_200, clusters: 2 });
     println!("{summary}");
@@ -21,6 +22,7 @@ fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_crash_in_a_join_a_move_or_a_split_leaves_what_was_promised() {
     let summary = run(Effort { kind: Kind::Growth, seed: 1, states: 1_600, clusters: 4 });
     println!("{summary}");

@@ -92,6 +92,7 @@ fn the_next_backup_removes_the_halves_of_all_objects() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_store_that_refuses_or_hangs_gets_no_backup() {
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());

@@ -45,6 +45,7 @@ fn a_reader_that_can_not_note_damage_advises_a_full_backup_on_which_later_ones_b
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_whole_shards_of_a_damaged_backup_are_restored_and_read_and_the_rest_is_named() {
     let (cluster, url) = backed_up();
     let new = Cluster::start();

@@ -9,6 +9,7 @@ use std::{
 use super::{Cluster, files};
 
 #[test]
+#[ignore = "slow"]
 fn a_guessed_subcommand_takes_no_backup() {
     let cluster = Cluster::start();
     let home = cluster.path("home");

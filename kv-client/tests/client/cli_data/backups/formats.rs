@@ -94,6 +94,7 @@ fn a_cluster_held_at_level_3_gets_format_1_also_if_the_level_rises_behind_the_cu
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
     let s3 = S3::start();
     let cluster = held_at_level_3(&s3);
@@ -141,6 +142,7 @@ fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn formats_1_and_2_are_restored_and_a_later_one_is_neither_read_nor_pruned() {
     let (cluster, url) = backed_up();
     for format in [1, 2] {

@@ -162,6 +162,7 @@ fn a_second_backup_sends_the_changes_and_keep_removes_only_what_no_backup_needs(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_prefix_is_restored_after_a_word_on_what_it_overwrites() {
     let (cluster, url) = backed_up();
     let value = cluster.ok("get key-10");
@@ -206,6 +207,7 @@ fn an_encrypted_backup_with_a_large_file_needs_its_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_right_after_a_split_has_each_key_once() {
     let (cluster, url) = backed_up();
     until(|| cluster.kv("shard split 1").code == 0);

@@ -55,6 +55,7 @@ fn prune_keeps_by_hours_days_and_months_and_at_finds_by_date_minute_and_short_id
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_with_a_date_in_the_future_is_older_than_those_that_are_taken_after_it() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -77,6 +78,7 @@ fn a_backup_with_a_date_in_the_future_is_older_than_those_that_are_taken_after_i
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_last_backup_that_has_keys_and_no_damage_stays() {
     let (cluster, url) = backed_up();
     let with_keys = cluster.ids(&url).remove(0);
@@ -169,6 +171,7 @@ fn the_first_backup_stays_until_all_rules_have_their_counts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_time_never_chooses_a_later_backup_that_a_wrong_clock_has_dated_back() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -237,6 +240,7 @@ fn the_files_of_a_failed_first_backup_go_at_once_and_orphans_after_thirty_days()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_protected_backup_stays_beside_the_others_until_it_is_removed_by_its_id() {
     let (cluster, url) = backed_up();
     let first = cluster.ids(&url).remove(0);

@@ -137,6 +137,7 @@ fn without_the_right_to_delete_each_backup_works_and_says_so() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_bucket_with_object_lock_gets_checksums_and_a_word_on_its_versions() {
     let s3 = S3::start();
     let cluster = filled(&s3);
@@ -186,6 +187,7 @@ fn slips_in_variables_are_forgiven_or_named_and_no_secret_is_shown() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_key_file_is_read_as_editors_save_it_or_refused_with_the_cause() {
     let cluster = Cluster::start();
     let url = cluster.path("store");

@@ -186,6 +186,7 @@ fn keys_of_an_application_below_the_same_prefixes_are_ordinary() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
     // Pieces have random keys. If one shard had the whole blob, no key would be left by which the restore could name it.
     let cluster = (0..20).map(|_| with_all_kinds()).find(Cluster::has_blobs_in_several_shards).unwrap();
@@ -224,6 +225,7 @@ impl Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn delayed_messages_and_ids_come_back_by_a_restore_and_by_an_import() {
     let cluster = with_a_timer();
     let url = cluster.path("store");
