@@ -292,6 +292,10 @@ impl Node {
             return outputs.push(Output::Reply { request: request.id, result: Err(error) });
         }
 
+        if let Operation::ChangeCluster(command) = &request.operation {
+            self.planning.note_request(command, &self.surroundings.map);
+        }
+
         // The steps of a backup go to the node, which keeps the files that they read.
         if let Operation::Backup(backup) = &request.operation
             && let (&BackupRequest::Step(cut, step), Some(_)) = (&**backup, self.replicas.get(request.shard))

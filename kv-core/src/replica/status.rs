@@ -114,6 +114,11 @@ impl Replica {
         self.size
     }
 
+    /// Whether a caller waits for the outcome of its command.
+    pub(crate) fn has_open_commands(&self) -> bool {
+        self.requests.has_open_commands()
+    }
+
     pub(crate) fn leads(&self) -> bool {
         self.consensus.leads()
     }

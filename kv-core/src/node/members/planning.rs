@@ -8,7 +8,7 @@
 //! Invariant: a shard is split for its size only if it has been too large for a minute, and only by a size that was
 //! measured for its present arc. A split can't be undone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{divisibility::Divisibility, meta, peers::Peers, repair::RepairHold, setting_sync::SettingSync};
 use crate::{
@@ -44,6 +44,8 @@ pub(crate) struct Planning {
     oversized: BTreeMap<ShardId, u64>,
     /// The map of the last run, if that changed no preferred leader. A change of a setting gives a new map too.
     leaders_placed_in: Option<MapVersion>,
+    /// Shards for which an operator has requested a plan that the map may not show yet.
+    requested: BTreeSet<ShardId>,
 }
 
 /// The changes that the cluster is about to make by itself, as the leader of the meta shard sees them.
@@ -115,8 +117,24 @@ impl Planning {
         };
         self.leaders_placed_in = (!commands.iter().any(reorders)).then_some(map.version);
 
+        // A plan leaves its row's epoch as it is. So the planner's plan would be applied behind an operator's, and
+        // replace it after the operator was told of its success.
+        if map_shows_all_requests(replicas, view) {
+            self.requested.clear();
+        }
         for command in commands {
-            meta::propose(command, replicas);
+            if !matches!(&command, ClusterCommand::Plan { shard, .. } if self.requested.contains(shard)) {
+                meta::propose(command, replicas);
+            }
+        }
+    }
+
+    /// Notes an operator's command before it is proposed.
+    pub(crate) fn note_request(&mut self, command: &ClusterCommand, map: &CheckedMap) {
+        if let ClusterCommand::Plan { shard, .. } = command
+            && map.row(*shard).is_some()
+        {
+            self.requested.insert(*shard);
         }
     }
 
@@ -208,6 +226,12 @@ impl Planning {
                 && self.leaders_placed_in != Some(view.map.map().version),
         })
     }
+}
+
+/// Whether the meta shard has answered the commands of all callers, and the map has followed it.
+fn map_shows_all_requests(replicas: &Replicas, view: NodeView<'_>) -> bool {
+    let has_followed = replicas.state(META_SHARD).is_some_and(|meta| meta.revision().0 <= view.map.map().version.0);
+    has_followed && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_open_commands())
 }
 
 fn shards_max(view: NodeView<'_>) -> usize {

@@ -257,6 +257,11 @@ impl Requests {
         self.proposals.has_expiry()
     }
 
+    /// Whether a caller waits for the outcome of its command.
+    pub(crate) fn has_open_commands(&self) -> bool {
+        self.proposals.has_callers()
+    }
+
     /// Whether the last expiry has ended, and the node has room for deletes.
     pub(crate) fn admits_expiry(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> bool {
         !self.is_expiring() && self.check_room(WriteKind::Essential, consensus, machine, cx).is_ok()

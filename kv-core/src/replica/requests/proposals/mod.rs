@@ -181,6 +181,13 @@ impl Proposals {
         self.splits > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Split(_)))
     }
 
+    /// Whether a caller waits for the outcome of its command.
+    pub(super) fn has_callers(&self) -> bool {
+        let queued = self.queued.iter().map(|queued| &queued.waiting);
+        let proposed = self.proposed.values().flat_map(|entry| &entry.waiting);
+        queued.chain(proposed).any(|waiting| !waiting.answered)
+    }
+
     /// Whether an expiry waits.
     pub(super) fn has_expiry(&self) -> bool {
         self.expiries > 0 || self.queued.iter().any(|queued| matches!(queued.command, Command::Expire(_)))
