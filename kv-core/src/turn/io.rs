@@ -495,6 +495,14 @@ pub enum Notice {
         /// The reason.
         reason: MessageRefusal,
     },
+    /// A leader has proven that the log lacks entries which this node has acknowledged. The node may have forgotten
+    /// votes too, so the shell must mark its directory as an older copy, and stop it.
+    RolledBack {
+        /// The leader's node.
+        leader: NodeId,
+        /// The shard.
+        shard: ShardId,
+    },
     /// The node's leaders have held their writes for a cut, and propose again.
     WritesHeld {
         /// The length of the hold.

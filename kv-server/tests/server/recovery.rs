@@ -15,7 +15,7 @@ use kv_server::{
 };
 use tokio::time::{sleep, timeout};
 
-use crate::support::{copy, data_files, random_value, start_cluster};
+use crate::support::{copy, data_files, random_value, read_all, start_cluster, until_layout, write_all};
 
 const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Much longer than any step takes, even on a busy machine.
@@ -180,4 +180,40 @@ async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
         assert_eq!(client.get(key).await.unwrap().unwrap().value, "kept");
     }
     put_all("new").await;
+}
+
+#[tokio::test]
+async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer_counts() {
+    // Only a leader that has got the lost acknowledgements can expose the node, so no election may come between.
+    let mut cluster = start_cluster(3, 3, |config| config.settings.election_ticks = 60).await;
+    let client = cluster.client().await.unwrap();
+    let log = cluster.data(3).join("log");
+    let image = tempfile::tempdir().unwrap();
+    cluster.kill(3).unwrap();
+    copy(&log, image.path());
+    cluster.restart(3).unwrap();
+    write_all(&client, 0..20).await;
+    until(async || {
+        let status = client.status().await.unwrap();
+        status.shards.iter().all(|shard| {
+            let last = shard.replicas.iter().filter_map(|replica| Some(replica.report.as_ref()?.applied));
+            last.clone().count() == 3 && last.clone().min() == last.max()
+        })
+    })
+    .await;
+
+    // The count of its starts stays, so the peers accept its greeting.
+    cluster.kill(3).unwrap();
+    copy(image.path(), &log);
+    cluster.restart(3).unwrap();
+    let ending = timeout(PATIENCE, cluster.server(3).unwrap().ended()).await.expect("it ends in time");
+    let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
+    assert_eq!(failure.trouble, Trouble::DataDirectory, "{failure}");
+    assert!(failure.message.contains("is an older copy"), "{failure}");
+
+    cluster.kill(3).unwrap();
+    let refused = cluster.restart(3).unwrap_err();
+    assert!(refused.message.contains("is a copy that must not be used"), "{refused}");
+    until_layout(&client.admin(), |layout| layout.tolerance.node_failures == 0).await;
+    read_all(&client, 0..20).await;
 }

@@ -13,7 +13,8 @@
 //! [`STILL_RUNS_MICROS`](super::STILL_RUNS_MICROS) of such refusals the later process marks its directory as a copy and
 //! ends.
 //!
-//! *Limits.* A copy that was made after the last increase can't be told apart. A start that was only seen by peers that
+//! *Limits.* A copy that was made after the last increase can't be told apart here; only a leader's heartbeat may
+//! [expose it](crate::io::Notice::RolledBack). A start that was only seen by peers that
 //! are down now is not known to the others. A node without peers has no one to ask. If a directory was started more
 //! than [`EARLIER_MAX`] times since a peer last saw it, only the number is compared.
 //! A build that does not count starts sends the default

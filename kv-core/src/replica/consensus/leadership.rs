@@ -13,6 +13,7 @@ use crate::{
     model::types::{LogIndex, NodeId, ReplicaId, Term, Time},
     turn::{
         Context,
+        io::{MessageRefusal, Notice},
         message::{RaftMessage, RaftMessageKind},
     },
 };
@@ -138,6 +139,10 @@ impl Consensus {
             Verdict::Drop => return Ok(()),
             Verdict::Refuse(reason) => {
                 cx.refuse_message(from, self.shard, reason);
+                // A heartbeat commits only what this replica has acknowledged, and so has synced.
+                if reason == MessageRefusal::CommitBeyondLog {
+                    cx.notice(Notice::RolledBack { leader: from, shard: self.shard });
+                }
                 return Ok(());
             }
             Verdict::Quarantine(reason) => return Err(reason),

@@ -26,7 +26,8 @@ use std::{
 };
 
 use kv_core::{
-    io::{Input, Output, Request},
+    identity::Refusal,
+    io::{Input, Notice, Output, Request},
     level::Level,
     log::record::LogBatch,
     node::Node,
@@ -426,7 +427,10 @@ impl EventLoop {
                     if let Some((cause, text)) = self.elections.note(&notice, is_connected) {
                         self.shared.vitals.disruptions.note(cause, text, self.now);
                     }
-                    notice_log::log_notice(&notice, &self.shared.view, &self.shared.peering, &self.shared.metrics)
+                    notice_log::log_notice(&notice, &self.shared.view, &self.shared.peering, &self.shared.metrics);
+                    if let Notice::RolledBack { leader, .. } = notice {
+                        self.end_as_older_copy(leader);
+                    }
                 }
             }
         }
@@ -434,6 +438,16 @@ impl EventLoop {
         // The emptied vector goes back, so that the next turn reuses its memory.
         self.outputs = outputs;
         self.answers.send();
+    }
+
+    /// Ends the node for good, as if this peer had refused its greeting.
+    fn end_as_older_copy(&self, leader: NodeId) {
+        let refusal = Refusal::OlderCopy { node: self.shared.identity.node() };
+        self.shared.peering.starts.mark_as_copy(leader);
+        self.shared.stop.fail(
+            Trouble::DataDirectory,
+            format!("node {leader} has writes that this disk has lost. Either the disk ignores syncs, or {refusal}"),
+        );
     }
 
     fn need_level(&self, level: Level) {

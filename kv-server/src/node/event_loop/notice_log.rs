@@ -82,6 +82,10 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
             }
         }
 
+        Notice::RolledBack { leader, shard } => {
+            tracing::error!(%leader, %shard, "the log lacks entries that this node has acknowledged to a leader");
+        }
+
         Notice::WritesHeld { micros, is_for_backup } => metrics.snapshots.writes_held(*micros, *is_for_backup),
         Notice::SnapshotLost(loss) => {
             metrics.snapshots.lost(*loss);

@@ -29,6 +29,7 @@
 //! | `hold disk 1`, `release disk 1`, `sync 1` | stops the log's disk; lets it continue; syncs one block |
 //! | `hold files 1`, `release files 1`, `work 1 3` | does the same to the checkpoint worker; lets it do 3 steps |
 //! | `crash 1`, `restart 1` | simulates a loss of power; starts the node from its synced data |
+//! | `image 1`, `rollback 1` | copies the disk; crashes the node, and puts that copy in the disk's place |
 //! | `free 1 1000` | tells node 1 how many bytes of its disk are free |
 //! | `leave 1` | tells node 1 that it is about to be stopped |
 //! | `losetree 1`, `lietree 1` | removes the key index; silently alters or drops one record in it |
@@ -184,7 +185,7 @@ pub fn command_of(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         "raise" | "join" | "plan" | "stand" => change_members(cluster, words),
         "crowd" => crowd(cluster, words),
         "urge" => urge(cluster, words),
-        "tick" | "stall" | "crash" | "restart" | "free" | "leave" => happen(cluster, words),
+        "tick" | "stall" | "crash" | "restart" | "image" | "rollback" | "free" | "leave" => happen(cluster, words),
         "cut" | "heal" | "hold" | "release" | "lose" | "sync" | "work" => hold(cluster, words),
         "losetree" | "lietree" | "spoil" | "differ" => damage(cluster, words),
         "files" | "status" | "heartbeats" => tell(cluster, words),
@@ -387,6 +388,11 @@ fn happen(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         "crash" => cluster.crash(node),
         // If the node does not start, the trace and its status say so.
         "restart" => drop(cluster.start(node)),
+        "image" => cluster.host(node).image = Some(cluster.host(node).disk.fork()),
+        "rollback" => {
+            cluster.host(node).disk = cluster.host(node).image.take().ok_or("the node has no image")?;
+            cluster.crash(node);
+        }
         "free" => cluster.host(node).give(Input::DiskFree { bytes: number(words, 2)? }),
         _ => cluster.host(node).give(Input::HandOver),
     }

@@ -245,6 +245,9 @@ impl Formatter {
             }
             Notice::ReplicaCreated { shard, replica } if ours(shard) => format!("creates replica {replica}"),
             Notice::ReplicaRemoved { shard, replica } if ours(shard) => format!("removes replica {replica}"),
+            Notice::RolledBack { leader, shard } if ours(shard) => {
+                format!("learns from n{leader} that its disk is an older copy")
+            }
             Notice::WritesHeld { .. } => "ends its hold".to_owned(),
             Notice::LogStalled => "hears nothing from its log's disk".to_owned(),
             Notice::DiskLow { free_bytes } => format!("has {free_bytes} bytes of disk left"),

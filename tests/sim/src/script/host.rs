@@ -32,6 +32,8 @@ pub struct Host {
     micros: u64,
     /// Its disk.
     pub disk: SimDisk,
+    /// An earlier image of its disk.
+    pub image: Option<SimDisk>,
     /// Its key index.
     pub store: MemoryStore,
     /// The process, if it runs.
@@ -61,7 +63,7 @@ impl Host {
         let micros = id.0 * 1_000_000;
         let disk = SimDisk::new();
         let store = MemoryStore::default();
-        Self { id, record, settings, map: None, starts: 0, micros, disk, store, process: None }
+        Self { id, record, settings, map: None, starts: 0, micros, disk, image: None, store, process: None }
     }
 
     /// The founding record of its cluster.

@@ -191,6 +191,10 @@ impl World {
                 let what = format!("node {} took shard {shard} out of service: {reason}", node + 1);
                 self.fail("no replica has to leave its group", what);
             }
+            Notice::RolledBack { shard, .. } if !self.is_put_back(node) => {
+                let what = format!("node {} takes its disk for an older copy, because of shard {shard}", node + 1);
+                self.fail("a node ends only for a reason", what);
+            }
             Notice::Slow(reason) => {
                 self.counts.turned_slow += 1;
                 self.trace.mark(self.now, Some(node), || format!("is slow: {reason}"));
