@@ -87,6 +87,25 @@ pub fn remove_damaged(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[Str
     }
 }
 
+/// Whether a checkpoint is noted as confirmed.
+///
+/// # Errors
+/// If directories can't be read.
+pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<bool, DiskError> {
+    let Some(&set) = sets(&files.list(&directory(replica))?).last() else { return Ok(false) };
+    Ok(read_confirmed(files, &set_directory(replica, set))?.contains(&(footer.header.index, footer.digest)))
+}
+
+/// Notes a checkpoint as confirmed, because a new log begins behind it. Otherwise no other replica could get it.
+///
+/// # Errors
+/// If the disk fails or is full.
+pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<(), DiskError> {
+    let Some(&set) = sets(&files.list(&directory(replica))?).last() else { return Ok(()) };
+    sync_names(files, replica, set)?;
+    note_confirmed(files, &set_directory(replica, set), (footer.header.index, footer.digest), |_| true)
+}
+
 /// Whether all files can be read and add up to the digest.
 fn is_whole(
     files: &mut dyn FileDisk,

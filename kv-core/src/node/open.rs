@@ -229,7 +229,7 @@ fn start_replicas(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Con
 }
 
 /// The place of a checkpoint, with the configuration there.
-fn place_of(footer: &Footer) -> Option<Boundary> {
+pub(super) fn place_of(footer: &Footer) -> Option<Boundary> {
     let header = &footer.header;
     let (_, configuration) = header.configurations.iter().rev().find(|(from, _)| *from <= header.index)?;
     Some(Boundary { index: header.index, term: header.term, configuration: configuration.clone() })

@@ -21,9 +21,9 @@ use kv_client::text::shown_path;
 use kv_core::{
     identity::ClusterIncarnation,
     leap::Leap,
-    log::LogSettings,
-    recovery::{Recovery, RecoveryError, SurvivingNode, carry_out, read_surviving_node},
-    shard_map::Standing,
+    log::{LogError, LogSettings},
+    recovery::{Recovery, RecoveryError, SurvivingNode, carry_out, read_checkpoints, read_surviving_node},
+    shard_map::{ReplicaPlace, Standing},
     types::{ClusterId, NodeId, ShardId},
 };
 
@@ -40,6 +40,8 @@ pub struct LeftCluster {
     /// The content of each of them.
     survivors: Vec<SurvivingNode>,
     recovery: Recovery,
+    /// What is wrong with the first log that can't be read.
+    log_damage: Option<String>,
 }
 
 /// One of the directories.
@@ -71,14 +73,23 @@ impl LeftCluster {
     ///
     /// # Errors
     /// If a directory can't be used, or two don't belong together.
-    pub fn read(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
+    pub fn read(paths: &[PathBuf], told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
+        let cluster = Self::read_despite_lost_logs(paths, told)?;
+        cluster.check_logs()?;
+        Ok(cluster)
+    }
+
+    /// The same, but a directory whose log is gone or damaged goes on from its checkpoints, without its later writes.
+    ///
+    /// # Errors
+    /// If a directory can't be used for another reason, or two don't belong together.
+    pub fn read_despite_lost_logs(paths: &[PathBuf], mut told: impl FnMut(Reading<'_>)) -> Result<Self, Failure> {
         let mut directories = Vec::<(PathBuf, OfflineDirectory)>::new();
-        let mut survivors = Vec::new();
         let further = paths.iter().flat_map(|path| stored_members(path).map(|number| member_directory(path, number)));
         let further: Vec<_> = further.filter(|path| !paths.contains(path)).collect();
 
         for path in paths.iter().chain(&further) {
-            let mut directory = OfflineDirectory::open(path).map_err(|error| match error {
+            let directory = OfflineDirectory::open(path).map_err(|error| match error {
                 DirectoryError::Damaged(message) => left_out(&message),
                 DirectoryError::Foreign(message) if further.contains(path) => {
                     DirectoryError::Foreign(format!("{message}. Move it out of its host to go on without it")).into()
@@ -86,22 +97,16 @@ impl LeftCluster {
                 other => other.into(),
             })?;
             belong_together(&directories, path, &directory)?;
-
-            let mut reading = Reading { path, done: 0, all: directory.bytes };
-            let read = read_surviving_node(&mut directory.disks, &LogSettings::default(), |bytes| {
-                reading.done += bytes as u64;
-                told(reading);
-            });
-            survivors.push(read.map_err(|error| failure(error, path))?);
             directories.push((path.clone(), directory));
         }
 
         let Some((_, first)) = directories.first() else {
             return Err(Failure::new(Trouble::Configuration, "no data directory is given"));
         };
-        let cluster = first.record.cluster_id();
+        let record = first.record.clone();
 
-        let map = directories.iter().filter_map(|(_, left)| left.map.as_ref()).max_by_key(|map| map.version);
+        let map = directories.iter().filter_map(|(_, left)| left.map.clone()).max_by_key(|map| map.version);
+        let map = map.as_ref();
         let is_removed = |node: NodeId| map.is_some_and(|map| map.members.standing(node) == Standing::Removed);
         if let Some((path, removed)) = directories.iter().find(|(_, left)| is_removed(left.node)) {
             let path = shown_path(path);
@@ -112,8 +117,46 @@ impl LeftCluster {
             return Err(Failure::new(Trouble::DataDirectory, message));
         }
 
-        let recovery = Recovery::plan(&first.record, map, &survivors).at(leap()?);
-        Ok(Self { cluster, directories, survivors, recovery })
+        let mut survivors = Vec::new();
+        let mut log_damage = None;
+        for (path, directory) in &mut directories {
+            let path = path.as_path();
+            let mut reading = Reading { path, done: 0, all: directory.bytes };
+            let mut count = |bytes: usize| {
+                reading.done += bytes as u64;
+                told(reading);
+            };
+            let mut read = read_surviving_node(&mut directory.disks, &LogSettings::default(), &mut count);
+            if let Err(RecoveryError::Log(error @ LogError::Corrupt { .. })) = &read {
+                log_damage.get_or_insert(format!("{}: {error}", shown_path(path)));
+                read = read_checkpoints(&mut directory.disks, &record, map, count);
+            }
+            survivors.push(read.map_err(|error| failure(error, path))?);
+        }
+
+        let recovery = Recovery::plan(&record, map, &survivors).at(leap()?);
+        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_damage })
+    }
+
+    /// Checks that all directories have their logs.
+    ///
+    /// # Errors
+    /// If a log is gone or damaged.
+    pub fn check_logs(&self) -> Result<(), Failure> {
+        self.log_damage.as_ref().map_or(Ok(()), |damage| Err(left_out(damage)))
+    }
+
+    /// The nodes whose logs are gone or damaged.
+    #[must_use]
+    pub fn lost_logs(&self) -> Vec<NodeId> {
+        self.survivors.iter().filter(|left| left.has_lost_log).map(|left| left.node).collect()
+    }
+
+    /// When a replica made its last checkpoint, by the times of its files.
+    #[must_use]
+    pub fn last_checkpoint(&self, place: ReplicaPlace) -> Option<SystemTime> {
+        let (path, _) = self.directories.iter().find(|(_, left)| left.node == place.node)?;
+        OfflineDirectory::last_checkpoint(path, place.replica)
     }
 
     /// How the cluster can go on.
@@ -161,7 +204,12 @@ impl LeftCluster {
     ///
     /// # Errors
     /// If a disk fails or is full.
-    pub fn carry_out(self) -> Result<(), Failure> {
+    pub fn carry_out(mut self) -> Result<(), Failure> {
+        let lost_logs = self.lost_logs();
+        for (path, directory) in self.directories.iter_mut().filter(|(_, left)| lost_logs.contains(&left.node)) {
+            directory.set_log_aside(path)?;
+        }
+
         let lives = self.survivors.iter().map(|left| left.starts.cluster_incarnation().number);
         let number = lives.max().unwrap_or_default() + 1;
         let run = random()?;
@@ -225,6 +273,7 @@ fn failure(error: RecoveryError, path: &Path) -> Failure {
 
 /// Advice for a directory that is damaged.
 fn left_out(what: &str) -> Failure {
+    let what = what.trim_end_matches(". Nothing was changed");
     let message = format!(
         "{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is; \
          move that of a further member out of its host"

@@ -41,8 +41,25 @@ impl RealLog {
             }
         }
         sync_directory(&directory)?;
+        Ok(Self::at(directory))
+    }
+
+    /// Uses a directory as it is. One that does not exist has no segments.
+    pub(super) fn at(directory: PathBuf) -> Self {
         let next = NextSegment::new(directory.join("next.new"));
-        Ok(Self { directory, open: BTreeMap::new(), next })
+        Self { directory, open: BTreeMap::new(), next }
+    }
+
+    /// Gives a segment a name under which it is no part of the log, and which no other file has.
+    pub(super) fn set_aside(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
+        self.open.remove(&segment);
+        let path = self.path(segment);
+        let mut aside = path.clone();
+        while aside.exists() {
+            aside.as_mut_os_string().push(".old");
+        }
+        fs::rename(&path, aside).map_err(|error| disk_error("rename", &path, &error))?;
+        sync_directory(&self.directory)
     }
 
     fn path(&self, segment: SegmentNumber) -> PathBuf {
@@ -120,6 +137,9 @@ impl LogDisk for RealLog {
 }
 
 fn paths(directory: &Path) -> Result<Vec<PathBuf>, DiskError> {
+    if matches!(directory.try_exists(), Ok(false)) {
+        return Ok(Vec::new());
+    }
     read_directory(directory)
         .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect())
         .map_err(|error| disk_error("list", directory, &error))

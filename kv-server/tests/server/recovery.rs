@@ -217,3 +217,34 @@ async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer
     until_layout(&client.admin(), |layout| layout.tolerance.node_failures == 0).await;
     read_all(&client, 0..20).await;
 }
+
+#[tokio::test]
+async fn nodes_without_their_logs_go_on_from_checkpoints_on_request() {
+    let mut cluster = start_cluster(3, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let value = random_value("key", 20_000);
+    cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
+    until(async || !data_files(&cluster, 1).is_empty()).await;
+    (1..=3).for_each(|node| cluster.kill(node).unwrap());
+
+    let directories = [1, 2, 3].map(|node| cluster.data(node));
+    let all = directories.each_ref().map(PathBuf::as_path);
+    let segment = "log/00000000000000000001.log";
+    fs::remove_dir_all(all[0].join("log")).unwrap();
+    fs::remove_file(all[1].join(segment)).unwrap();
+    fs::write(all[2].join(segment), "remains").unwrap();
+
+    says(&recover(&all, &["--apply"]), 4, &["Nothing was changed", "--from-checkpoints"]);
+    let report = recover(&all, &["--from-checkpoints"]);
+    says(&report, 0, &["its log is gone or damaged", "lost every write since the last checkpoint"]);
+    assert!(!all[0].join("log").exists());
+
+    let report = String::from_utf8(report.stdout).unwrap();
+    let advice: Vec<_> = report.lines().last().unwrap().split_whitespace().skip(2).collect();
+    says(&recover(&[], &advice), 0, &["The cluster goes on with nodes 1, 2 and 3"]);
+    assert_eq!(fs::read(all[2].join(format!("{segment}.old"))).unwrap(), b"remains");
+
+    (1..=3).for_each(|node| cluster.restart(node).unwrap());
+    let client = cluster.client().await.unwrap();
+    until_layout(&client.admin(), |layout| layout.tolerance.node_failures == 1).await;
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, value);
+}

@@ -10,17 +10,21 @@
 //! log are committed now, among them writes whose callers were told that they did not happen.
 //!
 //! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has
-//! all that was committed. Older copies of directories and truncated logs don't count for that.
+//! all that was committed. Older copies of directories, and lost or truncated logs, don't count for that.
 //!
 //! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
 
 mod arcs;
+mod lost_log;
 mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::arcs::{Extent, divide_ring};
-pub use self::steps::{Disks, RecoveryError, carry_out, read_surviving_node};
+pub use self::{
+    lost_log::read_checkpoints,
+    steps::{Disks, RecoveryError, carry_out, read_surviving_node},
+};
 
 use crate::{
     membership::{founding::FoundingRecord, identity::Starts},
@@ -62,6 +66,8 @@ pub struct SurvivingNode {
     pub truncated: BTreeSet<ShardId>,
     /// The starts that the directory knows.
     pub starts: Starts,
+    /// Whether its log is gone or damaged, so that `recovered` only [describes its checkpoints](read_checkpoints).
+    pub has_lost_log: bool,
 }
 
 /// The future of a cluster of which these directories are left.
@@ -122,7 +128,7 @@ struct Candidate<'a> {
     configuration: Configuration,
     /// Term and index of its last entry.
     last: (Term, LogIndex),
-    /// Whether another shard shows that the node's log, which all its shards share, has lost synced entries.
+    /// Whether the node's log, which all its shards share, has lost synced entries.
     may_lack_entries: bool,
     /// `None` in the meta shard.
     extent: Option<Extent>,
@@ -379,7 +385,7 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, survivors: &'a [Surviving
             recovered,
             configuration: configuration_of(recovered),
             last: last_of(recovered),
-            may_lack_entries: !left.truncated.is_empty(),
+            may_lack_entries: left.has_lost_log || !left.truncated.is_empty(),
             extent: arc.map(|arc| Extent::new(arc, header.map_or(&[], |header| &header.offshoots), later)),
         })
     };

@@ -1,7 +1,8 @@
 //! The steps of a recovery on the disks of the nodes that are left.
 //!
 //! 1. Every directory is marked with the new incarnation, and as one that is being recovered: no node starts from it.
-//! 2. The kept replicas lose their damaged checkpoints and get their last entries, in every directory.
+//! 2. The kept replicas lose their damaged checkpoints and get their last entries, in every directory. A lost log is
+//!    [rebuilt](super::lost_log) for that.
 //! 3. All other replicas get tombstones, and shards of which nothing is left begin anew.
 //! 4. Every directory gets the map from which the cluster goes on and the newest table of users, and loses the mark.
 //!
@@ -12,9 +13,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Recovery, SurvivingNode, arcs::commands_on_arcs};
+use super::{Recovery, SurvivingNode, arcs::commands_on_arcs, lost_log::rebuild_log};
 use crate::{
-    checkpoint::{begin_anew, remove_damaged, verify_checkpoints},
+    checkpoint::{begin_anew, newest_footers, remove_damaged, verify_checkpoints},
     membership::{
         founding::IdentityError,
         identity::{ClusterIncarnation, Starts, store_map},
@@ -25,7 +26,7 @@ use crate::{
         users::Users,
     },
     storage::{
-        disk::{DiskError, FileDisk, LogDisk},
+        disk::{DiskError, FileDisk, LogDisk, SegmentNumber},
         log::{
             Log, LogError, LogSettings,
             record::{LogBatch, Record},
@@ -106,7 +107,12 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     }
 
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
-    Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts })
+    // A node that was in a cluster may have no replica, but then it has no checkpoint either.
+    let is_empty = recovered.shards.is_empty() && recovered.tombstones.is_empty();
+    if is_empty && starts.is_recovering() && !newest_footers(&mut disks.checkpoints)?.is_empty() {
+        return Err(LogError::corrupt(SegmentNumber(1), 0, "an interrupted recovery has left it empty").into());
+    }
+    Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts, has_lost_log: false })
 }
 
 /// Carries a recovery out. `incarnation` is the new incarnation of the cluster.
@@ -142,7 +148,11 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
         for (replica, header) in recovery.first_states(survivor.node) {
             begin_anew(&mut checkpoints, replica, header)?;
         }
-        let (log, _) = Log::open(log, settings.clone())?;
+        let log = if survivor.has_lost_log {
+            rebuild_log(&survivor, log, &mut checkpoints, settings)?
+        } else {
+            Log::open(log, settings.clone())?.0
+        };
         let mut writer = Writer { log, number: BatchNumber(0) };
         let [go_on, removed] = recovery.records(&survivor);
         writer.write(go_on)?;

@@ -31,7 +31,7 @@ fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> SurvivingNo
     let mut starts = Starts::default();
     starts.begin(node);
     let (checkpoints, damaged, truncated) = Default::default();
-    SurvivingNode { node: NodeId(node), recovered, checkpoints, damaged, truncated, starts }
+    SurvivingNode { node: NodeId(node), recovered, checkpoints, damaged, truncated, starts, has_lost_log: false }
 }
 
 fn kept(recovery: &Recovery) -> &ShardRecovery {

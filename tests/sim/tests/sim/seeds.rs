@@ -76,6 +76,18 @@ fn clusters_that_lost_a_majority_go_on() {
 
 #[test]
 #[ignore = "slow"]
+fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
+    // In seed 1 a node has only the prepared copy of a split child.
+    let told = (1..=sweep::size(6, 60)).map(|seed| {
+        recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))
+    });
+    let told = told.reduce(Told::and).unwrap();
+    assert!(told.shortened > 0, "{told:?}");
+    assert!(told.interrupted > 0, "{told:?}");
+}
+
+#[test]
+#[ignore = "slow"]
 fn a_restore_does_no_harm_to_clients_that_live_on() {
     // In seed 94 a replica of an idle shard installs a snapshot with a dropped half, and must still merge it away.
     // In the next the shard splits while its replicas are asked. The last draws as many watches as may wait.

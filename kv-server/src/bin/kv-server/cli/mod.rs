@@ -99,6 +99,9 @@ pub(crate) struct Recover {
     /// Change the directories, so that the cluster goes on from them. Without this nothing is changed.
     #[arg(long)]
     pub(crate) apply: bool,
+    /// Let directories whose log is gone or damaged go on from their checkpoints. Their later writes are lost.
+    #[arg(long)]
+    pub(crate) from_checkpoints: bool,
     /// The nodes that are lost for good, such as 2,3, to be asked for nothing. They must be those that this command names
     /// without --apply.
     #[arg(long, value_delimiter = ',', value_name = "IDS", value_parser = kv_client::text::number::<u64>)]

@@ -26,6 +26,14 @@ use crate::{cli::Recover, output::print_line};
 pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
     let cluster = read(&arguments.directories)?;
     let needed = Needed::of(&cluster);
+    if let Err(failure) = cluster.check_logs()
+        && !arguments.from_checkpoints
+    {
+        let command = needed.dry_run(&arguments.directories);
+        let message = format!("{failure}. Or see what its checkpoints still hold:\n    {command}");
+        return Err(Failure { message, ..failure });
+    }
+
     let command = needed.command(&arguments.directories);
     let mut text = report::before(&cluster);
     if arguments.directories.iter().any(|directory| directory.join(USERS_PATH).exists()) {
@@ -50,7 +58,7 @@ fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
             .expect("the template is valid");
         ProgressBar::new(0).with_style(style.progress_chars("=> "))
     });
-    let cluster = LeftCluster::read(directories, |reading: Reading<'_>| {
+    let cluster = LeftCluster::read_despite_lost_logs(directories, |reading: Reading<'_>| {
         if let Some(bar) = &bar {
             bar.set_length(reading.all);
             bar.set_message(shown_path(reading.path));
@@ -68,6 +76,7 @@ fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
 struct Needed {
     lost: BTreeSet<u64>,
     empty_shards: usize,
+    has_lost_logs: bool,
 }
 
 impl Needed {
@@ -76,6 +85,7 @@ impl Needed {
         Self {
             lost: recovery.lost.iter().map(|node| node.0).collect(),
             empty_shards: recovery.shards.iter().filter(|shard| shard.left == Left::Nothing).count(),
+            has_lost_logs: !cluster.lost_logs().is_empty(),
         }
     }
 
@@ -83,13 +93,21 @@ impl Needed {
         self.lost.iter().map(u64::to_string).collect::<Vec<_>>().join(",")
     }
 
-    /// The command that goes on without a question.
-    fn command(&self, directories: &[PathBuf]) -> String {
+    /// The command that only reports.
+    fn dry_run(&self, directories: &[PathBuf]) -> String {
         let mut command = "kv-server recover".to_owned();
         for directory in directories {
             command += &format!(" {}", report::argument(directory));
         }
-        command += " --apply";
+        if self.has_lost_logs {
+            command += " --from-checkpoints";
+        }
+        command
+    }
+
+    /// The command that goes on without a question.
+    fn command(&self, directories: &[PathBuf]) -> String {
+        let mut command = self.dry_run(directories) + " --apply";
         if !self.lost.is_empty() {
             command += &format!(" --lost-nodes {}", self.lost());
         }

@@ -11,9 +11,13 @@ use kv_server::recovery::{LeftCluster, LeftNode};
 
 /// Tells what is left, what can be lost, and what can come back.
 pub(super) fn before(cluster: &LeftCluster) -> String {
+    let lost_logs = cluster.lost_logs();
     let mut lines: Vec<String> = cluster
         .nodes()
         .map(|left| {
+            if lost_logs.contains(&left.node) {
+                return format!("node {}: {}, its log is gone or damaged", left.node, shown_path(left.path));
+            }
             let written = humantime::format_rfc3339_seconds(left.written);
             format!("node {}: {}, its log was last written at {written}", left.node, shown_path(left.path))
         })
@@ -49,13 +53,25 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         }
     }
 
-    lines.append(&mut sentences(cluster.recovery()));
+    lines.append(&mut sentences(cluster.recovery(), &lost_logs));
+    lines.extend(checkpoint_times(cluster, &lost_logs));
     lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
     lines.join("\n")
 }
 
+/// Tells how far back the shards go that have only checkpoints.
+fn checkpoint_times(cluster: &LeftCluster, lost_logs: &[NodeId]) -> Option<String> {
+    let times: Vec<_> = (cluster.recovery().shards.iter())
+        .filter(|shard| matches!(shard.left, Left::UpTo { .. }) && lost_logs.contains(&shard.place.node))
+        .filter_map(|shard| cluster.last_checkpoint(shard.place))
+        .collect();
+    let oldest = humantime::format_rfc3339_seconds(*times.iter().min()?);
+    let newest = humantime::format_rfc3339_seconds(*times.iter().max()?);
+    Some(format!("By the times of their files, the checkpoints that go on were made from {oldest} to {newest}."))
+}
+
 /// One sentence or two for each thing that an operator must know.
-fn sentences(recovery: &Recovery) -> Vec<String> {
+fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &recovery.copies {
         lines.push(format!(
@@ -69,6 +85,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
     for shard in &recovery.shards {
         let (fate, more) = match &shard.left {
             Left::Everything { undecided } => (Fate::Whole, *undecided),
+            Left::UpTo { .. } if lost_logs.contains(&shard.place.node) => (Fate::Checkpoint, 0),
             Left::UpTo { undecided, voters_left, voters, .. } => {
                 (Fate::Shortened { node: shard.place.node, left: *voters_left, all: *voters }, *undecided)
             }
@@ -88,6 +105,10 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
                 "{names} can have lost the last acknowledged writes: {left} of {all} replicas {} left, and the newest is that \
                  of node {node}.",
                 if *left == 1 { "is" } else { "are" }
+            ),
+            Fate::Checkpoint => format!(
+                "{names} {has} lost every write since the last checkpoint. Deleted keys can come back, and a transaction \
+                 over several shards can survive in part."
             ),
             Fate::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
         });
@@ -126,6 +147,7 @@ fn sentences(recovery: &Recovery) -> Vec<String> {
 enum Fate {
     Whole,
     Shortened { node: NodeId, left: usize, all: usize },
+    Checkpoint,
     Gone,
 }
 
@@ -256,7 +278,7 @@ mod tests {
     fn each_loss_is_told_with_its_shards() {
         let short = Left::UpTo { last: LogIndex(9), undecided: 1, voters_left: 1, voters: 3 };
         let whole = Left::Everything { undecided: 0 };
-        let text = sentences(&recovery(&[short.clone(), whole, short.clone(), short, Left::Nothing])).join("\n");
+        let text = sentences(&recovery(&[short.clone(), whole, short.clone(), short, Left::Nothing]), &[]).join("\n");
         for part in [
             "The list of members (the meta shard) and shards 2-3 can have lost the last acknowledged writes: 1 of 3 replicas is left",
             "Shard 1 has all acknowledged writes",
@@ -266,7 +288,7 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
-        let text = sentences(&recovery(&[Left::Everything { undecided: 1 }])).join("\n");
+        let text = sentences(&recovery(&[Left::Everything { undecided: 1 }]), &[]).join("\n");
         assert!(text.contains("Up to 1 entry at"), "{text}");
         assert!(text.contains("needs no recovery"), "{text}");
     }

@@ -19,18 +19,18 @@ use kv_core::{
     codec::CodecError,
     command::{Command, decode_batch},
     configuration::ConfigurationChange,
-    disk::FileDisk,
+    disk::{DiskError, FileDisk, LogDisk},
     identity::ClusterIncarnation,
     io::{Answer, Operation},
     leap::Leap,
     level::Level,
     log::{
-        Log, LogSettings,
+        Log, LogError, LogSettings,
         record::{EntryKind, LogEntry},
     },
     range::KeyRange,
-    recovery::{Disks, Left, Recovery, SurvivingNode, carry_out, read_surviving_node},
-    shard_map::ReplicaPlace,
+    recovery::{Disks, Left, Recovery, RecoveryError, SurvivingNode, carry_out, read_checkpoints, read_surviving_node},
+    shard_map::{ReplicaPlace, ShardMap},
     types::{LogIndex, NodeId, Revision, ShardId},
     watch::ChangesRequest,
 };
@@ -85,6 +85,23 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
     recovered(seed, 0, trace).map(|(_, told)| told)
 }
 
+/// The same run, in which some or all of the nodes that are left have lost their logs too.
+///
+/// # Errors
+/// The property that does not hold.
+pub fn run_without_logs(seed: u64, trace: Trace) -> Result<Told, String> {
+    let lose_logs = |world: &World, left: &[usize]| {
+        let mut rng = world.plan.stream("recovery without logs");
+        let count = if rng.bool() { left.len() } else { rng.usize(1..=left.len()) };
+        for node in &left[..count] {
+            let mut log = world.machines[*node].disk.log();
+            log.segments()?.into_iter().try_for_each(|(segment, _)| log.remove(segment))?;
+        }
+        Ok(left[..count].to_vec())
+    };
+    recovered_after(seed, 0, trace, lose_logs).map(|(_, told)| told)
+}
+
 /// The plan of a seed, with room at each shard for the watch of a client that outlives a restore.
 pub(super) fn draw_plan(seed: u64) -> Plan {
     let mut plan = Plan::draw(seed, Options::default());
@@ -97,6 +114,13 @@ pub(super) fn draw_plan(seed: u64) -> Plan {
 /// The same, with the cluster if any node was left. Each `future` recovers the same disks, an hour later than the one before
 /// and with other random numbers.
 pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, Told), String> {
+    recovered_after(seed, future, trace, |_, _| Ok(Vec::new()))
+}
+
+/// Deletes logs of the nodes that are left, and returns those nodes.
+type LoseLogs = fn(&World, &[usize]) -> Result<Vec<usize>, DiskError>;
+
+fn recovered_after(seed: u64, future: u64, trace: Trace, lose_logs: LoseLogs) -> Result<(Option<World>, Told), String> {
     let mut plan = draw_plan(seed);
     let mut rng = plan.stream("recovery");
     plan.faults_micros = rng.u64(2_000_000..=30_000_000);
@@ -146,11 +170,13 @@ pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<
         }
     }
 
+    let logless = lose_logs(&world, &left).map_err(|error| error.to_string())?;
+
     let mut told = Told::default();
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
     let leap = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
     world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
-    let (recovery, survivors) = world.recover(&left, leap, &mut rng, &mut told)?;
+    let (recovery, survivors) = world.recover(&left, &logless, leap, &mut rng, &mut told)?;
 
     world.membership.users.recovered(&left);
     world.data.forget();
@@ -237,8 +263,24 @@ impl World {
         Disks { node: NodeId(node as u64 + 1), files: disk.files(), checkpoints: disk.files(), log: disk.log() }
     }
 
-    fn read_survivors(&self, left: &[usize], settings: &LogSettings) -> Result<Vec<SurvivingNode>, String> {
-        let read = |node: &usize| read_surviving_node(&mut self.disks(*node), settings, |_| {});
+    fn newest_stored_map(&self, left: &[usize]) -> Option<ShardMap> {
+        left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?).max_by_key(|map| map.version)
+    }
+
+    /// Only the nodes in `logless` may lack a whole log.
+    fn read_survivors(
+        &self,
+        left: &[usize],
+        logless: &[usize],
+        settings: &LogSettings,
+    ) -> Result<Vec<SurvivingNode>, String> {
+        let read = |node: &usize| match read_surviving_node(&mut self.disks(*node), settings, |_| {}) {
+            Err(RecoveryError::Log(LogError::Corrupt { .. })) if logless.contains(node) => {
+                let map = self.newest_stored_map(left);
+                read_checkpoints(&mut self.disks(*node), self.machines[*node].record(), map.as_ref(), |_| {})
+            }
+            read => read,
+        };
         left.iter().map(|node| read(node).map_err(|error| format!("node {}: {error}", node + 1))).collect()
     }
 
@@ -246,12 +288,13 @@ impl World {
     fn recover(
         &mut self,
         left: &[usize],
+        logless: &[usize],
         leap: Leap,
         rng: &mut Rng,
         told: &mut Told,
     ) -> Result<(Recovery, Vec<SurvivingNode>), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
-        let first = self.read_survivors(left, &settings)?;
+        let first = self.read_survivors(left, logless, &settings)?;
         if let Some(SurvivingNode { node, truncated, .. }) =
             first.iter().find(|survivor| !survivor.truncated.is_empty())
         {
@@ -260,9 +303,8 @@ impl World {
 
         let mut first_recovery = None;
         for attempt in 1.. {
-            let survivors = self.read_survivors(left, &settings)?;
-            let maps = left.iter().filter_map(|node| self.machines[*node].stored_map().ok()?);
-            let map = maps.max_by_key(|map| map.version);
+            let survivors = self.read_survivors(left, logless, &settings)?;
+            let map = self.newest_stored_map(left);
             let record = self.machines[left[0]].record().clone();
             let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(leap);
 
@@ -303,7 +345,7 @@ impl World {
 
         left.iter().for_each(|node| self.machines[*node].disk.kill());
         let mut recovery = first_recovery.expect("there was an attempt");
-        let now = self.read_survivors(left, &settings)?;
+        let now = self.read_survivors(left, &[], &settings)?;
         if let Some(damaged) = now.iter().flat_map(|survivor| survivor.damaged.values().flatten()).next() {
             return Err(format!("a kept replica starts from whole files does not hold: it has {damaged:?}"));
         }

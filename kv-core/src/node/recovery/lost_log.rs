@@ -1,0 +1,111 @@
+//! A directory whose log is gone or damaged goes on from its checkpoints.
+//!
+//! It gets a new log, in which each replica begins behind its newest whole checkpoint. A checkpoint holds only committed
+//! entries, so the replica then equals one that has lagged. But the node has forgotten its votes and acknowledgements,
+//! and counts for no majority.
+
+use std::collections::BTreeMap;
+
+use super::{Disks, RecoveryError, SurvivingNode, created, first_hard_state};
+use crate::{
+    checkpoint::{confirm, is_confirmed, verify_checkpoints},
+    membership::{founding::FoundingRecord, identity::Starts},
+    model::{
+        level::Level,
+        shard_map::{CheckedMap, ReplicaPlace, ShardMap},
+        types::{BatchNumber, NodeId, ReplicaId, ShardId},
+    },
+    node::open::place_of,
+    storage::{
+        disk::{FileDisk, LogDisk},
+        log::{
+            Log, LogSettings,
+            record::{LogBatch, Record, Recovered, RecoveredShard},
+        },
+    },
+};
+
+/// Reads what is left of a node without its log, and changes nothing. `map` is the newest one of all directories.
+/// `read` is told after each part of a checkpoint how many bytes it had.
+///
+/// # Errors
+/// If a disk fails.
+pub fn read_checkpoints<F: FileDisk, L>(
+    disks: &mut Disks<F, L>,
+    record: &FoundingRecord,
+    map: Option<&ShardMap>,
+    mut read: impl FnMut(usize),
+) -> Result<SurvivingNode, RecoveryError> {
+    let founding = record.layout();
+    let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
+    let mut recovered = Recovered { level: Level::NEWEST, ..Recovered::default() };
+    let mut checkpoints = BTreeMap::new();
+    let mut damaged = BTreeMap::new();
+
+    // Only the map tells a replica's files from those of a removed replica, or of a split that was given up.
+    for (shard, replica) in replicas_on(disks.node, newest) {
+        let unlogged = RecoveredShard { replica, ..RecoveredShard::default() };
+        let verified = verify_checkpoints(&mut disks.checkpoints, &unlogged, &mut read)?;
+        let Some(footer) = verified.whole else { continue };
+        let Some(boundary) = place_of(&footer) else { continue };
+
+        // A copy that was prepared before a split's cut looks like the child's first state, but has no confirmation.
+        let is_first_state = footer.header.terms == [(boundary.term, boundary.index)];
+        if is_first_state && !is_confirmed(&mut disks.checkpoints, replica, &footer)? {
+            continue;
+        }
+
+        let hard_state = first_hard_state(&boundary);
+        recovered.shards.insert(shard, RecoveredShard { hard_state, boundary, ..unlogged });
+        checkpoints.insert(replica, footer);
+        damaged.insert(replica, verified.damaged);
+    }
+
+    // The tombstones are lost too. Without them a start would create the replicas of the founding again.
+    let gone = replicas_on(disks.node, &founding).filter(|(_, replica)| !checkpoints.contains_key(replica));
+    recovered.tombstones = gone.map(|(shard, replica)| (replica, shard)).collect();
+
+    let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
+    let truncated = Default::default();
+    Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts, has_lost_log: true })
+}
+
+/// The replicas that a map has placed or planned on a node.
+fn replicas_on(node: NodeId, map: &ShardMap) -> impl Iterator<Item = (ShardId, ReplicaId)> {
+    map.shards.iter().filter_map(move |row| {
+        let plan = map.members.plans.get(&row.shard);
+        let planned = plan.into_iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
+        let place = row.replicas.iter().chain(planned).find(|place| place.node == node)?;
+        Some((row.shard, place.replica))
+    })
+}
+
+/// Replaces the remains of the log by the log that [`read_checkpoints`] has described.
+pub(super) fn rebuild_log<L: LogDisk>(
+    survivor: &SurvivingNode,
+    mut disk: L,
+    checkpoints: &mut dyn FileDisk,
+    settings: &LogSettings,
+) -> Result<Log<L>, RecoveryError> {
+    for (replica, footer) in &survivor.checkpoints {
+        confirm(checkpoints, *replica, footer)?;
+    }
+    for (segment, _) in disk.segments()? {
+        disk.remove(segment)?;
+    }
+
+    let mut records = Vec::new();
+    for (&replica, &shard) in &survivor.recovered.tombstones {
+        records.push(created(shard, ReplicaPlace { replica, node: survivor.node }, 0));
+        records.push(Record::Tombstone { shard, replica });
+    }
+    for (&shard, recovered) in &survivor.recovered.shards {
+        let RecoveredShard { replica, hard_state, boundary, .. } = recovered.clone();
+        records.push(Record::Create { shard, replica, hard_state, boundary });
+    }
+
+    // One block has all replicas. So an interruption leaves a whole log, or an empty one that counts as lost again.
+    let mut log = Log::create(disk, settings.clone())?;
+    log.append(&LogBatch { number: BatchNumber(0), records, level: Level::NEWEST, is_disk_full: false })?;
+    Ok(log)
+}
