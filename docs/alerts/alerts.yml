@@ -101,6 +101,12 @@ groups:
         annotations:
           summary: "The log's disk on {{ $labels.instance }} does not answer"
           action: "Look at the disk in the kernel's log, and replace it if it hangs. The node has handed its leaderships over."
+      - alert: KvFilesLost
+        expr: increase(kv_files_lost_total[1h]) > 0 or kv_files_missing > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Another program has deleted, replaced or shortened data files on {{ $labels.instance }}"
+          action: "Keep the node running, and run `kv doctor`. Exclude the data directory from clean-up jobs and log rotation."
       - alert: KvSyncsSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kv_log_sync_seconds_bucket[5m]))) > 0.1
         for: 10m

@@ -18,6 +18,7 @@ tests:
       - { series: 'kv_request_seconds_bucket{job="kv",instance="a:7301",method="put",outcome="ok",le="1"}', values: '0+600x20' }
       - { series: 'kv_request_seconds_bucket{job="kv",instance="a:7301",method="put",outcome="ok",le="+Inf"}', values: '0+600x20' }
       - { series: 'kv_certificate_days_left{job="kv",instance="a:7301"}', values: '13x20' }
+      - { series: 'kv_files_lost_total{job="kv",instance="a:7301"}', values: '0x10 2x10' }
       - { series: 'kv_audit_lines_lost_total{job="kv",instance="a:7301"}', values: '0+1x20' }
     alert_rule_test:
       - { eval_time: 5m, alertname: KvNodeDown, exp_alerts: [ { exp_labels: { severity: critical, job: kv, instance: 'a:7301' }, exp_annotations: { summary: "a:7301 does not answer", action: "Start the node again. While one of three is away the cluster goes on; with a second one it stops." } } ] }
@@ -36,6 +37,7 @@ tests:
           - { labels: '{alertname="KvWritesSlow"}', value: 1 }
           - { labels: '{alertname="KvCertificateExpires"}', value: 1 }
           - { labels: '{alertname="KvAuditLinesLost"}', value: 1 }
+          - { labels: '{alertname="KvFilesLost"}', value: 1 }
   # A user at its limit, and one node that is cut off from a healthy cluster.
   - interval: 1m
     input_series:

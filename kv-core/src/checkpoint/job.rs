@@ -343,6 +343,13 @@ pub enum CheckpointEvent {
         /// The reason, for people.
         reason: String,
     },
+    /// Another program has destroyed a file of the replica. It has the same consequences as `TreeFailed`.
+    FileLost {
+        /// The replica.
+        replica: ReplicaId,
+        /// The reason, for people.
+        reason: String,
+    },
     /// The disk has no room for a checkpoint. The unfinished file was removed, and the checkpoint may be tried again.
     NoRoom {
         /// The shard.

@@ -57,6 +57,12 @@ impl Node {
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
+            Input::RelieveLog(shards) => {
+                let cx = &mut self.surroundings.lend(outputs);
+                for shard in shards {
+                    self.replicas.work_on(shard, cx, |replica, cx| replica.relieve_log(cx));
+                }
+            }
             Input::Claim(by) => {
                 let is_paused = self.setting_sync.is_repair_paused();
                 self.claims.claimed(&by, is_paused, &mut self.peers, &mut self.replicas, self.surroundings.view());
@@ -433,6 +439,7 @@ impl Node {
             | CheckpointEvent::NoRoom { replica, .. }
             | CheckpointEvent::Confirmed { replica, .. }
             | CheckpointEvent::TreeFailed { replica, .. }
+            | CheckpointEvent::FileLost { replica, .. }
             | CheckpointEvent::Staged { replica, .. }
             | CheckpointEvent::StageFailed { replica, .. }
             | CheckpointEvent::PieceWritten { replica, .. }

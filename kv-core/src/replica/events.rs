@@ -74,7 +74,9 @@ impl Replica {
                 self.loaded(LoadedState { footer, checkpoints, confirmed, sessions, resident }, cx)
             }
             CheckpointEvent::LoadFailed { reason, .. } => machine.load_failed(reason),
-            CheckpointEvent::TreeFailed { reason, .. } => Err(Fault::Distrusted(reason)),
+            CheckpointEvent::TreeFailed { reason, .. } | CheckpointEvent::FileLost { reason, .. } => {
+                Err(Fault::Distrusted(reason))
+            }
             CheckpointEvent::Verified { staging, header, .. } => machine.verified(staging, &header, consensus, cx),
             event => {
                 self.job_done(event, cx);

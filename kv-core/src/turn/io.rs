@@ -86,9 +86,11 @@ pub enum Input {
     Describe(NodeDescription),
     /// The node is about to stop. It must hand over all leaderships, and accept no new requests.
     HandOver,
-    /// Whether no client can connect to this node, as after its certificate has expired. Meanwhile it votes and serves
+    /// Whether the node fails its clients, as with an expired certificate or lost files. Meanwhile it votes and serves
     /// its open connections, but leads only where no other node will.
     StandAside(bool),
+    /// The log must [give up segments](crate::log::Log::vacate) in which these shards still have entries.
+    RelieveLog(Vec<ShardId>),
     /// A node that asks to join wants to replace the member at its address.
     Claim(Box<Newcomer>),
     /// Whether this node keeps the cluster's level where it is.

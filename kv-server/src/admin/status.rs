@@ -88,6 +88,8 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         index_bytes: report.index_bytes,
         index_bytes_max: report.index_bytes_max,
         lacks_merge_room: report.node.as_ref().is_some_and(|node| node.lacks_merge_room),
+        lost_file: shared.guard.last_loss().unwrap_or_default(),
+        lacks_files: shared.guard.lacks_files(),
         ..shared.vitals.to_wire()
     }
 }

@@ -252,7 +252,7 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
 /// Creates the directory with its parents, and syncs their entries. Existing ones are synced too: an earlier start may
 /// have been interrupted before that, and a loss of power would remove them. Directories that this process may not open
 /// were not created by it; those of a file system that has nothing to sync are skipped as well.
-fn make(path: &Path) -> Result<(), DiskError> {
+pub(super) fn make(path: &Path) -> Result<(), DiskError> {
     // Only the node's user may enter a new directory. One that exists keeps its mode.
     let made = path.parent().map_or(Ok(()), fs::create_dir_all);
     let made = made.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));

@@ -19,7 +19,7 @@ use super::{disk_error, next_segment::NextSegment, open, read_directory, sync_di
 #[derive(Debug)]
 pub struct RealLog {
     directory: PathBuf,
-    open: BTreeMap<SegmentNumber, File>,
+    pub(super) open: BTreeMap<SegmentNumber, File>,
     next: NextSegment,
 }
 
@@ -62,11 +62,16 @@ impl RealLog {
         sync_directory(&self.directory)
     }
 
-    fn path(&self, segment: SegmentNumber) -> PathBuf {
+    /// Gives up the file that was to become the next segment, or the failure to make it.
+    pub(super) fn forget_next(&mut self) {
+        self.next.stop();
+    }
+
+    pub(super) fn path(&self, segment: SegmentNumber) -> PathBuf {
         self.directory.join(format!("{:020}.log", segment.0))
     }
 
-    fn file(&mut self, segment: SegmentNumber) -> Result<&File, DiskError> {
+    pub(super) fn file(&mut self, segment: SegmentNumber) -> Result<&File, DiskError> {
         if !self.open.contains_key(&segment) {
             let path = self.path(segment);
             let file = open(OpenOptions::new().read(true).write(true), &path);

@@ -9,6 +9,7 @@
 mod directory;
 mod file_store;
 mod files;
+mod guard;
 mod log;
 mod next_segment;
 mod offline_directory;
@@ -32,7 +33,11 @@ pub(crate) use self::directory::{HOST_MEMBERS_MAX, member_directory, stored_memb
 pub use kv_core::founding::DATA_FORMAT;
 
 pub(crate) use self::{
-    directory::unusable_starts, file_store::KeyIndex, promises::keep_promises, stored::SLED_CACHE_BYTES,
+    directory::unusable_starts,
+    file_store::KeyIndex,
+    guard::{CHECK_INTERVAL, FileGuard, GuardedFiles, GuardedLog, SmallCopies},
+    promises::keep_promises,
+    stored::SLED_CACHE_BYTES,
 };
 pub(crate) use crate::disk::offline_directory::OfflineDirectory;
 

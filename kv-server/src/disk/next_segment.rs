@@ -145,7 +145,7 @@ impl NextSegment {
     }
 
     /// Stops the thread early, and waits for it.
-    fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         if let State::Making { demand, .. } = &self.state {
             demand.is_withdrawn.store(true, Relaxed);
         }

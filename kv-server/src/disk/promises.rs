@@ -14,7 +14,7 @@ use kv_core::{
 use super::{RealFiles, disk_error, open, sync_directory};
 
 /// The file's name is this and a number of microseconds.
-const PREFIX: &str = "promises-";
+pub(super) const PREFIX: &str = "promises-";
 
 /// Waits for the last start's promises if need be. A start on a disk without room for the file goes without leases.
 pub(crate) fn keep_promises(directory: &Path, settings: &mut Settings) -> Result<(), DiskError> {

@@ -27,7 +27,9 @@ use crate::{
     shared::Shared,
 };
 
-/// How long a shutdown waits until the leaderships are transferred.
+/// How long a shutdown waits for the repair of lost files.
+const REPAIR_WAIT: Duration = Duration::from_secs(4);
+/// How long it waits until the leaderships are transferred.
 const HAND_OVER_WAIT: Duration = Duration::from_secs(5);
 /// How long it then waits for open calls, including those that it has forwarded. After that they are aborted.
 const CALLS_WAIT: Duration = Duration::from_secs(5);
@@ -125,6 +127,7 @@ fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Ar
     shared.spawn("the monitor of disk space", |shared| async move {
         disk_space::watch_disk(data, &shared.inbox, &shared.metrics, &shared.faults).await;
     });
+    shared.spawn("the guard of the small files", |shared| shared.files.clone().keep_checking());
     shared.spawn("the copy of the map on the disk", |shared| async move {
         shared.view.keep_stored(&shared.identity, &shared.stop).await;
     });
@@ -152,6 +155,16 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         tracing::info!("the node hands its leaderships over and stops");
     } else {
         tracing::info!("the node stops; its cluster is not founded yet, or has not admitted it");
+    }
+
+    // The repair of a shortened segment needs the node's memory and its peers, and no start would succeed without it.
+    let repaired = async {
+        while shared.guard.lacks_files() {
+            sleep(STREAMS_PAUSE).await;
+        }
+    };
+    if timeout(REPAIR_WAIT, repaired).await.is_err() {
+        tracing::error!("the node stops although it lacks data files, and may not start again");
     }
 
     // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.

@@ -35,7 +35,7 @@ use tokio_stream::wrappers::WatchStream;
 use super::{event_loop::description::OwnDescription, run_history::RunHistory, running::Surroundings};
 use crate::{
     config::{Config, Listeners, resolve_peers},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, KeyIndex, RealFiles, RealLog, keep_promises},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, FileGuard, GuardedLog, KeyIndex, RealFiles, keep_promises},
     net::tls::NodeTls,
     node::{
         entry::{Entry, known_cluster::Membership},
@@ -116,7 +116,7 @@ impl Server {
 
         let data = directory.path().to_owned();
         let directory_lock = directory.lock();
-        let (log, recovered) = open_log(&directory, &config)?;
+        let (log, recovered) = open_log(&directory, &config, &shared.guard)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
         let footers = newest_footers(&mut files)?;
         let store = KeyIndex::open(
@@ -162,7 +162,13 @@ impl Server {
 
         let inbox = Arc::clone(&shared.inbox);
         let stop = Arc::clone(&shared.stop);
-        let disks = checkpoint_thread::Disks { files, index: store.clone(), compresses: config.compression };
+        let guard = Arc::clone(&shared.guard);
+        let disks = checkpoint_thread::Disks {
+            files,
+            guard: Arc::clone(&guard),
+            index: store.clone(),
+            compresses: config.compression,
+        };
         let workers = log_thread::start(log, batches_in, Arc::clone(&shared)).and_then(|log| {
             Ok([log, checkpoint_thread::start(disks, jobs_in, &shared.identity, &shared.metrics, inbox, stop)?])
         });
@@ -187,6 +193,7 @@ impl Server {
             drop(audit);
             history.end(stop.ending());
             // From here on nobody writes to the directory.
+            guard.close();
             drop(directory_lock);
             ended.send_replace(true);
         });
@@ -380,8 +387,12 @@ fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure
     Ok(())
 }
 
-fn open_log(directory: &DataDirectory, config: &Config) -> Result<(Log<RealLog>, Recovered), Failure> {
-    let disk = || RealLog::open(directory.join("log"));
+fn open_log(
+    directory: &DataDirectory,
+    config: &Config,
+    guard: &Arc<FileGuard>,
+) -> Result<(Log<GuardedLog>, Recovered), Failure> {
+    let disk = || GuardedLog::open(guard);
     let has_checkpoints = directory.has_checkpoints()?;
     let settings = LogSettings { level_max: config.settings.level, ..LogSettings::default() };
     node::open_log(disk, settings, directory.identity().is_some(), has_checkpoints).map_err(|error| {

@@ -24,6 +24,7 @@ use self::{
 };
 use crate::{
     config::{Config, memory_budget::MemoryBudget},
+    disk::FileGuard,
     net::{dial::Dialer, tls::NodeTls},
     support::{faults::Faults, stop::Stop},
     telemetry::{metrics::Metrics, vitals::Vitals},
@@ -53,6 +54,10 @@ pub(crate) struct Shared {
     pub(crate) clients: Clients,
     /// Certificates, users and the audit log.
     pub(crate) security: Security,
+    /// The small files of its data directory.
+    pub(crate) files: SmallFiles,
+    /// The files that other programs have destroyed there.
+    pub(crate) guard: Arc<FileGuard>,
     /// Memory limits.
     pub(crate) memory: MemoryBudget,
     /// Metrics.
@@ -76,7 +81,8 @@ impl Shared {
     ) -> Arc<Self> {
         let metrics = Arc::new(Metrics::new());
         let stop = Arc::default();
-        let files = SmallFiles::default();
+        let guard = Arc::new(FileGuard::new(&config.data, &stop, &metrics));
+        let files = SmallFiles::new(&guard);
         let memory = config.memory_budget();
         memory.publish(&metrics);
         let lifecycle = Arc::new(Lifecycle::new(&stop));
@@ -88,12 +94,14 @@ impl Shared {
             peering: Peering::new(config, files.clone()),
             dialer: Arc::new(Dialer::new(tls.clone())),
             clients: Clients::new(&memory, &metrics),
-            security: Security::new(tls, files, &metrics),
+            security: Security::new(tls, files.clone(), &metrics),
             settings: watch::Sender::default(),
             vitals: Arc::default(),
             #[cfg(feature = "traces")]
             traces: Default::default(),
             faults: config.faults.clone(),
+            files,
+            guard,
             host,
             stop,
             lifecycle,

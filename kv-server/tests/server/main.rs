@@ -15,6 +15,7 @@ mod frames;
 mod growth;
 mod hosts;
 mod http;
+mod lost_files;
 mod members;
 mod memory;
 mod metrics;

@@ -984,6 +984,12 @@ pub struct Vitals {
     /// Set if its connections to running peers have often broken.
     #[prost(message, optional, tag = "26")]
     pub broken_connections: ::core::option::Option<Instability>,
+    /// A data file that another program has destroyed within about a day, for people; empty if there is none.
+    #[prost(string, tag = "30")]
+    pub lost_file: ::prost::alloc::string::String,
+    /// Whether it has not repaired such a loss yet. It then acknowledges no write, and must not be stopped.
+    #[prost(bool, tag = "31")]
+    pub lacks_files: bool,
 }
 /// A disruption that has recently happened again and again.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

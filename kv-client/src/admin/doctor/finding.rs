@@ -42,6 +42,7 @@ impl Finding {
         "restore",
         "disk-full",
         "disk-stalled",
+        "files-lost",
         "node-silent",
         "node-unready",
         "links",

@@ -8,13 +8,16 @@ use super::{
     evidence::{Check, Evidence, quantile},
     finding::Finding,
 };
-use crate::admin::{
-    format::{size, span},
-    status::report::NodeAnswer,
+use crate::{
+    admin::{
+        format::{size, span},
+        status::report::NodeAnswer,
+    },
+    text::shown,
 };
 
 pub(super) const CHECKS: &[Check] =
-    &[full_disks, stalled_disks, slow_nodes, syncs, clocks, files, merge_room, index_memory];
+    &[lost_files, full_disks, stalled_disks, slow_nodes, syncs, clocks, files, merge_room, index_memory];
 
 /// A disk is slow if a tenth of its syncs take longer.
 const SYNC_SECONDS_MAX: f64 = 0.05;
@@ -26,6 +29,31 @@ const CLOCK_SECONDS_MAX: f64 = 2.0;
 const FILES_MIN: u64 = 4_096;
 /// Indexes get sparser as they near their limit, and settle at eight ninths of it. This part leaves time to act.
 const INDEX_PART_MAX: f64 = 0.7;
+
+fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
+    const PREVENTION: &str =
+        "Exclude the data directory from clean-up jobs and log rotation: its `*.log` files are data.";
+    let losses = |lacks_files: bool| {
+        evidence.vitals_with(|vitals| {
+            (vitals.lacks_files == lacks_files && !vitals.lost_file.is_empty())
+                .then(|| shown(vitals.lost_file.as_bytes()))
+        })
+    };
+
+    if let Some((nodes, loss)) = losses(true) {
+        let what = format!("Data files are missing on {nodes}, so writes are refused there: {loss}");
+        let advice = "Do not stop such a node: it is repairing the loss, and could not start again. If this lasts, read \
+                      its log, and save the data with `kv export`.";
+        return Some(Finding::critical("files-lost", what, format!("{advice} {PREVENTION}")));
+    }
+    let (nodes, loss) = losses(false)?;
+    let what = format!("Another program has destroyed data files on {nodes}: {loss}");
+    Some(Finding::warning(
+        "files-lost",
+        what,
+        format!("The loss is repaired, unless a replica is reported as damaged. {PREVENTION}"),
+    ))
+}
 
 fn full_disks(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.disk_full.then_some(()))?;

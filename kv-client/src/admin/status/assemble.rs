@@ -58,6 +58,9 @@ impl Layout {
                 is_stalled: answer
                     .and_then(|answer| answer.status.vitals.as_ref())
                     .is_some_and(|vitals| vitals.log_stalled),
+                lacks_files: answer
+                    .and_then(|answer| answer.status.vitals.as_ref())
+                    .is_some_and(|vitals| vitals.lacks_files),
                 unready_reason: answer
                     .map(|answer| shown(answer.status.unready_reason.as_bytes()))
                     .filter(|reason| !reason.is_empty()),
@@ -124,7 +127,8 @@ impl Layout {
         });
         let troubled: BTreeSet<_> = troubled.collect();
         Tolerance::new(map, self.replication.unwrap_or(0), |shard, node| {
-            self.node(node).is_some_and(|node| !node.is_silent() && !node.is_unreachable && !node.is_stalled)
+            self.node(node)
+                .is_some_and(|node| !node.is_silent() && !node.is_unreachable && !node.is_stalled && !node.lacks_files)
                 && !troubled.contains(&(shard, node))
         })
     }

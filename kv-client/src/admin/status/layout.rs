@@ -133,6 +133,8 @@ pub struct Node {
     pub is_slow: bool,
     /// Whether its disk does not answer, so that it helps to commit no write.
     pub is_stalled: bool,
+    /// Whether it is repairing data files that another program has destroyed. It could not start again without them.
+    pub lacks_files: bool,
     /// Why it is not ready; `None` if it is, or does not tell.
     pub unready_reason: Option<String>,
     /// Whether its version is too old for members that change; `None` if it does not answer.
@@ -144,9 +146,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// Whether it is ready, and its disk answers.
+    /// Whether it is ready, and its disk answers and has all files.
     pub(crate) fn can_commit(&self) -> bool {
-        !self.is_stalled && self.report.as_ref().is_ok_and(|report| report.ready)
+        !self.is_stalled && !self.lacks_files && self.report.as_ref().is_ok_and(|report| report.ready)
     }
 
     /// Whether neither this client nor any leader hears it.

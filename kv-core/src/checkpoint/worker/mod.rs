@@ -233,6 +233,19 @@ impl Worker {
         self.is_stopped || !has_work
     }
 
+    /// Takes the shell's word that a file is gone or damaged, which the scrub might find only in days. Returns an event
+    /// if a loaded replica needs the file.
+    pub fn file_lost(&mut self, path: &str) -> Option<CheckpointEvent> {
+        let (directory, name) = path.rsplit_once('/')?;
+        let (&replica, known) = self.cx.replicas.iter_mut().find(|(replica, known)| {
+            known.is_loaded
+                && known.files.iter().any(|file| file.description.name == name)
+                && known.directory(**replica) == directory
+        })?;
+        known.is_loaded = false;
+        Some(CheckpointEvent::FileLost { replica, reason: format!("another program has destroyed {path}") })
+    }
+
     /// Whether only the long tasks of a split are left. Nobody waits for them, so the thread may pause between steps.
     #[must_use]
     pub fn can_wait(&self) -> bool {

@@ -43,7 +43,10 @@ mod table;
 use std::collections::VecDeque;
 
 use crate::{
-    model::{level::Level, types::META_SHARD},
+    model::{
+        level::Level,
+        types::{BatchNumber, META_SHARD, ShardId},
+    },
     storage::disk::{LogDisk, SegmentNumber},
 };
 
@@ -257,6 +260,36 @@ impl<D: LogDisk> Log<D> {
             self.make_next()?;
         }
         Ok(is_ready)
+    }
+
+    /// Works towards a log without the segments up to `last`, whose content was destroyed while the node ran. Returns the
+    /// shards that still have entries there. The caller has them make checkpoints, and calls again. Once none is left,
+    /// the segments are recycled, and the log can be opened again.
+    ///
+    /// # Errors
+    /// As [`Self::append`].
+    pub fn vacate(&mut self, last: SegmentNumber) -> Result<Vec<ShardId>, LogError> {
+        // A new segment begins with the table, which restores all votes and boundaries from memory.
+        if self.tail.segment <= last && !self.spares.is_empty() && !self.failed {
+            self.failed = true;
+            self.block.clear();
+            self.rotate()?;
+            self.failed = false;
+        }
+
+        // Only an append recycles, and an idle node has none.
+        let empty = LogBatch { number: BatchNumber(0), records: Vec::new(), level: Level::FIRST, is_disk_full: false };
+        while self.oldest <= last && self.oldest < self.oldest_needed() {
+            self.append(&empty)?;
+        }
+
+        // Until the disk has room for the next segment, checkpoints would free nothing.
+        Ok(self.table.held_by(last).filter(|_| self.tail.segment > last).collect())
+    }
+
+    /// The disk, for upkeep that changes no content.
+    pub fn disk_mut(&mut self) -> &mut D {
+        &mut self.disk
     }
 
     /// Makes the next segment if none is ready, however long it takes.

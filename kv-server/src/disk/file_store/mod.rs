@@ -243,6 +243,25 @@ impl KeyIndex {
         self.share.limits.memory_bytes_max
     }
 
+    /// The handle by which a replica reads the file that had this path, if it is open.
+    pub(super) fn opened(&self, path: &str) -> Option<Arc<File>> {
+        self.tree_of(path)?.files().find(|file| file.path == path)?.opened()
+    }
+
+    /// Turns to the copy that has taken the place of a file, so that the disk can free the original.
+    pub(super) fn reopen(&self, path: &str) {
+        let Some(tree) = self.tree_of(path) else { return };
+        for file in tree.files().filter(|file| file.path == path) {
+            let _closed_without_the_lock = lock(&self.share.open).pop(&file.number);
+            let _next_read_tries_again = file.open();
+        }
+    }
+
+    fn tree_of(&self, path: &str) -> Option<Arc<FileTree<TreeFile>>> {
+        let (replica, _) = path.strip_prefix('r')?.split_once('/')?;
+        self.tree(ReplicaId(replica.parse().ok()?)).ok()
+    }
+
     fn tree(&self, tree: ReplicaId) -> Result<Arc<FileTree<TreeFile>>, StoreError> {
         let own = lock(&self.trees).get(&tree).cloned();
         own.or_else(|| self.pins.get(tree)).ok_or_else(|| StoreError(format!("replica {tree} has no tree")))

@@ -12,6 +12,7 @@ mod busy;
 pub(super) mod description;
 mod distance;
 mod elections;
+mod lost_files;
 mod map_log;
 mod notice_log;
 mod pending_requests;
@@ -308,6 +309,8 @@ impl EventLoop {
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
             // `end_polls` has ended the earlier ones. A new one would hold up the shutdown again.
             self.answers.answer(pending, Err(stopping()), self.now);
+        } else if let Err(error) = lost_files::admit(&request.operation, &self.shared.guard) {
+            self.answers.answer(pending, Err(error), self.now);
         } else {
             self.inputs.push(Input::Request(self.answers.expect(pending, request)));
         }
@@ -349,6 +352,7 @@ impl EventLoop {
     fn begin_node(&mut self, opened: OpenedNode) {
         let OpenedNode { node, outputs, id, cluster } = opened;
         self.open = None;
+        self.shared.files.guard_identity();
         self.shared.identity.set_node(id);
         tracing::info!(cluster = %cluster.id, "the node begins");
         let life = self.shared.peering.starts.cluster_incarnation();
@@ -415,7 +419,10 @@ impl EventLoop {
                     let inbox = Arc::clone(&self.shared.inbox);
                     self.index.fetch(fetch, move |fetch| inbox.push(Event::Input(Input::Fetched(fetch))));
                 }
-                Output::Reply { request, result } => self.answers.reply(request, result, self.now),
+                Output::Reply { request, result } => {
+                    let result = result.and_then(|answer| lost_files::acknowledge(answer, &self.shared.guard));
+                    self.answers.reply(request, result, self.now);
+                }
                 Output::MapChanged(map) => self.take_map(map),
                 Output::EnforceUsers(users) => {
                     self.shared.security.enforce(users).unwrap_or_else(|failure| self.shared.stop.failed(failure))

@@ -25,7 +25,7 @@ pub(super) struct Readiness {
     began: Time,
     /// Ticks for which the node has been ready.
     ticks_ready: u32,
-    /// Whether the core was told that no client can connect.
+    /// Whether the core was told to leave the leaderships to others.
     stands_aside: bool,
 }
 
@@ -35,7 +35,7 @@ impl Readiness {
         Self { has_been_ready: false, began: now, ticks_ready: 0, stands_aside: false }
     }
 
-    /// Publishes whether the node is ready. Returns an input for the core if clients can no longer connect, or can again.
+    /// Publishes whether the node is ready. Returns an input for the core if it should no longer lead, or may again.
     pub(super) fn tick(&mut self, node: &Node, shared: &Shared, now: Time) -> Option<Input> {
         // Checking a thousand replicas takes a while, so a ready node is checked less often.
         self.ticks_ready = if shared.lifecycle.is_ready() { self.ticks_ready.wrapping_add(1) } else { 0 };
@@ -58,10 +58,12 @@ impl Readiness {
             unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
         let uncalled = why_uncalled(shared, node, &shards, unready.is_some()).filter(|_| !is_address_proven);
 
-        // Clients refuse a bad certificate, so the core hands its leaderships to nodes that they can reach.
+        // Clients refuse a bad certificate, and a node that lacks files refuses their writes. So the core hands its
+        // leaderships to nodes that serve them.
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.why_refused());
-        let stood_aside = std::mem::replace(&mut self.stands_aside, uncertified.is_some());
-        shared.lifecycle.set_unready(uncertified.or(uncalled).or(unready));
+        let unfit = shared.guard.unrepaired().or(uncertified);
+        let stood_aside = std::mem::replace(&mut self.stands_aside, unfit.is_some());
+        shared.lifecycle.set_unready(unfit.or(uncalled).or(unready));
         (stood_aside != self.stands_aside).then_some(Input::StandAside(self.stands_aside))
     }
 

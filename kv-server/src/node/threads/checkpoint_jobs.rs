@@ -9,10 +9,13 @@
 //!
 //! *Not counted here*: the job that the thread is working on. It, too, holds at most one scrub slice.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-    mpsc::{self, Receiver, RecvError, SendError, Sender, TryRecvError},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc::{self, Receiver, RecvTimeoutError, SendError, Sender, TryRecvError},
+    },
+    time::Duration,
 };
 
 use kv_core::checkpoint::job::CheckpointJob;
@@ -48,12 +51,12 @@ impl JobSender {
 }
 
 impl JobReceiver {
-    /// Waits for the next job.
+    /// Waits so long for the next job.
     ///
     /// # Errors
-    /// If the sender is gone and no jobs are left.
-    pub(crate) fn recv(&self) -> Result<CheckpointJob, RecvError> {
-        self.jobs.recv().inspect(|job| self.taken(job))
+    /// If none comes, or the sender is gone and no jobs are left.
+    pub(crate) fn recv_timeout(&self, time: Duration) -> Result<CheckpointJob, RecvTimeoutError> {
+        self.jobs.recv_timeout(time).inspect(|job| self.taken(job))
     }
 
     /// Returns the next job without waiting.
@@ -100,7 +103,7 @@ mod tests {
             assert_eq!((scrubs, jobs.len() - scrubs), (1, 999), "round {round}");
         }
         sender.send(scrub(7)).unwrap();
-        assert!(matches!(receiver.recv(), Ok(CheckpointJob::Scrub { shard: ShardId(7), .. })));
+        assert!(matches!(receiver.recv_timeout(Duration::ZERO), Ok(CheckpointJob::Scrub { shard: ShardId(7), .. })));
         drop(receiver);
         assert!(sender.send(scrub(8)).is_err(), "whoever is gone is noticed");
     }

@@ -4,7 +4,10 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, mpsc::TryRecvError},
+    sync::{
+        Arc,
+        mpsc::{RecvTimeoutError, TryRecvError},
+    },
     thread::{self, JoinHandle},
     time::Instant,
 };
@@ -15,7 +18,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::{KeyIndex, RealFiles},
+    disk::{CHECK_INTERVAL, FileGuard, GuardedFiles, KeyIndex, RealFiles},
     node::threads::{checkpoint_jobs::JobReceiver, pauses::Pauses},
     shared::{
         identity::NodeIdentity,
@@ -31,6 +34,7 @@ use crate::{
 /// The disks of the thread, and how it writes them.
 pub(crate) struct Disks {
     pub(crate) files: RealFiles,
+    pub(crate) guard: Arc<FileGuard>,
     pub(crate) index: KeyIndex,
     /// Whether new files are compressed.
     pub(crate) compresses: bool,
@@ -61,31 +65,48 @@ pub(crate) fn start(
     let span = identity.span();
     thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
         let _span = span.entered();
-        let files = disks.files.counting_writes(written);
+        let files =
+            GuardedFiles::new(disks.files.counting_writes(written), Arc::clone(&disks.guard), disks.index.clone());
         let block_bytes = if disks.compresses { COMPRESSED_BLOCK_BYTES } else { 0 };
         let memory_bytes = disks.index.memory_bytes_max();
-        let mut worker =
-            Worker::new(Box::new(files), Box::new(disks.index)).with_compression(block_bytes).with_memory(memory_bytes);
+        let mut worker = Worker::new(Box::new(files.clone()), Box::new(disks.index))
+            .with_compression(block_bytes)
+            .with_memory(memory_bytes);
 
-        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &jobs, &inbox, &stop, measure))) {
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &files, &jobs, &inbox, &stop, measure))) {
             stop.panicked("the checkpoint thread", panic.as_ref());
+        }
+        if disks.guard.checks_at_the_end() {
+            files.check_all();
         }
     })
 }
 
 fn run(
     worker: &mut Worker,
+    files: &GuardedFiles,
     jobs: &JobReceiver,
     inbox: &Inbox,
     stop: &Stop,
     measure: impl Fn(&Worker, &[CheckpointEvent]),
 ) {
     let mut pauses = Pauses::new(Instant::now());
+    let mut checked = Instant::now();
     while !stop.is_abrupt() {
+        if checked.elapsed() >= CHECK_INTERVAL {
+            for event in files.check().iter().filter_map(|path| worker.file_lost(path)) {
+                inbox.push(Event::Input(Input::Checkpoint(Box::new(event))));
+            }
+            checked = Instant::now();
+        }
+
         // An idle worker waits for a job. A busy one only takes those that have come, and goes on with its steps.
         if worker.is_idle() {
-            let Ok(job) = jobs.recv() else { return };
-            worker.submit(job);
+            match jobs.recv_timeout(CHECK_INTERVAL) {
+                Ok(job) => worker.submit(job),
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return,
+            }
         }
         loop {
             match jobs.try_recv() {

@@ -4,7 +4,10 @@
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, mpsc},
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError},
+    },
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -16,7 +19,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::RealLog,
+    disk::{CHECK_INTERVAL, GuardedLog},
     shared::{Shared, inbox::Event},
     support::{slow_steps::SlowSteps, stop::Failure},
 };
@@ -26,7 +29,7 @@ const SLOW: Duration = Duration::from_millis(500);
 
 /// Starts the thread. It ends when the sender of batches is dropped, or after its current batch if the node is killed.
 pub(crate) fn start(
-    mut log: Log<RealLog>,
+    mut log: Log<GuardedLog>,
     batches: mpsc::Receiver<LogBatch>,
     shared: Arc<Shared>,
 ) -> std::io::Result<JoinHandle<()>> {
@@ -41,14 +44,34 @@ pub(crate) fn start(
             }
             Err(panic) => shared.stop.panicked("the log thread", panic.as_ref()),
         }
+
+        // A deleted segment is lost for good once it is closed.
+        if shared.guard.checks_at_the_end() {
+            log.disk_mut().check();
+        }
     })
 }
 
-fn run(log: &mut Log<RealLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shared) -> Result<(), LogError> {
+fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shared) -> Result<(), LogError> {
     let slow = SlowSteps::new(SLOW);
     let mut lacks_room = false;
     prepare(log, &slow, &mut lacks_room)?;
-    for batch in batches {
+    let mut next_check = Instant::now() + CHECK_INTERVAL;
+    loop {
+        let now = Instant::now();
+        if now >= next_check && !shared.stop.is_abrupt() {
+            if let Some(damaged) = log.disk_mut().check() {
+                prepare(log, &slow, &mut lacks_room)?;
+                shared.inbox.push(Event::Input(Input::RelieveLog(log.vacate(damaged)?)));
+            }
+            next_check = Instant::now() + CHECK_INTERVAL;
+        }
+
+        let batch = match batches.recv_timeout(next_check.saturating_duration_since(now)) {
+            Ok(batch) => batch,
+            Err(RecvTimeoutError::Timeout) if !shared.stop.is_abrupt() => continue,
+            Err(_) => break,
+        };
         if shared.stop.is_abrupt() {
             break;
         }
@@ -75,7 +98,7 @@ fn run(log: &mut Log<RealLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shar
 
 /// Prepares the next segment in the background. If the disk has no room for it, the log continues until its current
 /// segment is full. This is logged once, and so is the end of the shortage.
-fn prepare(log: &mut Log<RealLog>, slow: &SlowSteps, lacks_room: &mut bool) -> Result<(), LogError> {
+fn prepare(log: &mut Log<GuardedLog>, slow: &SlowSteps, lacks_room: &mut bool) -> Result<(), LogError> {
     let lacked = std::mem::take(lacks_room);
     let began = Instant::now();
     let prepared = log.prepare_next();

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use kv_core::{
     disk::DiskError,
-    identity::{COUNT_MICROS, ClusterIncarnation, Introduction, Refusal, Start, Starts},
+    identity::{COUNT_MICROS, ClusterIncarnation, Introduction, Refusal, STARTS_PATH, Start, Starts},
     types::NodeId,
 };
 use kv_proto::v1;
@@ -145,7 +145,7 @@ impl DirectoryStarts {
     /// Stores the starts. False if the disk has no room or the node is ending.
     async fn store(&self, starts: &Starts) -> Result<bool, DiskError> {
         let starts = starts.clone();
-        self.files.write(move |files| starts.store(files)).await
+        self.files.write(STARTS_PATH, move |files| starts.store(files)).await
     }
 
     /// Judges the start that a peer of this cluster introduces itself with. After `Ok` the peer may be listened to: its

@@ -11,7 +11,7 @@ use std::{
 use kv_core::{
     disk::DiskError,
     types::UserId,
-    users::{Limits, Users, store_users},
+    users::{Limits, USERS_PATH, Users, store_users},
 };
 use tokio::{sync::watch, time::sleep};
 
@@ -25,7 +25,6 @@ use crate::{
 const FULL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The users, as far as this node knows them.
-#[derive(Default)]
 pub(crate) struct KnownUsers {
     /// `None` while authentication is off.
     enforced: watch::Sender<Option<Arc<Users>>>,
@@ -39,7 +38,8 @@ pub(crate) struct KnownUsers {
 
 impl KnownUsers {
     pub(super) fn new(files: SmallFiles) -> Self {
-        Self { files, ..Self::default() }
+        let (enforced, to_store, stored, meters) = Default::default();
+        Self { enforced, to_store, stored, meters, files }
     }
 
     pub(crate) fn table(&self) -> Option<Arc<Users>> {
@@ -88,7 +88,7 @@ impl KnownUsers {
     /// Syncs a table that is enforced. False if the disk has no room.
     pub(crate) async fn store_now(&self, users: Arc<Users>) -> Result<bool, DiskError> {
         let version = users.version();
-        let is_stored = self.files.write(move |files| store_users(files, &users)).await?;
+        let is_stored = self.files.write(USERS_PATH, move |files| store_users(files, &users)).await?;
         if is_stored {
             self.stored.send_replace(version);
         }

@@ -1,0 +1,170 @@
+//! Another program deletes, replaces or shortens the files of running nodes.
+
+use std::{fs, path::Path, time::Duration};
+
+use kv_client::{Client, Durability, admin::doctor::Severity};
+use kv_server::{
+    disk::DataDirectory,
+    testing::{TestCluster, until},
+};
+
+use crate::{
+    doctor::finds,
+    support::{data_files, files, metric, random_value, read_all, start_cluster, write_all},
+};
+
+const FIRST_SEGMENT: &str = "log/00000000000000000001.log";
+
+fn for_each_segment(cluster: &TestCluster, harm: impl Fn(&Path)) {
+    let all = cluster.nodes().flat_map(|node| files(&cluster.data(node).join("log")));
+    all.filter(|path| path.extension().is_some_and(|it| it == "log")).for_each(|path| harm(&path));
+}
+
+async fn until_repaired(cluster: &TestCluster) {
+    for node in cluster.nodes() {
+        until(async || metric(cluster, node, "kv_files_lost_total").await > 0.0).await;
+        until(async || metric(cluster, node, "kv_files_missing").await == 0.0).await;
+    }
+}
+
+async fn crash_and_restart(cluster: &mut TestCluster) -> Client {
+    let nodes: Vec<_> = cluster.nodes().collect();
+    nodes.iter().for_each(|node| cluster.kill(*node).unwrap());
+    nodes.iter().for_each(|node| cluster.restart(*node).unwrap());
+    cluster.ready().await.unwrap();
+    cluster.client().await.unwrap()
+}
+
+/// Harms all segments of three nodes amid writes, and checks that every write survives a crash after the repair.
+async fn survives(harm: impl Fn(&Path), words: &str) {
+    let mut cluster = start_cluster(3, 2, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+
+    for_each_segment(&cluster, harm);
+    client.put("key-10", "value-10").deadline(Duration::from_secs(100)).await.unwrap();
+    until_repaired(&cluster).await;
+    finds(&client, "files-lost", words).await;
+
+    write_all(&client, 11..20).await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
+}
+
+#[tokio::test]
+async fn segments_that_are_deleted_on_all_nodes_are_written_back() {
+    survives(|path| fs::remove_file(path).unwrap(), "was deleted").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn segments_that_are_rotated_on_all_nodes_are_written_back() {
+    let rotate = |path: &Path| {
+        fs::hard_link(path, path.with_extension("log.1")).unwrap();
+        fs::write(path.with_extension("empty"), "").unwrap();
+        fs::rename(path.with_extension("empty"), path).unwrap();
+    };
+    survives(rotate, "was replaced").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn segments_that_are_truncated_on_all_nodes_are_replaced_by_checkpoints() {
+    survives(|path| fs::write(path, "").unwrap(), "was shortened").await;
+}
+
+#[tokio::test]
+async fn an_older_copy_that_is_written_over_the_log_loses_nothing() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    let segment = cluster.data(1).join(FIRST_SEGMENT);
+    let older = fs::read(&segment).unwrap();
+    write_all(&cluster.client().await.unwrap(), 0..10).await;
+
+    fs::write(&segment, older).unwrap();
+    until_repaired(&cluster).await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
+async fn a_node_that_is_stopped_right_after_a_deletion_starts_again() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    write_all(&cluster.client().await.unwrap(), 0..10).await;
+
+    for name in [FIRST_SEGMENT, "identity"] {
+        fs::remove_file(cluster.data(1).join(name)).unwrap();
+    }
+    cluster.server(1).unwrap().shutdown();
+    cluster.server(1).unwrap().ended().await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
+async fn no_write_is_acknowledged_until_the_repair_succeeds() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    write_all(&client, 0..10).await;
+
+    // A directory takes the name under which the node would write the copy.
+    let segment = cluster.data(1).join(FIRST_SEGMENT);
+    let obstacle = segment.with_extension("back.new");
+    fs::create_dir(&obstacle).unwrap();
+    fs::remove_file(&segment).unwrap();
+    assert_eq!(finds(&client, "files-lost", "are missing on node 1").await.severity, Severity::Critical);
+    until(async || cluster.server(1).unwrap().unready()).await;
+    for durability in [Durability::Sync, Durability::Async] {
+        let put = client.put("key-0", "other").durability(durability);
+        put.deadline(Duration::from_millis(500)).await.unwrap_err();
+    }
+    read_all(&client, 0..10).await;
+
+    fs::remove_dir(&obstacle).unwrap();
+    until_repaired(&cluster).await;
+    write_all(&client, 10..20).await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
+}
+
+/// A cluster that has a value in a checkpoint of each node, and makes no further checkpoints for now.
+async fn with_a_checkpoint(nodes: u64) -> (TestCluster, Vec<u8>) {
+    let mut cluster = start_cluster(nodes, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let value = random_value("key", 20_000);
+    cluster.client().await.unwrap().put("key", value.clone()).await.unwrap();
+    for node in 1..=nodes {
+        until(async || !data_files(&cluster, node).is_empty()).await;
+        cluster.configure(node, |config| config.settings.checkpoint_ticks = 100_000).unwrap();
+    }
+    crash_and_restart(&mut cluster).await;
+    (cluster, value)
+}
+
+#[tokio::test]
+async fn a_whole_directory_is_written_back_and_locked_again() {
+    let (mut cluster, value) = with_a_checkpoint(1).await;
+    let data = cluster.data(1);
+    let mut needed = data_files(&cluster, 1);
+    needed.extend([FIRST_SEGMENT, "identity", "starts", "lock"].map(|name| data.join(name)));
+
+    // Twice, because the copies must be guarded too.
+    for round in ["first", "second"] {
+        let away = cluster.directory().join(round);
+        fs::rename(&data, &away).unwrap();
+        fs::remove_dir_all(&away).unwrap();
+        until(async || needed.iter().all(|path| path.exists())).await;
+        until_repaired(&cluster).await;
+    }
+    let refused = DataDirectory::open(&data, kv_client::NodeId(1)).unwrap_err();
+    assert!(refused.to_string().contains("another process uses"), "{refused}");
+
+    let client = crash_and_restart(&mut cluster).await;
+    assert_eq!(client.get("key").await.unwrap().unwrap().value, value);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_shortened_checkpoint_is_reported_and_its_replica_serves_again() {
+    let (cluster, value) = with_a_checkpoint(3).await;
+    let client = cluster.client().await.unwrap();
+    data_files(&cluster, 2).iter().for_each(|path| fs::write(path, "").unwrap());
+
+    finds(&client, "files-lost", "on node 2: the data file checkpoints/").await;
+    cluster.partition(&[1], &[2, 3]).unwrap();
+    assert_eq!(until(async || client.get("key").await).await.unwrap().value, value);
+}
