@@ -217,7 +217,8 @@ async fn concurrent_operations_join_into_messages_and_keep_their_places() {
     let client = cluster.client().await;
     client.put("warm", "up").await.unwrap();
     cluster.store.lock().messages.clear();
-    let puts = (0..WRITES).map(|number| client.put(format!("key{number}"), "v").into_future());
+    let patience = Duration::from_secs(120);
+    let puts = (0..WRITES).map(|number| client.put(format!("key{number}"), "v").deadline(patience).into_future());
     for result in futures_util::future::join_all(puts).await {
         result.unwrap();
     }

@@ -11,6 +11,7 @@ use std::{
 use kv_client::Client;
 use kv_core::types::NodeId;
 use tempfile::TempDir;
+use tokio::net::TcpSocket;
 
 use super::leftovers::left_there;
 use crate::{
@@ -45,6 +46,8 @@ pub(super) struct Slot {
     pub(super) config: Config,
     pub(super) addresses: Addresses,
     pub(super) server: Option<Server>,
+    /// Keeps its ports from other tests while it is down.
+    pub(super) reserved: Vec<TcpSocket>,
 }
 
 /// The certificates of a cluster. They are removed with it, and are never among its data.
@@ -120,7 +123,7 @@ impl TestCluster {
             let listeners = Listeners { peer, client: listener::bind("clients", LOOPBACK, false)?, http };
             let server = Server::start_with(config.clone(), listeners)?;
             let addresses = server.addresses();
-            cluster.nodes.insert(id, Slot { config, addresses, server: Some(server) });
+            cluster.nodes.insert(id, Slot { config, addresses, server: Some(server), reserved: Vec::new() });
         }
         Ok(cluster)
     }
@@ -182,9 +185,12 @@ impl TestCluster {
     /// # Errors
     /// If there is no such node, or it is not running.
     pub fn kill(&mut self, node: u64) -> Result<(), Failure> {
-        match self.slot(node)?.server.take() {
+        let slot = self.slot(node)?;
+        match slot.server.take() {
             Some(server) => {
                 server.kill();
+                let Addresses { peer, client, http } = slot.addresses;
+                slot.reserved = [peer, client].into_iter().chain(http).filter_map(reserve).collect();
                 Ok(())
             }
             None => Err(Failure::new(Trouble::Configuration, format!("node {node} does not run"))),
@@ -207,6 +213,7 @@ impl TestCluster {
             http,
         };
         slot.server = Some(Server::start_with(slot.config.clone(), listeners)?);
+        slot.reserved.clear();
         Ok(())
     }
 
@@ -269,6 +276,12 @@ impl TestCluster {
 }
 
 pub(super) const LOOPBACK: &str = "127.0.0.1:0";
+
+/// Binds a port without listening. Linux then refuses connections to it, and gives it only to a listener that names it.
+fn reserve(address: SocketAddr) -> Option<TcpSocket> {
+    let socket = TcpSocket::new_v4().ok().filter(|_| cfg!(target_os = "linux"))?;
+    socket.set_reuseaddr(true).and_then(|()| socket.bind(address)).ok().map(|()| socket)
+}
 
 fn bind_again(what: &str, address: SocketAddr) -> Result<std::net::TcpListener, Failure> {
     for _ in 1..BIND_ATTEMPTS {

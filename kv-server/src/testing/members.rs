@@ -78,7 +78,7 @@ impl TestCluster {
             let unready = server.unready();
             if let (None, Some(node)) = (&unready, server.node()) {
                 let addresses = server.addresses();
-                self.nodes.insert(node, Slot { config, addresses, server: Some(server) });
+                self.nodes.insert(node, Slot { config, addresses, server: Some(server), reserved: Vec::new() });
                 return Ok(node.0);
             }
             say(unready, &mut told, &mut tell);

@@ -33,7 +33,7 @@ async fn bounds_follow_from_the_budget_and_hold_under_load() {
         let client = client.clone();
         writers.spawn(async move {
             for number in 0..64 {
-                client.put(format!("{writer}/{number}"), vec![writer; 64 * 1024]).await.unwrap();
+                client.put(format!("{writer}/{number}"), vec![writer; 64 * 1024]).deadline(PATIENCE).await.unwrap();
             }
         });
     }

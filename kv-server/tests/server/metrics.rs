@@ -84,20 +84,26 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
 
     for node in cluster.nodes() {
         let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;
+        // A stalled disk may begin a hand-over all the same, so this looks for a key whose shard has a lease.
         let leased = async {
+            let mut key = "k".to_owned();
             while sums(&cluster, ["kv_leased_reads_total "]).await == [before] {
-                client.get("k").deadline(PATIENCE).await.unwrap();
+                key = "k".repeat(key.len() % 8 + 1);
+                for _ in 0..3 {
+                    client.get(key.as_str()).deadline(PATIENCE).await.unwrap();
+                }
             }
+            key
         };
-        tokio::time::timeout(PATIENCE, leased).await.unwrap();
+        let key = tokio::time::timeout(PATIENCE, leased).await.unwrap();
 
         let others: Vec<u64> = cluster.nodes().filter(|other| *other != node).collect();
         cluster.partition(&[node], &others).unwrap();
-        client.put("k", node.to_string()).deadline(PATIENCE).await.unwrap();
+        client.put(key.as_str(), node.to_string()).deadline(PATIENCE).await.unwrap();
 
         let mut cut_off =
             KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap();
-        let mut get = tonic::Request::new(v1::GetRequest { key: "k".into(), ..Default::default() });
+        let mut get = tonic::Request::new(v1::GetRequest { key: key.into(), ..Default::default() });
         get.set_timeout(Duration::from_millis(500));
         // The node may pass the call on, which the partition does not prevent.
         if let Ok(got) = cut_off.get(get).await {
