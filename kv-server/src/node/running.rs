@@ -11,6 +11,7 @@ use std::{
 use kv_proto::v1;
 use tokio::{
     runtime,
+    task::spawn_blocking,
     time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -23,6 +24,7 @@ use crate::{
     admin::{cluster_events, socket},
     api::{grpc, http},
     config::{Config, Listeners, Sites},
+    disk::FileGuard,
     net::{accept::listener::PortListener, port::Port},
     shared::Shared,
 };
@@ -143,6 +145,17 @@ struct ClosedPorts {
     http_data: CancellationToken,
 }
 
+/// Log rotation truncates files and restarts the service in one go, before any regular check has seen that.
+async fn until_repaired(guard: &Arc<FileGuard>) {
+    loop {
+        let guard = Arc::clone(guard);
+        if !spawn_blocking(move || guard.has_short_segment() || guard.lacks_files()).await.unwrap_or(false) {
+            return;
+        }
+        sleep(STREAMS_PAUSE).await;
+    }
+}
+
 /// Shuts the node down in order: transfers leaderships, answers accepted requests, closes connections.
 async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     shared.stop.requested().await;
@@ -158,16 +171,12 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     }
 
     // The repair of a shortened segment needs the node's memory and its peers, and no start would succeed without it.
-    let repaired = async {
-        while shared.guard.lacks_files() {
-            sleep(STREAMS_PAUSE).await;
-        }
-    };
-    if timeout(REPAIR_WAIT, repaired).await.is_err() {
+    if timeout(REPAIR_WAIT, until_repaired(&shared.guard)).await.is_err() {
         tracing::error!("the node stops although it lacks data files, and may not start again");
     }
 
     // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
+    shared.inbox.hand_over();
     if timeout(HAND_OVER_WAIT, shared.lifecycle.until_idle()).await.is_err() {
         tracing::warn!("not all leaderships could be handed over in time");
     }

@@ -80,8 +80,7 @@ impl SmallFiles {
                 Err(error) if error.kind != DiskErrorKind::Io => return Ok(false),
                 written => written?,
             }
-            copies.keep(name);
-            Ok(true)
+            Ok(copies.keep(name))
         });
         // The task is cancelled only when the runtime ends, and with it the node.
         written.await.unwrap_or(Ok(false))

@@ -1,6 +1,6 @@
 //! Another program deletes, replaces or shortens the files of running nodes.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 use kv_client::{Client, Durability, admin::doctor::Severity};
 use kv_server::{
@@ -98,6 +98,39 @@ async fn a_node_that_is_stopped_right_after_a_deletion_starts_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
+async fn a_node_that_is_stopped_right_after_a_truncation_starts_again() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    write_all(&cluster.client().await.unwrap(), 0..10).await;
+
+    fs::write(cluster.data(1).join(FIRST_SEGMENT), "").unwrap();
+    cluster.server(1).unwrap().shutdown();
+    cluster.server(1).unwrap().ended().await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
+async fn a_directory_that_is_moved_away_and_back_keeps_the_writes_in_between() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    let data = cluster.data(1);
+    let away = cluster.directory().join("away");
+    let inode = || fs::metadata(data.join(FIRST_SEGMENT)).map(|file| file.ino());
+    let first = inode().unwrap();
+
+    fs::rename(&data, &away).unwrap();
+    until(async || inode().and(fs::metadata(data.join("identity")))).await;
+    until_repaired(&cluster).await;
+    write_all(&client, 0..10).await;
+
+    // The node may make the directory again between the two steps.
+    until(async || fs::remove_dir_all(&data).and_then(|()| fs::rename(&away, &data))).await;
+    until(async || inode().unwrap() != first).await;
+    until_repaired(&cluster).await;
+    read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+#[tokio::test]
 async fn no_write_is_acknowledged_until_the_repair_succeeds() {
     let mut cluster = start_cluster(1, 1, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -165,6 +198,9 @@ async fn a_shortened_checkpoint_is_reported_and_its_replica_serves_again() {
     data_files(&cluster, 2).iter().for_each(|path| fs::write(path, "").unwrap());
 
     finds(&client, "files-lost", "on node 2: the data file checkpoints/").await;
-    cluster.partition(&[1], &[2, 3]).unwrap();
     assert_eq!(until(async || client.get("key").await).await.unwrap().value, value);
+
+    // The replica has got the value from its log or a peer, and writes it anew when it has to give up its log.
+    fs::write(cluster.data(2).join(FIRST_SEGMENT), "").unwrap();
+    until(async || !data_files(&cluster, 2).is_empty()).await;
 }

@@ -13,7 +13,9 @@
 //!
 //! Invariant: from a discovery until its repair the node is not ready, hands its leaderships over, and acknowledges no
 //! write to a caller. It still replicates, because the repair of a shortened segment needs committed marks. A leader
-//! acknowledges only what it has synced itself, so each acknowledged write is in a whole log.
+//! acknowledges only what it has synced itself, so each acknowledged put is in at least one whole log.
+//!
+//! *Limit*: until it has handed a shard over, the node still takes part in transactions that other nodes coordinate.
 
 mod checkpoints;
 mod log;
@@ -33,10 +35,12 @@ use std::{
 };
 
 use kv_client::text::shown_path;
+use kv_core::{disk::LogDisk, log::LogSettings};
 use prometheus::{Gauge, IntCounter};
 
 pub(crate) use self::{checkpoints::GuardedFiles, log::GuardedLog, small_files::SmallCopies};
 use super::{
+    RealLog,
     directory::{self, DirectoryError},
     open, sync_directory,
 };
@@ -53,6 +57,8 @@ use crate::{
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long the status tells of a repaired loss. A nightly job has struck again by then.
 const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
+/// The copy of a checkpoint leaves room for two segments. Without a next segment the node would have to exit.
+const LOG_ROOM_BYTES: u64 = 32 << 20;
 /// Bytes that are copied at a time.
 const PIECE_BYTES: usize = 1 << 20;
 
@@ -61,7 +67,7 @@ pub(crate) struct FileGuard {
     root: PathBuf,
     /// The file systems that the directory was on at the start.
     devices: Vec<u64>,
-    lock: Mutex<LockFile>,
+    lock: Mutex<Locks>,
     losses: Mutex<Losses>,
     /// Whether a loss is not repaired yet. Every write reads it.
     lacks_files: AtomicBool,
@@ -71,10 +77,20 @@ pub(crate) struct FileGuard {
     missing: Gauge,
 }
 
-struct LockFile {
-    stamp: Option<Stamp>,
-    /// Holds the lock, once the first file is gone.
-    successor: Option<File>,
+/// The lock files that this process holds.
+struct Locks {
+    /// That of the start. It comes back if an operator undoes a move of the directory.
+    first: Option<Stamp>,
+    /// The newest one that has taken its place.
+    successor: Option<(Stamp, File)>,
+}
+
+impl Locks {
+    fn loss(&self, path: &Path) -> Option<Loss> {
+        let loss = |stamp: Stamp| stamp.loss(path).filter(|loss| *loss != Loss::Changed);
+        let of_first = loss(self.first?)?;
+        self.successor.as_ref().map_or(Some(of_first), |(stamp, _)| loss(*stamp))
+    }
 }
 
 #[derive(Default)]
@@ -135,7 +151,7 @@ impl FileGuard {
         Self {
             root: root.to_owned(),
             devices: parts.map(|part| part.dev()).collect(),
-            lock: Mutex::new(LockFile { stamp: Stamp::at(&root.join("lock")).ok(), successor: None }),
+            lock: Mutex::new(Locks { first: Stamp::at(&root.join("lock")).ok(), successor: None }),
             losses: Mutex::default(),
             lacks_files: AtomicBool::new(false),
             stop: Arc::clone(stop),
@@ -149,6 +165,12 @@ impl FileGuard {
     /// Whether the node lacks a file that its next start would need.
     pub(crate) fn lacks_files(&self) -> bool {
         self.lacks_files.load(Ordering::Relaxed)
+    }
+
+    /// Whether the log thread is about to find a shortened segment. It waits for the disk.
+    pub(crate) fn has_short_segment(&self) -> bool {
+        let segments = RealLog::at(self.root.join("log")).segments().unwrap_or_default();
+        segments.iter().any(|(_, bytes)| *bytes < LogSettings::default().segment_bytes as u64)
     }
 
     /// Describes a loss that is not repaired yet.
@@ -218,6 +240,8 @@ impl FileGuard {
     fn write_back(&self, path: &Path, source: Source<'_>, bytes: u64) -> Option<(File, Stamp)> {
         let parent = path.parent()?;
         let written = self.restore_directory(parent).and_then(|()| {
+            let is_checkpoint = path.starts_with(self.root.join("checkpoints"));
+            check_room(parent, bytes + if is_checkpoint { LOG_ROOM_BYTES } else { 0 })?;
             let file = replace(path, source, bytes)?;
             sync_directory(parent).map_err(io::Error::other)?;
             let stamp = Stamp::of(&file.metadata()?);
@@ -239,7 +263,7 @@ impl FileGuard {
     fn restore_directory(&self, path: &Path) -> io::Result<()> {
         let mut held = lock(&self.lock);
         let lock_path = self.root.join("lock");
-        if let Some(loss @ (Loss::Deleted | Loss::Replaced)) = held.stamp.and_then(|stamp| stamp.loss(&lock_path)) {
+        if let Some(loss) = held.loss(&lock_path) {
             self.found(&lock_path, loss);
             self.make(&self.root)?;
             let file = directory::lock(&self.root).map_err(|error| {
@@ -250,7 +274,7 @@ impl FileGuard {
                 }
                 reason
             })?;
-            *held = LockFile { stamp: Some(Stamp::of(&file.metadata()?)), successor: Some(file) };
+            held.successor = Some((Stamp::of(&file.metadata()?), file));
         }
         self.settled(&lock_path);
         self.make(path)
@@ -266,14 +290,17 @@ impl FileGuard {
     }
 }
 
-/// Writes a file under another name, syncs it, and renames it. A start removes such unfinished files.
-fn replace(path: &Path, source: Source<'_>, bytes: u64) -> io::Result<File> {
-    // A hopeless attempt would fill the disk each second, and could stop the log.
-    let disk = rustix::fs::statvfs(path.parent().unwrap_or(path))?;
+/// A hopeless attempt would fill the disk each second, and could stop the log.
+fn check_room(directory: &Path, bytes: u64) -> io::Result<()> {
+    let disk = rustix::fs::statvfs(directory)?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, format!("the disk has no room for its {bytes} bytes")));
+        return Err(io::Error::new(io::ErrorKind::StorageFull, format!("it needs {bytes} free bytes on the disk")));
     }
+    Ok(())
+}
 
+/// Writes a file under another name, syncs it, and renames it.
+fn replace(path: &Path, source: Source<'_>, bytes: u64) -> io::Result<File> {
     let unfinished = path.with_extension("back.new");
     let file = open(OpenOptions::new().read(true).write(true).create(true).truncate(true), &unfinished)?;
     let written = copy(source, &file, bytes).and_then(|()| file.sync_all());

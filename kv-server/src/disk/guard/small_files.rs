@@ -29,12 +29,16 @@ impl SmallCopies {
         copies
     }
 
-    /// Copies a file that the node has just written.
-    pub(crate) fn keep(&mut self, name: &str) {
+    /// Copies a file that the node has just written. False if it is gone already, and must be written again.
+    pub(crate) fn keep(&mut self, name: &str) -> bool {
+        // The old content must never be written over the new.
         let path = self.guard.root.join(name);
-        if let (Ok(stamp), Ok(content)) = (Stamp::at(&path), patiently(|| fs::read(&path))) {
-            self.files.insert(name.to_owned(), (stamp, content));
-        }
+        self.files.remove(name);
+        self.guard.settled(&path);
+
+        let (Ok(stamp), Ok(content)) = (Stamp::at(&path), patiently(|| fs::read(&path))) else { return false };
+        self.files.insert(name.to_owned(), (stamp, content));
+        true
     }
 
     /// Writes back the files that differ from their copies, and the directory's lock.
@@ -51,6 +55,7 @@ impl SmallCopies {
                     *stamp = now;
                     self.guard.settled(&path);
                 }
+                Err(_) if stamp.loss(&path).is_none() => {}
                 _ => {
                     self.guard.found(&path, stamp.loss(&path).unwrap_or(Loss::Changed));
                     lost.push((path, content));

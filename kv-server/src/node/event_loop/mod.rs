@@ -188,10 +188,8 @@ impl EventLoop {
         // After a stall there is one tick, and not all that were missed.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut events = Vec::new();
-        let mut is_leaving = false;
         let mut is_closing = false;
         let mut abrupt = std::pin::pin!(shared.stop.abrupt());
-        let mut asked = std::pin::pin!(shared.stop.requested());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
 
         // The first turn tells the level of the stored data, with which a node that holds the level greets. So it comes
@@ -203,10 +201,6 @@ impl EventLoop {
                 // The order is a priority: a stop and the ticks must get through however full the inbox is.
                 biased;
                 () = &mut abrupt => return,
-                () = &mut asked, if !is_leaving => {
-                    is_leaving = true;
-                    shared.inbox.hand_over();
-                }
                 () = &mut closing, if !is_closing => {
                     is_closing = true;
                     self.answers.end_polls(self.now);

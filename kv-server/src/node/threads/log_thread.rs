@@ -16,16 +16,20 @@ use kv_core::{
     disk::DiskErrorKind,
     io::Input,
     log::{Log, LogError, record::LogBatch},
+    types::ShardId,
 };
 
 use crate::{
     disk::{CHECK_INTERVAL, GuardedLog},
     shared::{Shared, inbox::Event},
-    support::{slow_steps::SlowSteps, stop::Failure},
+    support::{log_rate_limit::LogRateLimit, slow_steps::SlowSteps, stop::Failure},
 };
 
 /// A longer sync is logged, including the wait for a new segment. It delays writes, but not heartbeats.
 const SLOW: Duration = Duration::from_millis(500);
+
+/// The time between two steps of giving up shortened segments.
+const VACATE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts the thread. It ends when the sender of batches is dropped, or after its current batch if the node is killed.
 pub(crate) fn start(
@@ -56,15 +60,17 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
     let slow = SlowSteps::new(SLOW);
     let mut lacks_room = false;
     prepare(log, &slow, &mut lacks_room)?;
+    let waits = LogRateLimit::default();
     let mut next_check = Instant::now() + CHECK_INTERVAL;
     loop {
         let now = Instant::now();
         if now >= next_check && !shared.stop.is_abrupt() {
-            if let Some(damaged) = log.disk_mut().check() {
+            let damaged = log.disk_mut().check();
+            if let Some(last) = damaged {
                 prepare(log, &slow, &mut lacks_room)?;
-                shared.inbox.push(Event::Input(Input::RelieveLog(log.vacate(damaged)?)));
+                request_checkpoints(log.vacate(last)?, &waits, shared);
             }
-            next_check = Instant::now() + CHECK_INTERVAL;
+            next_check = Instant::now() + if damaged.is_some() { VACATE_INTERVAL } else { CHECK_INTERVAL };
         }
 
         let batch = match batches.recv_timeout(next_check.saturating_duration_since(now)) {
@@ -94,6 +100,19 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
         prepare(log, &slow, &mut lacks_room)?;
     }
     Ok(())
+}
+
+/// Has these shards give up their entries in shortened segments.
+fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &Shared) {
+    if let Some(first) = shards.first()
+        && log_limit.check().is_some()
+    {
+        tracing::warn!(
+            shards = shards.len(), %first,
+            "the repair of the log waits for checkpoints of these shards; each needs a majority of its replicas, and disk space"
+        );
+    }
+    shared.inbox.push(Event::Input(Input::RelieveLog(shards)));
 }
 
 /// Prepares the next segment in the background. If the disk has no room for it, the log continues until its current

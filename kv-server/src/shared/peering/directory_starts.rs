@@ -138,7 +138,7 @@ impl DirectoryStarts {
         let mut starts = self.known.borrow().clone();
         starts.mark_as_copy(by);
         if let Err(error) = starts.store(&mut files) {
-            tracing::warn!(%error, "the data directory can't be marked as a copy; its peers go on refusing it");
+            tracing::warn!(%error, "the data directory can't be marked as a copy; never start a node from it");
         }
     }
 

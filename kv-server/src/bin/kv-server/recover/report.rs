@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, path::Path};
 
 use kv_client::text::shown_path;
 use kv_core::{
+    identity::MAP_PATH,
     recovery::{Left, Recovery},
     types::{META_SHARD, NodeId, ShardId},
 };
@@ -51,6 +52,14 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
                 names(&shards)
             ));
         }
+    }
+
+    if !lost_logs.is_empty() && cluster.nodes().all(|left| !left.path.join(MAP_PATH).exists()) {
+        lines.push(
+            "No directory has its file `map`. Without it the recovery ignores the checkpoints of replicas that were moved or \
+             split off. Put back the newest copy of that file, from any node."
+                .to_owned(),
+        );
     }
 
     lines.append(&mut sentences(cluster.recovery(), &lost_logs));
