@@ -347,6 +347,8 @@ points! {
     PinSettledALock: "a pin took the write of a lock whose transaction had committed",
     PinWaitedForAFetch: "a read of a pin waited for the disk",
     PinLostItsReplica: "a pin was dropped because its replica's state was gone or closed",
+    PinNarrowed: "a pin replaced its memtables by a copy of the records in its ranges",
+    CheckpointForAPin: "a leader sought a checkpoint because a pin of its memtable had found no room",
     PinGaveUpMemory: "a pin was dropped because the memtables needed its memory",
     PinGaveUpDisk: "a pin was dropped because the disk needed the room of its files",
 

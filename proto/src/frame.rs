@@ -393,7 +393,7 @@ mod tests {
         };
         let marks = v1::MarkReport { checkpoints: vec![v1::MarkDigest::default(); 8], ..Default::default() };
         let usage = v1::DiskUsage { shards: vec![v1::ShardSize::default(); 13], ..Default::default() };
-        let message = |body| v1::PeerMessage { shard: 300, body: Some(body) };
+        let message = |body| v1::PeerMessage { shard: 300, body: Some(body), cut_keys: None };
         let bytes = envelope(vec![
             message(peer_message::Body::Raft(raft(6))),
             message(peer_message::Body::SnapshotOffer(offer)),

@@ -217,7 +217,9 @@ impl Method {
             Some(Operation::Snapshot(request)) => match request.action {
                 Some(Action::Get(_)) => Self::Get,
                 Some(Action::Page(_)) => Self::Page,
-                Some(Action::Open(_) | Action::Renew(_) | Action::Close(_)) | None => Self::Snapshot,
+                Some(Action::Open(_) | Action::Renew(_) | Action::GiveWay(_) | Action::Close(_)) | None => {
+                    Self::Snapshot
+                }
             },
             None => Self::Other,
         }

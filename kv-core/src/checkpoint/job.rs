@@ -95,8 +95,8 @@ pub enum CheckpointJob {
         /// Its digest.
         digest: Digest,
     },
-    /// Frees a memtable whose records are in the tree, so that no turn has to spend time on it. Has no event. At most
-    /// one follows each `Inserted`. The memtable no longer counts as memory of memtables.
+    /// Frees a memtable whose records are in the tree, or that a pin needs no more, so that no turn has to spend time
+    /// on it. Has no event. The memtable no longer counts as memory of memtables.
     Free {
         /// The memtable. This is the last reference to it, unless a pin shares it.
         table: FrozenMemtable,

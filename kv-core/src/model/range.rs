@@ -130,6 +130,61 @@ impl KeyRange {
     }
 }
 
+/// The keys of several ranges. By default it has all keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeSet {
+    /// Ascending, and no two touch. No range stands for all keys.
+    ranges: Vec<KeyRange>,
+}
+
+impl RangeSet {
+    /// Most ranges of a set. Beyond that, neighbours are joined together with the keys between them.
+    pub(crate) const RANGES_MAX: usize = 32;
+
+    /// A set that has at least the keys of these ranges.
+    #[must_use]
+    pub fn covering(mut ranges: Vec<KeyRange>) -> Self {
+        ranges.iter_mut().filter(|range| range.is_empty()).for_each(|range| range.to = Some(range.from.clone()));
+        ranges.sort_by(|a, b| a.from.cmp(&b.from));
+        ranges.dedup_by(|next, last| {
+            let touches = last.to.as_ref().is_none_or(|to| next.from <= *to);
+            if touches {
+                last.to = last.to.take().zip(next.to.take()).map(|(one, other)| one.max(other));
+            }
+            touches
+        });
+
+        let groups = ranges.chunks(ranges.len().div_ceil(Self::RANGES_MAX).max(1));
+        let joined =
+            groups.map(|group| KeyRange { from: group[0].from.clone(), to: group[group.len() - 1].to.clone() });
+        Self { ranges: joined.filter(|range| *range != KeyRange::default()).collect() }
+    }
+
+    /// Its ranges; none if it has all keys.
+    pub(crate) fn ranges(&self) -> &[KeyRange] {
+        &self.ranges
+    }
+
+    pub(crate) fn has_all_keys(&self) -> bool {
+        self.ranges.is_empty()
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.has_all_keys() || self.range_of(key).is_some()
+    }
+
+    /// Whether it has all of these keys.
+    pub(crate) fn covers(&self, keys: &KeyRange) -> bool {
+        let has_them = |range: &KeyRange| keys.clone().and(range.clone()) == *keys;
+        self.has_all_keys() || keys.is_empty() || self.range_of(&keys.from).is_some_and(has_them)
+    }
+
+    fn range_of(&self, key: &[u8]) -> Option<&KeyRange> {
+        let begun = self.ranges.partition_point(|range| *range.from <= *key);
+        self.ranges[..begun].last().filter(|range| range.contains(key))
+    }
+}
+
 /// The least byte string above this one.
 #[must_use]
 pub fn successor(key: &[u8]) -> Bytes {
@@ -148,6 +203,14 @@ mod tests {
 
     proptest! {
         #[test]
+        fn a_set_has_the_keys_of_its_ranges(bounds in proptest::collection::vec((bytes(), proptest::option::of(bytes())), 1..6), key in bytes()) {
+            let ranges: Vec<_> = bounds.into_iter().map(|(from, to)| KeyRange { from: from.into(), to: to.map(Bytes::from) }).collect();
+            let set = RangeSet::covering(ranges.clone());
+            prop_assert_eq!(set.contains(&key), ranges.iter().any(|range| range.contains(&key)));
+            prop_assert!(ranges.iter().all(|range| set.covers(range)));
+        }
+
+        #[test]
         fn a_prefix_has_the_keys_that_begin_with_it(prefix in bytes(), key in bytes()) {
             prop_assert_eq!(KeyRange::prefix(&prefix).contains(&key), key.starts_with(&prefix));
             prop_assert!(KeyRange::prefix(&[&prefix[..], &key].concat()).is_within(&prefix));
@@ -163,6 +226,15 @@ mod tests {
             prop_assert!(range.arc().contains(ring::position(&key)));
             prop_assert!(!range.is_within(&prefix) || key.starts_with(&prefix));
         }
+    }
+
+    #[test]
+    fn a_set_of_too_many_ranges_joins_neighbours() {
+        let ranges: Vec<_> = (1..=100).map(|number| KeyRange::prefix(&[2 * number])).collect();
+        let set = RangeSet::covering(ranges.clone());
+        assert!(set.ranges().len() <= RangeSet::RANGES_MAX);
+        assert!(ranges.iter().all(|range| set.covers(range)));
+        assert!(!set.covers(&KeyRange { from: vec![200].into(), to: None }));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `Open` | the meta shard's leader | `Table` |
 //! | `Open` of a range within one hash tag | first the leader of that tag's shard | `Table`, or `NeedsCut` |
-//! | `Renew` | the id's coordinator | `Table`, or `Lost` |
+//! | `Renew`, `GiveWay` | the id's coordinator | `Table`, or `Lost` |
 //! | `Close` | the id's coordinator | `Closed` |
 //! | `Get`, `Page` | the node of the table's part | as for a plain read, or `Lost` |
 //!
@@ -96,7 +96,7 @@ impl SnapshotTable {
         self.parts.get(at).filter(|part| part.arc.contains(position))
     }
 
-    /// Checks that the snapshot has all these keys. Snapshots share pins, so a pin can't check that.
+    /// Checks that the snapshot has all these keys. Snapshots share pins, so a pin may have more.
     ///
     /// # Errors
     /// `Invalid` if it doesn't.
@@ -115,13 +115,13 @@ pub fn outside_the_range() -> Error {
 /// The answer to a request about a snapshot, other than the result of a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotAnswer {
-    /// To `Open` and `Renew`.
+    /// To `Open`, `Renew` and `GiveWay`.
     Table(SnapshotTable),
     /// To `Open` at one shard: transactions over shards keep its keys locked. Ask the meta shard's leader.
     NeedsCut,
     /// To `Close`, also if the snapshot had ended before.
     Closed,
-    /// To `Renew`, `Get` and `Page`: the snapshot has ended for good.
+    /// To `Renew`, `GiveWay`, `Get` and `Page`: the snapshot has ended for good.
     Lost(Loss),
 }
 
@@ -148,7 +148,7 @@ pub enum Loss {
     Disk,
     /// It has kept too many replaced files open.
     Files,
-    /// Another user has needed its place.
+    /// Another snapshot has needed its place.
     Fairness,
 }
 
@@ -200,7 +200,7 @@ impl fmt::Display for Loss {
             Self::Memory => "a node needed its memory for writes",
             Self::Disk => "a node needed its disk space for writes",
             Self::Files => "it kept too many files open on a node",
-            Self::Fairness => "its user had the most snapshots, and another user needed one",
+            Self::Fairness => "its user had too many snapshots, and a new one needed its place",
         };
         write!(f, "the snapshot is lost: {reason}; open a new snapshot and read from the start")
     }

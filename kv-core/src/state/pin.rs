@@ -2,20 +2,25 @@
 //!
 //! A pin shares the records of the memtables and the files of the key index with its replica. It copies only what finds
 //! records in the active memtable. So it costs little until checkpoints and merges replace what it shares.
+//! Then it can *narrow*: it copies the records of its snapshots' ranges, and lets the memtables go.
 
 use std::collections::BTreeSet;
 
 use super::{
     ShardState,
     entries::{pages, writer},
-    memtable::tables::{Footprint, Memtables, RECORD_COST_BYTES, Tree},
+    memtable::{
+        FrozenMemtable,
+        extract::Extract,
+        tables::{Footprint, Memtables, RECORD_COST_BYTES, Tree},
+    },
     record::codec::entry_key,
     transactions::locks::{Intent, KeyLock},
 };
 use crate::{
     model::{
         command::{Lifetime, two_phase::LockId},
-        range::KeyRange,
+        range::{KeyRange, RangeSet},
         shard_map::Arc,
         types::{Entry, Key, LogIndex, LogTime, Position, ReplicaId, Revision},
     },
@@ -34,8 +39,10 @@ pub struct Pin {
     /// Times to live count from here.
     time: LogTime,
     memtables: Memtables,
-    /// The footprint when it was made.
+    /// The footprint when it was made, or narrowed.
     footprint: Footprint,
+    /// The copy, while it narrows.
+    extract: Option<Extract>,
     /// The locks with writes whose fate is not known. Their keys must not be read.
     in_doubt: Vec<KeyLock>,
     /// The locks of committed transactions whose writes are not in the memtables yet.
@@ -58,6 +65,7 @@ impl ShardState {
             time,
             memtables: self.memtables.pin(),
             footprint,
+            extract: None,
             in_doubt,
             committed: Vec::new(),
             listed: self.listed().collect(),
@@ -67,6 +75,11 @@ impl ShardState {
     /// The memory that a pin of this state could keep.
     pub(crate) fn footprint(&self) -> Footprint {
         self.memtables.footprint()
+    }
+
+    /// The memory that a pin of these keys would need, about.
+    pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
+        Extract::estimate(&self.memtables, keys)
     }
 
     /// Whether a transaction over shards may have written a key of this range, without this shard knowing.
@@ -85,7 +98,28 @@ impl Pin {
     pub(crate) fn footprint(&self) -> Footprint {
         // The writes of settled locks may have doubled the slots.
         let copied_bytes = self.footprint.copied_bytes.max(self.memtables.footprint().copied_bytes);
-        Footprint { copied_bytes, ..self.footprint }
+        Footprint { copied_bytes: copied_bytes + self.extract.as_ref().map_or(0, Extract::bytes), ..self.footprint }
+    }
+
+    /// The memory that it needs for these keys, about.
+    pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
+        Extract::estimate(&self.memtables, keys) + self.lock_bytes()
+    }
+
+    /// Narrows to these keys, as far as the budget of bytes allows. At the end it returns the memtables that it has let
+    /// go. No other key may be read from then on.
+    pub(crate) fn narrow(&mut self, keys: &RangeSet, budget: &mut usize) -> Option<Vec<FrozenMemtable>> {
+        self.extract.get_or_insert_with(|| Extract::new(&self.memtables));
+        let extract = self.extract.take_if(|extract| extract.advance(&self.memtables, keys, budget))?;
+
+        point!(PinNarrowed);
+        self.committed.retain(|lock| keys.contains(lock.key.as_bytes()));
+        self.footprint = Footprint { shared: [None; 2], copied_bytes: extract.bytes() + self.lock_bytes() };
+        Some(extract.finish(&mut self.memtables))
+    }
+
+    fn lock_bytes(&self) -> usize {
+        self.in_doubt.iter().chain(&self.committed).map(KeyLock::bytes).sum()
     }
 
     /// The locks in doubt, as a commit list would name them.
@@ -125,6 +159,9 @@ impl Pin {
         } else {
             self.memtables.active.set(&entry_key(&lock.key), None);
         }
+
+        // A copy that is under way may have passed this key.
+        self.extract = None;
 
         point!(PinSettledALock);
         self.committed.pop();

@@ -217,6 +217,8 @@ pub enum SnapshotRequest {
     Open(KeyRange, UserId),
     /// Keeps a snapshot for another minute, and gets its table.
     Renew(SnapshotId),
+    /// The same, and lets a snapshot of this user end early if it lies idle while the user's new ones find no room.
+    GiveWay(SnapshotId, UserId),
     /// Ends a snapshot of this user.
     Close(SnapshotId, UserId),
     /// Reads a key. The answer is [`Answer::Got`].
@@ -245,7 +247,7 @@ impl Operation {
             },
             Self::Snapshot(request) => match &**request {
                 SnapshotRequest::Open(range, _) => Need::ReadRange(range),
-                SnapshotRequest::Renew(_) | SnapshotRequest::Close(..) => Need::Any,
+                SnapshotRequest::Renew(_) | SnapshotRequest::GiveWay(..) | SnapshotRequest::Close(..) => Need::Any,
                 SnapshotRequest::Get(_, key) => Need::Read(key.as_bytes()),
                 SnapshotRequest::Page(_, page) => Need::ReadRange(&page.scan.range),
             },
@@ -283,7 +285,7 @@ impl Operation {
             },
             Self::Snapshot(request) => match &**request {
                 SnapshotRequest::Open(range, _) => range.bytes(),
-                SnapshotRequest::Renew(_) | SnapshotRequest::Close(..) => 0,
+                SnapshotRequest::Renew(_) | SnapshotRequest::GiveWay(..) | SnapshotRequest::Close(..) => 0,
                 SnapshotRequest::Get(_, key) => key.as_bytes().len(),
                 SnapshotRequest::Page(_, page) => page.scan.range.bytes(),
             },
@@ -302,7 +304,10 @@ impl Operation {
             Self::Write { write: Write { session: Some(stamp), .. }, .. } => stamp.user = caller,
             Self::Transact(transaction) => transaction.session.iter_mut().for_each(|stamp| stamp.user = caller),
             Self::Snapshot(request) => {
-                if let SnapshotRequest::Open(_, user) | SnapshotRequest::Close(_, user) = &mut **request {
+                if let SnapshotRequest::Open(_, user)
+                | SnapshotRequest::GiveWay(_, user)
+                | SnapshotRequest::Close(_, user) = &mut **request
+                {
                     *user = caller;
                 }
             }

@@ -39,7 +39,7 @@ pub(crate) struct WritePressure {
     is_slow: bool,
     /// Bytes of the memtables of all shards, as of the start of the turn.
     tables_bytes: usize,
-    /// Memory that only pins keep. Checkpoints are due at half of the rest, and pins go before a write is refused.
+    /// Memory that only pins keep. The memtables have the rest of their budget.
     pinned_bytes: usize,
     memtables: MemtableRoom,
     /// The even share of a replica in half of `tables_bytes_max`.
@@ -121,11 +121,12 @@ impl WritePressure {
     /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
     pub(crate) fn begin_turn(&mut self, tables_bytes: usize, replicas: usize, settings: &Settings) {
         self.tables_bytes = tables_bytes;
-        let due_bytes = settings.tables_bytes_max.saturating_sub(self.pinned_bytes) / 2;
+        let bytes_max = settings.tables_bytes_max.saturating_sub(self.pinned_bytes);
+        let due_bytes = bytes_max / 2;
         self.table_share_bytes = due_bytes / replicas.max(1);
         self.memtables = match tables_bytes {
             bytes if bytes < due_bytes => MemtableRoom::Enough,
-            bytes if bytes < settings.tables_bytes_max => MemtableRoom::LessThanHalf,
+            bytes if bytes < bytes_max => MemtableRoom::LessThanHalf,
             _ => MemtableRoom::Spent,
         };
     }

@@ -41,6 +41,7 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         log_bytes: report.log_bytes,
         disk_free_bytes: report.disk_free_bytes,
         requests_outstanding: report.requests_outstanding as u64,
+        snapshots: Some(report.snapshots.open.max(report.snapshots.pinned_cuts) as u32),
         usage: Some(v1::Usage {
             log_syncs: report.log_syncs,
             log_written_bytes: report.log_written_bytes,

@@ -43,7 +43,7 @@ impl HeartbeatRow {
             commits: column(),
         };
         self.push(&mut rows);
-        v1::PeerMessage { shard: 0, body: Some(Body::Heartbeats(rows)) }
+        v1::PeerMessage { shard: 0, body: Some(Body::Heartbeats(rows)), cut_keys: None }
     }
 
     /// Adds the row to a message of heartbeats. False if it is another message, or full.

@@ -49,6 +49,7 @@ pub(crate) enum FromPeer {
 /// Encodes a message of the core.
 pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
     let shard = message.shard().map_or(0, |shard| shard.0);
+    let mut cut_keys = None;
     let body = match message {
         PeerMessage::Raft { message, .. } => Body::Raft(raft_to_wire(message)),
 
@@ -128,7 +129,10 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::StepAnswer { number, result } => {
             Body::StepAnswer(v1::Step { number, data: encode_step_result(&result) })
         }
-        PeerMessage::Cut(message) => Body::Cut(message.encode()),
+        PeerMessage::Cut(message) => {
+            cut_keys = message.encode_keys();
+            Body::Cut(message.encode())
+        }
 
         PeerMessage::DiskUsage(usage) => Body::DiskUsage(usage_to_wire(usage)),
         PeerMessage::Unheard { nodes } => {
@@ -140,12 +144,12 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
             Body::ClusterTell(bytes.into())
         }
     };
-    v1::PeerMessage { shard, body: Some(body) }
+    v1::PeerMessage { shard, body: Some(body), cut_keys }
 }
 
 /// Encodes a message of the founding protocol.
 pub(crate) fn founding_to_wire(message: &FoundingMessage) -> v1::PeerMessage {
-    v1::PeerMessage { shard: 0, body: Some(Body::Founding(message.encode())) }
+    v1::PeerMessage { shard: 0, body: Some(Body::Founding(message.encode())), cut_keys: None }
 }
 
 /// Number of messages that an honest envelope contains, with each heartbeat counted separately.
@@ -167,7 +171,7 @@ pub(crate) fn batch_from_wire(batch: v1::PeerBatch, mut take: impl FnMut(Result<
                 }
                 Err(error) => take(Err(error)),
             },
-            body => take(message_from_wire(v1::PeerMessage { shard: message.shard, body })),
+            _ => take(message_from_wire(message)),
         }
     }
 }
@@ -278,7 +282,8 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             PeerMessage::StepAnswer { number, result: Box::new(result) }
         }
         Body::Cut(bytes) => {
-            PeerMessage::Cut(Box::new(CutMessage::decode(bytes).map_err(|error| Error::invalid(error.to_string()))?))
+            let cut = CutMessage::decode(bytes, message.cut_keys);
+            PeerMessage::Cut(Box::new(cut.map_err(|error| Error::invalid(error.to_string()))?))
         }
 
         Body::Heartbeats(_) => return Err(Error::invalid("heartbeats of several groups are several messages")),

@@ -200,9 +200,9 @@ mod tests {
     fn envelopes_are_split_and_keep_their_order() {
         let queue = LaneQueue::new(Lane::Bulk, 1_000);
         for shard in 0..3 {
-            assert!(queue.push(v1::PeerMessage { shard, body: None }, 600 * 1024));
+            assert!(queue.push(v1::PeerMessage { shard, body: None, cut_keys: None }, 600 * 1024));
         }
-        assert!(queue.push(v1::PeerMessage { shard: 3, body: None }, 3 * ENVELOPE_BYTES_MAX));
+        assert!(queue.push(v1::PeerMessage { shard: 3, body: None, cut_keys: None }, 3 * ENVELOPE_BYTES_MAX));
         let shards: Vec<Vec<u64>> = std::iter::from_fn(|| queue.take())
             .map(|batch| batch.messages.iter().map(|message| message.shard).collect())
             .collect();
@@ -224,7 +224,7 @@ mod tests {
 
     #[tokio::test]
     async fn nothing_that_needs_a_level_is_sent_to_an_older_build() {
-        let message = || v1::PeerMessage { shard: 1, body: None };
+        let message = || v1::PeerMessage { shard: 1, body: None, cut_keys: None };
         let queue = LaneQueue::new(Lane::Main, 1_000);
         assert!(queue.connected(Level::FIRST));
         assert!(queue.push(message(), 1));
@@ -275,7 +275,7 @@ mod tests {
         for (shard, is_answer) in [(1, false), (2, false), (3, true), (4, true)] {
             assert!(queue.push_heartbeat(heartbeat(shard, is_answer), 64));
         }
-        assert!(queue.push(v1::PeerMessage { shard: 5, body: None }, 64));
+        assert!(queue.push(v1::PeerMessage { shard: 5, body: None, cut_keys: None }, 64));
         assert!(queue.push_heartbeat(heartbeat(6, true), 64));
         assert_eq!(queue.len(), 6);
         let batch = queue.take().expect("it holds some");

@@ -26,6 +26,11 @@ pub fn snapshot_renew_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::Renew(true))
 }
 
+/// Encodes the request that a snapshot give way.
+pub fn snapshot_give_way_to_wire(id: SnapshotId) -> Operation {
+    operation(id.to_string(), Action::GiveWay(true))
+}
+
 /// Encodes the closing of a snapshot.
 pub fn snapshot_close_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::Close(true))

@@ -846,6 +846,9 @@ pub struct StatusResponse {
     /// Requests taken and not yet answered.
     #[prost(uint64, tag = "11")]
     pub requests_outstanding: u64,
+    /// The open snapshots that end if it stops. Those of one moment may count as one. Not set by older builds.
+    #[prost(uint32, optional, tag = "34")]
+    pub snapshots: ::core::option::Option<u32>,
     /// The resources that the node has used since it started.
     #[prost(message, optional, tag = "12")]
     pub usage: ::core::option::Option<Usage>,
@@ -3162,7 +3165,7 @@ pub struct PageResponse {
 /// On a stream only `renew` renews, and the caller routes by hand:
 ///
 /// * `open` goes to the leader of the meta shard. For a range within one hash tag, first ask the leader of that tag's shard.
-/// * `renew` and `close` go to the node whose id is the first 16 hexadecimal digits of the snapshot's id.
+/// * `renew`, `give_way` and `close` go to the node whose id is the first 16 hexadecimal digits of the snapshot's id.
 /// * `get` and `page` go to the node that the SnapshotTable names. The caller must keep to the table's range.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRequest {
@@ -3170,7 +3173,7 @@ pub struct SnapshotRequest {
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
     /// One of these.
-    #[prost(oneof = "snapshot_request::Action", tags = "2, 3, 4, 5, 6")]
+    #[prost(oneof = "snapshot_request::Action", tags = "2, 3, 4, 5, 6, 7")]
     pub action: ::core::option::Option<snapshot_request::Action>,
 }
 /// Nested message and enum types in `SnapshotRequest`.
@@ -3193,6 +3196,10 @@ pub mod snapshot_request {
         /// Only on a stream: reads a part of a range. Leave its consistency out.
         #[prost(message, tag = "6")]
         Page(super::PageRequest),
+        /// For a snapshot that the caller has opened, and whose reader may never come back. Renews it, and lets it end early
+        /// if it lies idle while its user's new snapshots find no room. It must be true. From version 0.1.5 on.
+        #[prost(bool, tag = "7")]
+        GiveWay(bool),
     }
 }
 /// The result of the call Snapshot.
@@ -6581,6 +6588,10 @@ pub struct PeerMessage {
     /// The shard that the message is about; 0 is the meta shard.
     #[prost(uint64, tag = "1")]
     pub shard: u64,
+    /// With `cut`: the keys that the cut's snapshots need, in kv-core's own encoding. Not set for all keys, or by older
+    /// builds.
+    #[prost(bytes = "bytes", optional, tag = "31")]
+    pub cut_keys: ::core::option::Option<::prost::bytes::Bytes>,
     /// The content.
     #[prost(
         oneof = "peer_message::Body",

@@ -27,7 +27,7 @@ fn usual(action: &Action) -> Answer {
     let id = SnapshotId { cut: CutName { coordinator: NodeId(1), number: 1 }, number: 1 };
     let parts = vec![SnapshotPart { shard: ShardId(1), node: NodeId(2), arc: Arc::RING, index: LogIndex(1) }];
     match action {
-        Action::Open(_) | Action::Renew(_) => {
+        Action::Open(_) | Action::Renew(_) | Action::GiveWay(_) => {
             answer(SnapshotAnswer::Table(SnapshotTable { id, range: KeyRange::default(), parts }))
         }
         Action::Close(_) => answer(SnapshotAnswer::Closed),

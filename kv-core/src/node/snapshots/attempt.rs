@@ -6,6 +6,7 @@ use super::scope::Scope;
 use crate::{
     model::{
         backup::{HOLD_MICROS_MAX, cover_the_ring},
+        range::RangeSet,
         shard_map::Arc,
         snapshot::{CutName, Loss, SnapshotPart},
         types::{META_SHARD, NodeId, ShardId, Time},
@@ -57,6 +58,7 @@ pub(super) struct Attempt {
     pub(super) began: Time,
     pub(super) stage: Stage,
     purpose: CutPurpose,
+    keys: RangeSet,
     limit: HoldLimit,
     /// The nodes that owe an answer, and the time by which they must give it.
     awaited: BTreeSet<NodeId>,
@@ -75,12 +77,13 @@ pub(super) struct Attempt {
 
 impl Attempt {
     /// Sends `Ready` to all nodes. The map doesn't know who leads, and may lack the child of a split.
-    pub(super) fn begin(purpose: CutPurpose, limit: HoldLimit, scope: &mut Scope<'_>) -> Self {
+    pub(super) fn begin(purpose: CutPurpose, keys: RangeSet, limit: HoldLimit, scope: &mut Scope<'_>) -> Self {
         let mut attempt = Self {
             name: scope.new_cut(),
             began: scope.time(),
             stage: Stage::Ready,
             purpose,
+            keys,
             limit,
             awaited: BTreeSet::new(),
             due: scope.time(),
@@ -101,7 +104,10 @@ impl Attempt {
         self.awaited = steps.iter().map(|(node, _)| *node).collect();
         self.due = scope.time().plus_micros(patience_micros);
         for (node, step) in steps {
-            scope.send(node, self.name, step);
+            match stage {
+                Stage::Ready | Stage::Hold => scope.send_with_keys(node, self.name, step, self.keys.clone()),
+                Stage::Release | Stage::Settle => scope.send(node, self.name, step),
+            }
         }
     }
 
@@ -149,8 +155,9 @@ impl Attempt {
     }
 
     /// Begins the holds: first at distant nodes, then at the others, and last here. So nobody waits for a slower node.
-    pub(super) fn hold(&mut self, purpose: CutPurpose, scope: &mut Scope<'_>) {
+    pub(super) fn hold(&mut self, purpose: CutPurpose, keys: RangeSet, scope: &mut Scope<'_>) {
         self.purpose = purpose;
+        self.keys = keys;
         for (node, leader) in self.leaders.values() {
             self.shards.entry(*node).or_default().push(leader.shard);
         }

@@ -5,13 +5,14 @@
 
 use super::{
     attempt::{Attempt, HoldLimit, Stage},
-    scope::{Caller, INTERVAL_MICROS, Scope, distinct},
+    scope::{Caller, INTERVAL_MICROS, Scope, distinct, keys_of},
     tables::Tables,
 };
 use crate::{
     model::{
         backup::{BackupAnswer, CutId, HOLD_MICROS_MIN},
         error::{Error, ErrorKind},
+        range::KeyRange,
         snapshot::CutName,
         types::{NodeId, RequestId, Time},
     },
@@ -45,6 +46,9 @@ pub(super) struct Cuts {
     rested_at: Time,
     /// The number of times that recent lapses double the hold.
     doublings: u32,
+    /// After a node had no room for several ranges together: the only range that the next attempt is for. So a large
+    /// range keeps no small one from opening.
+    only: Option<KeyRange>,
 }
 
 /// The `Hold` of a backup's client.
@@ -93,13 +97,19 @@ impl Cuts {
             None => HoldLimit::Doubled(self.doublings),
         };
         self.next_at = now.plus_micros(INTERVAL_MICROS);
-        self.attempt = Some(Attempt::begin(self.purpose(), limit, scope));
+        self.only.take_if(|only| self.waiting.iter().all(|caller| caller.range != *only));
+        self.attempt = Some(Attempt::begin(self.purpose(), keys_of(self.served()), limit, scope));
+    }
+
+    /// The readers that the attempt is for.
+    fn served(&self) -> impl Iterator<Item = &Caller> {
+        self.callers().filter(|caller| self.running_backup.is_none() && is_served(caller, self.only.as_ref()))
     }
 
     fn purpose(&self) -> CutPurpose {
         match &self.running_backup {
             Some(backup) => CutPurpose::Backup(backup.id),
-            None => CutPurpose::Snapshots(distinct(self.callers().map(|caller| caller.user))),
+            None => CutPurpose::Snapshots(distinct(self.served().map(|caller| caller.user))),
         }
     }
 
@@ -125,9 +135,10 @@ impl Cuts {
         match attempt.stage {
             Stage::Ready => {
                 if self.running_backup.is_none() {
-                    self.sharing = std::mem::take(&mut self.waiting);
+                    self.sharing =
+                        self.waiting.extract_if(.., |caller| is_served(caller, self.only.as_ref())).collect();
                 }
-                attempt.hold(self.purpose(), scope);
+                attempt.hold(self.purpose(), keys_of(self.served()), scope);
             }
             Stage::Hold => {
                 attempt.release(scope);
@@ -144,6 +155,7 @@ impl Cuts {
             Stage::Settle => {
                 point!(CutShared if self.sharing.len() > 1);
                 self.doublings = self.doublings.saturating_sub(1);
+                self.only = None;
                 return tables.open(attempt.name, attempt.parts(), std::mem::take(&mut self.sharing), scope);
             }
         }
@@ -171,11 +183,19 @@ impl Cuts {
             _ => {}
         }
 
-        // A node has judged its room only for the users that `Ready` has named. It may make room for another.
-        let has_no_room = |caller: &Caller| refusal == CutRefusal::NoRoom && caller.since <= attempt.began;
+        // A node has judged its room only for the users and keys that `Ready` has named. It may have room for others.
         self.waiting.append(&mut self.sharing);
+        let only = self.only.take();
+        let is_judged = |caller: &Caller| caller.since <= attempt.began && is_served(caller, only.as_ref());
+        let judged: Vec<_> = self.waiting.iter().filter(|caller| is_judged(caller)).collect();
+        let is_one_range = judged.windows(2).all(|pair| pair[0].range == pair[1].range);
+
+        let has_no_room = |caller: &Caller| refusal == CutRefusal::NoRoom && is_one_range && is_judged(caller);
         for caller in self.waiting.extract_if(.., |caller| has_waited(caller.since) || has_no_room(caller)) {
             scope.refuse(caller.request, refusal);
+        }
+        if refusal == CutRefusal::NoRoom {
+            self.only = self.waiting.iter().min_by_key(|caller| caller.since).map(|caller| caller.range.clone());
         }
     }
 
@@ -191,4 +211,8 @@ impl Cuts {
             callers.extract_if(.., |caller| caller.deadline <= now).for_each(|caller| scope.time_out(caller.request));
         }
     }
+}
+
+fn is_served(caller: &Caller, only: Option<&KeyRange>) -> bool {
+    only.is_none_or(|only| caller.range == *only)
 }

@@ -5,12 +5,13 @@
 
 use super::{
     attempt::{PIN_PATIENCE, READER_HOLD_MICROS_MAX},
-    pins::Pins,
+    pins::{Demand, Pins},
     scope::{REST_FACTOR, Scope},
 };
 use crate::{
     model::{
         backup::HOLD_MICROS_MAX,
+        range::RangeSet,
         snapshot::{CutName, Loss},
         types::{ShardId, Time},
     },
@@ -32,6 +33,7 @@ pub(super) struct Holds {
 struct Hold {
     cut: CutName,
     purpose: CutPurpose,
+    keys: RangeSet,
     ticket: u64,
     /// The leaders that have not finished their part.
     shards: Vec<ShardId>,
@@ -56,7 +58,14 @@ impl Holds {
     }
 
     /// Tells the coordinator which leaders can take part.
-    pub(super) fn ready(&self, cut: CutName, purpose: &CutPurpose, pins: &mut Pins, scope: &mut Scope<'_>) {
+    pub(super) fn ready(
+        &self,
+        cut: CutName,
+        purpose: &CutPurpose,
+        keys: &RangeSet,
+        pins: &mut Pins,
+        scope: &mut Scope<'_>,
+    ) {
         // A duplicate would make room a second time, at the cost of another snapshot.
         if self.last == Some(cut) || pins.has(cut) {
             return;
@@ -66,7 +75,9 @@ impl Holds {
         let shards: Vec<_> = leaders.iter().map(|leader| leader.shard).collect();
         if let CutPurpose::Snapshots(users) = purpose
             && !shards.is_empty()
-            && let Err(refusal) = self.check_rested(scope.time()).and_then(|()| pins.make_room(users, &shards, scope))
+            && let Err(refusal) = self
+                .check_rested(scope.time())
+                .and_then(|()| pins.make_room(Demand { users, keys, shards: &shards }, scope))
         {
             return scope.report(cut, CutStep::Refused(refusal));
         }
@@ -91,7 +102,7 @@ impl Holds {
     pub(super) fn hold(
         &mut self,
         cut: CutName,
-        purpose: CutPurpose,
+        (purpose, keys): (CutPurpose, RangeSet),
         shards: Vec<ShardId>,
         micros: u64,
         pins: &mut Pins,
@@ -119,7 +130,7 @@ impl Holds {
         let ticket = scope.cx.unique.next_number();
         let micros_max = if backup.is_some() { HOLD_MICROS_MAX } else { READER_HOLD_MICROS_MAX };
         let due = now.plus_micros(micros.min(micros_max));
-        self.current = Some(Hold { cut, purpose, ticket, shards, stage: Stage::Holding(now), due });
+        self.current = Some(Hold { cut, purpose, keys, ticket, shards, stage: Stage::Holding(now), due });
         if do_all_hold {
             scope.report(cut, CutStep::Held(ticket));
         } else {
@@ -176,7 +187,7 @@ impl Holds {
 
         // The copies that pins make hold up writers too.
         if let CutPurpose::Snapshots(users) = &hold.purpose {
-            let copy_micros = pins.admit(hold.cut, users.clone(), &hold.shards, scope)?;
+            let copy_micros = pins.admit(hold.cut, Demand { users, keys: &hold.keys, shards: &hold.shards }, scope)?;
             self.rested_at = self.rested_at.max(scope.time()).plus_micros(REST_FACTOR * copy_micros);
         }
         for shard in &hold.shards {

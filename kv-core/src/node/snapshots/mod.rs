@@ -24,8 +24,8 @@
 //!
 //! - At the coordinator, [`cuts`] queues the callers and runs one [`attempt`] at a time, and [`tables`] keeps the open
 //!   snapshots. [`single_shard`] opens those that need no cut.
-//! - At each node, [`holds`] takes the leaders through the steps, [`pins`] keeps their pins while writers can spare the
-//!   room, and [`reads`] answers from those.
+//! - At each node, [`holds`] takes the leaders through the steps, [`pins`] keeps their pins within the room that they
+//!   may take, and [`reads`] answers from those.
 //! - [`scope`] is what they all borrow, and sends their messages.
 
 mod attempt;
@@ -55,7 +55,7 @@ use crate::{
     },
     turn::{
         io::{Fetch, SnapshotRequest},
-        message::{CutMessage, CutStep, PeerMessage},
+        message::{CutMessage, CutRefusal, CutStep, PeerMessage},
     },
 };
 
@@ -75,6 +75,8 @@ pub struct SnapshotStatus {
     pub memory_bytes: u64,
     /// The size of the files that only pins keep.
     pub file_bytes: u64,
+    /// Whether pins are copying their ranges out of memtables, to free those.
+    pub is_narrowing: bool,
 }
 
 /// A node's part in snapshots.
@@ -109,6 +111,9 @@ impl Snapshots {
                 self.open(Caller { request, range, user, since: now, deadline }, shard, scope)
             }
             SnapshotRequest::Renew(id) => return scope.answer(request, self.tables.renew(id, now)),
+            SnapshotRequest::GiveWay(id, user) => {
+                self.tables.give_way(id, user, now).map(|table| scope.answer(request, table))
+            }
             SnapshotRequest::Close(id, user) => {
                 self.tables.close(id, user, scope).map(|closed| scope.answer(request, closed))
             }
@@ -126,7 +131,8 @@ impl Snapshots {
         let waiting = self.cuts.callers().chain(self.single_shard.callers());
         let users: Vec<_> = waiting.map(|caller| caller.user).chain(self.tables.users()).collect();
         let own = users.iter().filter(|user| **user == caller.user).count();
-        if users.len() >= SNAPSHOTS_MAX || own >= USER_SNAPSHOTS_MAX {
+        let is_full = users.len() >= SNAPSHOTS_MAX || own >= USER_SNAPSHOTS_MAX;
+        if is_full && !self.tables.end_abandoned_snapshot(caller.user, scope) {
             let message = format!(
                 "a node opens at most {USER_SNAPSHOTS_MAX} snapshots for a user, and {SNAPSHOTS_MAX} in all; close one, or wait"
             );
@@ -160,10 +166,10 @@ impl Snapshots {
 
         self.is_active = true;
         let Self { cuts, tables, holds, pins, .. } = self;
-        let CutMessage { from, cut, step, .. } = message;
+        let CutMessage { from, cut, step, keys, .. } = message;
         match step {
-            CutStep::Ready(purpose) => holds.ready(cut, &purpose, pins, scope),
-            CutStep::Hold { purpose, shards, micros } => holds.hold(cut, purpose, shards, micros, pins, scope),
+            CutStep::Ready(purpose) => holds.ready(cut, &purpose, &keys, pins, scope),
+            CutStep::Hold { purpose, shards, micros } => holds.hold(cut, (purpose, keys), shards, micros, pins, scope),
             CutStep::Release(ticket) => holds.release(cut, ticket, pins, scope),
             CutStep::Settle { committed, shards } => pins.settle(cut, committed, shards, scope),
             CutStep::Keep(users) => pins.renew(cut, users, scope),
@@ -174,6 +180,9 @@ impl Snapshots {
 
             CutStep::Kept => tables.confirm(cut, from, scope.time()),
             CutStep::Lost(loss) if tables.depends_on(cut, from) => tables.lose(cut, loss, scope),
+            CutStep::Refused(CutRefusal::NoRoom) if tables.depends_on(cut, from) => {
+                tables.end_abandoned_cut(cut, from, scope);
+            }
             answer => cuts.answered(cut, from, answer, tables, scope),
         }
     }
@@ -244,14 +253,14 @@ impl Snapshots {
         self.reads.answer(&mut self.pins, scope);
     }
 
-    /// At the end of a turn: drops the pins whose memory writers need. Returns the bytes that the others keep.
+    /// At the end of a turn: narrows pins, and drops those that keep too much. Returns the bytes that the rest keeps.
     pub(super) fn give_way(&mut self, scope: &mut Scope<'_>) -> usize {
         self.pins.give_way(scope)
     }
 
-    /// Whether reads wait only for the next turn.
+    /// Whether reads or pins wait only for the next turn.
     pub(super) fn has_more(&self) -> bool {
-        self.reads.has_more()
+        self.reads.has_more() || self.pins.is_narrowing()
     }
 
     pub(super) fn status(&self) -> SnapshotStatus {
@@ -261,6 +270,7 @@ impl Snapshots {
             pinned_cuts: self.pins.len(),
             memory_bytes: kept.memory_bytes,
             file_bytes: kept.file_bytes,
+            is_narrowing: self.pins.is_narrowing(),
         }
     }
 }

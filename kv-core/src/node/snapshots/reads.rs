@@ -127,7 +127,7 @@ impl PinRead {
             Target::Key(key) => (ring::position(key.as_bytes()), KeyRange::key(key)),
             Target::Page(page) => (page.arc.first, page.scan.range.clone()),
         };
-        let Some(pinned) = pins.find(self.cut, position)?.filter(|pinned| !pinned.pin.is_in_doubt(&keys)) else {
+        let Some(pinned) = pins.find(self.cut, position, &keys)? else {
             return Ok(Progress::Done(Err(outside_the_range())));
         };
         pinned.live_state(scope.replicas)?;

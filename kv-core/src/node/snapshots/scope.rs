@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::{
     model::{
         error::{Error, ErrorKind, RETRY_LATER_MS},
-        range::KeyRange,
+        range::{KeyRange, RangeSet},
         snapshot::{CutName, SnapshotAnswer},
         types::{NodeId, RequestId, Time, UserId},
     },
@@ -67,8 +67,13 @@ impl Scope<'_> {
 
     /// Sends a step to a node, through a third one if there is no connection.
     pub(super) fn send(&mut self, to: NodeId, cut: CutName, step: CutStep) {
+        self.send_with_keys(to, cut, step, RangeSet::default());
+    }
+
+    /// The same for a step that names the keys of its cut.
+    pub(super) fn send_with_keys(&mut self, to: NodeId, cut: CutName, step: CutStep, keys: RangeSet) {
         let own = self.cx.node;
-        let message = CutMessage { from: own, to, cut, step };
+        let message = CutMessage { from: own, to, cut, step, keys };
         if to == own {
             return self.loopback.push_back(message);
         }
@@ -113,4 +118,9 @@ impl Scope<'_> {
 /// These users, each once.
 pub(super) fn distinct(users: impl Iterator<Item = UserId>) -> Vec<UserId> {
     users.collect::<BTreeSet<_>>().into_iter().collect()
+}
+
+/// The keys that these callers want.
+pub(super) fn keys_of<'a>(callers: impl Iterator<Item = &'a Caller>) -> RangeSet {
+    RangeSet::covering(callers.map(|caller| caller.range.clone()).collect())
 }

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::{
-    pins::Pins,
-    scope::{Caller, INTERVAL_MICROS, REST_FACTOR, Scope, distinct},
+    pins::{Demand, Pins},
+    scope::{Caller, INTERVAL_MICROS, REST_FACTOR, Scope, distinct, keys_of},
     tables::Tables,
 };
 use crate::{
@@ -101,7 +101,8 @@ impl SingleShard {
         self.next_at.insert(shard, now.plus_micros(INTERVAL_MICROS));
 
         let users = distinct(callers.iter().map(|caller| caller.user));
-        let pinned = pins.admit(cut, users, &[shard], scope).and_then(|copy_micros| {
+        let demand = Demand { users: &users, keys: &keys_of(callers.iter()), shards: &[shard] };
+        let pinned = pins.admit(cut, demand, scope).and_then(|copy_micros| {
             self.rested_at = self.rested_at.max(now).plus_micros(REST_FACTOR * copy_micros);
             scope
                 .replicas

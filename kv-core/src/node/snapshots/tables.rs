@@ -20,6 +20,10 @@ use crate::{
 
 /// The pins of a cut are renewed after so many microseconds.
 const KEEP_MICROS: u64 = 3_000_000;
+/// A snapshot that gives way counts as abandoned after so many microseconds, if its reader has never come back.
+const ABANDONED_MICROS: u64 = 1_000_000;
+/// The same since the last renewal, if its reader has.
+const ABANDONED_LATER_MICROS: u64 = 5_000_000;
 
 #[derive(Default)]
 pub(super) struct Tables {
@@ -43,6 +47,17 @@ struct OpenSnapshot {
     range: KeyRange,
     user: UserId,
     renewed: Time,
+    /// The time from which it has given way, if it does.
+    gives_way: Option<Time>,
+}
+
+impl OpenSnapshot {
+    /// If it is abandoned: whether its reader has ever come back, and its last use. The least of these ends first.
+    fn abandoned(&self, now: Time) -> Option<(bool, Time)> {
+        let has_come_back = self.renewed > self.gives_way?;
+        let micros_min = if has_come_back { ABANDONED_LATER_MICROS } else { ABANDONED_MICROS };
+        (now.micros_since(self.renewed) >= micros_min).then_some((has_come_back, self.renewed))
+    }
 }
 
 impl Tables {
@@ -53,7 +68,7 @@ impl Tables {
         for Caller { request, range, user, .. } in callers {
             let id = SnapshotId { cut, number: scope.random() };
             scope.answer(request, table(id, &range, &parts));
-            snapshots.insert(id.number, OpenSnapshot { range, user, renewed: now });
+            snapshots.insert(id.number, OpenSnapshot { range, user, renewed: now, gives_way: None });
         }
 
         let confirmed = parts.iter().map(|part| (part.node, now)).collect();
@@ -83,19 +98,61 @@ impl Tables {
         SnapshotAnswer::Lost(ended.map_or(Loss::Unknown, |(_, loss)| *loss))
     }
 
+    /// Renews a snapshot, and lets it end early if it is abandoned.
+    pub(super) fn give_way(&mut self, id: SnapshotId, user: UserId, now: Time) -> Result<SnapshotAnswer, Error> {
+        self.check_owner(id, user)?;
+        if let Some(snapshot) = self.cuts.get_mut(&id.cut).and_then(|cut| cut.snapshots.get_mut(&id.number)) {
+            snapshot.gives_way.get_or_insert(now);
+        }
+        Ok(self.renew(id, now))
+    }
+
+    /// Ends an abandoned snapshot of a user. Returns whether there was one.
+    pub(super) fn end_abandoned_snapshot(&mut self, user: UserId, scope: &mut Scope<'_>) -> bool {
+        let now = scope.time();
+        let abandoned = self.cuts.iter().flat_map(|(name, cut)| {
+            let own = cut.snapshots.iter().filter(|(_, snapshot)| snapshot.user == user);
+            own.filter_map(|(number, snapshot)| Some((snapshot.abandoned(now)?, *name, *number)))
+        });
+        let Some((_, name, number)) = abandoned.min() else { return false };
+        self.end(name, Loss::Fairness, |other, _| other == number, scope);
+        true
+    }
+
+    /// A node has no room for the users of a cut. Ends a cut of theirs at that node whose snapshots are all abandoned.
+    pub(super) fn end_abandoned_cut(&mut self, named: CutName, node: NodeId, scope: &mut Scope<'_>) {
+        let Some(named) = self.cuts.get(&named) else { return };
+        let users = distinct(named.snapshots.values().map(|snapshot| snapshot.user));
+        let is_theirs = |cut: &OpenCut| cut.snapshots.values().any(|snapshot| users.contains(&snapshot.user));
+
+        let theirs = self.cuts.iter().filter(|(_, cut)| cut.confirmed.contains_key(&node) && is_theirs(cut));
+        let abandoned = theirs.filter_map(|(name, cut)| {
+            let all: Option<Vec<_>> = cut.snapshots.values().map(|snapshot| snapshot.abandoned(scope.time())).collect();
+            Some((all?.into_iter().max(), *name))
+        });
+        if let Some((_, name)) = abandoned.min() {
+            self.lose(name, Loss::Fairness, scope);
+        }
+    }
+
     pub(super) fn close(
         &mut self,
         id: SnapshotId,
         user: UserId,
         scope: &mut Scope<'_>,
     ) -> Result<SnapshotAnswer, Error> {
+        self.check_owner(id, user)?;
+        self.end(id.cut, Loss::Closed, |number, _| number == id.number, scope);
+        Ok(SnapshotAnswer::Closed)
+    }
+
+    fn check_owner(&self, id: SnapshotId, user: UserId) -> Result<(), Error> {
         // A snapshot that was opened before authentication was switched on belongs to nobody.
         let snapshot = self.cuts.get(&id.cut).and_then(|cut| cut.snapshots.get(&id.number));
         if snapshot.is_some_and(|snapshot| ![user, UserId::NOBODY].contains(&snapshot.user)) {
             return Err(Error::denied("only the user that has opened a snapshot may close it"));
         }
-        self.end(id.cut, Loss::Closed, |number, _| number == id.number, scope);
-        Ok(SnapshotAnswer::Closed)
+        Ok(())
     }
 
     /// A node still has its pins of a cut.

@@ -86,6 +86,8 @@ pub(super) struct Probe {
     pub(super) checkpoints: usize,
     /// Tables given back to be freed.
     pub(super) freed: usize,
+    /// Whether pins may share those tables.
+    pub(super) has_pins: bool,
     /// A node whose messages are lost, those to it as well.
     pub(super) silent: Option<NodeId>,
     /// Two nodes whose messages to each other are lost.
@@ -167,7 +169,8 @@ impl Hooks for Probe {
         match job {
             CheckpointJob::Write { .. } => self.checkpoints += 1,
             CheckpointJob::Free { table } => {
-                assert_eq!(Arc::strong_count(table), 1, "a turn that lets go of the last of it would free it");
+                let is_last = Arc::strong_count(table) == 1;
+                assert!(is_last || self.has_pins, "a turn that lets go of the last of it would free it");
                 self.freed += 1;
             }
             _ => {}

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{
     model::{
-        range::KeyRange,
+        range::{KeyRange, RangeSet},
         ring,
         snapshot::{Loss, SnapshotAnswer, SnapshotTable},
     },
@@ -17,6 +17,7 @@ use crate::{
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
 const TICKS_IN_A_SECOND: u64 = 20;
+const BUDGET_BYTES: usize = 1_000_000;
 
 /// Three nodes, and a key with the value "old" whose leader is not the coordinator.
 struct Scene {
@@ -29,7 +30,12 @@ struct Scene {
 
 impl Scene {
     fn new() -> Self {
-        let mut cluster = Cluster::start(3, 3, &Settings::default());
+        Self::with(&Settings::default())
+    }
+
+    fn with(settings: &Settings) -> Self {
+        let mut cluster = Cluster::start(3, 3, settings);
+        cluster.hooks.has_pins = true;
         cluster.raise_level();
         let coordinator = cluster.leader(META_SHARD);
         let mut names = (0..100).map(|number| format!("k{number}"));
@@ -46,6 +52,29 @@ impl Scene {
         let id = self.cluster.ask(self.leader, self.shard, put(write(&self.name, value), Durability::Sync));
         self.cluster.settle();
         id
+    }
+
+    fn with_small_budget() -> Self {
+        Self::with(&Settings { tables_bytes_max: BUDGET_BYTES, ..Settings::default() })
+    }
+
+    /// Puts so many hundredths of the small budget into the key's shard. Returns how many of these puts succeed.
+    fn fill(&mut self, prefix: &str, percent: usize) -> usize {
+        let succeeds = |number: &usize| {
+            let write = write(&format!("{prefix}{{{}}}{number}", self.name), &"v".repeat(BUDGET_BYTES / 100));
+            let id = self.cluster.ask(self.leader, self.shard, put(write, Durability::Sync));
+            self.cluster.settle();
+            self.has_succeeded(id)
+        };
+        (0..percent).filter(succeeds).count()
+    }
+
+    fn open_prefix(&mut self, prefix: &str) -> Result<SnapshotTable, Error> {
+        self.open_range(KeyRange::prefix(prefix.as_bytes()), ADA)
+    }
+
+    fn pinned_percent(&self) -> usize {
+        self.cluster.nodes[&self.leader].snapshot_status().memory_bytes as usize * 100 / BUDGET_BYTES
     }
 
     fn has_succeeded(&self, id: RequestId) -> bool {
@@ -77,7 +106,8 @@ impl Scene {
 
     /// Delivers a step of a snapshot's cut, as if the network had delayed or duplicated it.
     fn deliver(&mut self, table: &SnapshotTable, from: NodeId, to: NodeId, step: CutStep) {
-        let message = PeerMessage::Cut(Box::new(CutMessage { from, to, cut: table.id.cut, step }));
+        let message =
+            PeerMessage::Cut(Box::new(CutMessage { from, to, cut: table.id.cut, step, keys: RangeSet::default() }));
         self.cluster.give(to, Input::Peer { from, message });
         self.cluster.settle();
     }
@@ -229,4 +259,99 @@ fn below_its_level_the_refusal_names_the_level() {
     let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::default(), ADA)));
     let error = cluster.answer(cluster.leader(META_SHARD), META_SHARD, open).unwrap_err();
     assert!(error.message().contains("need level 5"), "{error}");
+}
+
+#[test]
+fn a_pin_keeps_only_its_range_of_a_replaced_memtable() {
+    let mut scene = Scene::with_small_budget();
+    scene.fill("k/", 5);
+    scene.fill("bulk/", 35);
+    let table = scene.open_prefix("k").unwrap();
+    scene.put("new");
+    scene.fill("more/", 30);
+    scene.cluster.run_ticks(4);
+    assert_eq!(scene.pinned_percent(), 5);
+    assert_eq!(scene.read(&table).unwrap(), "old");
+
+    let outside = SnapshotRequest::Get(table.id, key(&format!("bulk/{{{}}}0", scene.name)));
+    assert_eq!(scene.call(scene.leader, outside).unwrap_err().kind(), ErrorKind::Invalid);
+}
+
+#[test]
+fn many_pins_of_one_range_go_on_sharing_their_memtable() {
+    let mut scene = Scene::with_small_budget();
+    scene.fill("k/", 15);
+    scene.fill("bulk/", 15);
+    let tables: Vec<_> = (0..8).map(|_| scene.open_prefix("k").unwrap()).collect();
+    scene.fill("more/", 40);
+    scene.cluster.run_ticks(4);
+    assert!((30..35).contains(&scene.pinned_percent()), "{}", scene.pinned_percent());
+    assert!(tables.iter().all(|table| scene.read(table).is_ok()));
+}
+
+#[test]
+fn writes_that_outrun_the_disk_leave_pins_their_share_and_keep_to_the_budget() {
+    let mut cluster = Cluster::start(1, 1, &Settings { tables_bytes_max: BUDGET_BYTES, ..Settings::default() });
+    cluster.hooks.has_pins = true;
+    cluster.raise_level();
+    let (shard, leader) = cluster.place(&key("k"));
+    let mut scene = Scene { cluster, coordinator: leader, name: "k".to_owned(), shard, leader };
+
+    scene.put("old");
+    scene.fill("k/", 30);
+    let before = scene.open_prefix("k").unwrap();
+    scene.fill("bulk/", 20);
+    scene.cluster.run_ticks(4);
+    assert_eq!(scene.pinned_percent(), 30);
+
+    scene.cluster.hooks.unwritten = Some(Default::default());
+    assert_eq!(scene.fill("more/", 100), 70);
+    let during = scene.open_prefix("k").unwrap();
+    assert_eq!(scene.read(&before).unwrap(), "old");
+    assert_eq!(scene.read(&during).unwrap(), "old");
+}
+
+#[test]
+fn a_small_range_opens_at_once_and_a_large_one_after_the_checkpoint_that_its_refusal_starts() {
+    let mut scene = Scene::with_small_budget();
+    scene.fill("report/", 40);
+    let export = scene.open(ADA).unwrap();
+    scene.fill("bulk/", 10);
+    scene.cluster.run_ticks(4);
+    scene.fill("more/", 25);
+
+    let checkpoints = scene.cluster.hooks.checkpoints;
+    scene.open_prefix("k").unwrap();
+    assert_eq!(scene.cluster.hooks.checkpoints, checkpoints);
+
+    assert_eq!(scene.open_prefix("more/").unwrap_err().kind(), ErrorKind::Overloaded);
+    scene.open_prefix("more/").unwrap();
+    assert_eq!(scene.read(&export).unwrap(), "old");
+
+    // The next checkpoint is a second away. A small range is not refused along with a large one meanwhile.
+    scene.fill("more/", 25);
+    let [large, small] = ["more/", "k"].map(|prefix| {
+        let open = SnapshotRequest::Open(KeyRange::prefix(prefix.as_bytes()), ADA);
+        scene.cluster.ask(scene.coordinator, META_SHARD, Operation::Snapshot(Box::new(open)))
+    });
+    scene.cluster.run_ticks(8);
+    assert!(scene.cluster.hooks.replies[&large].is_err());
+    assert!(scene.has_succeeded(small));
+}
+
+#[test]
+fn a_refusal_at_any_node_ends_one_abandoned_snapshot_and_none_that_is_in_use() {
+    let mut scene = Scene::new();
+    let tables: Vec<_> = (0..64).map(|_| scene.open(ADA).unwrap()).collect();
+    assert!(scene.call(scene.coordinator, SnapshotRequest::GiveWay(tables[0].id, BOB)).unwrap_err().is_denial());
+    for table in &tables[1..4] {
+        scene.call(scene.coordinator, SnapshotRequest::GiveWay(table.id, ADA)).unwrap();
+    }
+    scene.renew(&tables[1]);
+    scene.cluster.run_ticks(TICKS_IN_A_SECOND);
+
+    let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::key(&key(&scene.name)), ADA)));
+    scene.cluster.answer(scene.leader, scene.shard, open.clone()).unwrap_err();
+    scene.cluster.answer(scene.leader, scene.shard, open).unwrap();
+    assert_eq!([0, 1, 2, 3].map(|at| scene.renew(&tables[at])), [None, None, Some(Loss::Fairness), None]);
 }

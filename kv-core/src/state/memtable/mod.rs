@@ -2,6 +2,7 @@
 //! index.
 
 mod arena;
+pub(crate) mod extract;
 pub(crate) mod gaps;
 mod order;
 mod table;

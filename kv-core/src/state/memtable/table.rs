@@ -110,12 +110,24 @@ impl Memtable {
 
     /// The bytes that a clone copies once the records are sealed.
     pub(super) fn copied_bytes(&self) -> usize {
-        size_of_val(&self.slots[..]) + self.records.copied_bytes()
+        self.slot_bytes() + self.records.copied_bytes()
+    }
+
+    pub(super) fn slot_bytes(&self) -> usize {
+        size_of_val(&self.slots[..])
     }
 
     /// The bytes of its [order](super::order), about.
     pub(super) fn order_bytes(&self) -> usize {
         self.count * size_of::<Place>()
+    }
+
+    /// Estimates the sum of `weigh` over all records, from so many in the first slots. The hash makes these a
+    /// random sample.
+    pub(super) fn estimate(&self, samples: usize, weigh: impl Fn(&[u8], Option<&[u8]>) -> usize) -> usize {
+        let sample = self.slots.iter().filter_map(|slot| slot.place()).take(samples).map(|place| self.record(place));
+        let sum: usize = sample.map(|(key, value)| weigh(key, value)).sum();
+        sum.saturating_mul(self.count) / self.count.clamp(1, samples)
     }
 
     /// The places of its records, ascending by key, for [`Memtable::record`].

@@ -70,6 +70,10 @@ pub(crate) struct Footprint {
 }
 
 impl Footprint {
+    pub(crate) fn bytes(self) -> usize {
+        self.copied_bytes + self.shared.iter().flatten().map(|(_, bytes)| bytes).sum::<usize>()
+    }
+
     /// The same without the memtables that a later footprint of the state still has.
     pub(crate) fn without(self, later: Self) -> Self {
         let is_gone = |number: u64| later.shared.iter().flatten().all(|(other, _)| *other != number);
@@ -157,6 +161,18 @@ impl Memtables {
         let mut pinned = self.clone();
         pinned.forget_gathered();
         pinned
+    }
+
+    /// The active memtable, and then the frozen one.
+    pub(super) fn newest_first(&self) -> impl Iterator<Item = &Memtable> {
+        [&self.active].into_iter().chain(self.frozen.as_ref().map(|(_, table)| &**table))
+    }
+
+    /// Puts one memtable in the place of all, and returns those.
+    pub(super) fn replace_all(&mut self, active: Memtable) -> Vec<FrozenMemtable> {
+        let new = Self { active, gaps: RefCell::new(self.gaps.take()), ..Self::with_seed(self.seed) };
+        let old = std::mem::replace(self, new);
+        [Arc::new(old.active)].into_iter().chain(old.frozen.map(|(_, table)| table)).collect()
     }
 
     /// The memory of a pin that is made now.

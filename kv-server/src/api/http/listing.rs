@@ -85,13 +85,17 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     let (entries, has_more) = collected.map_err(Problem::of_read)?;
 
     // The caller of a HEAD gets neither `next` nor the entries, so a HEAD leaves no snapshot open and ends none.
-    if let Some(snapshot) = &scan.snapshot {
+    drop(scan.pages);
+    if let Some(snapshot) = scan.snapshot {
         call.query.set("snapshot", snapshot.id().to_string());
         if call.head.method == Method::GET {
+            // Many callers want only a first page, and none has a way to close its snapshot.
+            if has_more && id.is_none() {
+                Box::pin(snapshot.give_way()).await;
+            }
             snapshot.set_closes_on_drop(!has_more);
         }
     }
-    drop(scan);
 
     let path = if has_passed_a_proxy(call.head) { "" } else { "/v1/keys" };
     let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", call.query.with_after(&last.key)));

@@ -180,7 +180,10 @@ pub(crate) fn method_of(operation: &Operation) -> Method {
         Operation::Snapshot(request) => match **request {
             SnapshotRequest::Get(..) => Method::Get,
             SnapshotRequest::Page(..) => Method::Page,
-            SnapshotRequest::Open(..) | SnapshotRequest::Renew(_) | SnapshotRequest::Close(..) => Method::Snapshot,
+            SnapshotRequest::Open(..)
+            | SnapshotRequest::Renew(_)
+            | SnapshotRequest::GiveWay(..)
+            | SnapshotRequest::Close(..) => Method::Snapshot,
         },
         Operation::OpenSession(..) => Method::OpenSession,
         Operation::WaitDurable { .. } => Method::WaitDurable,

@@ -4,6 +4,7 @@ use fastrand::Rng;
 use kv_core::{
     backup::CutId,
     message::{CutMessage, CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader},
+    range::{KeyRange, RangeSet},
     shard_map::Arc,
     snapshot::{CutName, Loss},
     types::{NodeId, Position, ShardId, Term, UserId},
@@ -16,7 +17,8 @@ use super::{
 
 pub(super) fn message(random: &mut Rng) -> CutMessage {
     let cut = CutName { coordinator: NodeId(random.u64(1..)), number: random.u64(..) };
-    CutMessage { from: NodeId(random.u64(1..)), to: NodeId(random.u64(1..)), cut, step: step(random) }
+    let keys = RangeSet::covering(some(random, |random| KeyRange::prefix(&[random.u8(..)])));
+    CutMessage { from: NodeId(random.u64(1..)), to: NodeId(random.u64(1..)), cut, step: step(random), keys }
 }
 
 fn step(random: &mut Rng) -> CutStep {

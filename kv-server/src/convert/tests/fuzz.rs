@@ -70,7 +70,7 @@ fn a_peers_frame() {
     seeds.extend(cuts.map(|message| envelope(vec![message_to_wire(message)])));
     let append = v1::RaftMessage { entries: vec![v1::RaftEntry::default(); 4_000], ..Default::default() };
     let raft = Some(v1::peer_message::Body::Raft(append));
-    seeds.push(envelope(vec![v1::PeerMessage { shard: 1, body: raft }]));
+    seeds.push(envelope(vec![v1::PeerMessage { shard: 1, body: raft, cut_keys: None }]));
     seeds.push(envelope(vec![v1::PeerMessage::default(); 4_000]));
     for answers in [false, true] {
         let heartbeats: Vec<_> = (0..50).map(|_| peers::heartbeat(answers, &mut random)).collect();

@@ -18,10 +18,11 @@ use super::{super::*, data::page_request};
 pub(super) const ID: SnapshotId = SnapshotId { cut: CutName { coordinator: NodeId(2), number: 7 }, number: u64::MAX };
 
 /// A request of each kind.
-pub(super) fn requests() -> [SnapshotRequest; 5] {
+pub(super) fn requests() -> [SnapshotRequest; 6] {
     [
         SnapshotRequest::Open(KeyRange::prefix(b"a/"), UserId::NOBODY),
         SnapshotRequest::Renew(ID),
+        SnapshotRequest::GiveWay(ID, UserId::NOBODY),
         SnapshotRequest::Close(ID, UserId::NOBODY),
         SnapshotRequest::Get(ID, Key::new("a/1").unwrap()),
         SnapshotRequest::Page(ID, page_request()),

@@ -18,7 +18,7 @@ use crate::{
 };
 
 fn batch(messages: u64) -> v1::Envelope {
-    let messages = (0..messages).map(|shard| v1::PeerMessage { shard, body: None }).collect();
+    let messages = (0..messages).map(|shard| v1::PeerMessage { shard, body: None, cut_keys: None }).collect();
     v1::Envelope { content: Some(Content::Batch(v1::PeerBatch { messages, start: 7 })) }
 }
 

@@ -5,8 +5,9 @@ use bytes::Bytes;
 use super::{CUT_ITEMS_MAX, CutMessage, CutPurpose, CutRefusal, CutStep, PinReport, ReadyLeader};
 use crate::model::{
     backup::CutId,
-    codec::{CodecError, Reader, put_list, put_u8, put_u64},
+    codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64},
     command::two_phase::LockId,
+    range::{KeyRange, RangeSet},
     shard_map::Arc,
     snapshot::{CutName, Loss, SnapshotPart},
     types::{LogIndex, NodeId, Position, Revision, ShardId, Term, UserId},
@@ -15,7 +16,7 @@ use crate::model::{
 type Decoded<T> = Result<T, CodecError>;
 
 impl CutMessage {
-    /// Its bytes on the network.
+    /// Its bytes on the network, without its keys.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
@@ -24,18 +25,26 @@ impl CutMessage {
         out.into()
     }
 
-    /// Reads what [`Self::encode`] wrote.
+    /// The bytes of its keys. They travel apart, since version 0.1.4 refuses a message with further bytes.
+    #[must_use]
+    pub fn encode_keys(&self) -> Option<Bytes> {
+        let mut out = Vec::new();
+        put_list(&mut out, self.keys.ranges(), put_range);
+        (!self.keys.has_all_keys()).then(|| out.into())
+    }
+
+    /// Reads what [`Self::encode`] and [`Self::encode_keys`] wrote.
     ///
     /// # Errors
     /// If the bytes are no such message.
-    pub fn decode(bytes: Bytes) -> Decoded<Self> {
+    pub fn decode(bytes: Bytes, keys: Option<Bytes>) -> Decoded<Self> {
         let mut reader = Reader::new(bytes);
         let from = NodeId(reader.u64()?);
         let to = NodeId(reader.u64()?);
         let cut = CutName { coordinator: NodeId(reader.u64()?), number: reader.u64()? };
         let step = step(&mut reader)?;
         reader.finish()?;
-        Ok(Self { from, to, cut, step })
+        Ok(Self { from, to, cut, step, keys: keys.map(range_set).transpose()?.unwrap_or_default() })
     }
 }
 
@@ -133,6 +142,25 @@ fn purpose(reader: &mut Reader) -> Decoded<CutPurpose> {
     Ok(if reader.bool()? { CutPurpose::Backup(CutId(reader.u64()?)) } else { CutPurpose::Snapshots(users(reader)?) })
 }
 
+fn put_range(out: &mut Vec<u8>, range: &KeyRange) {
+    put_bytes(out, &range.from);
+    put_u8(out, range.to.is_some().into());
+    range.to.iter().for_each(|to| put_bytes(out, to));
+}
+
+fn range_set(bytes: Bytes) -> Decoded<RangeSet> {
+    // Pins keep the bounds for long. The copy releases the buffer of the message.
+    let mut reader = Reader::new(Bytes::copy_from_slice(&bytes));
+    let ranges = reader.list(RangeSet::RANGES_MAX, |reader| {
+        let from = reader.bytes()?;
+        let to = if reader.bool()? { Some(reader.bytes()?) } else { None };
+        let range = KeyRange { from, to };
+        range.check().map(|()| range).map_err(|_| CodecError("a bound of a range"))
+    })?;
+    reader.finish()?;
+    Ok(RangeSet::covering(ranges))
+}
+
 fn put_leader(out: &mut Vec<u8>, leader: &ReadyLeader) {
     put_numbers(out, &[leader.shard.0, leader.term.0]);
     put_u8(out, leader.arc.is_some().into());
@@ -217,21 +245,38 @@ mod tests {
         steps.extend(Loss::ALL.map(CutStep::Lost));
 
         let cut = CutName { coordinator: NodeId(3), number: 4 };
-        steps.into_iter().map(|step| CutMessage { from: NodeId(1), to: NodeId(2), cut, step }).collect()
+        steps
+            .into_iter()
+            .map(|step| CutMessage { from: NodeId(1), to: NodeId(2), cut, step, keys: RangeSet::default() })
+            .collect()
+    }
+
+    #[test]
+    fn keys_travel_beside_a_message_and_leave_its_bytes_as_they_are() {
+        let plain = messages().remove(0);
+        let ranges = vec![KeyRange::prefix(b"a/"), KeyRange { from: "x".into(), to: None }];
+        let message = CutMessage { keys: RangeSet::covering(ranges), ..plain.clone() };
+        assert_eq!(message.encode(), plain.encode());
+
+        let keys = message.encode_keys().unwrap();
+        for at in 0..keys.len() {
+            assert!(CutMessage::decode(plain.encode(), Some(keys.slice(..at))).is_err());
+        }
+        assert_eq!(CutMessage::decode(plain.encode(), Some(keys)), Ok(message));
     }
 
     #[test]
     fn a_message_comes_back_and_changed_bytes_are_refused_or_another_message() {
         for message in messages() {
             let bytes = message.encode();
-            assert_eq!(CutMessage::decode(bytes.clone()), Ok(message));
+            assert_eq!(CutMessage::decode(bytes.clone(), None), Ok(message));
 
             for at in 0..bytes.len() {
-                assert!(CutMessage::decode(bytes.slice(..at)).is_err());
+                assert!(CutMessage::decode(bytes.slice(..at), None).is_err());
                 for byte in (0..20).chain([127, 128, 255]) {
                     let mut changed = bytes.to_vec();
                     changed[at] = byte;
-                    if let Ok(other) = CutMessage::decode(changed.clone().into()) {
+                    if let Ok(other) = CutMessage::decode(changed.clone().into(), None) {
                         assert_eq!(other.encode(), changed);
                     }
                 }

@@ -9,6 +9,7 @@ use std::fmt;
 use crate::model::{
     backup::CutId,
     command::two_phase::LockId,
+    range::{KeyRange, RangeSet},
     shard_map::Arc,
     snapshot::{CutName, Loss, SnapshotPart},
     types::{NodeId, Position, ShardId, Term, UserId},
@@ -28,6 +29,9 @@ pub struct CutMessage {
     pub cut: CutName,
     /// The content.
     pub step: CutStep,
+    /// With `Ready` and `Hold`: the keys that the snapshots need. Version 0.1.4 neither sends these nor passes them on,
+    /// and the pins then keep all keys.
+    pub keys: RangeSet,
 }
 
 /// The steps of a cut, each followed by its answer.
@@ -61,7 +65,8 @@ pub enum CutStep {
     },
     /// The pins are readable.
     Settled,
-    /// The node can't do a step, and the attempt has failed.
+    /// The node can't do a step, and the attempt has failed. `NoRoom` about a cut that is open asks its coordinator to
+    /// end an abandoned snapshot of the same users.
     Refused(CutRefusal),
     /// Renews the pins, which these users still read.
     Keep(Vec<UserId>),
@@ -155,6 +160,7 @@ impl CutMessage {
             CutStep::Settle { committed, shards } => committed.len() + shards.len(),
             _ => 0,
         };
-        size_of::<Self>() + items * size_of::<SnapshotPart>()
+        let range_bytes: usize = self.keys.ranges().iter().map(KeyRange::bytes).sum();
+        size_of::<Self>() + range_bytes + items * size_of::<SnapshotPart>()
     }
 }

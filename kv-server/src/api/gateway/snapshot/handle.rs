@@ -8,7 +8,7 @@ use std::{
 };
 
 use kv_core::{
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, RETRY_LATER_MS},
     io::SnapshotRequest,
     range::KeyRange,
     router::{OperationKind, Relay, Retry},
@@ -29,6 +29,10 @@ use crate::{
 
 /// A coordinator tries cuts for about a second before it answers. An opening waits so much longer than a get.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
+/// A refusal for lack of room starts what frees that room. So an opening is repeated for so many microseconds.
+const ROOM_WAIT_MICROS: u64 = 3_000_000;
+/// A page is delayed for at most this time to tell the coordinator that its snapshot gives way.
+const GIVE_WAY_WAIT: Duration = Duration::from_secs(1);
 
 /// An open snapshot.
 pub(crate) struct Snapshot {
@@ -69,6 +73,13 @@ impl Snapshot {
     /// Keeps it for another minute.
     pub(crate) async fn renew(&self) -> Result<(), Error> {
         renew(&self.new_route(), self.id()).await.map(drop)
+    }
+
+    /// Lets it end early if its reader doesn't come back, and its user's new snapshots find no room.
+    pub(crate) async fn give_way(&self) {
+        let route = SnapshotRoute::new(&self.route.gateway, self.route.user, GIVE_WAY_WAIT);
+        let request = SnapshotRequest::GiveWay(self.id(), route.user);
+        let _or_it_keeps_its_minute = table(&route, self.id(), request).await;
     }
 
     /// Reads the page of one pin.
@@ -117,8 +128,17 @@ impl Drop for Snapshot {
 }
 
 /// Keeps a snapshot for another minute, and gets its table.
-pub(super) async fn renew(route: &SnapshotRoute, id: SnapshotId) -> Result<SnapshotTable, Error> {
-    match route.ask(id.cut.coordinator, META_SHARD, SnapshotRequest::Renew(id)).await? {
+async fn renew(route: &SnapshotRoute, id: SnapshotId) -> Result<SnapshotTable, Error> {
+    table(route, id, SnapshotRequest::Renew(id)).await
+}
+
+/// Sends a request that the coordinator answers with the snapshot's table.
+pub(super) async fn table(
+    route: &SnapshotRoute,
+    id: SnapshotId,
+    request: SnapshotRequest,
+) -> Result<SnapshotTable, Error> {
+    match route.ask(id.cut.coordinator, META_SHARD, request).await? {
         SnapshotReply::State(SnapshotAnswer::Table(table)) => Ok(table),
         SnapshotReply::State(SnapshotAnswer::Lost(loss)) => Err(lost(loss)),
         _ => Err(unexpected_answer()),
@@ -145,9 +165,12 @@ async fn open_at_leader(
 ) -> Result<Option<Snapshot>, Error> {
     let shared = &route.gateway.shared;
     let leader = shared.view.leaders.leader_of(row_of(&*shared.view.known_map()?, position)?.shard);
-    let relay = Relay::new(shared.identity.node(), route.deadline, OperationKind::Read, route.gateway.is_here_only);
-    let mut relay = relay.toward(leader);
+    let relay_toward = |node| {
+        Relay::new(shared.identity.node(), route.deadline, OperationKind::Read, route.gateway.is_here_only).toward(node)
+    };
+    let mut relay = relay_toward(leader);
     let mut reason = None;
+    let room_deadline = route.deadline.min(clock::now().plus_micros(ROOM_WAIT_MICROS));
 
     loop {
         let map = shared.view.known_map()?;
@@ -164,12 +187,19 @@ async fn open_at_leader(
         };
 
         // The last attempt mostly runs out of time. An earlier answer says why no cut succeeds.
-        if error.kind() == ErrorKind::NoQuorum && error.retry_after_ms().is_some() {
+        if matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::Overloaded) && error.retry_after_ms().is_some() {
             reason = Some(error.clone());
         }
+        let room_micros = error.retry_after_ms().unwrap_or(RETRY_LATER_MS).clamp(1, 1_000) * 1_000;
+        let waits_for_room =
+            error.kind() == ErrorKind::Overloaded && clock::now().plus_micros(2 * room_micros) < room_deadline;
         match relay.failed(node, &error, clock::now()) {
             Retry::AtOnce => {}
             Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+            Retry::No if waits_for_room => {
+                relay = relay_toward(Some(node));
+                sleep(Duration::from_micros(room_micros)).await;
+            }
             Retry::No => {
                 let says_less = matches!(error.kind(), ErrorKind::Timeout | ErrorKind::NotLeader | ErrorKind::NoQuorum);
                 return Err(relay.give_up(reason.filter(|_| says_less).unwrap_or(error)));

@@ -64,7 +64,9 @@ async fn run(route: SnapshotRoute, request: SnapshotRequest) -> Result<(Snapshot
             snapshot.set_closes_on_drop(false);
             Ok((snapshot.id(), state(SnapshotAnswer::Table(snapshot.table.clone()))))
         }
-        SnapshotRequest::Renew(id) => Ok((id, state(SnapshotAnswer::Table(handle::renew(&route, id).await?)))),
+        SnapshotRequest::Renew(id) | SnapshotRequest::GiveWay(id, _) => {
+            Ok((id, state(SnapshotAnswer::Table(handle::table(&route, id, request).await?))))
+        }
         SnapshotRequest::Close(id, _) => handle::close(&route, id).await.map(|()| (id, state(SnapshotAnswer::Closed))),
         SnapshotRequest::Get(id, key) => {
             let snapshot = Snapshot::find(route.clone(), id, &KeyRange::key(&key)).await?;

@@ -98,7 +98,7 @@ fn rows_that_do_not_fit_are_refused_and_the_other_messages_taken() {
         commits: vec![5; count],
         ..v1::Heartbeats::default()
     };
-    let message = |rows| v1::PeerMessage { shard: 0, body: Some(Body::Heartbeats(rows)) };
+    let message = |rows| v1::PeerMessage { shard: 0, body: Some(Body::Heartbeats(rows)), cut_keys: None };
     let other = || message_to_wire(heartbeat(true, &mut Rng::with_seed(6)));
 
     let short: [fn(&mut v1::Heartbeats); 5] = [

@@ -93,8 +93,9 @@ impl World {
             causes.insert(Loss::Memory, self.now);
         }
 
-        // Followers apply whatever is committed, so memtables alone may exceed the budget.
-        if bytes > budget && pins.memory_bytes > 0 {
+        // Followers apply whatever is committed, so memtables alone may exceed the budget. Pins may keep half of it
+        // even then, and more only for the turns in which they narrow.
+        if bytes > budget && pins.memory_bytes as usize > budget / 2 && !pins.is_narrowing {
             let what = format!("node {} has {table_bytes} bytes of memtables and {pins:?}", node + 1);
             self.fail("pins stay within the memtables' budget", what);
         }

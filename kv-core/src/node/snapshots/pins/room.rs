@@ -1,0 +1,148 @@
+//! Gives the room of pins back to writers: first by narrowing pins, and then by dropping them.
+
+use super::{
+    PinnedCut, PinnedShard, Pins, Scope,
+    costs::{Shares, by_replica, kept_by, replaced},
+};
+use crate::{
+    checkpoint::job::CheckpointJob,
+    model::{snapshot::Loss, types::ReplicaId},
+    storage::disk::Replaced,
+};
+
+impl Pins {
+    pub(crate) fn recount_soon(&mut self) {
+        self.must_recount |= !self.cuts.is_empty();
+    }
+
+    pub(crate) fn kept(&self) -> Replaced {
+        self.kept
+    }
+
+    /// Whether pins need further turns to narrow.
+    pub(crate) fn is_narrowing(&self) -> bool {
+        !self.narrowing.is_empty()
+    }
+
+    /// Narrows and drops pins until the rest fits beside the memtables. Returns the memory that those must leave to it.
+    pub(crate) fn give_way(&mut self, scope: &mut Scope<'_>) -> usize {
+        let shares = Shares::of(scope);
+        let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.tables_bytes());
+        let spare_bytes = spare_bytes.min(shares.most).max(shares.assured);
+
+        self.narrow(scope);
+        loop {
+            if std::mem::take(&mut self.must_recount) {
+                self.kept = kept_by(self.all(), scope);
+                self.plan_narrowing(scope);
+            }
+
+            if self.kept.memory_bytes > spare_bytes as u64 && !self.is_narrowing() {
+                point!(PinGaveUpMemory);
+                self.lose_largest(memory_of, Loss::Memory, scope);
+            } else if self.kept.files > scope.cx.store.replaced_files_max() {
+                self.lose_largest(|cut, scope| replaced(cut.shards.values(), scope).files, Loss::Files, scope);
+            } else {
+                return shares.most.min(self.kept.memory_bytes as usize);
+            }
+        }
+    }
+
+    /// Chooses the pins that free memory if they narrow, unless the last ones are still at it.
+    fn plan_narrowing(&mut self, scope: &Scope<'_>) {
+        if self.is_narrowing() {
+            return;
+        }
+
+        let are_small = self.kept.memory_bytes <= Shares::of(scope).small as u64;
+        let mut replicas = None;
+        let mut chosen = Vec::new();
+        for (name, cut) in self.cuts.iter().filter(|(_, cut)| !cut.keys.has_all_keys()) {
+            for (position, pinned) in &cut.shards {
+                let Some(narrow_bytes) = pinned.narrow_bytes else { continue };
+
+                // Most pins end before a checkpoint replaces their memtables, and are spared the work.
+                let kept = pinned.unshared(scope);
+                if (are_small && kept.shared == [None; 2]) || narrow_bytes >= kept.bytes() / 8 * 7 {
+                    continue;
+                }
+
+                // A memtable is freed only when all of its pins have let it go.
+                let all =
+                    &replicas.get_or_insert_with(|| by_replica(self.all().map(PinnedShard::cost)))[&pinned.origin];
+                if narrow_bytes < kept.copied_bytes || all.narrow_bytes < all.shared_bytes {
+                    chosen.push((*name, *position));
+                }
+            }
+        }
+
+        // For that reason the pins of one shard follow each other.
+        chosen.sort_by_key(|(_, position)| *position);
+        self.narrowing = chosen;
+    }
+
+    /// Does one turn's part of the narrowing. It has its own budget, since writers may wait for it.
+    fn narrow(&mut self, scope: &mut Scope<'_>) {
+        let mut budget = scope.cx.settings.apply_bytes_max / 2 + 1;
+        while let Some((name, position)) = self.narrowing.last() {
+            if let Some(cut) = self.cuts.get_mut(name)
+                && let Some(pinned) = cut.shards.get_mut(position)
+            {
+                let Some(tables) = pinned.pin.narrow(&cut.keys, &mut budget) else { return };
+                tables.into_iter().for_each(|table| scope.cx.start_job(CheckpointJob::Free { table }));
+                pinned.narrow_bytes = None;
+            }
+            self.narrowing.pop();
+            self.must_recount = true;
+        }
+    }
+
+    /// Drops pins until the disk will gain so many bytes, or no pin keeps any. Returns the gain that is to come.
+    pub(crate) fn free_disk(&mut self, wanted_bytes: u64, scope: &mut Scope<'_>) -> u64 {
+        loop {
+            let freeing_bytes = self.freeing.values().map(|kept| kept.file_bytes).sum();
+            if freeing_bytes >= wanted_bytes || replaced(self.all(), scope).file_bytes == 0 {
+                return freeing_bytes;
+            }
+            point!(PinGaveUpDisk);
+            self.lose_largest(|cut, scope| replaced(cut.shards.values(), scope).file_bytes, Loss::Disk, scope);
+        }
+    }
+
+    /// Has the checkpoint thread free pins, since freeing a memtable or closing a deleted file takes a while.
+    pub(super) fn unpin(&mut self, dropped: Vec<PinnedShard>, scope: &mut Scope<'_>) {
+        let Some(first) = dropped.first() else { return };
+        let before = kept_by(self.all().chain(&dropped), scope);
+        self.kept = kept_by(self.all(), scope);
+
+        // It may now pay to narrow the pins that have shared memtables with these.
+        self.recount_soon();
+
+        // A merge may end between the two counts.
+        let freed = Replaced {
+            memory_bytes: before.memory_bytes.saturating_sub(self.kept.memory_bytes),
+            file_bytes: before.file_bytes.saturating_sub(self.kept.file_bytes),
+            files: before.files.saturating_sub(self.kept.files),
+        };
+        self.freeing.insert(first.pin.tree(), freed);
+        scope.cx.start_job(CheckpointJob::Unpin { pins: dropped.into_iter().map(|pinned| pinned.pin).collect() });
+    }
+
+    pub(crate) fn unpinned(&mut self, first: ReplicaId) {
+        self.freeing.remove(&first);
+    }
+
+    fn lose_largest(&mut self, size: fn(&PinnedCut, &Scope<'_>) -> u64, loss: Loss, scope: &mut Scope<'_>) {
+        let largest = self.cuts.iter().max_by_key(|(_, cut)| size(cut, scope));
+        let (&name, _) = largest.expect("only pins keep anything");
+        self.lose(name, loss, scope);
+    }
+}
+
+/// The memory that a cut keeps. A pin of few keys is not to blame for a memtable that it shares with a larger pin.
+fn memory_of(cut: &PinnedCut, scope: &Scope<'_>) -> u64 {
+    let pins = cut.shards.values();
+    let table_bytes: usize =
+        pins.clone().map(|pinned| pinned.cost().narrow_bytes.min(pinned.unshared(scope).bytes())).sum();
+    replaced(pins, scope).memory_bytes + table_bytes as u64
+}
