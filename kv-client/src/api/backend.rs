@@ -4,7 +4,7 @@
 use std::{
     fmt::Debug,
     panic::{RefUnwindSafe, UnwindSafe},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -13,12 +13,16 @@ use kv_core::{
     error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, topic::Wait, watch::WatchToken,
 };
 use kv_proto::{limits, v1};
-use tokio::{sync::OnceCell, time::Instant};
+use tokio::{
+    runtime::Handle,
+    sync::Mutex,
+    time::{Instant, timeout_at},
+};
 
 use super::near_cache::{self, NearCaches};
 use crate::{
     model::{
-        error::{Error, ErrorKind, Result},
+        error::{Error, ErrorKind, Outcome, Result},
         operation::{Answer, Feed, Operation, Subscription},
         snapshot::{View, check_read},
         types::{Consistency, Durability},
@@ -26,7 +30,9 @@ use crate::{
     net::{
         claim::Claim,
         cluster::Cluster,
-        convert, dial, snapshot,
+        convert, dial,
+        driven::{Driven, runtime_ended},
+        snapshot,
         watch::{connections::Connections, follower::follow},
     },
 };
@@ -137,8 +143,7 @@ struct Shared {
 
 #[derive(Debug)]
 enum Store {
-    /// Empty until the cluster is found.
-    Cluster(OnceCell<Connected>),
+    Cluster(Lazy),
     Local(Box<dyn LocalStore>),
     Relayed(Box<dyn Relay>),
     Snapshot {
@@ -149,10 +154,40 @@ enum Store {
     },
 }
 
+/// A cluster that may not have been found yet.
+#[derive(Clone, Debug)]
+struct Lazy {
+    found: Arc<OnceLock<Connected>>,
+    /// Held by the one search that runs at a time.
+    search: Arc<Mutex<()>>,
+}
+
+impl Lazy {
+    /// Looks for the cluster, unless the search of an earlier caller finds it.
+    ///
+    /// A search outlives its caller. With a frozen node it takes half a second, which callers may never have.
+    async fn find(self, settings: Settings, deadline: Instant) -> Result<()> {
+        let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
+        let turn = timeout_at(deadline, self.search.lock_owned()).await.map_err(late)?;
+        if self.found.get().is_some() {
+            return Ok(());
+        }
+
+        let search = tokio::spawn(async move {
+            let connected = timeout_at(deadline, Connected::find(&settings, deadline)).await.map_err(late)??;
+            self.found.get_or_init(|| connected);
+            drop(turn);
+            Ok(())
+        });
+        search.await.map_err(|_| runtime_ended())?
+    }
+}
+
 impl Backend {
     /// A cluster. If it is not found yet, the first call looks for it.
     pub(super) fn of_cluster(settings: Settings, connected: Option<Connected>) -> Self {
-        Self::new(Store::Cluster(OnceCell::new_with(connected)), settings)
+        let found = Arc::new(connected.map(OnceLock::from).unwrap_or_default());
+        Self::new(Store::Cluster(Lazy { found, search: Arc::default() }), settings)
     }
 
     pub(crate) fn local(store: impl LocalStore + 'static) -> Self {
@@ -191,16 +226,18 @@ impl Backend {
 
     /// The near-caches, if the client has found its cluster.
     pub(super) fn near_caches(&self) -> Option<&NearCaches> {
-        let Store::Cluster(cell) = &self.shared.store else { return None };
-        Some(&cell.get()?.near_caches)
+        let Store::Cluster(lazy) = &self.shared.store else { return None };
+        Some(&lazy.found.get()?.near_caches)
     }
 
     pub(super) async fn run(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
         match &self.shared.store {
-            Store::Cluster(cell) => {
+            Store::Cluster(lazy) => {
                 let deadline = self.end_of_call(deadline);
-                let connected = self.connected(cell, deadline).await?;
-                connected.near_caches.run(&connected.cluster, &operation, &self.claims, deadline).await
+                let Some(connected) = lazy.found.get() else {
+                    return self.find_and_run(lazy, operation, deadline).await;
+                };
+                connected.near_caches.run(&connected.cluster, operation, &self.claims, deadline).await
             }
             Store::Local(store) => match operation {
                 Operation::AwaitMessages(wait) => store.await_messages(*wait).await,
@@ -242,9 +279,9 @@ impl Backend {
         deadline: Option<Duration>,
     ) -> Result<(WatchToken, Feed)> {
         match &self.shared.store {
-            Store::Cluster(cell) => {
+            Store::Cluster(lazy) => {
                 let deadline = self.end_of_call(deadline);
-                let connected = self.connected(cell, deadline).await?;
+                let connected = self.connected(lazy, deadline).await?;
                 follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline).await
             }
             Store::Local(store) => store.subscribe(watch),
@@ -266,8 +303,8 @@ impl Backend {
     pub(super) async fn with_map<T>(&self, deadline: Option<Duration>, look: impl FnOnce(&ShardMap) -> T) -> Result<T> {
         let backend = if let Store::Snapshot { origin, .. } = &self.shared.store { origin } else { self };
         let router = match &backend.shared.store {
-            Store::Cluster(cell) => {
-                Some(backend.connected(cell, self.end_of_call(deadline)).await?.cluster.routing.router())
+            Store::Cluster(lazy) => {
+                Some(backend.connected(lazy, self.end_of_call(deadline)).await?.cluster.routing.router())
             }
             Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => None,
         };
@@ -280,21 +317,33 @@ impl Backend {
     /// `Invalid` for a local store; else those of [`Cluster::connect`].
     pub(crate) async fn cluster(&self, deadline: Instant) -> Result<&Arc<Cluster>> {
         match &self.shared.store {
-            Store::Cluster(cell) => Ok(&self.connected(cell, deadline).await?.cluster),
+            Store::Cluster(lazy) => Ok(&self.connected(lazy, deadline).await?.cluster),
             Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => {
                 Err(Error::not_applied(ErrorKind::Invalid, "a client in memory has no cluster"))
             }
         }
     }
 
-    /// The first caller looks for the cluster; if its deadline passes before, the next caller goes on.
-    async fn connected<'a>(&self, cell: &'a OnceCell<Connected>, deadline: Instant) -> Result<&'a Connected> {
-        if let Some(connected) = cell.get() {
-            return Ok(connected);
+    /// The cluster, with its background tasks running. Looks for it if it is not found yet.
+    async fn connected<'a>(&self, lazy: &'a Lazy, deadline: Instant) -> Result<&'a Connected> {
+        if lazy.found.get().is_none() {
+            // In a task, since a caller that is not polled would keep its turn from all others.
+            let find = Box::pin(lazy.clone().find(self.shared.settings.clone(), deadline));
+            Driven::spawn(&Handle::current(), Outcome::NotApplied, find).await?;
         }
-        let looked_for = cell.get_or_try_init(|| Connected::find(&self.shared.settings, deadline));
-        tokio::time::timeout_at(deadline, looked_for).await.unwrap_or_else(|_| {
-            Err(Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline"))
-        })
+        let connected = lazy.found.get().expect("a search succeeds only once the cluster is found");
+        connected.cluster.revive();
+        Ok(connected)
+    }
+
+    fn find_and_run(&self, lazy: &Lazy, operation: Operation, deadline: Instant) -> Driven<Answer> {
+        let backend = self.clone();
+        let lazy = lazy.clone();
+        let outcome = operation.outcome_if_cut_off();
+        let run = Box::pin(async move {
+            let connected = backend.connected(&lazy, deadline).await?;
+            connected.near_caches.run(&connected.cluster, operation, &backend.claims, deadline).await
+        });
+        Driven::spawn(&Handle::current(), outcome, run)
     }
 }

@@ -264,8 +264,7 @@ impl ClientBuilder {
 
     /// Makes the client at once, without asking any node, so that an application can start before its cluster. The
     /// first call looks for the cluster, within its own deadline; if it fails, the next call looks again. Calls must be
-    /// made within a Tokio runtime. The runtime of the first call must last as long as the client, because it runs the
-    /// client's connections.
+    /// made within a Tokio runtime.
     ///
     /// ```no_run
     /// # async fn example() -> kv_client::Result<()> {

@@ -58,6 +58,11 @@ pub(crate) enum KeyRead {
 }
 
 impl Operation {
+    /// Its outcome, if nothing is known about its attempts.
+    pub(crate) fn outcome_if_cut_off(&self) -> Outcome {
+        if matches!(self, Self::Write(_) | Self::Transact(_)) { Outcome::Unknown } else { Outcome::NotApplied }
+    }
+
     /// The key by which a write or a transaction finds its shard and its session; `None` for all other operations.
     pub(crate) fn session_key(&self) -> Option<&Key> {
         match self {

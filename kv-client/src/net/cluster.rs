@@ -1,17 +1,20 @@
 //! The client's connection to a cluster: its links, its sessions, and its knowledge of the cluster.
+//!
+//! Links and background tasks live in one Tokio runtime, at first the one that has connected. If that runtime ends or
+//! stops running, they move to the runtime of a caller. The map and the sessions stay, so writes under way can be retried.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
-use futures_util::future::join;
+use futures_util::future::join3;
 use kv_core::types::NodeId;
 use tokio::{
     runtime::Handle,
     task::AbortHandle,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
@@ -29,6 +32,8 @@ const WAIT_LINKS_MAX: u8 = 64;
 const WAITS_PER_1024: usize = 1_000;
 /// The interval at which idle links for waits are closed.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
+/// A runtime that starts no task within this time is left.
+const STALL: Duration = Duration::from_millis(500);
 
 /// A cluster, as its client sees it.
 #[derive(Debug)]
@@ -38,14 +43,20 @@ pub(crate) struct Cluster {
     pub(crate) dialer: Arc<Dialer>,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
-    links: Arc<Links>,
-    pub(crate) runtime: Handle,
-    refresh: AbortHandle,
-    tidy: AbortHandle,
+    home: Arc<Mutex<Home>>,
 }
 
-/// Each link with the version of the addresses at which its own address was last checked.
-type Links = Mutex<BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>>;
+/// All that is bound to one runtime.
+#[derive(Debug)]
+struct Home {
+    runtime: Handle,
+    /// Each link with the version of the addresses at which its own address was last checked.
+    links: BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>,
+    /// The task that keeps the map and the links up to date. It ends only with its runtime. `None` once the client is closed.
+    upkeep: Option<AbortHandle>,
+    /// The last check of whether the runtime runs.
+    checked_at: Option<Instant>,
+}
 
 /// The use of a link. Waits for messages have their own, since they would take all places of a stream for seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,22 +75,73 @@ impl Cluster {
         let dialer = Dialer::new(settings)?;
         let routing = Arc::new(discover(&settings.endpoints, settings.cluster, &dialer, deadline).await?);
         let dialer = Arc::new(dialer.only_to(routing.cluster()));
-        let runtime = Handle::current();
-        let refresh = keep_fresh(routing.clone(), settings.endpoints.clone(), dialer.clone());
-        let refresh = runtime.spawn(refresh).abort_handle();
-        let links = Arc::new(Links::default());
-        let tidy = join(forget_former_nodes(routing.clone(), links.clone()), close_idle_links(links.clone()));
-        let tidy = runtime.spawn(tidy).abort_handle();
-        Ok(Self {
-            routing,
-            sessions: Sessions::default(),
-            dialer,
-            endpoints: settings.endpoints.clone(),
-            links,
-            runtime,
-            refresh,
-            tidy,
-        })
+        let home = Home { runtime: Handle::current(), links: BTreeMap::new(), upkeep: None, checked_at: None };
+        let home = Arc::new(Mutex::new(home));
+        let cluster =
+            Self { routing, sessions: Sessions::default(), dialer, endpoints: settings.endpoints.clone(), home };
+        lock(&cluster.home).upkeep = Some(cluster.spawn_upkeep());
+        Ok(cluster)
+    }
+
+    /// The runtime for the client's background tasks.
+    pub(crate) fn runtime(&self) -> Handle {
+        self.home().runtime.clone()
+    }
+
+    /// Moves to the caller's runtime, if the client's own has ended.
+    pub(crate) fn revive(&self) {
+        drop(self.home());
+    }
+
+    /// After a failure, checks in the background whether the fault is with the client's runtime. One with a single thread
+    /// runs only while somebody blocks on it.
+    pub(crate) fn check_runtime(self: &Arc<Self>) {
+        let Ok(here) = Handle::try_current() else { return };
+        let mut home = lock(&self.home);
+        if home.runtime.id() == here.id() || home.checked_at.is_some_and(|at| at.elapsed() < STALL) {
+            return;
+        }
+        home.checked_at = Some(Instant::now());
+        let suspect = home.runtime.clone();
+        drop(home);
+
+        let cluster = Arc::clone(self);
+        here.spawn(async move {
+            let is_stalled = timeout(STALL, suspect.spawn(async {})).await.is_err();
+            let home = lock(&cluster.home);
+            if is_stalled && home.runtime.id() == suspect.id() {
+                cluster.move_here(home);
+            }
+        });
+    }
+
+    /// Locks the home, after a move to the caller's runtime if the last one has ended.
+    fn home(&self) -> MutexGuard<'_, Home> {
+        let home = lock(&self.home);
+        if !home.upkeep.as_ref().is_some_and(AbortHandle::is_finished) {
+            return home;
+        }
+        self.move_here(home);
+        lock(&self.home)
+    }
+
+    fn move_here(&self, mut home: MutexGuard<'_, Home>) {
+        let Some(upkeep) = &home.upkeep else { return };
+        upkeep.abort();
+        home.runtime = Handle::current();
+        home.upkeep = Some(self.spawn_upkeep());
+        self.routing.streams.abandon();
+        let links = std::mem::take(&mut home.links);
+
+        // The calls that fail by this need the lock.
+        drop(home);
+        links.values().for_each(|(_, link)| link.close());
+    }
+
+    fn spawn_upkeep(&self) -> AbortHandle {
+        let refresh = keep_fresh(self.routing.clone(), self.endpoints.clone(), self.dialer.clone());
+        let forget = forget_former_nodes(self.routing.clone(), self.home.clone());
+        tokio::spawn(join3(refresh, forget, close_idle_links(self.home.clone()))).abort_handle()
     }
 
     /// Records that a node could not be reached at this address, so that another known address is tried next. Returns
@@ -100,7 +162,7 @@ impl Cluster {
     pub(crate) fn link(&self, node: NodeId, lane: Lane) -> Option<Arc<Link>> {
         // The version is read before the address: if the address changes in between, the next call checks it again.
         let version = self.routing.addresses_version();
-        let mut links = lock(&self.links);
+        let Home { runtime, links, .. } = &mut *self.home();
         if let Some((_, link)) = links.get(&(node, lane)).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }
@@ -115,7 +177,7 @@ impl Cluster {
         let sibling = links.get(&(node, Lane::Waits(0))).map(|(_, link)| link);
         let sibling = sibling.filter(|link| lane != Lane::Calls && link.address() == address);
         let link = Arc::new(Link::open(
-            &self.runtime,
+            runtime,
             node,
             address,
             sibling.map(|link| link.connection()).unwrap_or_default(),
@@ -134,35 +196,38 @@ impl Cluster {
         let Some(first) = self.link(node, Lane::Waits(0)) else { return Some(Lane::Waits(0)) };
         let waits_max = (first.capacity() * WAITS_PER_1024).div_ceil(1_024);
 
-        let links = lock(&self.links);
+        let links = &lock(&self.home).links;
         let has_room = |lane: &Lane| links.get(&(node, *lane)).is_none_or(|(_, link)| link.load() < waits_max);
         (0..WAIT_LINKS_MAX).map(Lane::Waits).find(has_room)
     }
 
     /// Stops the background tasks. Links are closed when their last user drops them.
     pub(crate) fn close(&self) {
-        self.refresh.abort();
-        self.tidy.abort();
+        if let Some(upkeep) = lock(&self.home).upkeep.take() {
+            upkeep.abort();
+        }
         self.sessions.close();
     }
 }
 
 /// Closes the links for waits that no caller holds, except the first of each node. Runs until it is aborted.
-async fn close_idle_links(links: Arc<Links>) {
+async fn close_idle_links(home: Arc<Mutex<Home>>) {
     loop {
         sleep(IDLE_CHECK).await;
-        lock(&links).retain(|(_, lane), (_, link)| !matches!(lane, Lane::Waits(1..)) || Arc::strong_count(link) > 1);
+        lock(&home)
+            .links
+            .retain(|(_, lane), (_, link)| !matches!(lane, Lane::Waits(1..)) || Arc::strong_count(link) > 1);
     }
 }
 
 /// Whenever a map was taken, closes the links to nodes that are no members any more, and forgets their addresses. A link
 /// with calls under way is closed once the last one has ended. Runs until it is aborted.
-async fn forget_former_nodes(routing: Arc<Routing>, links: Arc<Links>) {
+async fn forget_former_nodes(routing: Arc<Routing>, home: Arc<Mutex<Home>>) {
     loop {
         // From now on a change wakes this task, even while it reads the map.
         let changed = routing.map_changed.notified();
         let members = routing.members();
-        lock(&links).retain(|(node, _), _| members.contains(node));
+        lock(&home).links.retain(|(node, _), _| members.contains(node));
         routing.forget_addresses(&members);
         changed.await;
     }

@@ -29,7 +29,7 @@ use super::{
         dialer::{Dialer, Keepalive},
         settings::CONNECT_TIMEOUT_DEFAULT,
     },
-    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Ordinal, Patience},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Patience, Pending},
     transport::Dial,
 };
 use crate::model::poison::lock;
@@ -96,7 +96,7 @@ impl Forwarder {
         let deadline = now + timeout;
         let patience = Patience::new(now, deadline, ends_at_silence);
 
-        match link.call(user, (shard, epoch), operation, Ordinal::ANY, deadline, patience).await {
+        match link.call(Pending::new(user, (shard, epoch), operation, deadline), patience).await {
             Ok(Some(v1::result::Result::Error(detail))) => Err(error_from_wire(detail)),
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(convert::mismatch()),
@@ -113,7 +113,7 @@ impl Forwarder {
 
     fn link(&self, cluster: ClusterId, node: NodeId, address: &str) -> Arc<Link> {
         let mut links = lock(&self.links);
-        if let Some(link) = links.get(&node).filter(|link| link.address() == address) {
+        if let Some(link) = links.get(&node).filter(|link| link.address() == address && !link.has_ended()) {
             return Arc::clone(link);
         }
         let dialer = Arc::clone(&self.dialer.0);

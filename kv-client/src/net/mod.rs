@@ -13,6 +13,7 @@ pub(crate) mod claim;
 pub(crate) mod cluster;
 pub(crate) mod convert;
 pub(crate) mod dial;
+pub(crate) mod driven;
 pub mod forward;
 pub(crate) mod link;
 pub(crate) mod sessions;

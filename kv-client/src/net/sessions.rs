@@ -5,7 +5,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use futures_util::{
@@ -17,12 +20,9 @@ use kv_core::{
     types::{Sequence, ShardId},
 };
 use kv_proto::v1;
-use tokio::{runtime::Handle, sync::Notify, task::AbortHandle, time::Instant};
+use tokio::{sync::Notify, task::AbortHandle, time::Instant};
 
-use crate::model::{
-    error::{Error, ErrorKind, Result},
-    poison::lock,
-};
+use crate::model::{error::Result, poison::lock};
 
 /// The sessions of a client, by shard.
 #[derive(Debug, Default)]
@@ -57,8 +57,8 @@ pub(crate) struct ShardSession {
 pub(crate) struct Opening {
     /// The time at which it ends at the latest.
     pub(crate) deadline: Instant,
-    /// The result.
-    pub(crate) window: Shared<BoxFuture<'static, Result<Arc<Window>>>>,
+    /// The result; `None` if the task was cut off.
+    pub(crate) window: Shared<BoxFuture<'static, Option<Result<Arc<Window>>>>>,
     /// The reason for the delay, for callers whose deadline passes first.
     pub(crate) last_error: LastError,
     task: AbortHandle,
@@ -80,20 +80,14 @@ impl LastError {
 
 impl Opening {
     /// Starts an opening, which must end by itself before `deadline`.
-    pub(crate) fn begin<F>(runtime: &Handle, deadline: Instant, open: impl FnOnce(LastError) -> F) -> Self
+    pub(crate) fn begin<F>(deadline: Instant, open: impl FnOnce(LastError) -> F) -> Self
     where
         F: Future<Output = Result<Arc<Window>>> + Send + 'static,
     {
         let last_error = LastError::default();
-        let opening = runtime.spawn(open(last_error.clone()));
+        let opening = tokio::spawn(open(last_error.clone()));
         let task = opening.abort_handle();
-        let closed = |_| Err(Error::not_applied(ErrorKind::Unavailable, "the client was closed"));
-        Self {
-            deadline,
-            window: opening.map(move |opened| opened.unwrap_or_else(closed)).boxed().shared(),
-            last_error,
-            task,
-        }
+        Self { deadline, window: opening.map(|opened| opened.ok()).boxed().shared(), last_error, task }
     }
 }
 
@@ -107,14 +101,19 @@ impl ShardSession {
     pub(crate) fn opening(&self, begin: impl FnOnce() -> Opening) -> Opening {
         let mut opening = lock(&self.opening);
         match &*opening {
-            Some(under_way) if !under_way.task.is_finished() => under_way.clone(),
+            Some(under_way) if !under_way.task.is_finished() && Instant::now() < under_way.deadline => {
+                under_way.clone()
+            }
             _ => opening.insert(begin()).clone(),
         }
     }
 
     /// Makes a newly opened session the current one.
     pub(crate) fn opened(&self, session: u64, restores: u64) -> Arc<Window> {
-        let window = Arc::new(Window { session, restores, sequences: Mutex::default(), room: Notify::new() });
+        let sequences = Sequences::default();
+        let floor = AtomicU64::new(sequences.floor().0);
+        let window =
+            Arc::new(Window { session, restores, sequences: Mutex::new(sequences), floor, room: Notify::new() });
         *lock(&self.current) = Some(window.clone());
         window
     }
@@ -135,6 +134,8 @@ pub(crate) struct Window {
     /// The restores that the client had noticed at its opening.
     restores: u64,
     sequences: Mutex<Sequences>,
+    /// The floor of `sequences`, to be read without their lock.
+    floor: AtomicU64,
     room: Notify,
 }
 
@@ -162,6 +163,7 @@ impl Window {
         let mut sequences = lock(&self.sequences);
         let was_full = sequences.is_full();
         sequences.close(sequence);
+        self.floor.store(sequences.floor().0, Ordering::Release);
         let has_room = was_full && !sequences.is_full();
         drop(sequences);
         if has_room {
@@ -190,8 +192,8 @@ impl Stamp {
 
     /// The stamp as a message. The floor is the current one, which may have risen since the last attempt.
     pub(crate) fn to_wire(&self) -> v1::SessionStamp {
-        let floor = lock(&self.window.sequences).floor();
-        v1::SessionStamp { session: self.window.session, sequence: self.sequence.0, floor: floor.0 }
+        let floor = self.window.floor.load(Ordering::Acquire);
+        v1::SessionStamp { session: self.window.session, sequence: self.sequence.0, floor }
     }
 }
 

@@ -40,7 +40,7 @@ const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
 /// Opens a snapshot.
 pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
     let (caller, opened) = oneshot::channel();
-    cluster.runtime.spawn(keep(Arc::clone(cluster), range, deadline, caller));
+    cluster.runtime().spawn(keep(Arc::clone(cluster), range, deadline, caller));
     let owner = opened.await.map_err(|_| Error::not_applied(ErrorKind::Unavailable, "the runtime shuts down"))??;
     Ok(Box::new(owner))
 }

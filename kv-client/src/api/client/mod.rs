@@ -40,7 +40,13 @@ use crate::model::{
 /// After a cluster is restored from copies of its directories, the client takes the older map once most nodes have
 /// reported that map for a second. It then opens new sessions, and empties its near-caches.
 ///
+/// # Runtimes
+/// The connections run in the Tokio runtime that has connected. If it ends or stops running, they move to the runtime of
+/// a later call. Locks, snapshots and watched maps are not kept up beyond the end of their runtime.
+///
 /// # Dropping a future
+/// After its first poll, a request and its retries go on even if the future is not polled.
+///
 /// A call ends when its future is dropped. That is harmless for a read. A write may already have been sent: it then
 /// happens once or not at all, and the client does not report which.
 #[derive(Clone, Debug)]

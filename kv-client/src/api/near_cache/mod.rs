@@ -108,8 +108,8 @@ impl NearCache {
     }
 
     /// Runs the get of a key under the prefix: from memory if it can, and otherwise at the cluster.
-    async fn get(self: &Arc<Self>, operation: &Operation, claims: &[Arc<Claim>], deadline: Instant) -> Result<Answer> {
-        let cached = match operation {
+    async fn get(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> Result<Answer> {
+        let cached = match &operation {
             Operation::Get { key, consistency: Consistency::Bounded(bound), read: KeyRead::Entry }
                 if *bound >= BOUND_MIN =>
             {
@@ -126,7 +126,7 @@ impl NearCache {
         }
 
         let gaps = self.cluster.routing.gaps();
-        let answer = self.cluster.run(operation, claims, deadline).await;
+        let answer = self.cluster.run(operation.clone(), claims, deadline).await;
         if let Some((key, _)) = cached
             && let Ok(Answer::Read(read)) = &answer
         {
@@ -141,11 +141,11 @@ impl NearCache {
     fn read(self: &Arc<Self>, key: &Key, bound: Duration) -> Option<Read> {
         let key = key.as_bytes();
         let bound_micros = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX);
-        let Guarded { state, clock, tasks, .. } = &mut *self.current();
+        let Guarded { state, clock, tasks, gaps } = &mut *self.current();
         let now = clock.now();
         if let Some(first) = state.want(key, bound_micros, now) {
             while tasks.try_join_next().is_some() {}
-            tasks.spawn_on(follow(self.clone(), first), &self.cluster.runtime);
+            tasks.spawn_on(follow(self.clone(), first, *gaps), &self.cluster.runtime());
         }
         state.read(key, bound_micros, now)
     }
@@ -179,6 +179,8 @@ impl NearCache {
         let mut guarded = self.lock();
         let gaps = self.cluster.routing.gaps();
         if std::mem::replace(&mut guarded.gaps, gaps) != gaps {
+            // The tasks may have ended with their runtime, so the next reads start new ones.
+            guarded.tasks = JoinSet::new();
             guarded.state.start_over();
         }
         guarded
@@ -195,12 +197,12 @@ impl fmt::Debug for NearCache {
     }
 }
 
-/// Asks the questions of the arc that begins here, as long as its keys are read.
-async fn follow(near: Arc<NearCache>, first: Position) {
+/// Asks the questions of the arc that begins here, as long as its keys are read and no further gap comes.
+async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
-        let (step, gaps_before) = {
+        let step = {
             let Guarded { state, clock, gaps, .. } = &mut *near.current();
-            (state.next(first, clock.now()), *gaps)
+            if *gaps == gaps_before { state.next(first, clock.now()) } else { Step::End }
         };
         match step {
             Step::Ask(question) => {

@@ -4,6 +4,7 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
+use kv_core::types::Key;
 use tokio::time::Instant;
 
 use super::{NearCache, NearCacheStatistics, Settings};
@@ -48,23 +49,27 @@ impl NearCaches {
     pub(crate) async fn run(
         &self,
         cluster: &Arc<Cluster>,
-        operation: &Operation,
+        operation: Operation,
         claims: &[Arc<Claim>],
         deadline: Instant,
     ) -> Result<Answer> {
-        if let Operation::Get { key, .. } = operation
+        if let Operation::Get { key, .. } = &operation
             && let Some(cache) = self.caches.iter().find(|cache| cache.range.contains(key.as_bytes()))
         {
             return cache.get(operation, claims, deadline).await;
         }
 
+        // The call takes the operation, so the keys that it writes are noted first.
+        let is_cached = |key: &&Key| self.caches.iter().any(|cache| cache.range.contains(key.as_bytes()));
+        let (one, several) = match &operation {
+            Operation::Write(write) => (Some(&write.key).filter(is_cached).cloned(), Vec::new()),
+            Operation::Transact(transaction) => (None, transaction.written_keys().filter(is_cached).cloned().collect()),
+            _ => (None, Vec::new()),
+        };
+
         let answer = cluster.run(operation, claims, deadline).await;
-        for cache in &self.caches {
-            match operation {
-                Operation::Write(write) => cache.wrote(&write.key),
-                Operation::Transact(transaction) => transaction.written_keys().for_each(|key| cache.wrote(key)),
-                _ => {}
-            }
+        for key in one.iter().chain(&several) {
+            self.caches.iter().for_each(|cache| cache.wrote(key));
         }
         answer
     }

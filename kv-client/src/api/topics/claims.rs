@@ -214,8 +214,7 @@ impl Claims {
             sleep(CLAIM_PAUSE).await;
         }
 
-        // In a task, since a write that nobody polls would hold up the later ones of its session. If the caller is gone
-        // by its end, the task drops the batch.
+        // In a task, which drops the batch if the caller is gone by its end.
         let claimed = tokio::spawn(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
         let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
         self.futile_claims = if is_futile { self.futile_claims + 1 } else { 0 };

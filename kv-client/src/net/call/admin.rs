@@ -2,6 +2,8 @@
 //!
 //! Each call has a connection of its own, because these operations are rare.
 
+use std::sync::Arc;
+
 use kv_core::{
     router::{Destination, OperationKind},
     shard_map::Standing,
@@ -85,7 +87,7 @@ impl Cluster {
     /// # Errors
     /// The error of the last attempt, with the outcome of the whole operation; `Unsupported` if the version of the node does
     /// not know the operation.
-    pub(crate) async fn administer(&self, operation: &AdminOperation, deadline: Instant) -> Result<()> {
+    pub(crate) async fn administer(self: &Arc<Self>, operation: &AdminOperation, deadline: Instant) -> Result<()> {
         let destination = Destination::Shard(operation.shard());
         // `SessionWrite` is the kind that may be sent twice and whose outcome is tracked. No session is used.
         let mut execution = Execution::new(self, OperationKind::SessionWrite, destination, deadline);
@@ -96,7 +98,11 @@ impl Cluster {
                 return Err(execution
                     .failure(ErrorKind::Internal, "the node asks for a session, and admin operations have none"));
             };
-            if let Some(answer) = execution.submit(operation, &sending).await {
+
+            execution.expects_answer = true;
+            let answer = execution.submit(operation, &sending).await;
+            execution.expects_answer = false;
+            if let Some(answer) = answer {
                 return answer;
             }
             if let Some(Failure::Refused(error)) = &execution.last {
@@ -117,7 +123,7 @@ pub(super) fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
     }
 }
 
-impl Execution<'_> {
+impl Execution {
     /// Sends an operation once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
     async fn submit(&mut self, operation: &AdminOperation, sending: &Sending) -> Option<Result<()>> {
         let node = sending.node;
@@ -171,7 +177,7 @@ impl Execution<'_> {
         None
     }
 
-    fn not_reached(&mut self, reason: std::sync::Arc<str>) {
+    fn not_reached(&mut self, reason: Arc<str>) {
         self.cluster.routing.map_wanted.notify_one();
         self.unreachable = Some(reason);
         self.leaderless = None;

@@ -1,6 +1,6 @@
 //! Asks one shard for its revision, or for its changes, with the same retries as operations on keys.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::ErrorKind,
@@ -25,7 +25,11 @@ impl Cluster {
     ///
     /// # Errors
     /// The error of the last attempt.
-    pub(crate) async fn changes(&self, request: &ChangesRequest, deadline: Instant) -> Result<Option<Changes>> {
+    pub(crate) async fn changes(
+        self: &Arc<Self>,
+        request: &ChangesRequest,
+        deadline: Instant,
+    ) -> Result<Option<Changes>> {
         let mut execution =
             Execution::new(self, OperationKind::Read, Destination::Position(request.arc.first), deadline);
         let mut patience = TOLD_FIRST;

@@ -24,7 +24,7 @@ impl Cluster {
     /// If a restore has taken one of the locks, or the check fails.
     pub(super) fn send_relying<'a>(
         self: &'a Arc<Self>,
-        execution: &'a mut Execution<'_>,
+        execution: &'a mut Execution,
         sending: &'a Sending,
         operation: v1::op::Operation,
         claims: &'a [Arc<Claim>],
@@ -61,7 +61,7 @@ impl Cluster {
         let newest = Ordinal::newest();
         let get =
             Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable, read: KeyRead::Entry };
-        match self.run(&get, &[], deadline).await? {
+        match self.run(get, &[], deadline).await? {
             Answer::Read(read) => claim.check(&read, newest),
             other => return Err(unexpected_answer(&other)),
         }

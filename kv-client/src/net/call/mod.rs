@@ -1,13 +1,13 @@
 //! Runs one operation over the network, with all its retries. The core's router decides each step, and this module
 //! carries it out.
 //!
-//! A write takes a stamp, its number in the shard's session, before it is first sent. It keeps the stamp in all
-//! attempts, so that it runs at most once. The router also decides whether a write with an uncertain outcome is sent
-//! again as a sync write, and whether a write whose session has expired may go on in a new one.
+//! An operation on keys begins in [`first_attempt`], and goes on in [`retries`] if that does not settle it.
 
 mod admin;
 mod changes;
 mod fenced;
+mod first_attempt;
+mod retries;
 mod snapshot;
 
 pub(crate) use admin::AdminOperation;
@@ -16,198 +16,21 @@ use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::{Error as CoreError, ErrorKind as CoreKind},
-    router::{ANSWER_MICROS_MIN, Attempt, Decision, Destination, Last, OperationKind, WINDOW_MAX},
+    router::{ANSWER_MICROS_MIN, Attempt, Decision, Destination, Last, OperationKind},
     types::{Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::v1;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::{
-    claim::Claim,
     cluster::{Cluster, Lane},
-    convert,
-    link::{CONGESTED_RETRY_MS, LinkError, Ordinal, Patience},
-    sessions::{LastError, Opening, Stamp, Window},
+    link::{CONGESTED_RETRY_MS, LinkError, LinkResult, Ordinal, Patience, Pending},
+    sessions::LastError,
 };
 use crate::model::{
     error::{Error, ErrorKind, Outcome, Result},
-    operation::{Answer, Operation, Write},
-    types::{Consistency, Durability, Entry},
+    types::Entry,
 };
-
-impl Cluster {
-    /// Runs one operation until it has an answer, an error that retries can't resolve, or the deadline has passed. It
-    /// relies on the tokens of `claims`.
-    ///
-    /// # Errors
-    /// The error of the last attempt, with the outcome of the whole operation.
-    pub(crate) async fn run(
-        self: &Arc<Self>,
-        operation: &Operation,
-        claims: &[Arc<Claim>],
-        deadline: Instant,
-    ) -> Result<Answer> {
-        let (kind, destination) = route(operation);
-        let mut execution = Execution::new(self, kind, destination, deadline);
-        let mut stamped: Option<(ShardId, Stamp)> = None;
-
-        loop {
-            if let (None, Some(key)) = (&stamped, operation.session_key()) {
-                // The stamp is taken before the node is chosen, because the answer to the opening of a session shows
-                // who leads the shard.
-                let shard = self.routing.router().route(key).map(|target| target.shard);
-                if let Some(shard) = shard {
-                    stamped = Some((shard, self.take_stamp(shard, &execution).await?));
-                }
-            }
-
-            let mut next = execution.next().await?;
-            // A session from before a restore is of no use in the restored cluster.
-            if stamped.as_ref().is_some_and(|(_, stamp)| stamp.is_before(self.routing.restores())) {
-                next = execution.leave_session()?;
-            }
-            let sending = match next {
-                Next::Send(sending) => sending,
-                Next::Renew => {
-                    if let Some((shard, stamp)) = stamped.take() {
-                        self.sessions.of(shard).expired(stamp.session());
-                    }
-                    continue;
-                }
-            };
-
-            // A session belongs to one shard, so a write whose key has moved needs a new stamp. But one that may have
-            // been applied keeps its stamp: only that prevents a second run.
-            let elsewhere = stamped.as_ref().is_none_or(|(shard, _)| *shard != sending.shard);
-            if kind == OperationKind::SessionWrite && elsewhere && !execution.attempt.is_uncertain() {
-                stamped = Some((sending.shard, self.take_stamp(sending.shard, &execution).await?));
-            }
-            let stamp = stamped.as_ref().map(|(_, stamp)| stamp.to_wire());
-
-            // The token of an async write would say nothing about an earlier attempt with an unknown outcome.
-            let safe = match operation {
-                Operation::Write(write) if execution.attempt.must_be_sync() => {
-                    Some(Operation::Write(Write { durability: Some(Durability::Sync), ..write.clone() }))
-                }
-                _ => None,
-            };
-            let operation = safe.as_ref().unwrap_or(operation);
-
-            let sent = match claims {
-                [] => execution.send(&sending, convert::operation(operation, stamp)).await,
-                _ => self.send_relying(&mut execution, &sending, convert::operation(operation, stamp), claims).await?,
-            };
-            let Some(result) = sent else { continue };
-
-            match convert::answer(operation, result) {
-                Ok(answer) => {
-                    execution.succeeded();
-                    return Ok(answer);
-                }
-                Err(error) => {
-                    // The session is dropped at once, so that other writes don't use it, even if this one gives up.
-                    if let (CoreKind::SessionExpired, Some((shard, stamp))) = (error.kind(), &stamped) {
-                        self.sessions.of(*shard).expired(stamp.session());
-                    }
-                    execution.current_entry = error.current_entry().cloned().map(Entry::of);
-                    execution.refused(error);
-                }
-            }
-        }
-    }
-
-    /// Takes a stamp from the shard's session. Opens a session if there is none, and waits if too many writes are under
-    /// way.
-    async fn take_stamp(self: &Arc<Self>, shard: ShardId, execution: &Execution<'_>) -> Result<Stamp> {
-        let window = match self.sessions.of(shard).current(self.routing.restores()) {
-            Some(window) => window,
-            None => self.session(shard, execution).await?,
-        };
-        if let Some(stamp) = window.take() {
-            return Ok(stamp);
-        }
-        timeout_at(execution.deadline, window.take_when_there_is_room()).await.map_err(|_| {
-            let message = format!("{WINDOW_MAX} writes to shard {shard} are under way and the oldest is not done");
-            execution.failure(ErrorKind::Overloaded, message)
-        })
-    }
-
-    /// The shard's session, which all concurrent writers share. Opens one if there is none.
-    ///
-    /// The opening continues after its caller's deadline. If it were aborted, the shard might keep a session that no
-    /// client knows, in the place of another client's, and the next write would have to start over.
-    async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution<'_>) -> Result<Arc<Window>> {
-        let session = self.sessions.of(shard);
-        loop {
-            if let Some(window) = session.current(self.routing.restores()) {
-                return Ok(window);
-            }
-
-            let opening = session.opening(|| {
-                let cluster = Arc::clone(self);
-                // Other callers may share this opening, so a short deadline of the first must not cut it off.
-                let deadline = execution.deadline.max(Instant::now() + ANSWER_MIN);
-                let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
-                Opening::begin(&self.runtime, deadline, open)
-            });
-
-            // The opening may have been begun for another caller, and so end before or after this one's deadline.
-            let has_less_time = opening.deadline < execution.deadline;
-            let opened = if opening.deadline > execution.deadline {
-                let opened = timeout_at(execution.deadline, opening.window).await;
-                opened.unwrap_or_else(|_| Err(execution.no_session(&opening.last_error)))
-            } else {
-                opening.window.await
-            };
-
-            match opened {
-                Ok(window) => return Ok(window),
-                // The session was being opened for a caller with an earlier deadline: try again.
-                Err(error) if has_less_time && error.is_transient() => {}
-                // The caller asks about the write, not about the session. The write has not been sent, or is as
-                // uncertain as before.
-                Err(error) => return Err(error.with_outcome(execution.outcome())),
-            }
-        }
-    }
-
-    /// Opens a session, and records the reason while it can't.
-    async fn open_session(&self, shard: ShardId, deadline: Instant, last_error: &LastError) -> Result<Arc<Window>> {
-        let mut execution = Execution::new(self, OperationKind::SessionWrite, Destination::Shard(shard), deadline);
-        loop {
-            // `next` never asks for a new session here, because the opening of a session does not run in one.
-            last_error.set(execution.unreachable.as_ref().or(execution.leaderless.as_ref()).cloned());
-            let Next::Send(sending) = execution.next().await? else { continue };
-            let open = v1::op::Operation::OpenSession(v1::OpenSessionRequest::default());
-            let Some(result) = execution.send(&sending, open).await else { continue };
-            match convert::session(result) {
-                Ok(session) => {
-                    execution.succeeded();
-                    return Ok(self.sessions.of(shard).opened(session, self.routing.restores()));
-                }
-                Err(error) => execution.refused(error),
-            }
-        }
-    }
-}
-
-/// The kind of an operation, and its shard.
-fn route(operation: &Operation) -> (OperationKind, Destination) {
-    let read = |consistency: &Consistency| match consistency {
-        Consistency::Linearizable => OperationKind::Read,
-        Consistency::Bounded(_) | Consistency::Stale => OperationKind::ReadAnywhere,
-    };
-    match operation {
-        Operation::Get { key, consistency, .. } => (read(consistency), key.into()),
-        Operation::Page { request, consistency } => (read(consistency), Destination::Position(request.arc.first)),
-        Operation::Write(write) => (OperationKind::SessionWrite, (&write.key).into()),
-        Operation::Transact(transaction) => {
-            (OperationKind::SessionWrite, Destination::Position(transaction.position()))
-        }
-        Operation::AwaitMessages(wait) => (OperationKind::Read, wait.partition.head().into()),
-        Operation::WaitDurable(token) => (OperationKind::Read, Destination::Shard(token.shard)),
-    }
-}
 
 /// Deadlines below this are too short to judge a node by.
 const ANSWER_MIN: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
@@ -248,12 +71,16 @@ enum Failure {
 }
 
 /// The state of an operation between its attempts.
-struct Execution<'a> {
-    cluster: &'a Cluster,
+struct Execution {
+    cluster: Arc<Cluster>,
     kind: OperationKind,
     deadline: Instant,
     attempt: Attempt,
     last: Option<Failure>,
+    /// A decision that was made where it could not be carried out.
+    decided: Option<Box<Decision>>,
+    /// Whether an attempt is under way that a healthy node answers without delay.
+    expects_answer: bool,
     /// Why a node could not be reached. Reset by any later failure other than a missing leader.
     unreachable: Option<Arc<str>>,
     /// The message of the last answer, if it said that the shard has no leader or that another node leads.
@@ -265,15 +92,17 @@ struct Execution<'a> {
     streams_max: Ordinal,
 }
 
-impl<'a> Execution<'a> {
-    fn new(cluster: &'a Cluster, kind: OperationKind, destination: Destination, deadline: Instant) -> Self {
+impl Execution {
+    fn new(cluster: &Arc<Cluster>, kind: OperationKind, destination: Destination, deadline: Instant) -> Self {
         let attempt = Attempt::new(kind, destination, cluster.routing.time(deadline));
         Self {
-            cluster,
+            cluster: Arc::clone(cluster),
             kind,
             deadline,
             attempt,
             last: None,
+            decided: None,
+            expects_answer: false,
             unreachable: None,
             leaderless: None,
             current_entry: None,
@@ -284,33 +113,19 @@ impl<'a> Execution<'a> {
 
     /// Waits until the operation can be sent to a node, or needs a new session.
     async fn next(&mut self) -> Result<Next> {
-        let routing = &self.cluster.routing;
+        if matches!(self.last, Some(Failure::TooManyWaits)) {
+            return Err(self.failure(ErrorKind::Overloaded, TOO_MANY_WAITS));
+        }
+
+        let routing = Arc::clone(&self.cluster.routing);
         loop {
             // The wait for a new map begins before the decision, so that no map is missed that arrives in between.
             let mut map_changed = std::pin::pin!(routing.map_changed.notified());
-            let decision = {
-                let mut router = routing.router();
-                let last = match &self.last {
-                    None => Last::Nothing,
-                    Some(Failure::Refused(error)) => Last::Refused(error),
-                    Some(Failure::HeldHere(error)) => Last::HeldHere(error),
-                    Some(Failure::NodeDown) => Last::NodeDown,
-                    Some(Failure::NotSent | Failure::NewStream) => Last::NotSent,
-                    Some(Failure::ConnectionLost) => Last::ConnectionLost,
-                    Some(Failure::NoAnswer) => Last::NoAnswer,
-                    Some(Failure::TooManyWaits) => return Err(self.failure(ErrorKind::Overloaded, TOO_MANY_WAITS)),
-                };
-                let decision = self.attempt.next(&mut router, last, routing.time(Instant::now()), fastrand::u64(..));
-                // A shard without a leader may be a sign of a restore, after which it is elsewhere or gone. A fresh map
-                // shows that.
-                let is_map_suspect = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
-                if router.map_wanted() || is_map_suspect {
-                    routing.map_wanted.notify_one();
-                }
-                decision
+            let decision = match self.decided.take() {
+                Some(decision) => *decision,
+                None => self.decide(Instant::now()),
             };
 
-            self.last = None;
             match decision {
                 Decision::Send { node, shard, epoch, answer_micros_max } => {
                     let answer_max = Duration::from_micros(answer_micros_max);
@@ -324,11 +139,33 @@ impl<'a> Execution<'a> {
                     }
                 }
                 Decision::Renew => return Ok(Next::Renew),
-                Decision::GiveUp(error) => {
-                    return Err(self.give_up(error).with_current_entry(self.current_entry.take()));
-                }
+                Decision::GiveUp(error) => return Err(self.give_up(error)),
             }
         }
+    }
+
+    /// Tells the router how the last attempt has ended, and asks it for the next step.
+    fn decide(&mut self, now: Instant) -> Decision {
+        let last = match &self.last {
+            None => Last::Nothing,
+            Some(Failure::Refused(error)) => Last::Refused(error),
+            Some(Failure::HeldHere(error)) => Last::HeldHere(error),
+            Some(Failure::NodeDown) => Last::NodeDown,
+            Some(Failure::NotSent | Failure::NewStream | Failure::TooManyWaits) => Last::NotSent,
+            Some(Failure::ConnectionLost) => Last::ConnectionLost,
+            Some(Failure::NoAnswer) => Last::NoAnswer,
+        };
+        let routing = &self.cluster.routing;
+        let mut router = routing.router();
+        let decision = self.attempt.next(&mut router, last, routing.time(now), fastrand::u64(..));
+        self.last = None;
+
+        // A shard without a leader may be a sign of a restore, after which it is elsewhere or gone. A fresh map shows that.
+        let is_map_suspect = self.leaderless.is_some() && !matches!(decision, Decision::Send { .. });
+        if router.map_wanted() || is_map_suspect {
+            routing.map_wanted.notify_one();
+        }
+        decision
     }
 
     /// The next step of a write whose session the client has dropped.
@@ -366,26 +203,50 @@ impl<'a> Execution<'a> {
             v1::op::Operation::Snapshot(_) => (Lane::Calls, CUT_WAIT),
             _ => (Lane::Calls, Duration::ZERO),
         };
-        let now = Instant::now();
-        let until = (now + (sending.answer_max + wait)).min(self.deadline);
-        // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
-        let ends_at_silence = wait.is_zero() && self.attempt.ends_at_silence();
-        let patience = Patience::new(now, until, ends_at_silence).during_transfers(self.deadline);
-
-        let row = (sending.shard, sending.epoch);
-        let (address, failure) = match self.cluster.link(sending.node, lane) {
-            None => (None, LinkError::NotSent("it has not announced an address for clients yet".into())),
-            Some(link) => match link.call(UserId::NOBODY, row, operation, self.streams_max, told, patience).await {
-                Ok(result) => return Some(result),
-                Err(failure) => (Some(link.address().to_owned()), failure),
-            },
+        let Some(link) = self.cluster.link(sending.node, lane) else {
+            let failure = LinkError::NotSent("it has not announced an address for clients yet".into());
+            return self.end_wait(sending, Err(failure), None);
         };
+
+        let patience = self.begin_wait(sending, wait, Instant::now());
+        let result = link.call(self.pending(sending, operation, told), patience).await;
+        self.end_wait(sending, result, Some(link.address()))
+    }
+
+    fn pending(&self, sending: &Sending, operation: v1::op::Operation, told: Instant) -> Pending {
+        let pending = Pending::new(UserId::NOBODY, (sending.shard, sending.epoch), operation, told);
+        Pending { streams_max: self.streams_max, ..pending }
+    }
+
+    /// Begins the wait for the answer to an attempt, which the node may hold back for `wait`.
+    fn begin_wait(&mut self, sending: &Sending, wait: Duration, now: Instant) -> Patience {
+        // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
+        self.expects_answer = wait.is_zero();
+        let until = (now + (sending.answer_max + wait)).min(self.deadline);
+        Patience::new(now, until, self.expects_answer && self.attempt.ends_at_silence()).during_transfers(self.deadline)
+    }
+
+    /// Ends that wait. Returns the same as [`send`](Self::send).
+    fn end_wait(
+        &mut self,
+        sending: &Sending,
+        result: LinkResult,
+        address: Option<&str>,
+    ) -> Option<Option<v1::result::Result>> {
+        self.expects_answer = false;
+        result.map_err(|failure| self.failed(sending, failure, address)).ok()
+    }
+
+    /// Records why an attempt has no result.
+    fn failed(&mut self, sending: &Sending, failure: LinkError, address: Option<&str>) {
+        self.cluster.check_runtime();
+
         // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
         // earlier failure is kept, since it explains more.
-        let was_short = sending.answer_max < ANSWER_MIN && Instant::now() >= until;
+        let was_short = sending.answer_max < ANSWER_MIN && Instant::now() >= self.deadline;
         if was_short && matches!(failure, LinkError::NotSent(_) | LinkError::Congested) {
             self.last = Some(Failure::NotSent);
-            return None;
+            return;
         }
 
         self.unreachable = None;
@@ -393,7 +254,7 @@ impl<'a> Execution<'a> {
         self.last = Some(match failure {
             LinkError::NotSent(reason) => {
                 self.unreachable = Some(match address {
-                    Some(address) => self.cluster.could_not_reach(sending.node, &address, reason),
+                    Some(address) => self.cluster.could_not_reach(sending.node, address, reason),
                     None => reason,
                 });
                 Failure::NodeDown
@@ -417,7 +278,6 @@ impl<'a> Execution<'a> {
             LinkError::Full => Failure::HeldHere(congested("too many operations wait for one node")),
             LinkError::Congested => Failure::HeldHere(congested("the operation waited in the queue for too long")),
         });
-        None
     }
 
     /// Records that the node answered with an error.
@@ -457,8 +317,8 @@ impl<'a> Execution<'a> {
     }
 
     /// The router's final error, with the reason why a node was not reached, which the router does not know.
-    fn give_up(&self, error: CoreError) -> Error {
-        let error = Error::from(error);
+    fn give_up(&mut self, error: CoreError) -> Error {
+        let error = Error::from(error).with_current_entry(self.current_entry.take());
         let message = match (&self.unreachable, &self.leaderless) {
             _ if error.kind() != ErrorKind::Timeout => return error,
             (None, None) => return error,
@@ -467,6 +327,18 @@ impl<'a> Execution<'a> {
             (None, Some(_)) => error.message().to_owned(),
         };
         Error::not_applied(ErrorKind::Unavailable, message).with_outcome(error.outcome())
+    }
+}
+
+/// A caller that gives up, as by an outer timeout, tells the router as much as a deadline does. Otherwise a client whose
+/// callers all give up early would never leave a frozen node.
+impl Drop for Execution {
+    fn drop(&mut self) {
+        if self.expects_answer {
+            self.last = Some(Failure::NoAnswer);
+            let _nobody_goes_on = self.decide(Instant::now());
+            self.cluster.check_runtime();
+        }
     }
 }
 

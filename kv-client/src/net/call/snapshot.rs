@@ -1,6 +1,6 @@
 //! The calls of snapshots. The router finds the leader for an opening. All other calls have one node that can answer.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::ErrorKind as CoreKind,
@@ -21,7 +21,7 @@ use crate::{
     net::{
         cluster::{Cluster, Lane},
         convert,
-        link::{LinkError, Ordinal, Patience},
+        link::{LinkError, Patience, Pending},
     },
 };
 
@@ -32,7 +32,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 impl Cluster {
     /// Opens a snapshot, which the caller must close. No further attempt begins once it `is_abandoned`.
     pub(crate) async fn open_snapshot(
-        &self,
+        self: &Arc<Self>,
         range: &KeyRange,
         deadline: Instant,
         is_abandoned: impl Fn() -> bool,
@@ -118,7 +118,7 @@ impl Cluster {
         let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
 
         let patience = Patience::new(Instant::now(), deadline, false);
-        let answered = link.call(UserId::NOBODY, (shard, Epoch(0)), request, Ordinal::ANY, deadline, patience).await;
+        let answered = link.call(Pending::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), patience).await;
         answered.map_err(|failure| match failure {
             LinkError::NotSent(reason) => unreachable(&self.could_not_reach(node, link.address(), reason)),
             LinkError::Broken(reason) => unreachable(&reason),

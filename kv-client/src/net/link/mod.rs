@@ -3,7 +3,8 @@
 //! Callers put operations into a queue ([`Link::call`]). When the transport can take another message, the sending side
 //! of the stream (`outgoing`) takes all operations that have queued, so that those of concurrent callers share a
 //! message. Sync writes of many callers are also held back until the node has sent something (`pacing`). The link's
-//! only task reads the results and completes the callers (`task`). No task is spawned for an operation.
+//! task reads the results and completes the callers (`task`), and a second one ends the waits that take too long. So
+//! each operation ends without the help of its caller.
 //!
 //! A link never sends an operation twice and never sends it to another node. It reports whether the operation may have
 //! left, and the caller decides. A link connects when there is something to send, not before.
@@ -14,17 +15,23 @@ mod shared;
 mod streams;
 mod task;
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, pin::pin, sync::Arc, time::Duration};
 
 use kv_core::{
     router::{ANSWER_MICROS_MIN, SILENCE_MICROS},
     types::{ClusterId, Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::v1;
-use tokio::{runtime::Handle, sync::oneshot, task::AbortHandle, time::Instant};
+use slotmap::DefaultKey;
+use tokio::{
+    runtime::{self, Handle},
+    sync::oneshot,
+    task::AbortHandle,
+    time::{Instant, timeout_at},
+};
 
-use super::{convert::bytes_about, transport::Dial};
-use shared::{Pending, Shared};
+use super::transport::Dial;
+use shared::Shared;
 pub(crate) use streams::{Ordinal, Streams};
 pub(crate) use task::Connection;
 
@@ -38,6 +45,9 @@ pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
 const SILENCE: Duration = Duration::from_micros(SILENCE_MICROS);
 /// The time that a node gets for its answer after a slow transfer.
 const ANSWER_WAIT: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
+
+/// Callers keep their link, so only this can close it under them.
+const CLOSED: &str = "the Tokio runtime of the client's connections has stopped";
 
 /// How long a caller waits for its result.
 #[derive(Clone, Copy, Debug)]
@@ -113,19 +123,59 @@ pub(crate) enum LinkError {
     NewStream,
 }
 
+/// A node's result for an operation, or the reason why there is none.
+pub(crate) type LinkResult = Result<Option<v1::result::Result>, LinkError>;
+
+/// An operation that has not been sent yet.
+pub(crate) struct Pending {
+    /// Only a member names a user.
+    pub(crate) user: UserId,
+    pub(crate) shard: ShardId,
+    pub(crate) epoch: Epoch,
+    pub(crate) operation: v1::op::Operation,
+    /// The deadline that the node is told.
+    pub(crate) deadline: Instant,
+    /// The newest stream on which it may be sent.
+    pub(crate) streams_max: Ordinal,
+}
+
+impl Pending {
+    /// An operation for any stream.
+    pub(crate) fn new(
+        user: UserId,
+        (shard, epoch): (ShardId, Epoch),
+        operation: v1::op::Operation,
+        deadline: Instant,
+    ) -> Self {
+        Self { user, shard, epoch, operation, deadline, streams_max: Ordinal::ANY }
+    }
+}
+
+/// A caller that acts on its result within the link's task.
+pub(crate) trait Caller: Send + Sync {
+    /// Takes the result from the node at this address. The link holds no lock meanwhile.
+    fn complete(&self, result: LinkResult, address: &str);
+}
+
+/// The receiver of an operation's result.
+pub(crate) enum Reply {
+    Channel(oneshot::Sender<LinkResult>),
+    Caller(Arc<dyn Caller>),
+}
+
 /// One stream to one node.
-#[derive(Debug)]
 pub(crate) struct Link {
-    address: String,
     connection: Connection,
     shared: Arc<Shared>,
+    runtime: runtime::Id,
     task: AbortHandle,
+    timer: AbortHandle,
 }
 
 impl Link {
     /// Makes a link to the node at this address. It connects when there is something to send.
     ///
-    /// Its task lives on `runtime` until the link is dropped.
+    /// Its tasks live on `runtime` until the link is dropped.
     pub(crate) fn open(
         runtime: &Handle,
         node: NodeId,
@@ -135,10 +185,10 @@ impl Link {
         dialer: Arc<dyn Dial>,
         host: Arc<dyn Host>,
     ) -> Self {
-        let shared = Arc::new(Shared::new(runtime.runtime_flavor()));
+        let shared = Arc::new(Shared::new(address.clone(), runtime.runtime_flavor()));
         let task = task::Task {
             node,
-            address: address.clone(),
+            address,
             connect_timeout,
             dialer,
             connection: connection.clone(),
@@ -146,12 +196,13 @@ impl Link {
             host,
         };
         let task = runtime.spawn(task.run()).abort_handle();
-        Self { address, connection, shared, task }
+        let timer = runtime.spawn(shared.clone().end_late_waits()).abort_handle();
+        Self { connection, shared, runtime: runtime.id(), task, timer }
     }
 
     /// The address of the node.
     pub(crate) fn address(&self) -> &str {
-        &self.address
+        &self.shared.address
     }
 
     /// The connection, for a further link to the same address.
@@ -164,66 +215,92 @@ impl Link {
         self.shared.capacity()
     }
 
-    /// The number of queued and unanswered operations, including those whose callers are gone.
+    /// The number of queued and unanswered operations, including sent ones whose callers are gone.
     pub(crate) fn load(&self) -> usize {
         self.shared.load()
     }
 
-    /// Sends one operation and waits for its result. The node is told `deadline`. Only a member names a `user`.
-    /// It is sent on no stream that is newer than `streams_max`.
+    /// Whether its runtime has ended.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.task.is_finished()
+    }
+
+    /// Sends one operation and waits for its result.
     ///
     /// Dropping the future takes the operation out of the queue, if it is still there.
     ///
     /// # Errors
     /// If there is no result; the error says whether the operation may have reached the node.
-    pub(crate) async fn call(
-        &self,
-        user: UserId,
-        (shard, epoch): (ShardId, Epoch),
-        operation: v1::op::Operation,
-        streams_max: Ordinal,
-        deadline: Instant,
+    pub(crate) async fn call(self: &Arc<Self>, pending: Pending, patience: Patience) -> LinkResult {
+        let (reply, result) = oneshot::channel();
+        let ticket = Arc::clone(self).send(pending, patience, Reply::Channel(reply), Handle::current().id());
+        ticket.wait(result).await.unwrap_or_else(|_| Err(LinkError::Broken(CLOSED.into())))
+    }
+
+    /// Sends one operation for a caller in this runtime. `reply` gets one result, unless the ticket is dropped before.
+    pub(crate) fn send(
+        self: Arc<Self>,
+        pending: Pending,
         patience: Patience,
-    ) -> Result<Option<v1::result::Result>, LinkError> {
-        let (reply, mut result) = oneshot::channel();
-        let bytes = bytes_about(&operation);
-        let is_urgent = !is_sync_write(&operation);
-        let pending = Pending { user, shard, epoch, operation, deadline, streams_max, bytes, is_urgent, reply };
-        let number = self.shared.push(pending)?;
+        reply: Reply,
+        runtime: runtime::Id,
+    ) -> Ticket {
+        let key = self.shared.push(pending, patience, reply);
+        let check_at = (runtime != self.runtime).then(|| patience.end(None, None).0);
+        Ticket { link: self, key, check_at }
+    }
 
-        // Any message of the node shows that it is alive, also one for another caller. So the check for silence is put
-        // off for as long as messages come.
-        let (mut check_at, _) = patience.end(None, None);
-        let is_silent = loop {
-            if let Ok(received) = tokio::time::timeout_at(check_at, &mut result).await {
-                return received.unwrap_or_else(|_| Err(LinkError::Broken("the client was closed".into())));
-            }
-            let (end, is_silent) = patience.end(self.shared.heard_at(), self.shared.progress_at());
-            if end <= check_at {
-                break is_silent;
-            }
-            check_at = end;
-        };
-
-        // The receiver is closed first, because from then on the link drops the operation instead of sending it. Only
-        // then is the answer of `was_sent` final.
-        result.close();
-        match result.try_recv() {
-            Ok(received) => received,
-            Err(_) => Err(match self.shared.was_sent(number) {
-                (was_sent, _) if is_silent => LinkError::Silent { was_sent },
-                (true, _) => LinkError::TimedOut,
-                (false, true) => LinkError::Congested,
-                (false, false) => LinkError::NotSent(format!("{}: no connection in time", self.address).into()),
-            }),
-        }
+    /// Fails all operations, also later ones.
+    pub(crate) fn close(&self) {
+        self.task.abort();
+        self.timer.abort();
+        self.shared.close();
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.task.abort();
-        self.shared.close("the client was closed");
+        self.close();
+    }
+}
+
+/// Shows no operations, since they hold the values of all callers.
+impl fmt::Debug for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Link").field("address", &self.address()).finish_non_exhaustive()
+    }
+}
+
+/// An operation on a link. Dropping the ticket withdraws the operation.
+pub(crate) struct Ticket {
+    link: Arc<Link>,
+    /// `None` once the link is known to have completed the operation.
+    key: Option<DefaultKey>,
+    /// A caller in another runtime keeps the time too, since the link's runtime may not be running.
+    check_at: Option<Instant>,
+}
+
+impl Ticket {
+    /// Waits for a future that ends only after the operation's [`Reply`] has its result.
+    pub(crate) async fn wait<F: Future>(mut self, result: F) -> F::Output {
+        let mut result = pin!(result);
+        let result = loop {
+            let Some(check_at) = self.check_at else { break result.await };
+            match timeout_at(check_at, &mut result).await {
+                Ok(result) => break result,
+                Err(_) => self.check_at = self.key.and_then(|key| self.link.shared.end_if_late(key, check_at)),
+            }
+        };
+        self.key = None;
+        result
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        if let Some(key) = self.key {
+            self.link.shared.withdraw(key);
+        }
     }
 }
 

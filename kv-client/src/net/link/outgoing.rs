@@ -15,7 +15,6 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use super::shared::{Next, Shared};
 
 /// The messages of one stream: Hello, followed by batches. It ends when the link has begun a newer stream or is closed.
-#[derive(Debug)]
 pub(super) struct Outgoing {
     hello: Option<v1::Hello>,
     stream: u64,
@@ -67,16 +66,17 @@ mod tests {
 
     use futures_util::{FutureExt, StreamExt};
     use kv_core::types::{Epoch, ShardId};
+    use slotmap::{DefaultKey, Key};
     use tokio::{runtime::RuntimeFlavor, sync::oneshot};
 
     use super::{
-        super::{Ordinal, pacing::OUTSTANDING_HELD_MIN, shared::Pending},
+        super::{LinkResult, Ordinal, Patience, Pending, Reply, pacing::OUTSTANDING_HELD_MIN},
         *,
     };
 
     /// A stream that was welcomed, with its Hello already taken.
     async fn welcomed() -> (Arc<Shared>, Outgoing) {
-        let shared = Arc::new(Shared::new(RuntimeFlavor::CurrentThread));
+        let shared = Arc::new(Shared::new(String::new(), RuntimeFlavor::CurrentThread));
         shared.begin(1);
         let mut outgoing = Outgoing::new(v1::Hello::default(), 1, Arc::clone(&shared));
         assert!(matches!(outgoing.next().await.unwrap().message, Some(Message::Hello(_))));
@@ -84,7 +84,7 @@ mod tests {
         (shared, outgoing)
     }
 
-    type Caller = oneshot::Receiver<Result<Option<v1::result::Result>, super::super::LinkError>>;
+    type Caller = oneshot::Receiver<LinkResult>;
 
     /// Sends enough operations for the next ones to be held back.
     async fn ask_much(shared: &Shared, outgoing: &mut Outgoing) -> (Vec<Caller>, Vec<v1::Op>) {
@@ -93,26 +93,17 @@ mod tests {
     }
 
     fn ask(shared: &Shared, shard: u64) -> Caller {
-        put(shared, shard, false)
+        put(shared, shard, false).1
     }
 
-    fn put(shared: &Shared, shard: u64, is_urgent: bool) -> Caller {
+    fn put(shared: &Shared, shard: u64, is_urgent: bool) -> (DefaultKey, Caller) {
         let (reply, caller) = oneshot::channel();
-        let operation = v1::op::Operation::Put(v1::PutRequest::default());
+        let durability = if is_urgent { v1::Durability::Async } else { v1::Durability::Sync }.into();
+        let operation = v1::op::Operation::Put(v1::PutRequest { durability, ..Default::default() });
         let deadline = Instant::now() + Duration::from_secs(60);
-        let pending = Pending {
-            user: Default::default(),
-            shard: ShardId(shard),
-            epoch: Epoch(1),
-            operation,
-            deadline,
-            streams_max: Ordinal::ANY,
-            bytes: 100,
-            is_urgent,
-            reply,
-        };
-        shared.push(pending).unwrap();
-        caller
+        let pending = Pending::new(Default::default(), (ShardId(shard), Epoch(1)), operation, deadline);
+        let patience = Patience::new(Instant::now(), deadline, false);
+        (shared.push(pending, patience, Reply::Channel(reply)).unwrap(), caller)
     }
 
     fn ops(message: Option<v1::BatchRequestMessage>) -> Vec<v1::Op> {
@@ -151,6 +142,15 @@ mod tests {
         assert!(second.try_recv().is_err(), "its own answer has not come yet");
         shared.complete(vec![v1::Result { id, result: None, denied: false }]);
         assert_eq!(second.try_recv().unwrap(), Ok(None));
+    }
+
+    #[tokio::test]
+    async fn an_answer_completes_no_operation_that_is_still_queued() {
+        let (shared, mut outgoing) = welcomed().await;
+        let (key, mut caller) = put(&shared, 1, false);
+        shared.complete(vec![v1::Result { id: key.data().as_ffi(), result: None, denied: false }]);
+        assert!(caller.try_recv().is_err());
+        assert_eq!(shards(&ops(outgoing.next().await)), [1]);
     }
 
     #[tokio::test]
@@ -200,9 +200,10 @@ mod tests {
         let woken = Arc::new(Woken::default());
         let waker = Arc::clone(&woken).into();
         let context = Context::from_waker(&waker);
-        drop(ask(&shared, 2));
+        let (second, _) = put(&shared, 2, false);
         let Next::At(until) = shared.next(1, Instant::now(), &context) else { panic!("it is held") };
-        drop(ask(&shared, 3));
+        shared.withdraw(second);
+        shared.withdraw(put(&shared, 3, false).0);
         assert!(!woken.0.load(Ordering::SeqCst), "the alarm is set already");
         assert!(matches!(shared.next(1, until, &context), Next::Wait), "there was nothing to send");
         let _fourth = ask(&shared, 4);

@@ -49,7 +49,7 @@ impl Pacing {
     }
 
     /// The time until which the next message must wait, with this number of operations outstanding; `None` if it may
-    /// leave. Must only be called when there is something to send.
+    /// leave. Must only be called when there is something to send, or a message is held.
     pub(super) fn hold(&mut self, now: Instant, outstanding: usize) -> Option<Instant> {
         let until = self.held_until.take().unwrap_or(now + HELD_MAX);
         if self.is_ahead && outstanding >= OUTSTANDING_HELD_MIN && now < until {

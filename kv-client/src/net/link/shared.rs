@@ -1,46 +1,43 @@
 //! The state that a link's callers, its task and the sending side of its stream share: the queue, and the callers that
 //! wait for answers.
 //!
-//! The queue is first in, first out, and operations are numbered as they enter it. So the number of the last operation
-//! taken out tells for every operation whether it may have been sent.
+//! Invariant: an operation is sent, withdrawn and failed under one lock. So one that is reported as not sent never leaves.
 
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard},
     task::{Context, Waker},
+    time::Duration,
 };
 
-use kv_core::types::{Epoch, ShardId, UserId};
 use kv_proto::{
     limits::{BATCH_BYTES_MAX, OUTSTANDING_MAX},
     v1,
 };
-use slotmap::{DefaultKey, Key, KeyData, SlotMap};
+use slotmap::{DefaultKey, DenseSlotMap, Key, KeyData};
 use tokio::{
     runtime::RuntimeFlavor,
-    sync::{Notify, oneshot},
-    time::Instant,
+    sync::Notify,
+    time::{Instant, sleep_until, timeout_at},
 };
 
-use super::{LinkError, Ordinal, QUEUE_OPERATIONS_MAX, pacing::Pacing};
-use crate::model::poison::lock;
+use super::{
+    CLOSED, LinkError, LinkResult, Ordinal, Patience, Pending, QUEUE_OPERATIONS_MAX, Reply, is_sync_write,
+    pacing::Pacing,
+};
+use crate::{model::poison::lock, net::convert::bytes_about};
 
-/// The channel that completes a caller.
-pub(super) type Reply = oneshot::Sender<Result<Option<v1::result::Result>, LinkError>>;
+/// A search for late waits looks at all operations. It then rests a millisecond for each so many of them, so that the
+/// searches of a full queue take little CPU. Its waits then end up to 32 ms late.
+const OPERATIONS_PER_REST_MS: usize = 2_048;
 
-/// An operation in the queue.
-#[derive(Debug)]
-pub(super) struct Pending {
-    pub(super) user: UserId,
-    pub(super) shard: ShardId,
-    pub(super) epoch: Epoch,
-    pub(super) operation: v1::op::Operation,
-    pub(super) deadline: Instant,
-    pub(super) streams_max: Ordinal,
-    pub(super) bytes: usize,
-    /// Whether the operation is neither held back nor lets others be held back.
-    pub(super) is_urgent: bool,
-    pub(super) reply: Reply,
+/// An operation that is queued, or sent and not answered yet.
+struct Slot {
+    /// `None` once it is sent.
+    pending: Option<Pending>,
+    /// `None` once nobody waits. A sent operation stays until its answer, since it counts against the node's limit.
+    reply: Option<Reply>,
+    patience: Patience,
 }
 
 /// The next step of a stream's sending side.
@@ -57,14 +54,15 @@ pub(super) enum Next {
 }
 
 /// The shared part of a link.
-#[derive(Debug)]
 pub(super) struct Shared {
+    pub(super) address: String,
     state: Mutex<State>,
     /// Notified when an operation enters the queue while no stream is open.
     demand: Notify,
+    /// Notified when `check_at` has become earlier.
+    hurry: Notify,
 }
 
-#[derive(Debug)]
 struct State {
     /// The number of the newest stream. Older ones must take no operations.
     stream: u64,
@@ -72,12 +70,15 @@ struct State {
     ordinal: Ordinal,
     /// Most operations that may be outstanding on it; `None` before Welcome.
     outstanding_max: Option<usize>,
-    queue: VecDeque<Pending>,
-    /// The number of the last operation that entered the queue; the first has number 1.
-    entered: u64,
-    /// The callers of the operations that were sent. An operation's id on the stream is its key here. Keys have a
-    /// version, so that a repeated answer finds no later caller.
-    outstanding: SlotMap<DefaultKey, Reply>,
+    /// An operation's id on the stream is its key here. Keys have a version, so that a repeated answer finds no later
+    /// caller.
+    slots: DenseSlotMap<DefaultKey, Slot>,
+    /// The operations to send, oldest first. Some may have been withdrawn since.
+    queue: VecDeque<DefaultKey>,
+    /// The number of slots that were sent.
+    outstanding: usize,
+    /// No wait ends before this time. `None` if nobody waits.
+    check_at: Option<Instant>,
     pacing: Pacing,
     /// The time of the node's last message.
     heard_at: Option<Instant>,
@@ -85,43 +86,53 @@ struct State {
     progress_at: Option<Instant>,
     /// The waker of the sending side, if it waits.
     sender: Option<Waker>,
-    /// Whether the link has been dropped.
+    /// Whether the link has been closed.
     closed: bool,
 }
 
 impl Shared {
     /// The state of a link on a runtime of this kind, before its first stream.
-    pub(super) fn new(flavor: RuntimeFlavor) -> Self {
+    pub(super) fn new(address: String, flavor: RuntimeFlavor) -> Self {
         let state = State {
             stream: 0,
             ordinal: Ordinal::ANY,
             outstanding_max: None,
             queue: VecDeque::new(),
-            entered: 0,
-            outstanding: SlotMap::new(),
+            slots: DenseSlotMap::new(),
+            outstanding: 0,
+            check_at: None,
             pacing: Pacing::new(flavor),
             heard_at: None,
             progress_at: None,
             sender: None,
             closed: false,
         };
-        Self { state: Mutex::new(state), demand: Notify::new() }
+        Self { address, state: Mutex::new(state), demand: Notify::new(), hurry: Notify::new() }
     }
 
-    /// Puts an operation into the queue and returns its number.
-    pub(super) fn push(&self, pending: Pending) -> Result<u64, LinkError> {
+    /// Puts an operation into the queue and returns its key. Without room, it fails the operation at once.
+    pub(super) fn push(&self, pending: Pending, patience: Patience, reply: Reply) -> Option<DefaultKey> {
+        let (end, _) = patience.end(None, None);
         let mut state = self.lock();
-        if state.queue.len() >= QUEUE_OPERATIONS_MAX {
-            return Err(LinkError::Full);
+        if state.closed || state.queued() >= QUEUE_OPERATIONS_MAX {
+            let failure = if state.closed { LinkError::NotSent(CLOSED.into()) } else { LinkError::Full };
+            drop(state);
+            self.tell(reply, Err(failure));
+            return None;
         }
 
         // A read or an async write must not wait, and takes the held operations with it.
-        if pending.is_urgent {
+        if !is_sync_write(&pending.operation) {
             state.pacing.release();
         }
-        state.queue.push_back(pending);
-        state.entered += 1;
-        let number = state.entered;
+        let key = state.slots.insert(Slot { pending: Some(pending), reply: Some(reply), patience });
+        state.queue.push_back(key);
+
+        // The timer is mostly set for an earlier operation, and then need not be touched.
+        let is_earliest = state.check_at.is_none_or(|check_at| end < check_at);
+        if is_earliest {
+            state.check_at = Some(end);
+        }
 
         let connected = state.outstanding_max.is_some();
         // A held message leaves by its timer or with the node's next answer, so the sender needs no wake-up for it.
@@ -133,13 +144,53 @@ impl Shared {
         if !connected {
             self.demand.notify_one();
         }
-        Ok(number)
+        if is_earliest {
+            self.hurry.notify_one();
+        }
+        Some(key)
     }
 
-    /// Whether the operation with this number has been taken out of the queue, and whether the link is connected.
-    pub(super) fn was_sent(&self, number: u64) -> (bool, bool) {
-        let state = self.lock();
-        (number <= state.entered - state.queue.len() as u64, state.outstanding_max.is_some())
+    /// Forgets an operation's caller, and the operation too unless it was sent.
+    pub(super) fn withdraw(&self, key: DefaultKey) {
+        let _dropped_without_the_lock = self.lock().withdraw(key);
+    }
+
+    /// Fails each operation whose patience has ended. Runs until it is aborted.
+    pub(super) async fn end_late_waits(self: Arc<Self>) {
+        loop {
+            let Some(check_at) = self.lock().check_at else {
+                self.hurry.notified().await;
+                continue;
+            };
+            if timeout_at(check_at, self.hurry.notified()).await.is_ok() {
+                continue;
+            }
+
+            let now = Instant::now();
+            let late = self.lock().take_late(now, &self.address);
+            for (reply, failure) in late {
+                self.tell(reply, Err(failure));
+            }
+
+            let rest = Duration::from_millis((self.load() / OPERATIONS_PER_REST_MS) as u64);
+            if !rest.is_zero() {
+                sleep_until(now + rest).await;
+            }
+        }
+    }
+
+    /// Fails one operation if its patience has ended. Otherwise returns the time to check again, if it still waits.
+    pub(super) fn end_if_late(&self, key: DefaultKey, now: Instant) -> Option<Instant> {
+        let mut state = self.lock();
+        let (end, is_silent) = state.end_of(state.slots.get(key)?)?;
+        if now < end {
+            return Some(end);
+        }
+
+        let (reply, failure) = state.time_out(key, is_silent, &self.address)?;
+        drop(state);
+        self.tell(reply, Err(failure));
+        None
     }
 
     /// Most outstanding operations; before Welcome, the usual limit.
@@ -149,18 +200,7 @@ impl Shared {
 
     /// The number of queued and outstanding operations.
     pub(super) fn load(&self) -> usize {
-        let state = self.lock();
-        state.queue.len() + state.outstanding.len()
-    }
-
-    /// The time of the node's last message, if it has sent any.
-    pub(super) fn heard_at(&self) -> Option<Instant> {
-        self.lock().heard_at
-    }
-
-    /// The time at which a slow transfer last made progress, if there was one.
-    pub(super) fn progress_at(&self) -> Option<Instant> {
-        self.lock().progress_at
+        self.lock().slots.len()
     }
 
     /// Records that a further part of a long message has crossed the link.
@@ -172,7 +212,7 @@ impl Shared {
 
     /// Waits until the queue has an operation.
     pub(super) async fn demanded(&self) {
-        while self.lock().queue.is_empty() {
+        while self.lock().queued() == 0 {
             self.demand.notified().await;
         }
     }
@@ -201,56 +241,25 @@ impl Shared {
             return Next::End;
         }
 
-        let outstanding = state.outstanding.len();
-        if !state.queue.is_empty()
+        // A hold must come to its end even if all its operations were withdrawn, or no later one would wake the sender.
+        let outstanding = state.outstanding;
+        if (state.queued() > 0 || state.pacing.is_holding())
             && let Some(until) = state.pacing.hold(now, outstanding)
         {
             state.sender = Some(context.waker().clone());
             return Next::At(until);
         }
 
-        let outstanding_max = state.outstanding_max.unwrap_or(0);
-        let mut ops = Vec::new();
-        let mut bytes = 0;
-        let mut is_full = false;
-        while state.outstanding.len() < outstanding_max {
-            let Some(next) = state.queue.front() else { break };
-            // The first operation always goes, so that one which exceeds the limit can't block the queue.
-            if !ops.is_empty() && bytes + next.bytes > BATCH_BYTES_MAX {
-                is_full = true;
-                break;
-            }
-            let Some(next) = state.queue.pop_front() else { break };
-
-            // The caller has stopped waiting, and relies on the operation not being sent any more.
-            if next.reply.is_closed() {
-                continue;
-            }
-            // The cluster may have been restored before this stream was opened. The caller must check its locks first.
-            if next.streams_max < state.ordinal {
-                let _gone = next.reply.send(Err(LinkError::NewStream));
-                continue;
-            }
-
-            bytes += next.bytes;
-            // The time left is computed now, so that the wait in the queue counts.
-            let left_ms = next.deadline.saturating_duration_since(now).as_millis();
-            ops.push(v1::Op {
-                id: state.outstanding.insert(next.reply).data().as_ffi(),
-                shard: next.shard.0,
-                user: next.user.0,
-                epoch: next.epoch.0,
-                deadline_ms: u32::try_from(left_ms).unwrap_or(u32::MAX).max(1),
-                operation: Some(next.operation),
-            });
-        }
-
+        let (ops, held_back) = state.take_batch(now);
         if ops.is_empty() {
             state.sender = Some(context.waker().clone());
-            return Next::Wait;
         }
-        state.pacing.sent(is_full);
-        Next::Batch(v1::BatchRequest { ops })
+        drop(state);
+
+        for reply in held_back {
+            self.tell(reply, Err(LinkError::NewStream));
+        }
+        if ops.is_empty() { Next::Wait } else { Next::Batch(v1::BatchRequest { ops }) }
     }
 
     /// Completes the callers of these results. A result without a waiting caller is dropped.
@@ -258,22 +267,22 @@ impl Shared {
         let mut replies = Vec::with_capacity(results.len());
         let mut state = self.lock();
         for result in results {
-            if let Some(reply) = state.outstanding.remove(KeyData::from_ffi(result.id).into()) {
+            if let Some(reply) = state.answered(KeyData::from_ffi(result.id).into()) {
                 replies.push((reply, result));
             }
         }
         state.heard_at = Some(Instant::now());
         state.pacing.release();
-        let is_something_held = !state.queue.is_empty();
+        let is_something_held = state.queued() > 0;
         drop(state);
 
         // The callers are completed without the lock, which their next operations need.
         for (reply, result) in replies {
-            // The send fails if the caller has stopped waiting.
-            let _gone = reply.send(match result.result {
+            let result = match result.result {
                 Some(v1::result::Result::Error(error)) if result.denied => Err(LinkError::Denied(error.message.into())),
                 answer => Ok(answer),
-            });
+            };
+            self.tell(reply, result);
         }
         if is_something_held {
             // The sender is woken after the callers. On a runtime with one thread their next operations then leave in
@@ -284,41 +293,155 @@ impl Shared {
 
     /// Fails the callers that wait, because the node denies the stream.
     pub(super) fn denied(&self, reason: &str) {
-        let queued = std::mem::take(&mut self.lock().queue);
-        let denial = LinkError::TurnedAway(reason.into());
-        for pending in queued {
-            let _gone = pending.reply.send(Err(denial.clone()));
-        }
+        self.fail_all(reason, LinkError::TurnedAway);
     }
 
     /// Fails all callers, because the stream broke or could not be opened.
     pub(super) fn broken(&self, reason: &str) {
+        self.fail_all(reason, LinkError::NotSent);
+    }
+
+    /// Closes the link permanently.
+    pub(super) fn close(&self) {
+        self.lock().closed = true;
+        self.broken(CLOSED);
+    }
+
+    fn fail_all(&self, reason: &str, not_sent: fn(Arc<str>) -> LinkError) {
         let reason: Arc<str> = reason.into();
         let mut state = self.lock();
         state.outstanding_max = None;
         state.pacing.release();
-        let sent: Vec<_> = state.outstanding.drain().map(|(_, reply)| reply).collect();
-        let queued = std::mem::take(&mut state.queue);
+        let queue = std::mem::take(&mut state.queue);
+        let queued: Vec<_> = queue.into_iter().filter_map(|key| state.slots.remove(key)?.reply).collect();
+        let sent: Vec<_> = state.slots.drain().filter_map(|(_, slot)| slot.reply).collect();
+        state.outstanding = 0;
         wake(state);
 
         // Only operations that have left the queue may have reached the node. The others certainly had no effect.
         for reply in sent {
-            let _gone = reply.send(Err(LinkError::Broken(reason.clone())));
+            self.tell(reply, Err(LinkError::Broken(reason.clone())));
         }
-        for pending in queued {
-            let _gone = pending.reply.send(Err(LinkError::NotSent(reason.clone())));
+        for reply in queued {
+            self.tell(reply, Err(not_sent(reason.clone())));
         }
     }
 
-    /// Closes the link permanently.
-    pub(super) fn close(&self, reason: &str) {
-        self.lock().closed = true;
-        self.broken(reason);
+    /// Completes a caller. The lock must not be held.
+    fn tell(&self, reply: Reply, result: LinkResult) {
+        match reply {
+            // The send fails if the caller has just stopped waiting.
+            Reply::Channel(channel) => drop(channel.send(result)),
+            Reply::Caller(caller) => caller.complete(result, &self.address),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
         // No code that holds the lock can panic in the middle of a change.
         lock(&self.state)
+    }
+}
+
+impl State {
+    fn queued(&self) -> usize {
+        self.slots.len() - self.outstanding
+    }
+
+    /// Takes the operations of one message from the queue, and the callers for which the stream is too new.
+    fn take_batch(&mut self, now: Instant) -> (Vec<v1::Op>, Vec<Reply>) {
+        let mut ops = Vec::new();
+        let mut held_back = Vec::new();
+        let mut bytes = 0;
+        let mut is_full = false;
+        while self.outstanding < self.outstanding_max.unwrap_or(0) {
+            let Some(key) = self.queue.pop_front() else { break };
+            let Some(slot) = self.slots.get_mut(key) else { continue };
+            let next = slot.pending.take().expect("an operation leaves the queue when it is sent");
+
+            // The cluster may have been restored before this stream was opened. The caller must check its locks first.
+            if next.streams_max < self.ordinal {
+                held_back.extend(self.slots.remove(key).and_then(|slot| slot.reply));
+                continue;
+            }
+
+            // The first operation always goes, so that one which exceeds the limit can't block the queue.
+            bytes += bytes_about(&next.operation);
+            if !ops.is_empty() && bytes > BATCH_BYTES_MAX {
+                slot.pending = Some(next);
+                self.queue.push_front(key);
+                is_full = true;
+                break;
+            }
+
+            // The time left is computed now, so that the wait in the queue counts.
+            let left_ms = next.deadline.saturating_duration_since(now).as_millis();
+            self.outstanding += 1;
+            ops.push(v1::Op {
+                id: key.data().as_ffi(),
+                shard: next.shard.0,
+                user: next.user.0,
+                epoch: next.epoch.0,
+                deadline_ms: u32::try_from(left_ms).unwrap_or(u32::MAX).max(1),
+                operation: Some(next.operation),
+            });
+        }
+
+        if !ops.is_empty() {
+            self.pacing.sent(is_full);
+        }
+        (ops, held_back)
+    }
+
+    /// Forgets a sent operation, and returns its caller. The key comes from the node, and may name any slot.
+    fn answered(&mut self, key: DefaultKey) -> Option<Reply> {
+        let reply = self.slots.get_mut(key).filter(|slot| slot.pending.is_none())?.reply.take();
+        self.slots.remove(key);
+        self.outstanding -= 1;
+        reply
+    }
+
+    fn withdraw(&mut self, key: DefaultKey) -> Option<Reply> {
+        let slot = self.slots.get_mut(key)?;
+        let reply = slot.reply.take();
+        if slot.pending.is_some() {
+            self.slots.remove(key);
+            // Nothing leaves the queue of a frozen node, so the keys of withdrawn operations would pile up.
+            if self.queue.len() > 2 * self.queued() {
+                self.queue.retain(|key| self.slots.contains_key(*key));
+            }
+        }
+        reply
+    }
+
+    /// The [end](Patience::end) of an operation's wait, if its caller waits. Any message of the node shows that it is
+    /// alive, also one for another caller.
+    fn end_of(&self, slot: &Slot) -> Option<(Instant, bool)> {
+        slot.reply.as_ref().map(|_| slot.patience.end(self.heard_at, self.progress_at))
+    }
+
+    /// Withdraws the operations whose patience has ended, and plans the next check.
+    fn take_late(&mut self, now: Instant, address: &str) -> Vec<(Reply, LinkError)> {
+        let mut late = Vec::new();
+        self.check_at = None;
+        for (key, slot) in &self.slots {
+            match self.end_of(slot) {
+                Some((end, is_silent)) if end <= now => late.push((key, is_silent)),
+                Some((end, _)) => self.check_at = Some(self.check_at.unwrap_or(end).min(end)),
+                None => {}
+            }
+        }
+        late.into_iter().filter_map(|(key, is_silent)| self.time_out(key, is_silent, address)).collect()
+    }
+
+    fn time_out(&mut self, key: DefaultKey, is_silent: bool, address: &str) -> Option<(Reply, LinkError)> {
+        let was_sent = self.slots.get(key)?.pending.is_none();
+        let failure = match (was_sent, self.outstanding_max) {
+            _ if is_silent => LinkError::Silent { was_sent },
+            (true, _) => LinkError::TimedOut,
+            (false, Some(_)) => LinkError::Congested,
+            (false, None) => LinkError::NotSent(format!("{address}: no connection in time").into()),
+        };
+        Some((self.withdraw(key)?, failure))
     }
 }
 

@@ -61,6 +61,11 @@ impl Streams {
         state.open.first().is_some_and(|oldest| *oldest > alive_at)
     }
 
+    /// Notes the end of all streams, whose tasks may never run again to tell it.
+    pub(crate) fn abandon(&self) {
+        *self.lock() = State { open: BTreeSet::new(), has_gap: true };
+    }
+
     pub(crate) fn is_any_open(&self) -> bool {
         !self.lock().open.is_empty()
     }

@@ -55,6 +55,13 @@ impl Drop for Open<'_> {
     }
 }
 
+/// The task may end with its runtime, while callers in other runtimes wait.
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.shared.close();
+    }
+}
+
 impl Task {
     /// Runs until the link is dropped. There is no delay between attempts: the router sends no operations to a node
     /// that has just failed, and without operations the task does not connect.

@@ -42,7 +42,7 @@ pub(crate) struct Connections(Mutex<Vec<Arc<Connection>>>);
 pub(super) struct Connection {
     pub(super) node: NodeId,
     pub(super) address: String,
-    /// Any watch that waits for the connection drives the attempt.
+    /// A task connects, since the watch that began the attempt may be dropped, or its runtime may end.
     pub(super) channel: Shared<BoxFuture<'static, Result<Channel, NotConnected>>>,
     is_broken: AtomicBool,
 }
@@ -78,6 +78,8 @@ impl Connections {
         let dialer = cluster.dialer.clone();
         let target = address.clone();
         let channel = async move { dialer.channel_with(&target, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await };
+        let cut_off = |_| Err(NotConnected::Unreachable("the Tokio runtime of the connection has ended".to_owned()));
+        let channel = tokio::spawn(channel).map(move |joined| joined.unwrap_or_else(cut_off));
         let connection = Connection { node, address, channel: channel.boxed().shared(), is_broken: false.into() };
         open.push(Arc::new(connection));
         open.last().cloned()

@@ -217,14 +217,14 @@ impl State {
         self.statistics.invalidations += u64::from(self.forget(key));
     }
 
-    /// Forgets all entries and all revisions. The answers to questions under way must not be taken.
+    /// Forgets all entries, revisions and tasks. The answers to questions under way must not be taken.
     pub(super) fn start_over(&mut self) {
         self.entries.clear();
         self.statistics.bytes = 0;
         for arc in self.arcs.values_mut() {
             self.statistics.resets += u64::from(arc.place.is_some());
-            let Followed { last, pace_micros, wanted_until, has_task, .. } = *arc;
-            *arc = Followed { last, pace_micros, wanted_until, has_task, ..Followed::default() };
+            let Followed { last, pace_micros, wanted_until, .. } = *arc;
+            *arc = Followed { last, pace_micros, wanted_until, ..Followed::default() };
         }
     }
 

@@ -1,0 +1,266 @@
+//! An operation on keys, with its stamp and its retries.
+//!
+//! A write takes a stamp, its number in the shard's session, before it is first sent. It keeps the stamp in all
+//! attempts, so that it runs at most once. The router also decides whether a write with an uncertain outcome is sent
+//! again as a sync write, and whether a write whose session has expired may go on in a new one.
+
+use std::{sync::Arc, time::Duration};
+
+use kv_core::{
+    error::ErrorKind as CoreKind,
+    router::{Destination, OperationKind, WINDOW_MAX},
+    types::ShardId,
+};
+use kv_proto::v1;
+use tokio::{
+    runtime::Handle,
+    task::yield_now,
+    time::{Instant, timeout_at},
+};
+
+use super::{ANSWER_MIN, Execution, Next};
+use crate::{
+    model::{
+        error::{ErrorKind, Result},
+        operation::{Answer, Operation},
+        types::{Consistency, Durability, Entry},
+    },
+    net::{
+        claim::Claim,
+        cluster::Cluster,
+        convert,
+        driven::Driven,
+        sessions::{LastError, Opening, Stamp, Window},
+    },
+};
+
+/// An opening that is this late for its own deadline is in a runtime that no longer runs.
+const OPENING_LATE: Duration = Duration::from_millis(100);
+
+/// An operation under way. Dropping it frees its value and its stamp.
+pub(super) struct Call {
+    pub(super) execution: Execution,
+    pub(super) operation: Operation,
+    stamped: Option<(ShardId, Stamp)>,
+}
+
+impl Call {
+    pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, deadline: Instant) -> Self {
+        let (kind, destination) = route(&operation);
+        Self { execution: Execution::new(cluster, kind, destination, deadline), operation, stamped: None }
+    }
+
+    /// Makes all further attempts in a task.
+    pub(super) fn spawn(self, runtime: &Handle, claims: Vec<Arc<Claim>>) -> Driven<Answer> {
+        Driven::spawn(runtime, self.operation.outcome_if_cut_off(), Box::pin(self.finish(claims)))
+    }
+
+    async fn finish(mut self, claims: Vec<Arc<Claim>>) -> Result<Answer> {
+        let cluster = Arc::clone(&self.execution.cluster);
+        loop {
+            // The stamp is taken before the node is chosen, because the answer to the opening of a session shows who
+            // leads the shard.
+            if self.stamped.is_none()
+                && let Some(shard) = self.session_shard()
+            {
+                self.stamped = Some((shard, cluster.take_stamp(shard, &self.execution).await?));
+            }
+
+            let mut next = self.execution.next().await?;
+            // A session from before a restore is of no use in the restored cluster.
+            if self.stamped.as_ref().is_some_and(|(_, stamp)| stamp.is_before(cluster.routing.restores())) {
+                next = self.execution.leave_session()?;
+            }
+            let Next::Send(sending) = next else {
+                self.forget_session();
+                self.stamped = None;
+                continue;
+            };
+
+            // A session belongs to one shard, so a write whose key has moved needs a new stamp. But one that may have
+            // been applied keeps its stamp: only that prevents a second run.
+            let elsewhere = self.stamped.as_ref().is_none_or(|(shard, _)| *shard != sending.shard);
+            if self.needs_stamp() && elsewhere && !self.execution.attempt.is_uncertain() {
+                self.stamped = Some((sending.shard, cluster.take_stamp(sending.shard, &self.execution).await?));
+            }
+
+            // The token of an async write would say nothing about an earlier attempt with an unknown outcome.
+            if let Operation::Write(write) = &mut self.operation
+                && self.execution.attempt.must_be_sync()
+            {
+                write.durability = Some(Durability::Sync);
+            }
+
+            let message = self.message();
+            let sent = match claims.as_slice() {
+                [] => self.execution.send(&sending, message).await,
+                claims => cluster.send_relying(&mut self.execution, &sending, message, claims).await?,
+            };
+            if let Some(answer) = sent.and_then(|result| self.answered(result)) {
+                return Ok(answer);
+            }
+        }
+    }
+
+    /// Takes the first stamp, if the call needs one. Returns false if it would have to wait for that.
+    pub(super) fn try_stamp(&mut self) -> bool {
+        if let Some(shard) = self.session_shard() {
+            let cluster = &self.execution.cluster;
+            let window = cluster.sessions.of(shard).current(cluster.routing.restores());
+            self.stamped = window.and_then(|window| Some((shard, window.take()?)));
+        }
+        self.stamped.is_some() || !self.needs_stamp()
+    }
+
+    /// False if a split or a restore has come between the stamp and the choice of this shard.
+    pub(super) fn is_stamp_valid_in(&self, shard: ShardId) -> bool {
+        let routing = &self.execution.cluster.routing;
+        self.stamped.as_ref().is_none_or(|(of, stamp)| *of == shard && !stamp.is_before(routing.restores()))
+    }
+
+    /// The message for the next attempt.
+    pub(super) fn message(&self) -> v1::op::Operation {
+        convert::operation(&self.operation, self.stamped.as_ref().map(|(_, stamp)| stamp.to_wire()))
+    }
+
+    /// Takes a node's result. `None` if it is a refusal; then the router decides how to go on.
+    pub(super) fn answered(&mut self, result: Option<v1::result::Result>) -> Option<Answer> {
+        match convert::answer(&self.operation, result) {
+            Ok(answer) => {
+                self.execution.succeeded();
+                Some(answer)
+            }
+            Err(error) => {
+                // The session is dropped at once, so that other writes don't use it, even if this one gives up.
+                if error.kind() == CoreKind::SessionExpired {
+                    self.forget_session();
+                }
+                self.execution.current_entry = error.current_entry().cloned().map(Entry::of);
+                self.execution.refused(error);
+                None
+            }
+        }
+    }
+
+    fn needs_stamp(&self) -> bool {
+        self.execution.kind == OperationKind::SessionWrite
+    }
+
+    fn session_shard(&self) -> Option<ShardId> {
+        let key = self.operation.session_key()?;
+        self.execution.cluster.routing.router().route(key).map(|target| target.shard)
+    }
+
+    fn forget_session(&self) {
+        if let Some((shard, stamp)) = &self.stamped {
+            self.execution.cluster.sessions.of(*shard).expired(stamp.session());
+        }
+    }
+}
+
+impl Cluster {
+    /// Takes a stamp from the shard's session. Opens a session if there is none, and waits if too many writes are under
+    /// way.
+    async fn take_stamp(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Stamp> {
+        let window = match self.sessions.of(shard).current(self.routing.restores()) {
+            Some(window) => window,
+            None => self.session(shard, execution).await?,
+        };
+        if let Some(stamp) = window.take() {
+            return Ok(stamp);
+        }
+        timeout_at(execution.deadline, window.take_when_there_is_room()).await.map_err(|_| {
+            let message = format!("{WINDOW_MAX} writes to shard {shard} are under way and the oldest is not done");
+            execution.failure(ErrorKind::Overloaded, message)
+        })
+    }
+
+    /// The shard's session, which all concurrent writers share. Opens one if there is none.
+    ///
+    /// The opening continues after its caller's deadline. If it were aborted, the shard might keep a session that no
+    /// client knows, in the place of another client's, and the next write would have to start over.
+    async fn session(self: &Arc<Self>, shard: ShardId, execution: &Execution) -> Result<Arc<Window>> {
+        let session = self.sessions.of(shard);
+        loop {
+            if let Some(window) = session.current(self.routing.restores()) {
+                return Ok(window);
+            }
+
+            let opening = session.opening(|| {
+                let cluster = Arc::clone(self);
+                // Other callers may share this opening, so a short deadline of the first must not cut it off.
+                let deadline = execution.deadline.max(Instant::now() + ANSWER_MIN);
+                let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
+                Opening::begin(deadline, open)
+            });
+
+            // The opening may have been begun for another caller, and so end before or after this one's deadline.
+            let has_less_time = opening.deadline < execution.deadline;
+            let until = if opening.deadline > execution.deadline {
+                execution.deadline
+            } else {
+                opening.deadline + OPENING_LATE
+            };
+            let opened = match timeout_at(until, opening.window).await {
+                Ok(Some(opened)) => opened,
+                // The opening has ended with its runtime. That may be this task's too, which must then get to end.
+                Ok(None) => {
+                    yield_now().await;
+                    continue;
+                }
+                Err(_) => Err(execution.no_session(&opening.last_error)),
+            };
+
+            match opened {
+                Ok(window) => return Ok(window),
+                // The session was being opened for a caller with an earlier deadline: try again.
+                Err(error) if has_less_time && Instant::now() < execution.deadline && error.is_transient() => {}
+                // The caller asks about the write, not about the session. The write has not been sent, or is as
+                // uncertain as before.
+                Err(error) => return Err(error.with_outcome(execution.outcome())),
+            }
+        }
+    }
+
+    /// Opens a session, and records the reason while it can't.
+    async fn open_session(
+        self: &Arc<Self>,
+        shard: ShardId,
+        deadline: Instant,
+        last_error: &LastError,
+    ) -> Result<Arc<Window>> {
+        let mut execution = Execution::new(self, OperationKind::SessionWrite, Destination::Shard(shard), deadline);
+        loop {
+            // `next` never asks for a new session here, because the opening of a session does not run in one.
+            last_error.set(execution.unreachable.as_ref().or(execution.leaderless.as_ref()).cloned());
+            let Next::Send(sending) = execution.next().await? else { continue };
+            let open = v1::op::Operation::OpenSession(v1::OpenSessionRequest::default());
+            let Some(result) = execution.send(&sending, open).await else { continue };
+            match convert::session(result) {
+                Ok(session) => {
+                    execution.succeeded();
+                    return Ok(self.sessions.of(shard).opened(session, self.routing.restores()));
+                }
+                Err(error) => execution.refused(error),
+            }
+        }
+    }
+}
+
+/// The kind of an operation, and its shard.
+fn route(operation: &Operation) -> (OperationKind, Destination) {
+    let read = |consistency: &Consistency| match consistency {
+        Consistency::Linearizable => OperationKind::Read,
+        Consistency::Bounded(_) | Consistency::Stale => OperationKind::ReadAnywhere,
+    };
+    match operation {
+        Operation::Get { key, consistency, .. } => (read(consistency), key.into()),
+        Operation::Page { request, consistency } => (read(consistency), Destination::Position(request.arc.first)),
+        Operation::Write(write) => (OperationKind::SessionWrite, (&write.key).into()),
+        Operation::Transact(transaction) => {
+            (OperationKind::SessionWrite, Destination::Position(transaction.position()))
+        }
+        Operation::AwaitMessages(wait) => (OperationKind::Read, wait.partition.head().into()),
+        Operation::WaitDurable(token) => (OperationKind::Read, Destination::Shard(token.shard)),
+    }
+}
