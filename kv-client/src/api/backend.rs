@@ -2,7 +2,7 @@
 //! or a snapshot of either.
 
 use std::{
-    fmt::Debug,
+    fmt::{self, Debug},
     panic::{RefUnwindSafe, UnwindSafe},
     sync::{Arc, OnceLock},
     time::Duration,
@@ -18,8 +18,12 @@ use tokio::{
     sync::Mutex,
     time::{Instant, timeout_at},
 };
+use tracing::{Instrument, Span};
 
-use super::near_cache::{self, NearCaches};
+use super::{
+    near_cache::{self, NearCaches},
+    releases::Releases,
+};
 use crate::{
     model::{
         error::{Error, ErrorKind, Outcome, Result},
@@ -95,7 +99,6 @@ pub trait Relay: Debug + Send + Sync {
 }
 
 /// A cluster that the client has found, with the parts of the client that depend on it.
-#[derive(Debug)]
 pub(super) struct Connected {
     pub(super) cluster: Arc<Cluster>,
     watches: Arc<Connections>,
@@ -123,7 +126,7 @@ impl Drop for Connected {
 }
 
 /// Runs operations. A client, its clones and the builders of their operations share one; the last of them closes it.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Backend {
     shared: Arc<Shared>,
     /// The locks on whose tokens the operations of this clone rely. That of a [`Client`](crate::Client) has none.
@@ -135,13 +138,24 @@ pub(crate) struct Backend {
 impl UnwindSafe for Backend {}
 impl RefUnwindSafe for Backend {}
 
-#[derive(Debug)]
+/// Every handle shows its backend, so this shows nothing of the calls under way or of the stored data.
+impl Debug for Backend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.shared.store {
+            Store::Cluster(_) => f.debug_tuple("Cluster").field(&self.shared.settings.dial.endpoints).finish(),
+            Store::Local(_) => f.write_str("Memory"),
+            Store::Relayed(_) => f.write_str("Relayed"),
+            Store::Snapshot { origin, .. } => f.debug_tuple("Snapshot").field(origin).finish(),
+        }
+    }
+}
+
 struct Shared {
     store: Store,
     settings: Settings,
+    releases: Arc<Releases>,
 }
 
-#[derive(Debug)]
 enum Store {
     Cluster(Lazy),
     Local(Box<dyn LocalStore>),
@@ -155,7 +169,7 @@ enum Store {
 }
 
 /// A cluster that may not have been found yet.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 struct Lazy {
     found: Arc<OnceLock<Connected>>,
     /// Held by the one search that runs at a time.
@@ -199,12 +213,16 @@ impl Backend {
     }
 
     fn new(store: Store, settings: Settings) -> Self {
-        Self { shared: Arc::new(Shared { store, settings }), claims: Vec::new() }
+        Self { shared: Arc::new(Shared { store, settings, releases: Arc::default() }), claims: Vec::new() }
     }
 
     /// A clone whose operations fail if a restore has made the token of one of these locks void.
     pub(super) fn relying_on(&self, claims: &[Arc<Claim>]) -> Self {
         Self { shared: self.shared.clone(), claims: claims.to_vec() }
+    }
+
+    pub(super) fn releases(&self) -> &Arc<Releases> {
+        &self.shared.releases
     }
 
     pub(super) fn consistency(&self) -> Consistency {
@@ -230,7 +248,12 @@ impl Backend {
         Some(&lazy.found.get()?.near_caches)
     }
 
-    pub(super) async fn run(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
+    pub(super) fn run(&self, operation: Operation, deadline: Option<Duration>) -> impl Future<Output = Result<Answer>> {
+        let span = span(|| operation.name());
+        self.run_in_store(operation, deadline).instrument(span)
+    }
+
+    async fn run_in_store(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
         match &self.shared.store {
             Store::Cluster(lazy) => {
                 let deadline = self.end_of_call(deadline);
@@ -260,7 +283,11 @@ impl Backend {
         let deadline = self.end_of_call(deadline);
         let view = match &self.shared.store {
             Store::Local(store) => store.snapshot(&range)?,
-            _ => snapshot::open(self.cluster(deadline).await?, range.clone(), deadline).await?,
+            _ => {
+                snapshot::open(self.cluster(deadline).await?, range.clone(), deadline)
+                    .instrument(span(|| "snapshot"))
+                    .await?
+            }
         };
         let settings = Settings { deadline: self.deadline(), ..Settings::default() };
         Ok(Self::new(Store::Snapshot { view, range, origin: self }, settings))
@@ -282,7 +309,9 @@ impl Backend {
             Store::Cluster(lazy) => {
                 let deadline = self.end_of_call(deadline);
                 let connected = self.connected(lazy, deadline).await?;
-                follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline).await
+                follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline)
+                    .instrument(span(|| "watch"))
+                    .await
             }
             Store::Local(store) => store.subscribe(watch),
             Store::Relayed(_) => Err(Error::not_applied(ErrorKind::Invalid, "a relayed client has no watches")),
@@ -346,4 +375,9 @@ impl Backend {
         });
         Driven::spawn(&Handle::current(), outcome, run)
     }
+}
+
+/// The span of a request with all its retries. It has no key either, since keys may be secrets such as session ids.
+fn span(operation: impl FnOnce() -> &'static str) -> Span {
+    tracing::debug_span!(target: "kv_client", "kv", operation = operation())
 }

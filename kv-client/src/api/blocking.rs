@@ -91,6 +91,11 @@ impl Client {
         Iter { stream: Box::pin(stream), runtime: self.runtime.clone() }
     }
 
+    /// As [`AsyncClient::close`].
+    pub fn close(&self) -> Result<()> {
+        self.run(AsyncClient::close)
+    }
+
     /// As [`AsyncClient::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Entry>> {
         self.run(|client| client.get(key))
@@ -276,7 +281,7 @@ impl Deref for Txn {
 
 /// A lock that is held. It dereferences to the [async guard](guard::LockGuard), for its token and for fences.
 ///
-/// Dropping it releases the lock in the background. If the client ends right afterwards, call [`LockGuard::release`].
+/// Dropping it releases the lock in the background. If the client ends right afterwards, call [`Client::close`].
 #[derive(Debug)]
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {

@@ -10,5 +10,6 @@ pub(crate) mod client;
 pub mod json;
 pub(crate) mod near_cache;
 pub(crate) mod operations;
+mod releases;
 pub mod topics;
 pub(crate) mod watched_map;

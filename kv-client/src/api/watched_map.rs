@@ -2,7 +2,7 @@
 //!
 //! Invariant: readers never see a listing that is under way. The task collects it aside, and swaps it in when it is whole.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use bytes::Bytes;
 use tokio::sync::watch::{Receiver, Sender, channel};
@@ -84,9 +84,18 @@ impl IntoFuture for WatchMap {
 ///
 /// During an outage, and while it reads all keys again after a loss of history, it keeps the entries that it had. It lags behind
 /// the cluster, also behind this client's writes, and the writes of a transaction arrive one by one.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct WatchedMap {
     state: Receiver<State>,
+}
+
+impl fmt::Debug for WatchedMap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WatchedMap")
+            .field("keys", &self.snapshot().len())
+            .field("error", &self.error())
+            .finish_non_exhaustive()
+    }
 }
 
 impl WatchedMap {

@@ -1,6 +1,6 @@
 //! Proves a backup whole, or finds out which of its shards are. Nothing is read from a shard that was not proven first.
 
-use std::{collections::BTreeSet, pin::pin, sync::Arc};
+use std::{collections::BTreeSet, fmt, pin::pin, sync::Arc};
 
 use futures_util::{StreamExt, stream};
 use kv_client::{
@@ -25,7 +25,7 @@ use super::{
 const EXAMPLES_MAX: usize = 10;
 
 /// A backup whose hashes and digests are proven. After [`Store::salvage`], the part of one.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Verified {
     pub(super) store: Store,
     pub(super) backup: Backup,
@@ -35,6 +35,12 @@ pub struct Verified {
     /// The topics and blobs that those shards leave whole, once they are known.
     pub(super) whole_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
+}
+
+impl fmt::Debug for Verified {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Verified").field("store", &self.store).field("backup", &self.backup.id).finish_non_exhaustive()
+    }
 }
 
 /// The place of each damaged shard in the manifest, with a line for each of its damaged files.

@@ -3,7 +3,7 @@
 //! Check [`Error::outcome`] first. After `NotApplied` a write did not happen and never will. After `Unknown` it may
 //! have happened, or may still happen. [`Error::kind`] says what to do next.
 
-use std::{borrow::Cow, time::Duration};
+use std::{borrow::Cow, fmt, time::Duration};
 
 use super::types::{Entry, Revision};
 
@@ -73,7 +73,7 @@ impl Outcome {
 }
 
 /// A failed call.
-#[derive(Clone, Debug, thiserror::Error)]
+#[derive(Clone, thiserror::Error)]
 #[error("{message}{}", .outcome.remark())]
 pub struct Error {
     kind: ErrorKind,
@@ -83,6 +83,19 @@ pub struct Error {
     current: Option<Revision>,
     current_entry: Option<Box<Entry>>,
     key: Option<Box<[u8]>>,
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Error")
+            .field("kind", &self.kind)
+            .field("outcome", &self.outcome)
+            .field("message", &self.message)
+            .field("retry_after", &self.retry_after)
+            .field("current", &self.current)
+            .field("key", &self.key.as_deref().map(shown))
+            .finish_non_exhaustive()
+    }
 }
 
 impl Error {

@@ -1,7 +1,7 @@
 //! Operations and answers, as the request builders exchange them with both backends: a cluster, and the store in
 //! memory.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -58,6 +58,25 @@ pub(crate) enum KeyRead {
 }
 
 impl Operation {
+    /// Its name in traces.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Get { read: KeyRead::Entry, .. } => "get",
+            Self::Get { read: KeyRead::Ttl, .. } => "ttl",
+            Self::Page { .. } => "scan",
+            Self::Write(write) => match write.action {
+                Action::Put(_) | Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => "put",
+                Action::Renew(_) => "renew",
+                Action::Persist => "remove_ttl",
+                Action::Increment(..) => "increment",
+                Action::Delete => "delete",
+            },
+            Self::Transact(_) => "transact",
+            Self::WaitDurable(_) => "wait_durable",
+            Self::AwaitMessages(_) => "await_messages",
+        }
+    }
+
     /// Its outcome, if nothing is known about its attempts.
     pub(crate) fn outcome_if_cut_off(&self) -> Outcome {
         if matches!(self, Self::Write(_) | Self::Transact(_)) { Outcome::Unknown } else { Outcome::NotApplied }
@@ -74,7 +93,7 @@ impl Operation {
 }
 
 /// A change of one key.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct Write {
     /// The key.
     pub(crate) key: Key,
@@ -86,6 +105,16 @@ pub(crate) struct Write {
     pub(crate) return_previous: bool,
     /// The durability; `None` for the cluster's default.
     pub(crate) durability: Option<Durability>,
+}
+
+impl fmt::Debug for Write {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Write")
+            .field("key", &self.key)
+            .field("condition", &self.condition)
+            .field("durability", &self.durability)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The answer to a successful operation.

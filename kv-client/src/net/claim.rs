@@ -10,6 +10,7 @@
 //! Invariant: a lock that was lost stays lost, even if a late renewal succeeds.
 
 use std::{
+    fmt,
     panic::{RefUnwindSafe, UnwindSafe},
     sync::{Arc, Mutex},
     time::{Duration, SystemTime},
@@ -57,7 +58,6 @@ impl Moment {
 }
 
 /// A lock as its holder took it.
-#[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) name: Bytes,
     pub(crate) token: Revision,
@@ -67,6 +67,16 @@ pub(crate) struct Claim {
     renewed: watch::Sender<Option<Moment>>,
     /// The newest stream on which the token is known to stand for no other holder; `None` once it may.
     checked: Mutex<Option<Ordinal>>,
+}
+
+impl fmt::Debug for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Claim")
+            .field("name", &self.name)
+            .field("token", &self.token)
+            .field("ttl", &self.ttl)
+            .finish_non_exhaustive()
+    }
 }
 
 // No code of a caller runs while a claim changes. With tokio's feature `parking_lot` the sender would hide that.

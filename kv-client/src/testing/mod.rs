@@ -14,6 +14,7 @@ mod watcher;
 
 use std::{
     collections::VecDeque,
+    fmt,
     sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
@@ -64,9 +65,15 @@ pub enum Fault {
 /// assert!(client.get("hello").await?.is_some(), "this write took effect");
 /// # Ok(()) }
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct MemoryKv {
     state: Arc<Mutex<State>>,
+}
+
+impl fmt::Debug for MemoryKv {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MemoryKv").finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Default)]
@@ -84,8 +91,8 @@ struct Interruption {
     action: Box<dyn FnOnce() + Send>,
 }
 
-impl std::fmt::Debug for Interruption {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for Interruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Interruption").field("operations_left", &self.operations_left).finish_non_exhaustive()
     }
 }

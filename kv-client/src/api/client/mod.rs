@@ -293,6 +293,27 @@ impl Client {
         Increment::new(self.backend.clone(), key.as_ref(), by)
     }
 
+    /// Waits for the releases that dropped lock guards and consumers have begun in the background, also those of clones.
+    /// Call it before the program ends, or the next run must wait until these locks and jobs time out.
+    ///
+    /// Guards and consumers that still exist keep what they hold. The client stays usable, and its connections close with
+    /// its last clone.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> kv_client::Result<()> {
+    /// # let client = kv_client::testing::MemoryKv::new().client();
+    /// let guard = client.lock("report").await?;
+    /// drop(guard);
+    /// client.close().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// That of a release that fails meanwhile; `Timeout` after the client's deadline.
+    pub async fn close(&self) -> Result<()> {
+        self.backend.releases().finish(self.backend.end_of_call(None)).await
+    }
+
     /// The id of the cluster, for [`ClientBuilder::cluster`](crate::ClientBuilder::cluster).
     ///
     /// # Errors

@@ -49,11 +49,12 @@ pub(super) struct Batch {
     pub(super) deliveries: VecDeque<Delivery>,
     /// Their visibility time has begun after this moment.
     pub(super) since: Instant,
+    runtime: Option<runtime::Handle>,
 }
 
 impl Batch {
     pub(super) fn empty() -> Self {
-        Self { deliveries: VecDeque::new(), since: Instant::now() }
+        Self { deliveries: VecDeque::new(), since: Instant::now(), runtime: runtime::Handle::try_current().ok() }
     }
 
     pub(super) fn take_all(&mut self) -> Vec<Delivery> {
@@ -76,9 +77,11 @@ impl Drop for Batch {
         let group = first.group.clone();
         let ids: Vec<_> = self.deliveries.iter().map(Delivery::id).collect();
 
-        // Without a runtime, or if the release fails, the messages come again after their visibility time.
-        if let Ok(runtime) = runtime::Handle::try_current() {
-            runtime.spawn(async move { group.settle(ids, Verdict::Release).await });
+        // A blocking client drops its consumers outside of any runtime. If the release fails, the messages come again
+        // after their visibility time.
+        if let Some(runtime) = runtime::Handle::try_current().ok().or(self.runtime.take()) {
+            let release = async move { group.settle(ids, Verdict::Release).await.map(drop) };
+            first.group.topic.client().backend.releases().spawn(&runtime, release);
         }
     }
 }
@@ -215,7 +218,8 @@ impl Claims {
         }
 
         // In a task, which drops the batch if the caller is gone by its end.
-        let claimed = tokio::spawn(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
+        let releases = self.claimer.group.topic.client().backend.releases();
+        let claimed = releases.shield(self.claimer.clone().claim(number, count)).await.map_err(|_| ended())?;
         let is_futile = matches!(&claimed, Ok((batch, true)) if batch.deliveries.is_empty());
         self.futile_claims = if is_futile { self.futile_claims + 1 } else { 0 };
 

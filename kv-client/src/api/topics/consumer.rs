@@ -122,8 +122,8 @@ impl Consumer {
         Some(self.next().await?.map(|first| [first].into_iter().chain(self.unread.take_all()).collect()))
     }
 
-    /// Gives back the messages that it has not handed out, and waits for that. A drop does the same in a task, which a
-    /// program that is about to end would cut off.
+    /// Gives back the messages that it has not handed out, and waits for that. A drop does the same in a task, for
+    /// which [`Client::close`](crate::Client::close) waits.
     ///
     /// # Errors
     /// As a put. The messages then come again after their visibility time.
@@ -138,11 +138,13 @@ impl Consumer {
 
     /// Begins to extend the unread deliveries. The group may have given some of them to other consumers by now.
     fn extend_unread(&mut self) {
+        let Some(first) = self.unread.deliveries.front() else { return };
+        let releases = first.group.topic.client().backend.releases().clone();
         let mut batch = std::mem::replace(&mut self.unread, Batch::empty());
         let verdict = Verdict::Extend(self.visibility);
 
         // In a task, as a claim is.
-        let task = tokio::spawn(async move {
+        let task = releases.shield(async move {
             let sent = Instant::now();
             let extended = batch.settle(verdict).await.inspect(|()| batch.since = sent);
             (batch, extended.map(|()| Instant::now()))

@@ -29,6 +29,7 @@ mod schedule;
 mod values;
 
 use std::{
+    fmt,
     sync::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
@@ -139,10 +140,15 @@ impl Window {
 }
 
 /// A running load. Dropping it ends it at once.
-#[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
     callers: JoinSet<()>,
+}
+
+impl fmt::Debug for Load {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Load").field("plan", &self.shared.plan).finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug)]

@@ -1,6 +1,7 @@
 //! Elections: a lock whose value names its holder, and a watch of it.
 
 use std::{
+    fmt,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -67,7 +68,6 @@ impl Election {
 
 /// The leaders of an election, as a [`Stream`]; made by [`Election::observe`]. An item is what [`Election::leader`] returns.
 /// Errors are those of [`Watching`].
-#[derive(Debug)]
 #[must_use = "the watch ends when it is dropped"]
 pub struct Leaders {
     watching: Watching,
@@ -75,6 +75,12 @@ pub struct Leaders {
     told: Option<Option<Entry>>,
     /// Whether an event has named the key since the start, or since a loss of history.
     is_named: bool,
+}
+
+impl fmt::Debug for Leaders {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Leaders").field("watching", &self.watching).finish_non_exhaustive()
+    }
 }
 
 impl Leaders {

@@ -1,6 +1,6 @@
 //! A lock that is held: its renewals, its loss and its release.
 
-use std::{future::Future, slice, sync::Arc, time::Duration};
+use std::{fmt, future::Future, slice, sync::Arc, time::Duration};
 
 use tokio::{runtime::Handle, task::AbortHandle, time::sleep};
 
@@ -20,8 +20,8 @@ use crate::{
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// A lock that is held; made by [`Client::lock`](crate::Client::lock). Dropping it releases the lock in the background.
-/// A process that ends right afterwards should call [`LockGuard::release`], or the lock stays for its time to live.
-#[derive(Debug)]
+/// A process that ends right afterwards should call [`LockGuard::release`] or [`Client::close`](crate::Client::close), or
+/// the lock stays for its time to live.
 #[must_use = "the lock is released when the guard is dropped"]
 pub struct LockGuard {
     /// It relies on the claim.
@@ -30,6 +30,15 @@ pub struct LockGuard {
     runtime: Handle,
     renewals: AbortHandle,
     is_released: bool,
+}
+
+impl fmt::Debug for LockGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LockGuard")
+            .field("name", &self.claim.name)
+            .field("token", &self.claim.token)
+            .finish_non_exhaustive()
+    }
 }
 
 impl LockGuard {
@@ -113,7 +122,10 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         if !self.is_released {
-            self.runtime.spawn(self.give_up().into_future());
+            // The renewals may have ended with their runtime.
+            let here = Handle::try_current().ok().filter(|_| self.renewals.is_finished());
+            let delete = self.give_up();
+            self.backend.releases().spawn(here.as_ref().unwrap_or(&self.runtime), async { delete.await.map(drop) });
         }
     }
 }

@@ -9,7 +9,7 @@
 pub(crate) mod election;
 pub(crate) mod guard;
 
-use std::{future::IntoFuture, pin::pin, slice, sync::Arc, time::Duration};
+use std::{fmt, future::IntoFuture, pin::pin, slice, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -32,7 +32,10 @@ use crate::{
         types::{Consistency, Durability, Revision},
         value::IntoValue,
     },
-    net::claim::{Claim, Moment},
+    net::{
+        claim::{Claim, Moment},
+        driven::runtime_ended,
+    },
 };
 
 /// The time to live of a lock that sets none.
@@ -51,7 +54,6 @@ fn unique() -> Option<u128> {
 
 /// A contender for a lock; made by [`Client::lock`](crate::Client::lock) and
 /// [`Election::campaign`](crate::Election::campaign).
-#[derive(Debug)]
 #[must_use = "nothing is locked until it is awaited"]
 pub struct Lock {
     backend: Backend,
@@ -61,6 +63,16 @@ pub struct Lock {
     is_unique: bool,
     ttl: Duration,
     wait: Duration,
+}
+
+impl fmt::Debug for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lock")
+            .field("name", &self.name)
+            .field("ttl", &self.ttl)
+            .field("wait", &self.wait)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Lock {
@@ -101,7 +113,7 @@ impl Lock {
 
     /// Waits for the lock unless `stop` completes first; then the result is `None`. An attempt that is under way is
     /// completed, and a lock that it has won is released before this returns. Dropping the future does the same in the
-    /// background, which is too late for a process that ends.
+    /// background, for which [`Client::close`](crate::Client::close) waits.
     ///
     /// # Errors
     /// As [`Client::lock`](crate::Client::lock) and [`LockGuard::release`].
@@ -137,16 +149,13 @@ impl Lock {
         loop {
             // In a task of its own: if the caller gives up meanwhile, the guard is dropped and releases the lock.
             let contender = lock.clone();
-            let attempt = tokio::spawn(async move { contender.attempt(is_uncertain).await });
+            let attempt = lock.backend.releases().shield(async move { contender.attempt(is_uncertain).await });
             let error = match attempt.await {
                 Ok(Ok(guard)) => return Ok(guard),
                 Ok(Err(error)) if error.kind() == ErrorKind::Conflict => lock.held(&error),
                 Ok(Err(error)) if error.is_transient() || error.kind() == ErrorKind::SessionExpired => error,
                 Ok(Err(error)) => return Err(error),
-                Err(_) => {
-                    let closed = Error::not_applied(ErrorKind::Unavailable, "the client was closed");
-                    return Err(closed.with_outcome(Outcome::Unknown));
-                }
+                Err(_) => return Err(runtime_ended().with_outcome(Outcome::Unknown)),
             };
 
             if error.outcome() == Outcome::Unknown {

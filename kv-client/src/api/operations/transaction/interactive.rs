@@ -140,11 +140,16 @@ impl<T, E> fmt::Debug for Interactive<'_, T, E> {
 
 /// One run of a transaction's closure. Writes take effect only if they are made before the closure returns `Ok`. A key, a
 /// value or a time to live that is out of bounds fails the commit as `Invalid`.
-#[derive(Debug)]
 pub struct Txn {
     backend: Backend,
     deadline: Instant,
     notes: Arc<Mutex<Notes>>,
+}
+
+impl fmt::Debug for Txn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Txn").field("deadline", &self.deadline).finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Default)]

@@ -7,7 +7,7 @@
 pub(crate) mod interactive;
 pub(crate) mod topic_step;
 
-use std::{future::IntoFuture, sync::Arc, time::Duration};
+use std::{fmt, future::IntoFuture, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
@@ -42,7 +42,7 @@ use crate::{
 /// While a write waits for a lock, later transactions of other primary shards yield to that write. A read-only
 /// transaction waits for a second if it has held up a key's writers twice, 50 to 500 ms apart. Freeing an abandoned
 /// lock takes two syncs.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 #[must_use = "nothing happens until it is given to Client::transact"]
 pub struct Transaction {
     steps: command::Transaction,
@@ -52,6 +52,12 @@ pub struct Transaction {
     topic: Option<Arc<dyn TopicStep>>,
     /// The first argument that was out of bounds.
     invalid: Option<Error>,
+}
+
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction").field("keys", &self.steps.keys().collect::<Vec<_>>()).finish_non_exhaustive()
+    }
 }
 
 impl Transaction {
