@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod admin;
+mod applications;
 #[cfg(feature = "cli")]
 mod backlogs;
 mod blobs;

@@ -1,7 +1,7 @@
 //! A node of the fake cluster. It runs the generated services in a thread and a runtime of its own, so that dropping it
 //! closes its sockets as the death of a process would.
 
-use std::{net::TcpListener, pin::Pin, thread::JoinHandle};
+use std::{net::TcpListener, pin::Pin, thread::JoinHandle, time::Duration};
 
 use futures_util::{Stream, StreamExt, stream};
 use kv_proto::v1::{
@@ -165,6 +165,10 @@ impl Service {
     ) {
         let mut told = 0;
         while let Some(Ok(message)) = asked.next().await {
+            while self.store.lock().frozen.contains(&self.id) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+
             let said = match message.message.expect("a message") {
                 Asked::Hello(hello) => {
                     told = hello.map_version;

@@ -71,6 +71,8 @@ pub struct Store {
     pub caught_up: Option<bool>,
     /// The leader of each shard. A missing entry stands for node 1.
     pub leaders: BTreeMap<u64, u64>,
+    /// The nodes that read nothing from their streams.
+    pub frozen: BTreeSet<u64>,
     pub plans: VecDeque<Plan>,
     /// A key whose reads are never answered.
     pub silent_key: Option<Bytes>,
@@ -104,6 +106,7 @@ impl Store {
             members: Members::default(),
             caught_up: None,
             leaders: BTreeMap::new(),
+            frozen: BTreeSet::new(),
             plans: VecDeque::new(),
             silent_key: None,
             seen: Vec::new(),

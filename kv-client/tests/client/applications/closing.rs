@@ -1,0 +1,58 @@
+//! `Client::close`. The store in memory answers without yielding, so no release runs unless `close` waits for it.
+
+use std::time::Duration;
+
+use kv_client::{ErrorKind, testing::MemoryKv, topics::TopicOptions};
+use kv_server::testing::TestCluster;
+
+use super::{park, patient};
+
+#[tokio::test]
+async fn close_waits_for_dropped_guards_and_leaves_the_others() {
+    let client = MemoryKv::new().client();
+    let _kept = client.lock("kept").await.unwrap();
+    drop(client.lock("dropped").await.unwrap());
+    assert!(client.get("dropped").await.unwrap().is_some());
+
+    client.close().await.unwrap();
+    assert_eq!(client.get("dropped").await.unwrap(), None);
+    assert!(client.get("kept").await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn close_waits_for_a_lock_that_is_won_after_its_caller_has_left() {
+    let client = MemoryKv::new().client();
+    let before = client.get("lock").read().await.unwrap().revision;
+    drop(park(client.lock("lock")));
+
+    client.close().await.unwrap();
+    let read = client.get("lock").read().await.unwrap();
+    assert_eq!((read.entry, read.revision.0), (None, before.0 + 2));
+}
+
+#[tokio::test]
+async fn close_waits_for_the_jobs_of_a_dropped_consumer() {
+    let client = MemoryKv::new().client();
+    let jobs = client.topic("jobs");
+    jobs.create(TopicOptions::queue()).await.unwrap();
+    jobs.publish_batch(["a", "b"]).await.unwrap();
+    let mut consumer = jobs.consume("workers").batch(2).await.unwrap();
+    consumer.next().await.unwrap().unwrap().ack().await.unwrap();
+    drop(consumer);
+
+    let before = client.get("any").read().await.unwrap().revision;
+    client.close().await.unwrap();
+    assert!(client.get("any").read().await.unwrap().revision > before);
+    assert_eq!(jobs.consume("workers").claim(Duration::ZERO).await.unwrap()[0].value, "b");
+}
+
+#[tokio::test]
+async fn close_reports_a_release_that_fails() {
+    let mut cluster = TestCluster::start_with(1, None, |config| config.shards = 1).await.unwrap();
+    let client = patient(&cluster.url()).deadline(Duration::from_secs(1)).connect_lazy().unwrap();
+    let guard = client.lock("lock").await.unwrap();
+    cluster.kill(1).unwrap();
+    drop(guard);
+    let error = client.close().await.unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
+}

@@ -1,0 +1,77 @@
+//! What an application's logs get to see, by `{:?}` and by spans.
+
+use std::{fmt::Debug, fs};
+
+use kv_client::{Transaction, testing::MemoryKv};
+use tracing::{Dispatch, Level, subscriber::NoSubscriber};
+use tracing_subscriber::fmt::format::FmtSpan;
+
+use super::{park, patient};
+use crate::fake::Cluster;
+
+#[track_caller]
+fn assert_discreet(handle: &dyn Debug) {
+    let shown = format!("{handle:?}");
+    assert!(!shown.contains("hidden"), "{shown}");
+    assert!(shown.len() < 500, "{shown}");
+}
+
+#[tokio::test]
+async fn a_client_shows_neither_its_token_nor_the_calls_under_way() {
+    let cluster = Cluster::start(1);
+    let builder = patient(&cluster.url()).token("kv_hidden");
+    assert_discreet(&builder);
+    let client = builder.connect().await.unwrap();
+    client.put("a", "hidden").await.unwrap();
+
+    let _queued = park(client.put("a", "hidden"));
+    assert_discreet(&client);
+    assert_discreet(&client.admin());
+    assert_discreet(&client.put("a", "v").if_absent().return_previous().await.unwrap_err());
+}
+
+#[tokio::test]
+async fn handles_show_no_values() {
+    let kv = MemoryKv::new();
+    let client = kv.client();
+    let lock = client.lock("lock").value("hidden");
+    assert_discreet(&lock);
+    let guard = lock.await.unwrap();
+    assert_discreet(&guard);
+
+    assert_discreet(&kv);
+    assert_discreet(&client);
+    assert_discreet(&client.put("a", "hidden"));
+    assert_discreet(&client.transact(Transaction::new().fence(&guard).put("a", "hidden")));
+    assert_discreet(&client.watched_map("lock").await.unwrap());
+    assert_discreet(&client.snapshot(..).await.unwrap());
+
+    let mut leaders = client.election("lock").observe().await.unwrap();
+    leaders.next().await.unwrap().unwrap();
+    assert_discreet(&leaders);
+
+    let transaction = client.transaction(async |txn| {
+        txn.get("lock").await?;
+        assert_discreet(&txn);
+        Ok(())
+    });
+    transaction.await.unwrap();
+}
+
+#[tokio::test]
+async fn each_call_has_a_span_without_its_key_and_value() {
+    // While only one subscriber exists, tracing lets the thread of any other test decide that a span is off for all.
+    let _second = Dispatch::new(NoSubscriber::new());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let log = tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_span_events(FmtSpan::CLOSE).with_ansi(false);
+    let _default = tracing::subscriber::set_default(log.with_writer(file.reopen().unwrap()).finish());
+
+    let client = MemoryKv::new().client();
+    client.put("hidden", "hidden").await.unwrap();
+    client.get("hidden").await.unwrap();
+
+    let log = fs::read_to_string(file.path()).unwrap();
+    assert!(log.contains(r#"kv{operation="put"}"#), "{log}");
+    assert!(log.contains(r#"kv{operation="get"}"#), "{log}");
+    assert!(!log.contains("hidden"), "{log}");
+}

@@ -1,0 +1,92 @@
+//! Calls that are dropped, or no longer polled.
+
+use std::time::Duration;
+
+use kv_client::{Bytes, Client, ErrorKind, Outcome};
+use kv_proto::v1;
+use kv_server::testing::until;
+use tokio::time::timeout;
+
+use super::{outrun_the_window, park, patient};
+use crate::fake::{Cluster, Plan};
+
+/// A client that has a stream to node 1, and a session for the tag `{a}`.
+async fn warm(cluster: &Cluster) -> Client {
+    let client = patient(&cluster.url()).connect().await.unwrap();
+    client.put("{a}", "v").await.unwrap();
+    client
+}
+
+#[tokio::test]
+async fn an_unpolled_write_runs_once_and_blocks_no_other() {
+    let refusal = v1::ErrorDetail { kind: v1::ErrorKind::NoQuorum.into(), ..Default::default() };
+    for plan in [None, Some(Plan::ApplyThenBreak), Some(Plan::Refuse(refusal)), Some(Plan::Silence)] {
+        let cluster = Cluster::start(1);
+        let client = warm(&cluster).await;
+        cluster.store.lock().plans.extend(plan);
+
+        let parked = park(client.put("{a}parked", "v").if_absent());
+        outrun_the_window(&client, "{a}").await;
+        let entry = client.get("{a}parked").await.unwrap().unwrap();
+        assert_eq!(parked.await.unwrap().revision, Some(entry.revision));
+    }
+}
+
+#[tokio::test]
+async fn an_unpolled_write_ends_at_its_deadline() {
+    let cluster = Cluster::start(1);
+    let client = warm(&cluster).await;
+    cluster.store.lock().plans.push_back(Plan::Silence);
+
+    let parked = park(client.put("{a}parked", "v").deadline(Duration::from_millis(400)));
+    until(async || cluster.store.lock().plans.is_empty()).await;
+    outrun_the_window(&client, "{a}").await;
+    let error = parked.await.unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
+}
+
+#[tokio::test]
+async fn the_unpolled_first_call_of_a_lazy_client_goes_on() {
+    let cluster = Cluster::start(1);
+    let client = patient(&cluster.url()).connect_lazy().unwrap();
+    let _parked = park(client.put("a", "v"));
+    until(async || client.get("a").await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn calls_inside_a_short_timeout_leave_a_frozen_node() {
+    let cluster = Cluster::start(3);
+    let client = warm(&cluster).await;
+    cluster.store.lock().frozen.insert(1);
+    cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
+
+    // The node still answers pings, so its connection never breaks.
+    for _ in 0..100 {
+        if let Ok(result) = timeout(Duration::from_millis(100), client.put("{a}", "v")).await {
+            result.unwrap();
+            return;
+        }
+    }
+    panic!("all calls went to the frozen node");
+}
+
+#[tokio::test]
+async fn a_dropped_write_frees_its_value_and_is_never_sent() {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().outstanding_max = 1;
+    let client = warm(&cluster).await;
+    cluster.store.lock().frozen.insert(1);
+    let _fills_the_stream = park(client.get("a"));
+
+    // The first is dropped in its first attempt, and the second in a retry.
+    let value = Bytes::from(vec![7; 1_000]);
+    for millis in [10, 1_300] {
+        timeout(Duration::from_millis(millis), client.put("{a}dropped", value.clone())).await.unwrap_err();
+        assert!(value.is_unique());
+    }
+
+    cluster.store.lock().frozen.clear();
+    client.put("{a}", "v").await.unwrap();
+    assert_eq!(cluster.store.lock().stamps().last(), Some(&(1, 4, 4)));
+    assert_eq!(client.get("{a}dropped").await.unwrap(), None);
+}
