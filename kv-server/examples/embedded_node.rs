@@ -1,0 +1,38 @@
+//! A program with a node inside, which counts its own runs in a data directory.
+//!
+//! `cargo run -p kv-server --example embedded_node DIRECTORY`
+
+use std::{error::Error, path::PathBuf};
+
+use kv_client::{Client, NodeId};
+use kv_server::{Config, Ending, Server};
+
+async fn work(server: &Server) -> kv_client::Result<()> {
+    server.ready().await;
+    let client = Client::connect(format!("kv://{}", server.addresses().client)).await?;
+    println!("run {}", client.increment("runs", 1).await?);
+    client.close().await
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let data = PathBuf::from(std::env::args_os().nth(1).ok_or("name a directory for the data")?);
+    let members = [(NodeId(1), "127.0.0.1:7201".to_owned())];
+    let mut config = Config::new(NodeId(1), members.into(), data);
+    // No peer will call, so any free port will do.
+    config.peer_listen = Some("127.0.0.1:0".to_owned());
+    config.memory_bytes = Some(256 << 20);
+    let server = Server::start(config)?;
+
+    // A node that fails does not restart itself, so its end also ends the work.
+    let worked = tokio::select! {
+        worked = work(&server) => worked,
+        _ = server.ended() => Ok(()),
+    };
+
+    server.shutdown();
+    match server.ended().await {
+        Ending::Failed(failure) => Err(failure.into()),
+        _ => Ok(worked?),
+    }
+}
