@@ -4,6 +4,7 @@
 
 mod backups;
 mod blobs;
+mod etcd;
 mod files;
 mod keys;
 mod leaders;

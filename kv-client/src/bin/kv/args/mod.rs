@@ -117,7 +117,7 @@ pub(crate) enum Command {
     ///
     /// If a read fails with --snapshot, the last line has only the field `incomplete`, which `kv import` refuses.
     Export(Export),
-    /// Write the keys of an export to the cluster
+    /// Write the keys of an export, or of a dump of etcd, to the cluster
     ///
     /// If a key has several entries, the last one wins. Unknown fields are refused.
     Import(Import),

@@ -7,7 +7,10 @@ use kv_core::types::{Key, Value};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Deserializer;
 
-use super::objects::{Mistake, Object, Objects, Quotes};
+use super::{
+    etcd::{Dump, DumpOptions, Part, Report},
+    objects::{Mistake, Object, Objects, Quotes},
+};
 use crate::commands::data::record::{self, NO_VALUE, Record};
 
 /// One object of the input.
@@ -20,17 +23,46 @@ pub(super) struct Entry {
     pub(super) key: Bytes,
     pub(super) value: Bytes,
     pub(super) ttl: Option<Duration>,
+    pub(super) is_from_etcd: bool,
 }
 
 /// Hands the entries from a line on to `take`, until that returns false.
-pub(super) fn read(input: impl Read, from_line: u64, mut take: impl FnMut(Entry) -> bool) -> Result<(), Mistake> {
+pub(super) fn read(
+    input: impl Read,
+    from_line: u64,
+    options: DumpOptions,
+    mut take: impl FnMut(Entry) -> bool,
+) -> Result<Report, Mistake> {
     let mut objects = Objects::new(input, from_line)?;
+    let mut dump = Dump::new(options);
     while let Some(object) = objects.next()? {
-        if !take(parse(&object).map_err(|cause| Mistake { line: object.line, cause })?) {
+        let goes_on = match recognize(&object).map_err(|cause| Mistake { line: object.line, cause })? {
+            Recognized::Etcd(part) => dump.take(part, &object)?.all(&mut take),
+            Recognized::Entry(entry) => {
+                // It must not overtake keys that are held back.
+                dump.check_values()?;
+                take(entry)
+            }
+        };
+        if !goes_on {
             break;
         }
     }
-    Ok(())
+
+    dump.check_values()?;
+    Ok(dump.report())
+}
+
+enum Recognized {
+    Entry(Entry),
+    Etcd(Part),
+}
+
+fn recognize(object: &Object) -> Result<Recognized, String> {
+    if object.is_in_dump {
+        return Ok(Recognized::Etcd(Part::KeyValue));
+    }
+    parse(object).map(Recognized::Entry).or_else(|cause| Part::of(object).map(Recognized::Etcd).ok_or(cause))
 }
 
 fn parse(object: &Object) -> Result<Entry, String> {
@@ -42,7 +74,7 @@ fn parse(object: &Object) -> Result<Entry, String> {
     let key = Key::new(record.key()?).map_err(refused)?.as_bytes().clone();
     let value = record.value().or_else(|cause| json_value(&object.text).map(Some).ok_or(cause))?;
     let value = Value::new(value.ok_or(NO_VALUE)?).map_err(refused)?.as_bytes().clone();
-    Ok(Entry { line: object.line, next_line: object.next_line, key, value, ttl: record.ttl()? })
+    Ok(Entry { line: object.line, next_line: object.next_line, key, value, ttl: record.ttl()?, is_from_etcd: false })
 }
 
 /// The cause of an error of the parser, with its place in the input.
@@ -88,6 +120,12 @@ mod tests {
     use crate::commands::data::damaged;
 
     const GOOD: &str = r#"{"key":"a","value":"1"}"#;
+    const DUMP: &str = r#"{"header":{"revision":2},"kvs" : [{"key":"YQ=="},
+        {"key":"Yg==","mod_revision":2,"value":"MQ=="}],"count":2}"#;
+
+    fn read(input: impl Read, from_line: u64, take: impl FnMut(Entry) -> bool) -> Result<(), Mistake> {
+        super::read(input, from_line, DumpOptions::default(), take).map(drop)
+    }
 
     fn lines(text: &str, from_line: u64) -> Result<Vec<u64>, Mistake> {
         let mut lines = Vec::new();
@@ -149,7 +187,7 @@ mod tests {
             for text in
                 [format!(r#"{{"key":"value","value":{written}}}"#), format!(r#"{{ "value" : {written} , "key":"a"}}"#)]
             {
-                let object = Object { line: 1, offset: 0, next_line: 2, text };
+                let object = Object { line: 1, offset: 0, next_line: 2, text, is_in_dump: false };
                 assert_eq!(parse(&object).unwrap().value, stored);
             }
         }
@@ -258,6 +296,50 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_dump_is_the_same_wherever_a_read_ends_and_refused_wherever_it_is_cut() {
+        let whole = outcome(DUMP.as_bytes(), 1);
+        assert_eq!(whole.0.iter().map(|entry| &entry.key).collect::<Vec<_>>(), ["a", "b"]);
+        assert_eq!(whole.1, Ok(()));
+
+        for file in as_editors_save(DUMP) {
+            for cut in 1..file.len() {
+                let (before, behind) = file.split_at(cut);
+                assert_eq!(outcome(before.chain(behind), 1), whole, "{}", before.escape_ascii());
+                assert!(outcome(before, 1).1.is_err(), "{}", before.escape_ascii());
+            }
+        }
+    }
+
+    #[test]
+    fn a_damaged_dump_is_refused_in_plain_text() {
+        let mistakes = damaged::anywhere(DUMP).filter_map(|(bytes, _)| outcome(&bytes[..], 1).1.err());
+        let causes: Vec<_> = mistakes.map(|mistake| mistake.cause).collect();
+        assert!(causes.len() > 100, "{}", causes.len());
+        assert_eq!(causes.iter().find(|cause| cause.contains(char::is_control)), None);
+    }
+
+    #[test]
+    fn the_keys_of_a_dump_are_given_out_before_its_end() {
+        let open = DUMP.strip_suffix('}').unwrap();
+        assert_eq!(outcome(open.as_bytes().chain(Stalled), 1).0.len(), 2);
+    }
+
+    #[test]
+    fn keys_without_values_are_not_held_without_end() {
+        let keys = format!(r#"{{"key":"{}"}},"#, "YWFh".repeat(1_300)).repeat(2_200);
+        let (entries, end) = outcome(br#"{"kvs":["#.chain(keys.as_bytes()).chain(Stalled), 1);
+        assert_eq!(entries, []);
+        assert!(end.unwrap_err().cause.contains("--keys-only"));
+    }
+
+    #[test]
+    fn a_dump_as_a_value_stays_a_value() {
+        let (entries, _) =
+            outcome(format!(r#"{{"key":"kvs","value":[{DUMP}]}}{{"key":"a","value":{DUMP}}}"#).as_bytes(), 1);
+        assert_eq!(entries.iter().map(|entry| &entry.key).collect::<Vec<_>>(), ["kvs", "a"]);
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! * A file is checked whole before its first write. A pipe can be read only once: it is written up to its first mistake.
 
 mod entries;
+mod etcd;
 mod objects;
 mod text;
 
@@ -17,6 +18,10 @@ use std::{
     io::{Seek, SeekFrom},
     path::PathBuf,
     pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     thread,
 };
 
@@ -28,21 +33,28 @@ use kv_client::{
     import::{self, ImportOptions, Imported},
 };
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+};
 
-use self::{entries::Entry, objects::Mistake};
+use self::{
+    entries::Entry,
+    etcd::{DumpOptions, Report},
+    objects::Mistake,
+};
 use crate::{
     input,
     output::{Format, Output, exit::Exit, progress},
     signals,
 };
 
-/// No further write begins while the keys and values under way have this many bytes.
+/// Most bytes of the keys and values that are read and not yet written. The reader then waits.
 const UNDER_WAY_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Most entries in the channel from the reader, which then waits. The writer holds as many again that it has taken out.
 const READ_AHEAD: usize = 32;
 
-/// The exit code if a topic or a blob is left out: that of a condition that did not hold.
+/// The exit code if a topic, a blob or a key of etcd is left out: that of a condition that did not hold.
 const LEFT_OUT: u8 = 4;
 
 /// Writes the entries of a file.
@@ -57,13 +69,22 @@ pub(crate) struct Import {
     /// Most writes at once; take fewer if the user has a limit of operations
     #[arg(long, value_name = "N", default_value = "256", value_parser = kv_client::text::number_within::<u16>(1..=4096))]
     parallel: u16,
+    #[command(flatten)]
+    dump: DumpOptions,
 }
 
 const LINES: &str = r#"The entries are JSON objects, as `kv export` writes them, or an array of such. key64 and value64 hold
 base64. A value that is no string is stored as its JSON text:
   {"key":"a","value":"1"}
   {"key":"b","ttl_ms":30000,"value64":"/wA="}
-  {"key":"c","value":{"price":1.50}}"#;
+  {"key":"c","value":{"price":1.50}}
+
+A dump of etcd is recognized and decoded:
+  etcdctl get "" --prefix -w json > dump.json
+  kv import dump.json"#;
+
+/// An entry with its share of [`UNDER_WAY_BYTES_MAX`].
+type Queued = (Entry, OwnedSemaphorePermit);
 
 /// An input that is open, and checked if it is a file.
 #[derive(Debug)]
@@ -95,7 +116,7 @@ pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
         bar.inc(1);
         true
     };
-    entries::read(&file, import.from_line, count).map_err(|Mistake { line, cause }| {
+    entries::read(&file, import.from_line, import.dump, count).map_err(|Mistake { line, cause }| {
         Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written."))
     })?;
     file.seek(SeekFrom::Start(begin)).map_err(unreadable)?;
@@ -108,13 +129,24 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
 
     // A pipe may stall, and the writes must go on meanwhile. The thread ends with the process.
     let (sender, read) = mpsc::channel(READ_AHEAD);
-    let reader = move || {
-        if let Err(mistake) = entries::read(file, import.from_line, |entry| sender.blocking_send(Ok(entry)).is_ok()) {
-            // Nobody listens if a write has failed before.
-            let _unheard = sender.blocking_send(Err(mistake));
+    let has_dump = Arc::new(AtomicBool::new(false));
+    let reader = {
+        let runtime = Handle::current();
+        let has_dump = Arc::clone(&has_dump);
+        move || {
+            let room = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+            let report = entries::read(file, import.from_line, import.dump, |entry| {
+                has_dump.fetch_or(entry.is_from_etcd, Ordering::Relaxed);
+                runtime.block_on(enqueue(entry, &room, &sender))
+            });
+            report.unwrap_or_else(|mistake| {
+                // Nobody listens if a write has failed before.
+                let _unheard = sender.blocking_send(Err(mistake));
+                Report::default()
+            })
         }
     };
-    thread::Builder::new()
+    let reader = thread::Builder::new()
         .spawn(reader)
         .map_err(|error| Exit::Failure(format!("no thread can be started: {error}")))?;
 
@@ -124,11 +156,11 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
     let imported = bar.position();
     bar.finish_and_clear();
 
-    if written.is_ok() && imported == 0 && import.from_line == 1 {
-        eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
-    }
-
-    let resume = format!("The lines before line {next_line} are written. Go on with --from-line {next_line}");
+    // A dump is usually one line, and only a whole import counts all keys that are left out.
+    let resume = match has_dump.load(Ordering::Relaxed) {
+        true => "A part of the keys may be written. Import the whole dump again.".to_owned(),
+        false => format!("The lines before line {next_line} are written. Go on with --from-line {next_line}"),
+    };
     match written {
         Err(Stop::Mistake(Mistake { line, cause })) if imported == 0 => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
@@ -142,16 +174,36 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         }
         Err(Stop::Failed(error)) => Err(Exit::stopped(error, resume)),
         Err(Stop::Interrupted) => Err(Exit::Failure(format!("interrupted. {resume}"))),
-        Ok(imported) => tell(imported, output),
+        Ok(written) => {
+            let report =
+                reader.join().map_err(|_| Exit::Failure(format!("{name} was not read to its end. {resume}")))?;
+            if imported == 0 && import.from_line == 1 && report.leased == 0 && report.left_out.is_empty() {
+                eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
+            }
+            tell(written, report, output)
+        }
     }
 }
 
-fn tell(Imported { written, left_out }: Imported, output: &Output) -> Result<(), Exit> {
+/// Hands an entry to the writer once there is room for it. Returns false if the writer has stopped.
+async fn enqueue(entry: Entry, room: &Arc<Semaphore>, writer: &mpsc::Sender<Result<Queued, Mistake>>) -> bool {
+    let bytes = u32::try_from(entry.key.len() + entry.value.len()).expect("the sizes of an entry are checked");
+    let share = Arc::clone(room).acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+    writer.send(Ok((entry, share))).await.is_ok()
+}
+
+fn tell(Imported { written, mut left_out }: Imported, report: Report, output: &Output) -> Result<(), Exit> {
+    for note in report.notes {
+        eprintln!("kv: {note}");
+    }
+
+    left_out.extend(report.left_out);
     if !left_out.is_empty() {
         let message = format!("{}\n    All else is written: {}.", left_out.join("\nkv: "), counted(written));
         return Err(Exit::Status(LEFT_OUT, Some(message)));
     }
     match output.format {
+        Format::Json if report.leased > 0 => output.line(json!({ "imported": written, "leased": report.leased })),
         Format::Json => output.line(json!({ "imported": written })),
         Format::Raw => output.line(written),
         Format::Table => output.line(format!("OK  {} written", counted(written))),
@@ -162,7 +214,7 @@ fn tell(Imported { written, left_out }: Imported, output: &Output) -> Result<(),
 /// none of them lands behind those of the next import. All lines before `next_line` are written.
 async fn write(
     client: &Client,
-    mut read: mpsc::Receiver<Result<Entry, Mistake>>,
+    mut read: mpsc::Receiver<Result<Queued, Mistake>>,
     parallel: usize,
     next_line: &mut u64,
     bar: &ProgressBar,
@@ -172,29 +224,28 @@ async fn write(
     let mut interrupted = pin!(interrupted);
     let mut writes = FuturesOrdered::new();
     let mut keys = HashSet::new();
-    let mut bytes = 0;
     let mut taken = Vec::new();
-    let mut waiting: Option<Entry> = None;
+    let mut waiting: Option<Queued> = None;
     let mut first_part_line = None;
     let mut end = None;
 
     while end.is_none() || !writes.is_empty() {
-        let has_room = end.is_none() && writes.len() < parallel && bytes < UNDER_WAY_BYTES_MAX;
-        if let Some(entry) = waiting.take_if(|entry| has_room && !keys.contains(&entry.key)) {
+        let has_room = end.is_none() && writes.len() < parallel;
+        if let Some((entry, share)) = waiting.take_if(|(entry, _)| has_room && !keys.contains(&entry.key)) {
             if first_part_line.is_none() && import::is_part(&entry.key, &entry.value) {
                 first_part_line = Some(entry.line);
             }
             keys.insert(entry.key.clone());
-            bytes += entry.key.len() + entry.value.len();
-            writes.push_back(async { (import.put(entry.key.clone(), entry.value.clone(), entry.ttl).await, entry) });
+            writes.push_back(async {
+                (import.put(entry.key.clone(), entry.value.clone(), entry.ttl).await, entry, share)
+            });
         }
 
         tokio::select! {
             biased;
             () = &mut interrupted, if end.is_none() => end = Some(Err(Stop::Interrupted)),
-            Some((written, entry)) = writes.next() => {
+            Some((written, entry, _share)) = writes.next() => {
                 keys.remove(&entry.key);
-                bytes -= entry.key.len() + entry.value.len();
                 if let Err(error) = written {
                     *next_line = entry.line;
                     end = Some(Err(Stop::Failed(error)));
@@ -236,24 +287,22 @@ async fn receive<T>(channel: &mut mpsc::Receiver<T>, taken: &mut Vec<T>) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures_util::FutureExt;
     use kv_client::{
         ErrorKind,
         testing::{Failure, MemoryKv},
     };
 
+    fn entry(line: u64, key: &'static str, value: String) -> Entry {
+        Entry { line, next_line: line + 1, key: key.into(), value: value.into(), ttl: None, is_from_etcd: false }
+    }
+
     /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
     async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, Stop>) {
         let (sender, read) = mpsc::channel(keys.len());
+        let room = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
         for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
-            sender
-                .try_send(Ok(Entry {
-                    line,
-                    next_line: line + 1,
-                    key: (*key).into(),
-                    value: line.to_string().into(),
-                    ttl: None,
-                }))
-                .unwrap();
+            assert!(enqueue(entry(line, key, line.to_string()), &room, &sender).await);
         }
         drop(sender);
         let mut next_line = from_line;
@@ -274,6 +323,19 @@ mod tests {
         assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(_))));
         let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();
         assert_eq!(values, ["7", "3", "11", "9"]);
+    }
+
+    #[tokio::test]
+    async fn large_entries_stop_the_reader_until_one_is_written() {
+        let (sender, mut read) = mpsc::channel(READ_AHEAD);
+        let room = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+        let offer = || enqueue(entry(1, "a", "v".repeat(1_000_000)), &room, &sender).now_or_never();
+        assert_eq!(std::iter::from_fn(offer).count(), 8);
+
+        let under_way = read.recv().await;
+        assert_eq!(offer(), None);
+        drop(under_way);
+        assert_eq!(offer(), Some(true));
     }
 
     #[tokio::test]

@@ -3,6 +3,9 @@
 //!
 //! An object belongs to the line in which it begins. Mistakes in lines that are skipped don't count, and a line that was
 //! cut short does not swallow the next one.
+//!
+//! A dump of etcd is one object of any size, with its keys in the array `kvs`. The elements of that array are given out one by
+//! one, and then the object around them, with an empty array.
 
 use std::io::Read;
 
@@ -26,6 +29,8 @@ pub(super) struct Object {
     /// The lowest line in which a later object may begin.
     pub(super) next_line: u64,
     pub(super) text: String,
+    /// Whether it is an element of a dump's `kvs`.
+    pub(super) is_in_dump: bool,
 }
 
 /// A line that can't be read. All objects of earlier lines have been given out.
@@ -44,12 +49,31 @@ pub(super) struct Objects<R> {
     line: u64,
     offset: usize,
     is_in_array: bool,
+    /// The dump whose `kvs` are being read.
+    dump: Option<OpenObject>,
+}
+
+/// An object as far as it has been read.
+#[derive(Debug)]
+struct OpenObject {
+    line: u64,
+    offset: usize,
+    bytes: Vec<u8>,
+    brackets: Brackets,
+}
+
+impl OpenObject {
+    /// Whether its own field `kvs` has just opened an array.
+    fn is_at_kvs(&self) -> bool {
+        let name = || self.bytes.strip_suffix(b"[")?.trim_ascii_end().strip_suffix(b":");
+        self.brackets.open == b"{[" && name().is_some_and(|name| name.trim_ascii_end().ends_with(b"\"kvs\""))
+    }
 }
 
 impl<R: Read> Objects<R> {
     pub(super) fn new(input: R, from_line: u64) -> Result<Self, Mistake> {
         let text = Text::new(input).map_err(|cause| Mistake { line: 1, cause })?;
-        Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false })
+        Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None })
     }
 
     /// The next object. It is given out at the end of its line or the beginning of the next object, so a pipe may stall
@@ -60,58 +84,72 @@ impl<R: Read> Objects<R> {
             match self.peek()? {
                 None => return self.end().map(|()| None),
                 Some(b'\n') => self.pass(1),
-                Some(_) if self.line < self.from_line => {
-                    // It may be no object at all, and hide the beginning of one in a line that counts.
-                    let line = self.line;
-                    let mut skipped = Vec::new();
-                    if let Err(cause) = self.read_object(&mut skipped)?
-                        && skipped.split(|byte| *byte == b'\n').skip((self.from_line - line) as usize).any(has_text)
-                    {
-                        let cause = format!("{cause}, and reaches into --from-line {}", self.from_line);
-                        return Err(Mistake { line, cause });
+                Some(_) if self.line < self.from_line => self.skip_object()?,
+                Some(byte) => {
+                    let mut object = self.dump.take_if(|_| byte == b']').unwrap_or_else(|| self.open_object());
+                    let read = self.read_object(&mut object)?;
+                    read.map_err(|cause| Mistake { line: object.line, cause: cause.to_owned() })?;
+                    if !object.is_at_kvs() {
+                        return self.close_object(object).map(Some);
                     }
+                    self.dump = Some(object);
                 }
-                Some(_) => return self.object().map(Some),
             }
         }
     }
 
-    fn object(&mut self) -> Result<Object, Mistake> {
-        let line = self.line;
-        let offset = self.offset;
-        let mut bytes = Vec::new();
-        let read = self.read_object(&mut bytes)?;
-        let text = read.map_err(str::to_owned).and_then(|()| self.text.checked(&bytes));
-        let text = text.map_err(|cause| Mistake { line, cause })?.to_owned();
-        self.skip_gap(Some(line))?;
-        let next_line = self.line + u64::from(self.peek()? != Some(b'{'));
-        Ok(Object { line, offset, next_line, text })
+    fn skip_object(&mut self) -> Result<(), Mistake> {
+        let mut skipped = self.open_object();
+        let read = self.read_object(&mut skipped)?;
+
+        // It may be no object at all, and hide the beginning of one in a line that counts.
+        let line = skipped.line;
+        let mut counting = skipped.bytes.split(|byte| *byte == b'\n').skip((self.from_line - line) as usize);
+        let cause = match read {
+            Err(cause) if counting.any(has_text) => format!("{cause}, and reaches into --from-line {}", self.from_line),
+            Ok(()) if skipped.is_at_kvs() => "a dump of etcd is imported whole; leave --from-line out".to_owned(),
+            _ => return Ok(()),
+        };
+        Err(Mistake { line, cause })
     }
 
-    /// Reads from an opening brace to its closing one. The inner error says why there is none.
-    fn read_object(&mut self, bytes: &mut Vec<u8>) -> Result<Result<(), &'static str>, Mistake> {
-        let mut brackets = Brackets::new();
+    fn open_object(&self) -> OpenObject {
+        OpenObject { line: self.line, offset: self.offset, bytes: Vec::new(), brackets: Brackets::new() }
+    }
+
+    fn close_object(&mut self, OpenObject { line, offset, bytes, .. }: OpenObject) -> Result<Object, Mistake> {
+        let text = self.text.checked(&bytes).map_err(|cause| Mistake { line, cause })?.to_owned();
+        self.skip_gap(Some(line))?;
+        let next_line = self.line + u64::from(self.peek()? != Some(b'{'));
+        Ok(Object { line, offset, next_line, text, is_in_dump: self.dump.is_some() })
+    }
+
+    /// Reads up to the closing brace, or up to the keys of a dump. The inner error says why neither comes.
+    fn read_object(&mut self, object: &mut OpenObject) -> Result<Result<(), &'static str>, Mistake> {
         loop {
             let arrived = self.arrived()?;
             if arrived.is_empty() {
                 return Ok(Err(ENDS_EARLY));
             }
-            let room = OBJECT_BYTES_MAX - bytes.len();
+            let room = OBJECT_BYTES_MAX - object.bytes.len();
             if room == 0 {
                 return Ok(Err("the entry is longer than 16 MiB; a value has at most 1 MiB"));
             }
 
-            let (length, end) = brackets.follow(&arrived[..arrived.len().min(room)]);
-            bytes.extend_from_slice(&arrived[..length]);
+            let (length, end) = object.brackets.follow(&arrived[..arrived.len().min(room)]);
+            object.bytes.extend_from_slice(&arrived[..length]);
             self.pass(length);
             if let Some(end) = end {
                 return Ok(end);
             }
+            if self.dump.is_none() && object.is_at_kvs() {
+                return Ok(Ok(()));
+            }
         }
     }
 
-    /// Passes all that may stand between objects, up to an object or the end of the line. Anything else is a mistake of the
-    /// object that began in the line `behind`, or of this line.
+    /// Passes all that may stand between objects, up to an object, or the end of the line or of a dump's keys. Anything else
+    /// is a mistake of the object that began in the line `behind`, or of this line.
     fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), Mistake> {
         let mut strange = Vec::new();
         let mut column = 0;
@@ -119,7 +157,8 @@ impl<R: Read> Objects<R> {
             match (byte, self.is_in_array) {
                 _ if !strange.is_empty() => strange.extend((strange.len() < 4).then_some(byte)),
                 (b'{', _) => break,
-                (b'[', false) | (b']', true) => self.is_in_array = byte == b'[',
+                (b']', _) if self.dump.is_some() => break,
+                (b'[', false) | (b']', true) if self.dump.is_none() => self.is_in_array = byte == b'[',
                 (b',' | b' ' | b'\t' | 0x0b | 0x0c, _) => {}
                 _ => {
                     strange = vec![byte];
@@ -146,7 +185,10 @@ impl<R: Read> Objects<R> {
             (Err(cause), _) => cause,
             (Ok(_), Some(line)) if line < self.line => format!("trailing characters in line {}", self.line),
             (Ok(_), Some(_)) => format!("column {column}: trailing characters"),
-            (Ok(_), None) => r#"this is no JSON object; write entries such as {"key":"a","value":"1"}"#.to_owned(),
+            (Ok(_), None) => {
+                r#"this is no JSON object; write entries such as {"key":"a","value":"1"}, or give etcdctl -w json"#
+                    .to_owned()
+            }
         };
         Err(Mistake { line: behind.unwrap_or(self.line), cause })
     }
@@ -157,7 +199,7 @@ impl<R: Read> Objects<R> {
         if line < self.from_line {
             return Err(Mistake { line, cause: format!("the input ends here, before --from-line {}", self.from_line) });
         }
-        if self.is_in_array {
+        if self.is_in_array || self.dump.is_some() {
             return Err(Mistake {
                 line: self.line,
                 cause: "the array has no end; the input may be cut short".to_owned(),
@@ -205,7 +247,7 @@ impl Brackets {
     }
 
     /// Takes the next piece of the text. Returns how many of its bytes belong to the object. If the object ends there, it
-    /// also returns whether that is whole, or why not.
+    /// also returns whether that is whole, or why not. It pauses where a field opens an array, which may be `kvs`.
     fn follow(&mut self, piece: &[u8]) -> (usize, Option<Result<(), &'static str>>) {
         let mut at = 0;
         loop {
@@ -228,6 +270,9 @@ impl Brackets {
             at += 1;
             if self.open.is_empty() {
                 return (at, Some(Ok(())));
+            }
+            if byte == b'[' && self.open.len() == 2 {
+                return (at, None);
             }
         }
     }

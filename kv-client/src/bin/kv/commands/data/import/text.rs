@@ -25,6 +25,10 @@ impl<R: Read> Text<R> {
             [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd] | [b'P', b'K', 3, 4] | [0xfd, b'7', b'z', b'X'] => {
                 Err("it is compressed; unpack it, as in `gzip -dc FILE | kv import -`".to_owned())
             }
+            [0, 0, 0, 0] => Err(
+                "it is no text; in place of a snapshot of etcd, import the output of `etcdctl get \"\" --prefix -w json`"
+                    .to_owned(),
+            ),
             [0xff, 0xfe, 0, 0] | [_, 0, 0, 0] | [0, 0, ..] => {
                 Err("it is UTF-32 or no text; save the file as UTF-8".to_owned())
             }
