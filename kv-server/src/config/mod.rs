@@ -201,6 +201,29 @@ impl Config {
         self.peer_address.as_ref().or_else(|| self.members.get(&self.node)).map(String::as_str)
     }
 
+    fn peer_listen_address(&self) -> &str {
+        self.peer_listen.as_deref().or_else(|| self.own_address()).unwrap_or_default()
+    }
+
+    /// Says what to do if the node's name has put its port for peers on loopback. The addresses are those of its listeners.
+    pub(crate) fn loopback_advice(&self, peer: SocketAddr, client: SocketAddr) -> Option<String> {
+        let address = self.peer_listen_address();
+        if !is_loopback_by_surprise(address, peer) {
+            return None;
+        }
+
+        let mut flags = format!("--peer-listen 0.0.0.0:{}", peer.port());
+        if is_loopback_by_surprise(&self.client_listen, client) {
+            flags += &format!(" --client 0.0.0.0:{}", client.port());
+        }
+        Some(format!(
+            "{} resolves to the loopback address {} on its own machine, so other machines can't connect; correct \
+             /etc/hosts there, or pass `{flags}`",
+            host_of(address),
+            peer.ip()
+        ))
+    }
+
     /// Addresses for peers at which the cluster may be found.
     pub(crate) fn contacts(&self) -> Vec<String> {
         let mut contacts: Vec<_> = self.join.iter().chain(self.members.values()).cloned().collect();
@@ -392,7 +415,6 @@ impl Listeners {
     /// # Errors
     /// If an address is in use or invalid, or if other machines could reach it without TLS and `insecure` is not set.
     pub fn bind(config: &Config) -> Result<Self, Failure> {
-        let peer = config.peer_listen.as_deref().or_else(|| config.own_address()).unwrap_or_default();
         let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
         let bind = |port: &str, address: &str| {
             let listener = listener::bind(port, address, may_be_public)?;
@@ -406,7 +428,7 @@ impl Listeners {
             Ok::<_, Failure>(listener)
         };
         Ok(Self {
-            peer: bind("peers", peer)?,
+            peer: bind("peers", config.peer_listen_address())?,
             client: bind("clients", &config.client_listen)?,
             http: config.http_listen.as_deref().map(|address| bind("HTTP", address)).transpose()?,
         })
@@ -415,9 +437,13 @@ impl Listeners {
 
 /// Whether a name that others may know has led to loopback. Debian maps a machine's own name to 127.0.1.1.
 fn is_loopback_by_surprise(address: &str, local: SocketAddr) -> bool {
+    local.ip().is_loopback() && has_machine_name(address)
+}
+
+/// Whether the host of an address is a name that each machine may resolve in its own way.
+pub(crate) fn has_machine_name(address: &str) -> bool {
     let host = host_of(address).to_ascii_lowercase();
-    let says_so = host.parse::<IpAddr>().is_ok() || host.contains("localhost") || host.contains("loopback");
-    local.ip().is_loopback() && !says_so
+    host.parse::<IpAddr>().is_err() && !host.contains("localhost") && !host.contains("loopback")
 }
 
 #[cfg(test)]

@@ -112,6 +112,9 @@ impl Server {
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, node, tls, host);
+        if let Some(advice) = config.loopback_advice(addresses.peer, addresses.client) {
+            shared.view.addresses.loopback_advice.get_or_init(|| advice);
+        }
         let audit = protect(&config, &directory, &shared.security)?;
 
         let data = directory.path().to_owned();

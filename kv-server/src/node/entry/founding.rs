@@ -134,6 +134,7 @@ impl Founding {
                         self.shared.peering.hold.release();
                     }
                     FounderOutput::Waiting(reason) => {
+                        let reason = self.shared.view.addresses.with_likely_cause(reason);
                         tracing::info!(%reason, "the cluster is not founded yet");
                         self.shared.lifecycle.set_unready(Some(reason));
                     }

@@ -169,14 +169,17 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
                 return shared.stop.fail(Trouble::DataDirectory, sentence);
             }
             Err(error) if error.message() == UNKNOWN_CALL => {
-                let advice = "--join needs the address for peers, which `kv node list` shows under PEERS";
+                let advice = "--peers and --join need the address for peers, which `kv node list` shows under PEERS";
                 reasons.insert(address, format!("{UNKNOWN_CALL} ({advice})"));
             }
             Err(error) => drop(reasons.insert(address, without_quoted_reasons(error.message()))),
         }
 
         let list: Vec<_> = reasons.iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
-        let sentence = format!("{WAITING}; {}", list.join("; "));
+        let mut sentence = format!("{WAITING}; {}", list.join("; "));
+        if sentence.contains("Connection refused") {
+            sentence = shared.view.addresses.with_likely_cause(sentence);
+        }
         if sentence != waiting {
             tracing::info!(reason = %sentence, "the node has not joined yet");
             shared.lifecycle.set_unready(Some(sentence.clone()));

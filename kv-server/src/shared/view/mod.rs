@@ -139,11 +139,9 @@ impl ClusterView {
 
     /// Says that no peer has connected to this node, and what to do.
     pub(crate) fn not_called(&self) -> String {
-        format!(
-            "no peer has connected to this node at {}; check that address (--peer or --cluster) and firewalls. `kv node \
-             list` shows the peers' reasons",
-            self.addresses.own
-        )
+        let usual = "check that address (--peer or --cluster) and firewalls. `kv node list` shows the peers' reasons";
+        let advice = self.addresses.loopback_advice.get().map_or(usual, String::as_str);
+        format!("no peer has connected to this node at {}; {advice}", self.addresses.own)
     }
 
     /// Stores each new map for as long as the node runs, so that it begins with that at its next start. The event loop does

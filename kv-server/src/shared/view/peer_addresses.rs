@@ -5,12 +5,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Mutex,
+    sync::{Mutex, OnceLock},
 };
 
 use kv_core::{shard_map::ADDRESS_BYTES_MAX, types::NodeId};
 
-use crate::{config::Config, support::locks::lock};
+use crate::{
+    config::{Config, has_machine_name},
+    support::locks::lock,
+};
 
 /// This node's address for peers, and those that it has heard of others.
 #[derive(Debug)]
@@ -19,6 +22,8 @@ pub(crate) struct PeerAddresses {
     pub(crate) own: String,
     /// The addresses in `--cluster` and `--join`.
     pub(crate) configured: Vec<String>,
+    /// Set at the start if the node's name has put its port for peers on loopback.
+    pub(crate) loopback_advice: OnceLock<String>,
     /// At most one for each member.
     announced: Mutex<BTreeMap<NodeId, String>>,
 }
@@ -26,7 +31,21 @@ pub(crate) struct PeerAddresses {
 impl PeerAddresses {
     pub(super) fn new(config: &Config) -> Self {
         let own = config.own_address().unwrap_or_default().to_owned();
-        Self { own, configured: config.contacts(), announced: Mutex::default() }
+        Self { own, configured: config.contacts(), loopback_advice: OnceLock::new(), announced: Mutex::default() }
+    }
+
+    /// Adds to the reason why a new node waits that a name may lead to loopback. Clients on other machines can't ask the
+    /// node that has such a name, so its peers must mention it too.
+    pub(crate) fn with_likely_cause(&self, reason: String) -> String {
+        match self.loopback_advice.get() {
+            Some(advice) => format!("{reason}; {advice}"),
+            None if self.configured.iter().any(|address| has_machine_name(address)) => {
+                format!(
+                    "{reason}; if that lasts while all nodes run, check that no /etc/hosts maps a node's name to 127.0.1.1"
+                )
+            }
+            None => reason,
+        }
     }
 
     /// Notes the address of a member. Builds before 0.1.2 announce none.
