@@ -256,7 +256,7 @@ fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> 
 
         (Credentials::Node(_), Attempt::Call(Port::Clients, path)) if peers_of(path) == Peers::AnyNode => {
             Err(denied(&format!(
-                "this is the port for clients; --join and --cluster need the address for peers, which is {}",
+                "this is the port for clients; --peers, --join and --cluster need the address for peers, which is {}",
                 shared.view.addresses.own
             )))
         }

@@ -15,6 +15,7 @@ use std::{
 use kv_core::{
     disk::{DiskError, DiskErrorKind},
     error::{Error, ErrorKind},
+    founding::how_to_replace,
     log::LogError,
     node::OpenLogError,
 };
@@ -76,15 +77,14 @@ impl Failure {
     /// The message never recommends an older copy of the directory. A node that starts from one has forgotten votes and
     /// acknowledgements, and could help to lose acknowledged writes.
     pub(crate) fn damaged(what: impl fmt::Display) -> Self {
-        Self::new(Trouble::Damaged, format!("{what}. {STAYS_OUT}"))
+        Self::new(Trouble::Damaged, format!("{what}. {STAYS_OUT}. {}", how_to_replace(&"ID")))
     }
 }
 
 /// Advice for a node whose data is damaged.
 const STAYS_OUT: &str = "Keep the directory as it is, and check the disk. The node stays out, and an older copy of the \
-                         directory must never be started, since it has forgotten what the node acknowledged. To \
-                         replace the node, have the cluster remove it (kv node remove ID), and start its machine with \
-                         an empty directory and with --join. The other nodes serve on as long as they are a majority";
+                         directory must never be started, since it has forgotten what the node acknowledged. \
+                         You can replace the node";
 
 impl From<LogError> for Failure {
     fn from(error: LogError) -> Self {

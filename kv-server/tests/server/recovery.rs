@@ -70,7 +70,7 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
     says(&recover(&[&left], &["--apply", "--lost-nodes", "1"]), 2, &["names node 1, and lost are nodes 1 and 3"]);
     let address = cluster.addresses(2).unwrap().peer.to_string();
     let applied = recover(&[&left], &["--apply", "--lost-nodes", "1,3"]);
-    says(&applied, 0, &["The cluster goes on with node 2", &format!("--join {address}")]);
+    says(&applied, 0, &["The cluster goes on with node 2", &format!("--peers {address}")]);
 
     cluster.heal();
     cluster.restart(2).unwrap();

@@ -222,10 +222,16 @@ const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Advice for a node whose data directory is lost.
 #[must_use]
 pub fn if_lost(node: NodeId) -> String {
+    format!("If it is lost, replace the node. {}", how_to_replace(&node))
+}
+
+/// Advice for the replacement of a node. It covers both kinds of command line, since a peer can't know which the node has.
+#[must_use]
+pub fn how_to_replace(node: &dyn std::fmt::Display) -> String {
     format!(
-        "If it is lost, have the cluster remove the node (kv node remove {node}), and start its machine with an empty \
-         directory and with --join HOST:PORT in place of --node and --cluster. The other nodes serve on as long as \
-         they are a majority"
+        "That needs a majority of other nodes, which serve meanwhile. With --peers, start it as before on an empty data \
+         directory. Otherwise run `kv node remove {node} --yes`, and start it on an empty directory with `--join \
+         HOST:PORT --peer HOST:PORT --data DIR` in place of --node and --cluster"
     )
 }
 

@@ -10,6 +10,10 @@ use crate::model::{
 /// The version of the protocol between nodes. Nodes with different versions do not communicate.
 pub const PEER_PROTOCOL: u32 = 1;
 
+/// Advice for a node that is no member any more.
+const REUSE: &str = "To use its machine again, start it on an empty data directory: with --peers as before, or else with \
+                     --join and the address for peers of any member, in place of --node and --cluster";
+
 /// The reason why a founded node refuses another. Its text is for people, and is shown at the node that was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
@@ -44,8 +48,7 @@ pub enum Refusal {
     /// The cluster was recovered from the loss of a majority, without the greeting node.
     #[error(
         "the cluster was recovered without node {node}, after a majority of its nodes was lost, and goes on without \
-         what only this data directory has. To use the machine again, start it with an empty data directory and with \
-         --join HOST:PORT, which is the address for peers of any member"
+         what only this data directory has. {REUSE}"
     )]
     LeftBehind {
         /// The greeting node.
@@ -71,11 +74,7 @@ pub enum Refusal {
         cluster: ClusterId,
     },
     /// The greeting node was removed from the cluster.
-    #[error(
-        "node {node} was removed from the cluster, and never comes back under its id. To use its machine again, \
-         start it with an empty data directory and with --join HOST:PORT, which is the address for peers of any \
-         member"
-    )]
+    #[error("node {node} was removed from the cluster, and never comes back under its id. {REUSE}")]
     Removed {
         /// The greeting node.
         node: NodeId,

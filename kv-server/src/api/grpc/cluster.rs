@@ -148,9 +148,9 @@ impl ClusterService {
         let invited = async {
             match self.shared.security.tls {
                 Some(_) => self.shared.security.invitations.add(host, clock::now()),
-                None => {
-                    Err(Error::invalid("a cluster without TLS needs no invitation; start the new node with --join"))
-                }
+                None => Err(Error::invalid(
+                    "a cluster without TLS needs no invitation; start the new node with --peers or --join",
+                )),
             }
         };
         self.audited(&caller, Some(&format!("invite {host:?}")), false, invited).await?;

@@ -210,7 +210,7 @@ pub(crate) fn bind(what: &str, address: &str, may_be_public: bool) -> Result<Std
                 (Trouble::Address, "; it is not an address of this machine: choose one that is")
             }
             io::ErrorKind::AddrNotAvailable => {
-                (Trouble::Address, "; it is not an address of this machine: --peer-listen and --client say where to listen, --cluster and \
+                (Trouble::Address, "; it is not an address of this machine: --peer-listen and --client say where to listen, --peer and \
                  --client-address what others are told")
             }
             io::ErrorKind::PermissionDenied => {

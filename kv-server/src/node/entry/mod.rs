@@ -53,12 +53,12 @@ impl Entry {
 
         match (directory.identity(), directory.joiner()) {
             (_, Some(joiner)) if joiner.admittance.is_none() && !joins => wrong(
-                "has asked to join a cluster and got no answer yet; start it with --join as before, or give this node \
-                 an empty directory",
+                "has asked to join a cluster and got no answer yet; start it with --peers or --join as before, or give \
+                 this node an empty directory",
             ),
             (Some(identity), None) if identity.record.is_none() && joins => wrong(&format!(
-                "takes part in the founding of a cluster as node {node}; start it with --node {node} and --cluster as \
-                 before, or give the node that joins an empty directory",
+                "takes part in the founding of a cluster as node {node}; start it with the same --peers and --peer, or \
+                 --node {node} and --cluster, as before; or give the node that joins an empty directory",
                 node = identity.node
             )),
             (None, None) if joins && config.node != NodeId(0) => Err(Failure::new(

@@ -43,8 +43,9 @@ impl Listed {
     pub(super) fn waits_for(&self) -> Option<String> {
         match self.known {
             Some(cluster) => Some(format!(
-                "waiting for a member of cluster {cluster} among --peers. If all of these are empty, use --join with \
-                 another member; to found a new cluster, stop the old one's nodes, and restart without --cluster-id"
+                "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node \
+                 on a new directory, with only another member in --peers; to found a new cluster, stop the old one's \
+                 nodes, and restart without --cluster-id"
             )),
             None => (!self.may_found()).then(|| "waiting a moment for members of a cluster that exists".to_owned()),
         }

@@ -143,7 +143,7 @@ fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
     if is_whole && recovery.copies.is_empty() {
         lines.push(
             "A majority is left of everything. If these are the directories that the nodes used last, the cluster needs no \
-             recovery: start these nodes, and replace the others with `kv node remove` and `kv-server serve --join`. If they \
+             recovery: start these nodes, and replace the others with `kv node remove` and new, empty nodes. If they \
              are restored copies, recover them: all writes since the copy are lost, and clients must notice."
                 .to_owned(),
         );
@@ -189,8 +189,8 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
 
     format!(
         "{moves}The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories:\n    \
-         kv-server serve --join {address} --peer HOST:PORT --data DIR\nThe cluster makes its replicas there by itself; `kv node \
-         list` shows how far it is.",
+         kv-server serve --peers {address} --peer HOST:PORT --client HOST:PORT --data DIR\nThe cluster makes its replicas \
+         there by itself; `kv node list` shows how far it is.",
         nodes(&members)
     )
 }

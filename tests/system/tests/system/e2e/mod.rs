@@ -2,6 +2,7 @@
 //!
 //! No test sleeps for a fixed time. Each waits for a condition, with a deadline that only a broken build reaches.
 
+mod advice;
 mod any_node;
 mod backups;
 mod bad_frames;

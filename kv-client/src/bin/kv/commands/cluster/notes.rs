@@ -118,8 +118,7 @@ fn single_copies(layout: &Layout) -> Option<String> {
     let advice = match layout.replication {
         Some(1) if layout.setting("replication").is_some() => "; `kv config set replication 3` adds replicas",
         Some(1) => "; the cluster was founded with `--replication 1`",
-        _ if layout.hosts().len() < 3 => "; `kv-server serve --join` adds a node",
-        _ => "",
+        _ => &if_too_few_hosts(layout),
     };
     Some(format!("{shards} only one replica: a single copy, which is lost with its disk{advice}"))
 }
@@ -137,8 +136,12 @@ fn crowded(layout: &Layout) -> Option<String> {
 
 fn pairs(layout: &Layout) -> Option<String> {
     let shards = shards_have(layout, |shard| shard.planned_nodes().len() == 2)?;
-    let advice = if layout.hosts().len() < 3 { "; `kv-server serve --join` adds a node" } else { "" };
+    let advice = if_too_few_hosts(layout);
     Some(format!("{shards} only two replicas, and both must run{advice}"))
+}
+
+fn if_too_few_hosts(layout: &Layout) -> String {
+    if layout.hosts().len() < 3 { format!("; `{}` adds a node", layout.command_to_add_node()) } else { String::new() }
 }
 
 /// Whether a further member is in a condition that the line of its host does not tell.
@@ -178,7 +181,11 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
         ),
         Standing::Active | Standing::Filling if node.is_silent() => {
             let has_room = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
-            let first = if has_room { "" } else { "add a node with `kv-server serve --join`, and " };
+            let first = if has_room {
+                String::new()
+            } else {
+                format!("add a node with `{}`, and ", layout.command_to_add_node())
+            };
             format!("node {id} is silent. If it is lost for good, {first}run `kv node remove {id}`")
         }
         Standing::Filling if node.is_unreachable => format!("node {id} gets no replicas until its peers reach it"),

@@ -29,8 +29,8 @@ pub(crate) struct Keys {
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     join: Option<String>,
     /// Addresses for peers of the first nodes, the same at every node: HOST:PORT,HOST:PORT. These found the cluster, other
-    /// nodes join it, and an empty node replaces the silent member at its address. Needs --peer, and stands for --node,
-    /// --cluster and --join.
+    /// nodes join it, and an empty node replaces the silent member at its address. Needs --peer and --data, and stands
+    /// for --node, --cluster and --join.
     #[arg(long, env = "KV_PEERS")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     peers: Option<String>,
@@ -77,7 +77,7 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_origins: Option<String>,
-    /// The data directory [default: data/ID].
+    /// The data directory. Needed with --peers and --join [default: data/ID with --node].
     #[arg(long, env = "KV_DATA")]
     data: Option<PathBuf>,
     /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
@@ -299,10 +299,13 @@ impl Keys {
         let node = match self.node {
             Some(node) => NodeId(node),
             None if has_no_id => NodeId(0),
+            None if self.cluster.is_some() => {
+                return Err(mistake("no node id is given; pass --node ID, or set `node` in the file"));
+            }
             None => {
                 return Err(mistake(
-                    "no node id is given; pass --node ID, or set `node` in the file. A new node of a cluster that \
-                     exists has none yet: pass --join HOST:PORT. Or give every node the same `peers`, and its own `peer`",
+                    "no cluster is given; pass `--peers HOST:PORT --peer HOST:PORT --data DIR`, with the same list in \
+                     --peers at every node. To choose ids yourself, pass --node ID and --cluster, or later --join",
                 ));
             }
         };
@@ -315,9 +318,12 @@ impl Keys {
 
         let data = match &self.data {
             Some(data) => data.clone(),
+            // A default would depend on the working directory. Started from another one, the node would be empty, and
+            // would replace the real member or found a second cluster.
             None if node == NodeId(0) => {
                 return Err(mistake(
-                    "no data directory is given; pass --data DIR, since a node that joins has no id yet",
+                    "no data directory is given; with --peers or --join, pass `--data DIR`. If this node has run with \
+                     --node ID and without --data, its directory is data/ID",
                 ));
             }
             None => PathBuf::from(format!("data/{node}")),

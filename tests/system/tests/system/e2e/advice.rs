@@ -1,0 +1,249 @@
+//! Follows the advice of `kv-server`, `kv` and the doctor as an operator would: with real processes, and the quoted commands.
+
+use std::{fs, path::PathBuf, process::Command, time::Duration};
+
+use kv_tests::harness::{Process, free_ports, last_lines, until};
+use tempfile::TempDir;
+
+use crate::programs;
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// Three machines, from 0. As founders they are the nodes 1 to 3.
+struct Machines {
+    processes: [Option<Process>; 3],
+    ports: [u16; 6],
+    directory: TempDir,
+}
+
+impl Machines {
+    fn new() -> Self {
+        // The ports would not stay free during a build.
+        programs::directory();
+        let mut ports = free_ports().unwrap();
+        ports.sort_unstable();
+        Self { processes: Default::default(), ports, directory: TempDir::new().unwrap() }
+    }
+
+    /// A cluster with one key. `line` gives the command of each machine.
+    async fn founded(line: fn(&Self, usize) -> String) -> Self {
+        let mut machines = Self::new();
+        (0..3).for_each(|machine| machines.start(machine, &line(&machines, machine)));
+        machines.says("kv put key kept -o table", "OK").await;
+        machines.is_whole().await;
+        machines
+    }
+
+    fn peer(&self, machine: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[machine])
+    }
+
+    fn client(&self, machine: usize) -> String {
+        format!("127.0.0.1:{}", self.ports[3 + machine])
+    }
+
+    fn data(&self, machine: usize) -> PathBuf {
+        self.directory.path().join(format!("data/{}", machine + 1))
+    }
+
+    fn log(&self, machine: usize) -> PathBuf {
+        self.directory.path().join(format!("{machine}.log"))
+    }
+
+    fn with_peers(&self, _machine: usize) -> String {
+        let peers = [0, 1, 2].map(|machine| self.peer(machine)).join(",");
+        format!("kv-server serve --peers {peers} --peer HOST:PORT --data DIR")
+    }
+
+    fn with_ids(&self, machine: usize) -> String {
+        let members = [0, 1, 2].map(|machine| format!("{}={}", machine + 1, self.peer(machine))).join(",");
+        format!("kv-server serve --node {} --cluster {members}", machine + 1)
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut words = line.split_whitespace();
+        let mut command = Command::new(programs::directory().join(words.next().unwrap()));
+        command.args(words).current_dir(&self.directory).env_clear().env("KV_ENDPOINTS", self.client(0));
+        command
+    }
+
+    /// Fills in the placeholders of a command, and starts it in place of the machine's process.
+    fn start(&mut self, machine: usize, line: &str) {
+        let line = line
+            .replace("--peer HOST:PORT", &format!("--peer {}", self.peer(machine)))
+            .replace("--client HOST:PORT", &format!("--client {}", self.client(machine)))
+            .replace("HOST:PORT", &self.peer(0))
+            .replace("DIR", &format!("data/{}", machine + 1));
+        let mut command = self.command(&line);
+        command.env("KV_CLIENT", self.client(machine)).env("KV_SHARDS", "1").env("KV_SHARDS_PER_NODE", "0");
+
+        self.processes[machine] = None;
+        self.processes[machine] = Some(Process::spawn_logged(&mut command, &self.log(machine)).unwrap());
+    }
+
+    fn wipe(&mut self, machine: usize) {
+        self.processes[machine] = None;
+        fs::remove_dir_all(self.data(machine)).unwrap();
+    }
+
+    /// Waits until a node exits with these words, and returns its message.
+    async fn exits_with(&mut self, machine: usize, words: &str) -> String {
+        let process = self.processes[machine].as_mut().unwrap();
+        until(PATIENCE, async || process.ended().ok_or("it still runs")).await.unwrap();
+        let message = last_lines(&self.log(machine), 1);
+        assert!(message.contains(words), "{message}");
+        message
+    }
+
+    /// Repeats a command until it prints these words, and returns all that it has printed.
+    async fn says(&self, line: &str, words: &str) -> String {
+        let look = async || {
+            let ran = self.command(line).output().unwrap();
+            let said = String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap();
+            if said.contains(words) {
+                return Ok(said);
+            }
+            // Each look starts a process.
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            Err(said)
+        };
+        until(PATIENCE, look).await.unwrap_or_else(|said| {
+            let logs = [0, 1, 2].map(|machine| last_lines(&self.log(machine), 4)).join("\n\n");
+            panic!("`{line}` does not say {words:?}: {said}\n{logs}")
+        })
+    }
+
+    /// Waits until each machine serves the key, and one may fail.
+    async fn is_whole(&self) {
+        for machine in 0..3 {
+            self.says(&format!("kv get key --endpoints {}", self.client(machine)), "kept").await;
+        }
+        self.says("kv status --settled --wait 30s -o table", "can lose now: 1 node").await;
+    }
+}
+
+/// The command with this beginning, which a message has in backticks or in a line of its own.
+#[track_caller]
+fn quoted<'a>(message: &'a str, beginning: &str) -> &'a str {
+    let mut parts = message.split(['`', '\n']).map(str::trim);
+    parts.find(|part| part.starts_with(beginning)).unwrap_or_else(|| panic!("no `{beginning}` in {message}"))
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn advice_leads_from_no_flag_to_three_nodes_and_through_the_loss_of_the_only_listed_one() {
+    let mut machines = Machines::new();
+    machines.start(0, "kv-server serve");
+    let message = machines.exits_with(0, "no cluster").await;
+    let first = format!("kv-server serve {}", quoted(&message, "--peers"));
+    machines.start(0, &first);
+    machines.says("kv put key kept -o table", "OK").await;
+
+    for (machine, adviser) in [(1, "kv status -o table"), (2, "kv doctor -o table")] {
+        let advice = machines.says(adviser, "kv-server serve").await;
+        machines.start(machine, quoted(&advice, "kv-server serve --peers"));
+    }
+    machines.is_whole().await;
+
+    let status: serde_json::Value = serde_json::from_str(&machines.says("kv status -o json", "cluster").await).unwrap();
+    let first = format!("{first} --cluster-id {}", status["cluster"].as_str().unwrap());
+    machines.wipe(0);
+    machines.start(0, &first);
+    machines.says("kv status", "on a new directory, with only another member in --peers").await;
+    machines.wipe(0);
+    machines.start(0, &first.replace("--peers HOST:PORT", &format!("--peers {}", machines.peer(1))));
+    machines.is_whole().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_damaged_and_a_removed_node_come_back_with_their_peers() {
+    let mut machines = Machines::founded(Machines::with_peers).await;
+    let line = machines.with_peers(2);
+
+    machines.processes[2] = None;
+    fs::write(machines.data(2).join(kv_core::founding::IDENTITY_PATH), "damaged").unwrap();
+    machines.start(2, &line);
+    machines.exits_with(2, "With --peers, start it as before on an empty data directory").await;
+    machines.wipe(2);
+    machines.start(2, &line);
+    machines.is_whole().await;
+
+    machines.says("kv node remove 2 --yes -o table", "removed").await;
+    machines.exits_with(1, "on an empty data directory: with --peers as before").await;
+    machines.wipe(1);
+    machines.start(1, &line);
+    machines.is_whole().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn lost_nodes_with_ids_are_replaced_as_the_node_and_the_status_say() {
+    let mut machines = Machines::founded(Machines::with_ids).await;
+    machines.wipe(2);
+    machines.start(2, &machines.with_ids(2));
+    let advice = machines.exits_with(2, "wiped or replaced").await;
+    machines.says(&format!("{} -o table", quoted(&advice, "kv node remove")), "removed").await;
+    machines.wipe(2);
+    machines.start(2, &format!("kv-server serve {}", quoted(&advice, "--join")));
+    machines.is_whole().await;
+
+    // The next one gets a machine with other addresses.
+    machines.wipe(1);
+    let advice = machines.says("kv status -o table", "node 2 is silent").await;
+    [machines.ports[1], machines.ports[4]] = free_ports().unwrap();
+    machines.start(1, quoted(&advice, "kv-server serve --peers"));
+    machines.says(&format!("{} -o table", quoted(&advice, "kv node remove 2")), "removed").await;
+    machines.is_whole().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
+    let mut machines = Machines::founded(Machines::with_peers).await;
+    let line = machines.with_peers(0);
+    machines.processes = Default::default();
+
+    let report = machines.says("kv-server recover data/1", "--apply").await;
+    let advice = machines.says(quoted(&report, "kv-server recover data/1"), "The cluster goes on").await;
+    machines.start(0, &line);
+    machines.wipe(1);
+    machines.start(1, quoted(&advice, "kv-server serve --peers"));
+
+    machines.start(2, &line);
+    machines.exits_with(2, "on an empty data directory: with --peers as before").await;
+    machines.wipe(2);
+    machines.start(2, &line);
+    machines.is_whole().await;
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_helps() {
+    // To kv this is a name. The resolver turns it into 127.0.1.1, without /etc/hosts or DNS. The peers call 127.0.0.1.
+    let mut machines = Machines::new();
+    let line = format!("{} --peer 127.0.257:{}", machines.with_ids(0), machines.ports[0]);
+    machines.start(0, &line);
+    (1..3).for_each(|machine| machines.start(machine, &machines.with_ids(machine)));
+
+    let cause = "resolves to the loopback address 127.0.1.1";
+    machines.says("kv doctor --timeout 500ms", cause).await;
+    let advice = machines.says("kv status --timeout 500ms", cause).await;
+
+    // A test opens no port to other machines.
+    let flag = quoted(&advice, "--peer-listen").replace("0.0.0.0", "127.0.0.1");
+    machines.start(0, &format!("{line} {flag}"));
+    machines.says("kv put key kept -o table", "OK").await;
+}
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn a_founder_or_joiner_that_waits_for_a_name_mentions_loopback() {
+    let mut machines = Machines::new();
+    let name = format!("127.1:{}", machines.ports[1]);
+    for peers in [format!("{},{name}", machines.peer(0)), name] {
+        machines.start(0, &format!("kv-server serve --peers {peers} --peer HOST:PORT --data DIR"));
+        machines.says("kv status --timeout 500ms", "maps a node's name to 127.0.1.1").await;
+        machines.wipe(0);
+    }
+}
