@@ -5,7 +5,10 @@
 
 use std::{
     ops::Range,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -29,10 +32,14 @@ const GETS_AT_ONCE: usize = 32;
 /// A preview names so many keys.
 const EXAMPLES_MAX: usize = 10;
 
+const TICKETS: &[u8] = b"tickets/";
+const TICKETS_LEFT_OUT: &str = "the tickets of WebSockets are left out, since some may have been revoked; \
+    to bring them back, restore the prefix tickets/";
+
 /// The keys that a restore into a serving cluster writes.
 ///
 /// A topic is restored only if all of it is selected and the cluster lacks it. The key of a blob, `blobs/BUCKET/o/NAME`,
-/// selects its pieces too.
+/// selects its pieces too. The tickets of socket servers are selected only by a prefix or key that begins with `tickets/`.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Selection {
@@ -57,6 +64,12 @@ impl Selection {
         Self { only_missing: true, ..self }
     }
 
+    /// Whether this is the key of a ticket that nobody has asked for. An application's own keys there are no SHA-256.
+    fn withholds(&self, key: &[u8]) -> bool {
+        let is_hash = |name: &[u8]| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
+        key.strip_prefix(TICKETS).is_some_and(is_hash) && !self.bytes.starts_with(TICKETS)
+    }
+
     fn keys(&self) -> Keys {
         if self.is_one_key { Keys::key(&self.bytes) } else { Keys::prefix(&self.bytes) }
     }
@@ -76,7 +89,7 @@ pub struct Preview {
     pub examples: Vec<Bytes>,
     /// How many others have the same value, but a time to live in the cluster or in the backup. They get the backup's.
     pub other_ttls: u64,
-    /// A sentence for each topic and each blob that is selected, but can't be written whole.
+    /// A sentence for each topic and each blob that is selected, but can't be written whole, and one for the tickets.
     pub left_out: Vec<String>,
 }
 
@@ -149,12 +162,18 @@ impl Verified {
         let preview = Mutex::new(Preview::default());
 
         let mut chosen = Chosen::default();
-        if compares_keys || has_parts {
+        let may_have_tickets = TICKETS.starts_with(&selection.bytes);
+        let has_withheld = AtomicBool::new(false);
+        if compares_keys || has_parts || may_have_tickets {
             self.store.tracker.begin("comparing", self.backup.stored_bytes);
             let shards =
                 if selection.is_one_key && !has_parts { self.only_shard(&selection)? } else { self.all_shards() };
-            let compare = |batch| compare_batch(client, batch, only_missing, &preview);
-            chosen = self.catalog(shards, keys, compares_keys, compare).await?;
+            let compare = |mut batch: Vec<KeyEntry>| {
+                has_withheld.fetch_or(batch.iter().any(|entry| selection.withholds(&entry.key)), Ordering::Relaxed);
+                batch.retain(|entry| compares_keys && !selection.withholds(&entry.key));
+                compare_batch(client, batch, only_missing, &preview)
+            };
+            chosen = self.catalog(shards, keys, compares_keys || may_have_tickets, compare).await?;
             chosen.compare(client, only_missing).await?;
         }
 
@@ -162,6 +181,7 @@ impl Verified {
         preview.keys += chosen.keys() + chosen.present_keys;
         preview.missing += chosen.missing_keys;
         preview.left_out = std::mem::take(&mut chosen.left_out);
+        preview.left_out.extend(has_withheld.into_inner().then(|| TICKETS_LEFT_OUT.to_owned()));
         chosen.overwritten.iter().for_each(|manifest| preview.note_overwritten(manifest.clone()));
         Ok(Plan { verified: self.clone(), selection, chosen: Arc::new(chosen), preview })
     }
@@ -257,7 +277,10 @@ impl Plan {
 
         let keys = selection.keys();
         let chosen = Arc::clone(&self.chosen);
-        let wants: Filter = Arc::new(move |key, value| chosen.has(key, value).unwrap_or_else(|| keys.contains(key)));
+        let selected = selection.clone();
+        let wants: Filter = Arc::new(move |key, value| {
+            chosen.has(key, value).unwrap_or_else(|| keys.contains(key) && !selected.withholds(key))
+        });
         let is_one_shard = selection.is_one_key && !self.chosen.has_blobs();
         let shards = if is_one_shard { verified.only_shard(selection)? } else { verified.all_shards() };
 

@@ -71,3 +71,23 @@ fn the_keys_of_a_backup_are_listed_and_read_without_a_cluster() {
     assert_eq!(new.content(), content);
     assert!(!Path::new(&url).join("damaged").exists());
 }
+
+#[test]
+fn a_revoked_ticket_comes_back_only_on_request() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let revoke = format!("ticket revoke {}", cluster.ok("ticket issue backend --all").trim());
+    cluster.ok("put tickets/17 concert");
+    cluster.ok(&format!("backup {url}"));
+    cluster.ok(&revoke);
+
+    for selection in ["--only-missing", "--prefix ti"] {
+        cluster.ok("del tickets/17");
+        cluster.kv(&format!("restore {url} {selection}")).fails(0, "tickets of WebSockets are left out");
+        cluster.kv(&revoke).fails(3, "no such ticket");
+        assert_eq!(cluster.ok("get tickets/17"), "concert");
+    }
+
+    assert_eq!(cluster.ok(&format!("restore {url} --prefix tickets/ --only-missing")), "OK  1 key written\n");
+    cluster.ok(&revoke);
+}
