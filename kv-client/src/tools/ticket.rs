@@ -39,6 +39,12 @@ pub struct Rights {
     pub read: Vec<String>,
     /// The prefixes of the keys that the holder may write.
     pub write: Vec<String>,
+    /// Single keys that the holder may read. Release 0.1.4 refuses a ticket with this field, so an empty one is omitted.
+    #[serde(alias = "readKeys", skip_serializing_if = "Vec::is_empty")]
+    pub read_keys: Vec<String>,
+    /// Single keys that the holder may write.
+    #[serde(alias = "writeKeys", skip_serializing_if = "Vec::is_empty")]
+    pub write_keys: Vec<String>,
 }
 
 impl Rights {
@@ -50,7 +56,8 @@ impl Rights {
 
         let mut topics = self.subscribe.iter().chain(&self.publish);
         let mut prefixes = self.read.iter().chain(&self.write);
-        if self.all && topics.next().or(prefixes.next()).is_some() {
+        let mut keys = self.read_keys.iter().chain(&self.write_keys);
+        if self.all && topics.next().or(prefixes.next()).or(keys.next()).is_some() {
             return Err(
                 "`all` allows everything, and other rights don't narrow it; leave out one or the other".to_owned()
             );
@@ -65,6 +72,9 @@ impl Rights {
         }
         if let Some(prefix) = prefixes.find(|prefix| is_reserved(prefix)) {
             return Err(format!("the prefix {prefix:?} overlaps {TOPICS} or {TICKETS}; name a prefix of other keys"));
+        }
+        if let Some(key) = keys.find(|key| key.is_empty() || key.starts_with(TOPICS) || key.starts_with(TICKETS)) {
+            return Err(format!("the key {key:?} is empty, or lies below {TOPICS} or {TICKETS}; name another key"));
         }
         Ok(())
     }
@@ -84,13 +94,15 @@ impl Rights {
     /// Whether the holder may read all keys of this range.
     #[must_use]
     pub fn may_read(&self, range: &KeyRange) -> bool {
-        self.all || self.read.iter().any(|prefix| range.is_within(prefix.as_bytes()))
+        let is_named = range.is_single() && self.read_keys.iter().any(|key| range.from == key.as_bytes());
+        self.all || is_named || self.read.iter().any(|prefix| range.is_within(prefix.as_bytes()))
     }
 
     /// Whether the holder may write this key.
     #[must_use]
     pub fn may_write(&self, key: &[u8]) -> bool {
-        self.all || self.write.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+        let is_named = self.write_keys.iter().any(|named| named.as_bytes() == key);
+        self.all || is_named || self.write.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
     }
 }
 

@@ -30,6 +30,9 @@ const INVALID_RIGHTS: &str = r#"
     {"user":"ada","publish":["room.**"]}
     {"user":"ada","read":["profile/*"]}
     {"user":"ada","publish":[""]}
+    {"user":"ada","all":true,"read_keys":["a"]}
+    {"user":"ada","read_keys":["topics/room.7/x"]}
+    {"user":"ada","write_keys":["tickets/0"]}
 "#;
 
 async fn expect_refusal(mut socket: Socket, ticket: &str, why: &str) {

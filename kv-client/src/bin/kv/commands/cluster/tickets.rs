@@ -20,7 +20,7 @@ pub(crate) enum TicketCommand {
     /// Issue a ticket, and print it
     ///
     /// The cluster stores only the ticket's hash, so the ticket can't be shown again. Repeat an option for several
-    /// topics or prefixes.
+    /// topics, prefixes or keys.
     Issue(Issue),
     /// Give a ticket a new time to live; its sockets stay open
     Renew {
@@ -43,7 +43,7 @@ pub(crate) struct Issue {
     /// The holder's name in your application; it need not be a user of the cluster
     user: String,
     /// Allow everything that the socket server may do; for backends, and refused from browsers
-    #[arg(long, conflicts_with_all = ["subscribe", "publish", "read", "write"])]
+    #[arg(long, conflicts_with_all = ["subscribe", "publish", "read", "write", "read_keys", "write_keys"])]
     all: bool,
     /// Allow subscribing to this topic and reading its history; a final * matches any rest of a name
     #[arg(long, value_name = "TOPIC")]
@@ -57,6 +57,12 @@ pub(crate) struct Issue {
     /// Allow writing the keys with this prefix; that does not include reading
     #[arg(long, value_name = "PREFIX")]
     write: Vec<String>,
+    /// Allow reading and watching this one key
+    #[arg(long = "read-key", alias = "read-keys", value_name = "KEY")]
+    read_keys: Vec<String>,
+    /// Allow writing this one key
+    #[arg(long = "write-key", alias = "write-keys", value_name = "KEY")]
+    write_keys: Vec<String>,
     /// The ticket expires after this time; optional only with --all
     #[arg(long, value_name = "DURATION", value_parser = console::ttl, required_unless_present = "all")]
     ttl: Option<Duration>,
@@ -84,19 +90,21 @@ pub(crate) async fn run(common: &Common, command: TicketCommand, output: &Output
 }
 
 async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Exit> {
-    let Issue { user, all, subscribe, publish, read, write, ttl } = wanted;
-    if !all && [&subscribe, &publish, &read, &write].iter().all(|right| right.is_empty()) {
-        let advice = "the ticket would allow nothing; give --subscribe, --publish, --read, --write or --all";
+    let Issue { user, all, subscribe, publish, read, write, read_keys, write_keys, ttl } = wanted;
+    if !all && [&subscribe, &publish, &read, &write, &read_keys, &write_keys].iter().all(|right| right.is_empty()) {
+        let advice = "the ticket would allow nothing; give a right such as --subscribe, --read-key or --all";
         return Err(Exit::Usage(advice.to_owned()));
     }
 
-    let rights = Rights { user, all, subscribe, publish, read, write };
+    let rights = Rights { user, all, subscribe, publish, read, write, read_keys, write_keys };
     rights.check().map_err(Exit::Usage)?;
     let value = json!(rights).to_string();
     if value.len() > RIGHTS_BYTES_MAX {
         let advice = format!("a ticket's rights take at most {RIGHTS_BYTES_MAX} bytes; give fewer and wider prefixes");
         return Err(Exit::Usage(advice));
     }
+
+    warn_of_open_prefixes(&rights);
 
     let ticket = ticket::generate();
     let key = ticket::key_of(&ticket).map_err(Exit::Failure)?;
@@ -109,6 +117,16 @@ async fn issue(common: &Common, wanted: Issue, output: &Output) -> Result<(), Ex
     match output.format {
         Format::Json => output.line(json!({ "ticket": ticket, "key": key })),
         Format::Raw | Format::Table => output.line(ticket),
+    }
+}
+
+/// A prefix such as `profile/7` is mostly meant as one key.
+fn warn_of_open_prefixes(rights: &Rights) {
+    for (flag, prefixes) in [("--read", &rights.read), ("--write", &rights.write)] {
+        for prefix in prefixes.iter().filter(|prefix| prefix.ends_with(char::is_alphanumeric)) {
+            let neighbour = format!("{prefix}1");
+            eprintln!("kv: {flag} {prefix:?} is a prefix, and also covers {neighbour:?}; for one key use {flag}-key");
+        }
     }
 }
 
