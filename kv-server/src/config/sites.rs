@@ -86,16 +86,26 @@ fn authority(text: &str) -> Option<(String, Option<u16>)> {
 }
 
 /// Reads `SCHEME://HOST[:PORT]`, and spells it with its port. Address bars add a slash, so one may follow.
+///
+/// Apps and browser extensions have schemes of their own, such as `capacitor://localhost`.
 pub(crate) fn origin(text: &str) -> Option<String> {
     let (scheme, rest) = text.split_once("://")?;
     let scheme = scheme.to_ascii_lowercase();
     let usual_port = match scheme.as_str() {
         "http" => 80,
         "https" => 443,
+        // No page has such an origin.
+        "ws" | "wss" | "ftp" | "file" => return None,
+        _ if is_scheme(&scheme) => 0,
         _ => return None,
     };
     let (host, port) = authority(rest.strip_suffix('/').unwrap_or(rest))?;
     Some(format!("{scheme}://{host}:{}", port.unwrap_or(usual_port)))
+}
+
+fn is_scheme(text: &str) -> bool {
+    text.starts_with(|first: char| first.is_ascii_alphabetic())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte))
 }
 
 #[cfg(test)]
