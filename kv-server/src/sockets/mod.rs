@@ -6,6 +6,7 @@
 //! * `http` reads a request, and `upgrade` makes a WebSocket of it.
 //! * `service` takes a connection through TLS and the upgrade to its session.
 //! * `listener` accepts connections, and `probes` answers health checks and scrapes.
+//! * `replacement` notices a new cluster at the old addresses.
 //! * `server` puts these together.
 
 #[cfg(test)]
@@ -16,6 +17,7 @@ mod limits;
 mod listener;
 mod probes;
 mod protocol;
+mod replacement;
 mod server;
 mod service;
 mod session;

@@ -12,6 +12,7 @@ use tokio::{
 use super::{
     http::{Refusal, Request, respond},
     listener::Listener,
+    replacement::REPLACED,
     service::Service,
 };
 use crate::telemetry::metrics::process::{Sample, text_with};
@@ -44,6 +45,7 @@ async fn answer(mut stream: TcpStream, service: Service) -> io::Result<()> {
     let request = Request::read(&mut stream).await?;
     let metrics;
     let (status, text) = match request.as_ref().map(|request| request.path.as_str()) {
+        Ok("/health" | "/ready") if service.is_cluster_replaced.get() => (StatusCode::SERVICE_UNAVAILABLE, REPLACED),
         Ok("/health") => (StatusCode::OK, "alive"),
         Ok("/ready") if service.is_ready() => (StatusCode::OK, "ready"),
         Ok("/ready") => (StatusCode::SERVICE_UNAVAILABLE, NOT_READY),

@@ -10,7 +10,7 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use super::{limits::Limits, listener::Listener, probes, service::Service, upgrade::Origins};
+use super::{limits::Limits, listener::Listener, probes, replacement, service::Service, upgrade::Origins};
 use crate::{
     net::tls::site::SiteTls,
     support::{
@@ -66,6 +66,7 @@ impl Settings {
 
 /// A socket server whose ports are open.
 pub struct SocketServer {
+    builder: ClientBuilder,
     client: Client,
     limits: Limits,
     origins: Origins,
@@ -84,8 +85,9 @@ impl SocketServer {
     pub fn bind(settings: Settings) -> Result<Self, Failure> {
         let mistake = |message: String| Failure::new(Trouble::Configuration, message);
         let builder = settings.token.map_or_else(Client::builder, |token| Client::builder().token(token));
-        let client = builder.url(&settings.endpoints).and_then(ClientBuilder::connect_lazy);
-        let client = client.map_err(|error| mistake(format!("--endpoints can't be used: {error}")))?;
+        let unusable = |error: kv_client::Error| mistake(format!("--endpoints can't be used: {error}"));
+        let builder = builder.url(&settings.endpoints).map_err(unusable)?;
+        let client = builder.clone().connect_lazy().map_err(unusable)?;
         let origins = Origins::new(&settings.origins).map_err(mistake)?;
         let tls = settings.tls.map(SiteTls::open).transpose().map_err(mistake)?;
         if settings.drain > DRAIN_MAX {
@@ -98,7 +100,7 @@ impl SocketServer {
 
         let limits = within_file_limit(settings.limits);
         let started = CancellationToken::new();
-        Ok(Self { client, limits, origins, tls, drain: settings.drain, sockets, probes, started })
+        Ok(Self { builder, client, limits, origins, tls, drain: settings.drain, sockets, probes, started })
     }
 
     /// The address for sockets.
@@ -134,6 +136,7 @@ impl SocketServer {
 
     async fn serve(self, stop: CancellationToken) -> Result<(), Failure> {
         let service = Service::start_with(self.client.clone(), self.limits, self.origins, self.tls);
+        spawn_local(replacement::watch(self.builder, self.client.clone(), service.clone()));
         spawn_local(report_start(self.client, service.clone(), self.started));
         if let Some(listener) = self.probes {
             spawn_local(probes::serve(listener, service.clone()));

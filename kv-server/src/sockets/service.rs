@@ -1,6 +1,6 @@
 //! Takes a connection through TLS and the upgrade to its session, or tells it that there is no room.
 
-use std::{io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
+use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, time::Duration};
 
 use axum::http::StatusCode;
 use kv_client::Client;
@@ -33,6 +33,7 @@ pub struct Service {
     origins: Rc<Origins>,
     pub(super) tls: Option<Rc<SiteTls>>,
     refusals: Arc<Semaphore>,
+    pub(super) is_cluster_replaced: Rc<Cell<bool>>,
 }
 
 impl Service {
@@ -50,6 +51,7 @@ impl Service {
             origins: Rc::new(origins),
             tls: tls.map(Rc::new),
             refusals: Arc::new(Semaphore::new(REFUSALS_MAX)),
+            is_cluster_replaced: Rc::default(),
         }
     }
 
@@ -75,7 +77,7 @@ impl Service {
     /// Whether new sockets should come here.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.hub.is_ready()
+        self.hub.is_ready() && !self.is_cluster_replaced.get()
     }
 
     /// The figures behind the metrics.

@@ -21,6 +21,12 @@ use crate::{
 
 pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
     logging::begin(&arguments.log_level)?;
+    for variable in cli::Sockets::unknown_variables() {
+        tracing::warn!(
+            variable,
+            "this variable is unknown, and sets nothing; `kv-server sockets --help` lists the names"
+        );
+    }
     raise_file_limit();
 
     let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;

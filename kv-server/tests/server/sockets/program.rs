@@ -13,10 +13,14 @@ use kv_client::{
     topics::TopicOptions,
     transport::{client_config, pem::Pem},
 };
-use kv_server::testing::{TestCluster, until};
+use kv_server::{
+    sockets::{Settings, SocketServer},
+    testing::{TestCluster, until},
+};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     client::{ORIGIN, Socket, UPGRADE, verdict},
@@ -48,6 +52,7 @@ impl Program {
             .args("sockets --listen 127.0.0.1:0 --http 127.0.0.1:0 --tls-cert site.pem --tls-key site.pem".split(' '));
         command.args(["--endpoints", without_certificate, "--origins", ORIGIN, "--drain", "1ms"]);
         command.env("KV_TOKEN", token).env("KV_SOCKETS_REQUEST_BYTES", "8KiB").env("KV_LOG_LEVEL", "info");
+        command.env("KV_SOCKETS_MEMROY", "1GiB");
         let mut process = Running(command.current_dir(&directory).stdout(Stdio::piped()).stderr(log).spawn().unwrap());
 
         let line = BufReader::new(process.0.stdout.as_mut().unwrap()).lines().nth(1).unwrap().unwrap();
@@ -132,6 +137,8 @@ async fn a_server_works_within_its_users_rights_follows_its_certificate_and_drai
 
     let log = fs::read_to_string(program.directory.path().join("log")).unwrap();
     assert!(log.contains(r#""ada""#), "{log}");
+    assert!(log.contains("KV_SOCKETS_MEMROY"), "{log}");
+    assert!(!log.contains("KV_SOCKETS_REQUEST_BYTES"), "{log}");
     for secret in [&token, &tickets[0], &tickets[1]] {
         assert!(!log.contains(secret), "{log}");
     }
@@ -146,6 +153,30 @@ async fn a_server_whose_user_is_revoked_is_alive_but_not_ready() {
     program.until_page("/health", "200 OK").await;
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_server_whose_cluster_is_replaced_is_not_healthy() {
+    let mut cluster = TestCluster::start(1).await.unwrap();
+    let mut settings = Settings::new(cluster.url());
+    settings.listen = "127.0.0.1:0".to_owned();
+    settings.http = Some(settings.listen.clone());
+    let server = SocketServer::bind(settings).unwrap();
+    let http = server.http_address().unwrap();
+    let started = server.started();
+
+    let replace = async {
+        started.await;
+        cluster.kill(1).unwrap();
+        fs::remove_dir_all(cluster.data(1)).unwrap();
+        cluster.restart(1).unwrap();
+        until(async || Caller::PLAIN.get(http, "/health").await.contains("503 Service Unavailable")).await;
+    };
+    tokio::select! {
+        ended = server.run(CancellationToken::new()) => panic!("{ended:?}"),
+        () = replace => {}
+    }
+}
+
 #[test]
 fn wrong_settings_are_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -153,6 +184,7 @@ fn wrong_settings_are_reported() {
     for (flags, code, advice) in [
         ("0.0.0.0:0", 2, "--insecure"),
         ("127.0.0.1:0 --origins *", 2, "--origins"),
+        ("127.0.0.1:0 --origins wss://a.example", 2, "--origins"),
         ("127.0.0.1:0 --tls-cert site.pem", 2, "--tls-key"),
         ("127.0.0.1:0 --tls-cert /nowhere/site.pem --tls-key /nowhere/site.pem", 2, "/nowhere/site.pem"),
         ("127.0.0.1:0 --user-calls-per-second 0", 2, "--user-calls-per-second"),

@@ -1,8 +1,8 @@
 //! The flags of `kv-server sockets`. Their variables begin with `KV_SOCKETS_`, so that a node's do not apply by accident.
 
-use std::{path::PathBuf, time::Duration};
+use std::{env, path::PathBuf, time::Duration};
 
-use clap::Args;
+use clap::{Arg, Args, Command};
 use kv_client::text::{duration, number_within};
 use kv_server::sockets::Settings;
 
@@ -70,6 +70,22 @@ pub(crate) struct Sockets {
 }
 
 impl Sockets {
+    /// The names of the variables that look like this command's, but set nothing.
+    pub(crate) fn unknown_variables() -> Vec<String> {
+        let command = Self::augment_args(Command::new("sockets"));
+        let known: Vec<_> = command.get_arguments().filter_map(Arg::get_env).collect();
+
+        // Kubernetes sets such variables for a service that is named kv-sockets.
+        let is_injected = |name: &str| {
+            env::var_os("KUBERNETES_SERVICE_HOST").is_some() && (name.contains("_SERVICE_") || name.contains("_PORT"))
+        };
+        env::vars_os()
+            .filter(|(name, _)| !known.contains(&name.as_os_str()))
+            .map(|(name, _)| name.to_string_lossy().into_owned())
+            .filter(|name| (name.starts_with("KV_SOCKETS_") || name.starts_with("KV_SOCKET_")) && !is_injected(name))
+            .collect()
+    }
+
     pub(crate) fn settings(self) -> Settings {
         let mut settings = Settings::new(typed::text(&self.endpoints));
         settings.listen = self.listen.as_deref().map_or(settings.listen, typed::text);

@@ -1,0 +1,42 @@
+//! Notices that another cluster has taken the place of the server's own, as after a restore.
+//!
+//! The server does not follow by itself, because a stranger's cluster at a reused address looks the same.
+
+use std::time::Duration;
+
+use kv_client::{Client, ClientBuilder, ErrorKind, ticket::TICKETS};
+use tokio::time::sleep;
+
+use super::service::Service;
+
+const CHECK_PAUSE: Duration = Duration::from_secs(3);
+const READ_MAX: Duration = Duration::from_secs(2);
+
+pub(super) const REPLACED: &str =
+    "another cluster answers at --endpoints; if it is the right one, update any ?cluster=ID and restart this server";
+
+/// Keeps [`Service::is_cluster_replaced`] current. `builder` has made `client`.
+pub(super) async fn watch(builder: ClientBuilder, client: Client, service: Service) {
+    loop {
+        sleep(CHECK_PAUSE).await;
+        let is_replaced = is_replaced(&builder, &client).await;
+        let was_replaced = service.is_cluster_replaced.replace(is_replaced);
+        if is_replaced && !was_replaced {
+            tracing::error!("{REPLACED}");
+        }
+    }
+}
+
+async fn is_replaced(builder: &ClientBuilder, client: &Client) -> bool {
+    if client.get(TICKETS).deadline(READ_MAX).await.is_ok() {
+        return false;
+    }
+
+    // To the server's own client, another cluster is only an outage.
+    match builder.clone().connect().await {
+        Ok(fresh) => {
+            matches!((client.cluster_id().await, fresh.cluster_id().await), (Ok(own), Ok(found)) if own != found)
+        }
+        Err(error) => error.kind() == ErrorKind::WrongCluster,
+    }
+}
