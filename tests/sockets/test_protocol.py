@@ -96,6 +96,12 @@ def test_the_conversation_of_the_manual(site: Site, backend: Wire, visitor: Wire
         assert json.loads(text.replace(",...", ',"...":0'), object_hook=Abridged) == wire.next()
 
 
+def test_a_batch(backend: Wire) -> None:
+    backend.call("create_topic", topic="batch")
+    answers = backend.call("publish_batch", topic="batch", id="x", messages=[{"value": "a"}, {"value": "b"}])["answers"]
+    assert [answer["result"]["offset"] for answer in answers] == ["0", "1"]
+
+
 def test_keys(backend: Wire) -> None:
     revision = backend.call("put", key="name", value='Zoë "🦀"\n', if_revision="0", ttl="1h")["revision"]
     assert backend.call("get", key="name") == {"key": "name", "value": 'Zoë "🦀"\n', "revision": revision}

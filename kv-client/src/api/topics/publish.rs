@@ -2,6 +2,7 @@
 
 use std::{
     any::Any,
+    slice,
     sync::{Arc, atomic::Ordering},
     time::{Duration, UNIX_EPOCH},
 };
@@ -11,7 +12,7 @@ use futures_util::future::BoxFuture;
 use kv_core::{
     refusal::Refusal,
     ring,
-    topic::{Partition, Publishing, TopicAction, TopicCommand},
+    topic::{Extra, Partition, Publishing, TopicAction, TopicCommand},
 };
 use kv_proto::{convert::message_to_value, v1::TopicMessage};
 use tokio::time::{Instant, timeout_at};
@@ -37,6 +38,16 @@ pub struct Publish {
     delay: Option<Duration>,
     id: Option<Bytes>,
     deadline: Option<Duration>,
+    route: Route,
+}
+
+/// The way in which a publish finds its partition.
+#[derive(Clone, Copy, Debug)]
+enum Route {
+    ByKey,
+    /// By this number, but by its key if the topic is ordered.
+    Spread(u32),
+    Fixed(u32),
 }
 
 impl Topic {
@@ -57,7 +68,24 @@ impl Topic {
         let messages = values.into_iter().map(|value| TopicMessage { value: value.into(), key: Bytes::new(), time_ms });
         // One too many is enough for a refusal.
         let messages = messages.take(BATCH_MAX + 1).collect();
-        Publish { topic: self.clone(), messages, delay: None, id: None, deadline: None }
+        Publish { topic: self.clone(), messages, delay: None, id: None, deadline: None, route: Route::ByKey }
+    }
+
+    /// Reads the topic's settings, and returns the partition that each of these publishes would go to.
+    #[doc(hidden)] // For the server.
+    pub async fn partitions_for(&self, publishes: &[Publish], deadline: Duration) -> Result<Vec<u32>> {
+        let layout = self.read_layout(Some(deadline)).await?;
+        let may_spread = self.may_spread(&layout, publishes, Some(deadline)).await?;
+        publishes.iter().map(|publish| Ok(publish.partition(&layout, may_spread, &[])?.name().1)).collect()
+    }
+
+    /// Whether the topic is unordered. That costs a read, so it is `false` wherever it makes no difference.
+    async fn may_spread(&self, layout: &Layout, publishes: &[Publish], deadline: Option<Duration>) -> Result<bool> {
+        if layout.partitions.len() == 1 || !publishes.iter().any(|publish| matches!(publish.route, Route::Spread(_))) {
+            return Ok(false);
+        }
+        let entry = Box::pin(self.read(&layout.partitions[0].extra(), deadline)).await?;
+        Ok(!Extra::of_topic(layout.id, entry).map_err(|_| self.refused(Refusal::Damaged))?.is_ordered)
     }
 }
 
@@ -94,18 +122,39 @@ impl Publish {
         self
     }
 
+    /// Lets this number choose the partition in place of the key, unless the topic is ordered.
+    #[doc(hidden)] // For the server.
+    pub fn spread(self, number: u32) -> Self {
+        Self { route: Route::Spread(number), ..self }
+    }
+
+    /// Sets the partition, whatever the keys are.
+    #[doc(hidden)] // For the server.
+    pub fn in_partition(self, number: u32) -> Self {
+        Self { route: Route::Fixed(number), ..self }
+    }
+
+    /// Appends the messages of another publish, with their keys.
+    #[doc(hidden)] // For the server.
+    pub fn and(mut self, other: Self) -> Self {
+        self.messages.extend(other.messages);
+        self
+    }
+
     /// Reads the window of deduplication of the partition that the publish would go to.
     #[doc(hidden)] // For the server.
     pub async fn dedup_window(&self) -> Result<Duration> {
         let layout = self.topic.read_layout(None).await?;
-        let extra = self.topic.extra(self.partition(&layout, &[])?, layout.id).await?;
+        let may_spread = self.topic.may_spread(&layout, slice::from_ref(self), None).await?;
+        let extra = self.topic.extra(self.partition(&layout, may_spread, &[])?, layout.id).await?;
         Ok(Duration::from_millis(extra.tuning.dedup_window.millis()))
     }
 
     async fn command(&self, full: &[Partition], deadline: Duration) -> Result<TopicCommand> {
         let action = self.action()?;
         let layout = self.topic.layout(Some(deadline)).await?;
-        Ok(TopicCommand { partition: self.partition(&layout, full)?.clone(), topic_id: layout.id, action })
+        let may_spread = self.topic.may_spread(&layout, slice::from_ref(self), Some(deadline)).await?;
+        Ok(TopicCommand { partition: self.partition(&layout, may_spread, full)?.clone(), topic_id: layout.id, action })
     }
 
     fn action(&self) -> Result<TopicAction> {
@@ -129,8 +178,14 @@ impl Publish {
     }
 
     /// Only the partition that has stored a publish knows its id, so a repetition must go to the same one.
-    fn partition<'a>(&self, layout: &'a Layout, full: &[Partition]) -> Result<&'a Partition> {
+    fn partition<'a>(&self, layout: &'a Layout, may_spread: bool, full: &[Partition]) -> Result<&'a Partition> {
         let at = |number: u64| &layout.partitions[(number % layout.partitions.len() as u64) as usize];
+        match self.route {
+            Route::Fixed(number) => return Ok(at(number.into())),
+            Route::Spread(number) if may_spread => return Ok(at(number.into())),
+            Route::Spread(_) | Route::ByKey => {}
+        }
+
         let keys = self.messages.iter().map(|message| &message.key).filter(|key| !key.is_empty());
         let mut chosen = keys.map(|key| at(ring::position(key).0));
 

@@ -4,6 +4,7 @@ pub(super) mod account;
 pub(super) mod buffer;
 pub(super) mod feeds;
 mod memory;
+pub(super) mod reads;
 pub(super) mod socket;
 pub(super) mod tickets;
 pub(super) mod users;
@@ -93,6 +94,7 @@ pub(crate) struct Hub {
     unshared_streams: Rc<Account>,
     memory: Rc<Account>,
     feed_memory: Rc<Account>,
+    read_permits: Semaphore,
 
     /// The time by which a drain has asked all sockets to leave.
     drain_end: OnceCell<Instant>,
@@ -115,6 +117,7 @@ impl Hub {
         let memory = Rc::new(Account::default());
         let hub = Rc::new(Self {
             client,
+            read_permits: reads::permits(limits.memory_bytes),
             limits,
             sockets: RefCell::default(),
             anonymous: RefCell::default(),

@@ -45,7 +45,7 @@ impl Rate {
 
 /// The usage of one user. Tickets with `all` have none.
 pub(crate) struct User {
-    calls: Rate,
+    pub(crate) calls: Rate,
     sent_bytes: Rate,
     pub(crate) read_bytes: Rate,
     sockets: Rc<Account>,

@@ -28,7 +28,7 @@ pub(crate) struct Failure {
     /// Whether the message comes from the cluster's client.
     pub(crate) is_of_cluster: bool,
     code: i32,
-    outcome: Outcome,
+    pub(crate) outcome: Outcome,
     retry_after: Option<Duration>,
     /// The revision that a condition has met, and the key of that condition in a transaction.
     current: Option<u64>,
@@ -81,7 +81,7 @@ impl Failure {
     }
 
     /// The error object of JSON-RPC.
-    pub(super) fn json(&self) -> Value {
+    pub(crate) fn json(&self) -> Value {
         let retry_after = self.retry_after.filter(|_| self.outcome == Outcome::NotApplied);
         let data = Object::default()
             .with("kind", format!("{:?}", self.kind))

@@ -14,6 +14,10 @@ use self::{
 
 /// Tells a page that its socket is alive. Pages can't see pings.
 pub(super) const BEAT: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{}}"#;
+/// Says that the next message is long, so that a client on a slow link does not take the wait for silence.
+pub(super) const BEAT_BEFORE_LONG: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{"next":"long"}}"#;
+/// Says that the socket closes, and that no unanswered call has had an effect.
+pub(super) const BEAT_BEFORE_CLOSE: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{"next":"close"}}"#;
 /// Asks a client to move to another server.
 pub(super) const LEAVE: &str = r#"{"jsonrpc":"2.0","method":"leave","params":{}}"#;
 

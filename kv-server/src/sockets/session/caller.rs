@@ -10,7 +10,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_client::{ErrorKind, Keys, ticket::Rights, topics::Topic};
+use kv_client::{
+    ErrorKind, Keys,
+    ticket::Rights,
+    topics::{BATCH_MAX, Topic},
+};
 use kv_core::{
     range::{KeyRange, successor},
     topic::Name,
@@ -41,6 +45,8 @@ pub(super) struct Allowance {
     pub(super) request_bytes: usize,
     pub(super) open_calls: usize,
     pub(super) streams: usize,
+    /// The messages of one `publish_batch`.
+    pub(super) batch_messages: usize,
     /// The large batches that the socket may read and hold for itself.
     pub(super) batches: usize,
 }
@@ -71,9 +77,21 @@ impl Caller {
     pub(super) fn new(Admitted { hub, socket }: &Admitted, rights: Rights) -> Result<Self> {
         let user = if rights.all { None } else { Some(hub.admit_user(&rights.user)?) };
         let allowance = if rights.all {
-            Allowance { request_bytes: BACKEND_REQUEST_BYTES, open_calls: 1_024, streams: 1_024, batches: 16 }
+            Allowance {
+                request_bytes: BACKEND_REQUEST_BYTES,
+                open_calls: 1_024,
+                streams: 1_024,
+                batch_messages: BATCH_MAX,
+                batches: 16,
+            }
         } else {
-            Allowance { request_bytes: hub.limits.request_bytes, open_calls: 64, streams: 64, batches: 1 }
+            Allowance {
+                request_bytes: hub.limits.request_bytes,
+                open_calls: 64,
+                streams: 64,
+                batch_messages: 32,
+                batches: 1,
+            }
         };
 
         let unanswered = Rc::new(Account::default());

@@ -8,11 +8,15 @@ use std::{rc::Rc, time::Duration};
 use futures_util::future::LocalBoxFuture;
 use kv_client::{DEADLINE_DEFAULT, ErrorKind, Outcome, text};
 use serde_json::Value;
+use tokio::time::{Instant, timeout_at};
 
 use super::{Job, caller::Caller, keys, publish, streams, topics, transact};
-use crate::sockets::protocol::{
-    self, Id, Request,
-    failure::{Failure, METHOD_NOT_FOUND, Result, quoted},
+use crate::sockets::{
+    hub::reads::Read,
+    protocol::{
+        self, Id, Request,
+        failure::{Failure, METHOD_NOT_FOUND, Result, quoted},
+    },
 };
 
 pub(super) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
@@ -22,8 +26,14 @@ const CALL_BYTES: usize = 4 * 1024;
 /// A call that has not begun.
 pub(super) type Call = LocalBoxFuture<'static, Result<Value>>;
 
+/// The job that answers a request.
+pub(super) enum Started {
+    Call(Job),
+    Stream(Job),
+}
+
 /// Answers a request at once, or returns the job that will.
-pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Job> {
+pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Started> {
     caller.hub.calls.update(|count| count + 1);
     let (id, request) = protocol::read(text);
     let result = match request {
@@ -39,7 +49,7 @@ pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Job> {
     None
 }
 
-fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<Job> {
+fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<Started> {
     admit(caller, bytes)?;
     let timeout = params.parsed("timeout", text::duration)?.unwrap_or(DEADLINE_DEFAULT);
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
@@ -59,8 +69,9 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
         "delete_topic" => topics::delete,
         "history" => topics::history,
         "publish" => publish::publish,
-        "watch" => return streams::open(caller, id, params, timeout, keys::watch),
-        "subscribe" => return streams::open(caller, id, params, timeout, topics::subscribe),
+        "publish_batch" => publish::publish_batch,
+        "watch" => return streams::open(caller, id, params, timeout, keys::watch).map(Started::Stream),
+        "subscribe" => return streams::open(caller, id, params, timeout, topics::subscribe).map(Started::Stream),
         "hello" => return Err(Failure::invalid("the socket has a ticket already; open another for a new ticket")),
         _ => {
             let message = format!("there is no method {}", quoted(method.as_bytes()));
@@ -69,6 +80,11 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
     };
     let call = read_call(caller, &mut params, timeout)?;
     params.finish()?;
+    let call = match method.as_str() {
+        "get" => within_budget(caller, Read::Value, timeout, call),
+        "scan" | "history" => within_budget(caller, Read::Page, timeout, call),
+        _ => call,
+    };
 
     let limit = caller.allowance.open_calls;
     if caller.open_calls.used() >= limit {
@@ -78,10 +94,10 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
     let charges = [caller.open_calls.charge(1), caller.socket.memory.charge(CALL_BYTES + bytes)];
     let caller = caller.clone();
     let id = id.clone();
-    Ok(Box::pin(async move {
+    Ok(Started::Call(Box::pin(async move {
         caller.answer(&id, call.await);
         drop(charges);
-    }))
+    })))
 }
 
 fn admit(caller: &Caller, bytes: usize) -> Result<()> {
@@ -92,6 +108,22 @@ fn admit(caller: &Caller, bytes: usize) -> Result<()> {
         return Err(Failure::overloaded("the server is at its limit of memory; try again"));
     }
     caller.user().map_or(Ok(()), |user| user.admit_call(bytes))
+}
+
+/// Lets a read wait until there is memory for its answer.
+fn within_budget(caller: &Caller, read: Read, timeout: Duration, call: Call) -> Call {
+    let hub = caller.hub.clone();
+    let deadline = Instant::now() + timeout;
+    Box::pin(async move {
+        // Without a wait, the call's own deadline ends it, with a more exact error.
+        if let Some(reservation) = hub.try_reserve(read) {
+            return reservation.hold_during(call).await;
+        }
+
+        let busy = |_| Failure::overloaded("the server has no memory for more reads; try again");
+        let reservation = timeout_at(deadline, hub.reserve(read)).await.map_err(busy)?;
+        timeout_at(deadline, reservation.hold_during(call)).await.map_err(|_| Failure::timeout())?
+    })
 }
 
 /// Limits the time of a call of several steps. `outcome` is that of a call that is cut off.

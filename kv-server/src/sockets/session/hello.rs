@@ -58,8 +58,10 @@ pub(super) async fn greet(
     let limits = Object::default()
         .with("request_bytes", caller.allowance.request_bytes)
         .with("open_calls", caller.allowance.open_calls)
-        .with("streams", caller.allowance.streams);
-    caller.answer(&id, Ok(Object::default().with("user", caller.rights.user.as_str()).with("limits", limits).into()));
+        .with("streams", caller.allowance.streams)
+        .with("batch_messages", caller.allowance.batch_messages);
+    let holder = Object::default().with("user", caller.rights.user.as_str()).with("all", caller.rights.all);
+    caller.answer(&id, Ok(holder.with("limits", limits).into()));
     Ok((Rc::new(caller), ticket))
 }
 

@@ -23,16 +23,17 @@ use std::{
 };
 
 use futures_util::{StreamExt, future::LocalBoxFuture, stream::FuturesUnordered};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_websockets::{CloseCode, Message};
 
 use self::{
     caller::Caller,
+    calls::Started,
     connection::{Connection, Io},
 };
 use super::{
     hub::{Admitted, account::Charge, socket::Ending, tickets::Ticket, users::Rate},
-    protocol::{BEAT, LEAVE},
+    protocol::{BEAT, BEAT_BEFORE_CLOSE, LEAVE},
 };
 
 const BEAT_PAUSE: Duration = Duration::from_secs(15);
@@ -42,6 +43,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 const LEAVE_MAX: Duration = Duration::from_secs(10);
 /// A blocked socket then has so long to take its last answers.
 const LAST_FLUSH_MAX: Duration = Duration::from_secs(5);
+/// When a ticket ends, the calls that it has admitted have so long to finish.
+const LAST_CALLS_MAX: Duration = Duration::from_secs(3);
 const DRAIN_CHECK: Duration = Duration::from_millis(100);
 /// Other sockets get their turn after so many messages of one.
 const READS_AT_ONCE: usize = 16;
@@ -62,6 +65,9 @@ pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
             let mut session = Session::new(caller, ticket);
             let ending = poll_fn(|context| session.poll(&mut connection, context)).await;
             log_ending(&admitted, ending);
+            if matches!(ending, Ending::ByServer(code, _) if code == CloseCode::POLICY_VIOLATION) {
+                Box::pin(session.finish_calls()).await;
+            }
             session.caller.outbox.move_to(&mut connection);
             ending
         }
@@ -88,7 +94,9 @@ fn log_refusal(Admitted { hub, socket }: &Admitted, reason: &str) {
 
 struct Session {
     caller: Rc<Caller>,
+    /// Streams and timers.
     jobs: FuturesUnordered<Job>,
+    calls: FuturesUnordered<Job>,
     last_heard: Instant,
     read_buffer: Charge,
     message_intake: Rate,
@@ -108,6 +116,7 @@ impl Session {
         let limits = &caller.hub.limits;
         Self {
             jobs,
+            calls: FuturesUnordered::new(),
             last_heard: Instant::now(),
             read_buffer: caller.socket.memory.charge(0),
             message_intake: Rate::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR)),
@@ -138,8 +147,17 @@ impl Session {
             self.read_buffer.set(connection.grown_bytes());
         }
 
+        while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
         while self.jobs.poll_next_unpin(context) == Poll::Ready(Some(())) {}
         self.poll_frames(connection, context)
+    }
+
+    /// Ends the streams, and answers the open calls. The client can then repeat all other calls with its next ticket.
+    async fn finish_calls(&mut self) {
+        self.jobs.clear();
+        if timeout(LAST_CALLS_MAX, self.calls.by_ref().count()).await.is_ok() {
+            self.caller.outbox.push(Message::text(BEAT_BEFORE_CLOSE));
+        }
     }
 
     /// Reads requests, and starts their calls.
@@ -151,7 +169,11 @@ impl Session {
             }
 
             match ready!(connection.poll_receive(context)) {
-                Ok(message) if message.is_text() => self.jobs.extend(calls::start(&self.caller, message.as_payload())),
+                Ok(message) if message.is_text() => match calls::start(&self.caller, message.as_payload()) {
+                    Some(Started::Call(call)) => self.calls.push(call),
+                    Some(Started::Stream(stream)) => self.jobs.push(stream),
+                    None => {}
+                },
                 Ok(message) if message.is_binary() => return Poll::Ready(ONLY_TEXT),
                 Ok(_) => {}
                 Err(ending) => return Poll::Ready(ending),

@@ -9,7 +9,10 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_websockets::Message;
 
 use super::connection::Connection;
-use crate::sockets::hub::account::Charge;
+use crate::sockets::{hub::account::Charge, protocol::BEAT_BEFORE_LONG};
+
+/// A longer frame is announced. Ordinary notifications of events are shorter.
+const LONG_BYTES: usize = 20 * 1024;
 
 pub(super) struct Outbox {
     frames: RefCell<Vec<Message>>,
@@ -24,6 +27,9 @@ impl Outbox {
     }
 
     pub(super) fn push(&self, frame: Message) {
+        if frame.as_payload().len() > LONG_BYTES {
+            self.push(Message::text(BEAT_BEFORE_LONG));
+        }
         self.unsent_bytes.add(frame.as_payload().len());
         self.frames.borrow_mut().push(frame);
     }

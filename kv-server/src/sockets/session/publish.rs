@@ -2,17 +2,19 @@
 
 use std::{
     cell::RefCell,
-    collections::{HashMap, VecDeque},
+    collections::{BTreeMap, HashMap, VecDeque},
     rc::Rc,
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use kv_client::{
-    Outcome, text,
-    topics::{Publish, Topic},
+    ErrorKind, Outcome, text,
+    topics::{Publish, Published, Topic},
 };
 use kv_core::topic::ID_BYTES_MAX;
 use ring::digest::{Digest, SHA256, digest};
+use serde_json::Value;
 use tokio::{
     sync::Notify,
     time::{Instant, timeout_at},
@@ -37,37 +39,180 @@ pub(super) type Queues = RefCell<HashMap<String, VecDeque<Rc<Notify>>>>;
 
 pub(super) fn publish(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
     let topic = caller.writable_topic(params)?;
+    let attempt = Attempt::read(params, timeout)?;
+    let publish = with_delay_and_id(read_message(caller, &topic, params)?, caller, params, attempt)?;
+
+    let place = Place::last(caller, topic);
+    let call = async move {
+        attempt.begin(&place, &publish).await?;
+        Ok(Object::of_published(&attempt.store(publish).await?).into())
+    };
+    Ok(Box::pin(async move { call.await.map_err(|failure| attempt.as_told(failure)) }))
+}
+
+/// Publishes several messages, and answers with a result for each. `null` stands for one that was left untried.
+pub(super) fn publish_batch(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
+    let topic = caller.writable_topic(params)?;
+    let attempt = Attempt::read(params, timeout)?;
+    let shared_id = params.text("id")?.map(|id| deduplication_id(&caller.rights.user, &id)).transpose()?;
+
+    let messages = params.objects("messages")?;
+    let limit = caller.allowance.batch_messages;
+    if !(1..=limit).contains(&messages.len()) {
+        return Err(Failure::invalid(format!("`messages` must have 1 to {limit} items")));
+    }
+    let mut publishes = Vec::new();
+    for mut message in messages {
+        let publish = read_message(caller, &topic, &mut message)?;
+        publishes.push(match shared_id {
+            Some(id) => publish.id(id),
+            None => with_delay_and_id(publish, caller, &mut message, attempt)?,
+        });
+        message.finish()?;
+    }
+
+    // A batch must not multiply the messages that the user's rate allows.
+    if let Some(user) = caller.user() {
+        user.calls.spend(publishes.len() - 1);
+    }
+    let batch = Batch { place: Place::last(caller, topic), attempt, shared_id, publishes };
+    Ok(Box::pin(async move { batch.run().await.map_err(|failure| attempt.as_told(failure)) }))
+}
+
+fn read_message(caller: &Caller, topic: &Topic, params: &mut Params) -> Result<Publish> {
     let mut publish = topic.publish(params.required_bytes("value")?).key(&caller.rights.user);
     if let Some(key) = params.bytes("key")? {
         caller.require_all("choose the key of a message")?;
         publish = publish.key(key);
     }
+    if let Some(number) = params.number("spread", 0..=u32::MAX)? {
+        caller.require_all("spread messages over partitions")?;
+        publish = publish.spread(number);
+    }
+    Ok(publish)
+}
+
+fn with_delay_and_id(mut publish: Publish, caller: &Caller, params: &mut Params, attempt: Attempt) -> Result<Publish> {
     if let Some(delay) = params.parsed("delay", text::duration)? {
         caller.require_all("delay a message")?;
         publish = publish.delay(delay);
     }
-
-    let is_resend = params.switch("resend")?;
     match params.text("id")? {
-        Some(id) => publish = publish.id(deduplication_id(&caller.rights.user, &id)?),
-        None if is_resend => return Err(missing("id")),
-        None => {}
+        Some(id) => Ok(publish.id(deduplication_id(&caller.rights.user, &id)?)),
+        None if attempt.is_resend => Err(missing("id")),
+        None => Ok(publish),
+    }
+}
+
+/// One call that publishes.
+#[derive(Clone, Copy)]
+struct Attempt {
+    deadline: Instant,
+    is_resend: bool,
+}
+
+impl Attempt {
+    fn read(params: &mut Params, timeout: Duration) -> Result<Self> {
+        Ok(Self { deadline: Instant::now() + timeout, is_resend: params.switch("resend")? })
     }
 
-    let deadline = Instant::now() + timeout;
-    let place = Place::last(caller, topic);
-    let attempt = async move {
-        if is_resend {
-            timeout_at(deadline, Box::pin(check_window(&publish))).await.map_err(|_| Failure::timeout())??;
+    /// Waits for the call's turn.
+    async fn begin(self, place: &Place, publish: &Publish) -> Result<()> {
+        if self.is_resend {
+            timeout_at(self.deadline, Box::pin(check_window(publish))).await.map_err(|_| Failure::timeout())??;
         }
-        timeout_at(deadline, place.is_first.notified()).await.map_err(|_| Failure::timeout())?;
-        let left = deadline.checked_duration_since(Instant::now()).ok_or_else(Failure::timeout)?;
-        Ok(Object::of_published(&publish.deadline(left).await?).into())
-    };
+        timeout_at(self.deadline, place.is_first.notified()).await.map_err(|_| Failure::timeout())
+    }
 
-    // The attempt before a resend may have been stored.
-    let as_told = move |failure: Failure| if is_resend { failure.with_outcome(Outcome::Unknown) } else { failure };
-    Ok(Box::pin(async move { attempt.await.map_err(as_told) }))
+    async fn store(self, publish: Publish) -> Result<Published> {
+        Ok(publish.deadline(self.time_left()?).await?)
+    }
+
+    fn time_left(self) -> Result<Duration> {
+        self.deadline.checked_duration_since(Instant::now()).ok_or_else(Failure::timeout)
+    }
+
+    /// The attempt before a resend may have been stored.
+    fn as_told(self, failure: Failure) -> Failure {
+        if self.is_resend { failure.with_outcome(Outcome::Unknown) } else { failure }
+    }
+}
+
+struct Batch {
+    place: Place,
+    attempt: Attempt,
+    /// A partition remembers one id for each write. So only messages that share their id can share a write.
+    shared_id: Option<Digest>,
+    publishes: Vec<Publish>,
+}
+
+impl Batch {
+    async fn run(self) -> Result<Value> {
+        self.attempt.begin(&self.place, &self.publishes[0]).await?;
+        let partitions = self.place.topic.partitions_for(&self.publishes, self.attempt.time_left()?).await?;
+        let mut parts = BTreeMap::<u32, Vec<usize>>::new();
+        for (index, partition) in partitions.into_iter().enumerate() {
+            parts.entry(partition).or_default().push(index);
+        }
+
+        let stored = join_all(parts.iter().map(|(partition, indexes)| self.store_part(*partition, indexes))).await;
+        let mut results = vec![Value::Null; self.publishes.len()];
+        for (index, result) in parts.values().zip(stored).flat_map(|(indexes, results)| indexes.iter().zip(results)) {
+            results[*index] = match result {
+                Ok(published) => Object::default().with("result", Object::of_published(&published)).into(),
+                Err(failure) => {
+                    let failure = self.place.caller.redact(self.attempt.as_told(failure));
+                    Object::default().with("error", failure.json()).into()
+                }
+            };
+        }
+        Ok(Object::default().with("answers", results).into())
+    }
+
+    /// Stores the messages of one partition, and returns the results of those that it has tried.
+    async fn store_part(&self, partition: u32, indexes: &[usize]) -> Vec<Result<Published>> {
+        let publishes = indexes.iter().map(|index| self.publishes[*index].clone().in_partition(partition));
+        let Some(id) = self.shared_id else { return self.store_each(publishes).await };
+
+        // If the topic is created anew just now, two parts can meet in one partition. Neither is a duplicate.
+        let id = [id.as_ref(), &partition.to_be_bytes()].concat();
+        let together = publishes.reduce(Publish::and).expect("a part has a message").id(id);
+        match self.attempt.store(together).await {
+            Ok(first) => (0..indexes.len() as u64).map(|number| Ok(behind(first, number))).collect(),
+            Err(failure) if self.may_fit_singly(&failure) => Vec::new(),
+            Err(failure) => vec![Err(failure); indexes.len()],
+        }
+    }
+
+    /// Ends at a failure that the client may repeat, so that no message overtakes that one.
+    async fn store_each(&self, publishes: impl Iterator<Item = Publish>) -> Vec<Result<Published>> {
+        let mut results = Vec::new();
+        for publish in publishes {
+            let result = self.attempt.store(publish).await;
+            let goes_on = matches!(result, Ok(_) | Err(Failure { kind: ErrorKind::Invalid | ErrorKind::Full, .. }));
+            results.push(result);
+            if !goes_on {
+                break;
+            }
+        }
+        results
+    }
+
+    /// Whether the client should send the messages again, under other ids. An earlier attempt that is still under way
+    /// may yet find room in a full topic, but is as invalid as this one.
+    fn may_fit_singly(&self, failure: &Failure) -> bool {
+        let is_too_much = match failure.kind {
+            ErrorKind::Invalid => true,
+            ErrorKind::Full => !self.attempt.is_resend,
+            _ => false,
+        };
+        is_too_much && failure.outcome == Outcome::NotApplied
+    }
+}
+
+fn behind(mut published: Published, messages: u64) -> Published {
+    published.offset += messages;
+    published
 }
 
 async fn check_window(publish: &Publish) -> Result<()> {

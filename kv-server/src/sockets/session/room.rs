@@ -16,6 +16,7 @@ use crate::sockets::{
     hub::{
         buffer::Place,
         feeds::{Follower, cursor_of},
+        reads::Read,
         users::User,
     },
     protocol::failure::{Failure, Result},
@@ -105,12 +106,13 @@ impl Reader {
         self.stream.wait_for_allowance().await;
         let server_turn = caller.hub.catch_up_turns.acquire().await;
         caller.hub.wait_for_memory().await;
+        let reservation = caller.hub.reserve(Read::Page).await;
         if self.feed.trouble.borrow().as_ref().is_some_and(|(time, _)| *time > started) {
             return Ok(());
         }
 
         // The server's turn ends before the socket can block.
-        let batch = timeout(CATCH_UP_MAX, self.read_batch(subscriber)).await;
+        let batch = timeout(CATCH_UP_MAX, reservation.hold_during(self.read_batch(subscriber))).await;
         drop(server_turn);
         match batch {
             Ok(batch) => self.stream.send_batch(batch).await,

@@ -21,7 +21,7 @@ use tokio_websockets::Message;
 
 use super::{Job, caller::Caller};
 use crate::sockets::{
-    hub::{account::Charge, users::User},
+    hub::{account::Charge, reads::Read, users::User},
     protocol::{
         Id, events,
         failure::{Failure, Result},
@@ -132,12 +132,19 @@ impl Stream {
         loop {
             self.wait_for_allowance().await;
 
+            let has_backlog = source.has_backlog();
+
             // Other streams may use the allowance up while this one waits for an event.
             let reading = poll_fn(|context| match self.may_read() {
                 true => self.poll_batch(&mut source, context).map(Some),
                 false => Poll::Ready(None),
             });
-            if let Some(batch) = reading.await
+            let batch = if has_backlog {
+                Box::pin(async { self.caller.hub.reserve(Read::Page).await.hold_during(reading).await }).await
+            } else {
+                reading.await
+            };
+            if let Some(batch) = batch
                 && let Err(failure) = self.send_batch(batch).await
             {
                 return failure;
@@ -249,6 +256,13 @@ pub(super) enum Source {
 }
 
 impl Source {
+    /// Whether messages from before its start are unread. Other sources mostly wait, and must reserve no memory for that.
+    fn has_backlog(&self) -> bool {
+        let Self::Topic(subscriber) = self else { return false };
+        let mut partitions = subscriber.position().cursors().iter().zip(subscriber.stored_at_start());
+        partitions.any(|(cursor, stored)| cursor.next < stored.end)
+    }
+
     fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<std::result::Result<Box<str>, Interruption>> {
         let event = match self {
             Self::Topic(subscriber) => {

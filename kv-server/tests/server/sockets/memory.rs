@@ -4,7 +4,7 @@ use kv_client::topics::TopicOptions;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    client::{TEXT, UPGRADE, frame, text},
+    client::{TEXT, UPGRADE, frame, text, verdict},
     support::{ADA, ALL, MOMENT, PIPE_BYTES, SECOND, TestServer, paused},
 };
 
@@ -124,5 +124,27 @@ fn an_unfinished_request_counts_for_the_budget() {
         greedy.listen(14 * SECOND).await;
         assert_eq!(greedy.close_code, Some(1013));
         idle.expect_quiet(1).await;
+    });
+}
+
+#[test]
+fn reads_that_were_admitted_together_stay_within_the_budget() {
+    paused(async {
+        let server = TestServer::limited(|limits| limits.memory_bytes = BUDGET).await;
+        server.client.put("profile/a", "x".repeat(100_000)).await.unwrap();
+        server.publish_padded(0..1, 100_000).await;
+
+        for read in [r#"get {"key":"profile/a"}"#, r#"scan {"prefix":"profile/"}"#, r#"history {"topic":"room.7"}"#] {
+            let mut socket = server.login(ADA).await;
+            for _ in 0..8 {
+                socket.send(read).await;
+            }
+            assert!(server.statistics().await.memory_bytes < BUDGET + 110_000, "{read}");
+
+            for _ in 0..8 {
+                assert_eq!(verdict(&socket.answer().await), "ok");
+            }
+            assert_eq!(socket.count("beat"), 8, "each long answer is announced");
+        }
     });
 }

@@ -1,9 +1,13 @@
 //! Publishes: their sender, their order, and resends.
 
 use kv_client::{ErrorKind, Outcome, testing::Failure, topics::TopicOptions};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::support::{ADA, ALL, SECOND, TestServer, paused};
+use super::{
+    client::{Socket, text, verdict},
+    support::{ADA, ALL, SECOND, TestServer, paused},
+};
 
 const FIRST: &str = r#"publish {"topic":"room.7","value":"1","id":"x"}"#;
 const RESEND: &str = r#"publish {"topic":"room.7","value":"1","id":"x","resend":true}"#;
@@ -80,5 +84,65 @@ fn a_resend_is_unknown_if_the_topic_may_have_forgotten_its_id() {
         let answer = socket.ask(&RESEND.replace('x', "y")).await;
         assert_eq!(answer["error"]["data"]["outcome"], "Unknown", "{answer}");
         assert_eq!(room.describe().await.unwrap().messages(), 1);
+    });
+}
+
+/// Sends a batch to the room. Returns each message's place as `PARTITION/OFFSET`, its error, or `untried`.
+async fn send_batch(socket: &mut Socket, mut params: Value) -> Vec<String> {
+    params["topic"] = "room.7".into();
+    let describe = |answer: &Value| match answer.get("result") {
+        Some(place) => format!("{}/{}", place["partition"], text(&place["offset"])),
+        None if answer.is_null() => "untried".to_owned(),
+        None => verdict(answer),
+    };
+    socket.call(&format!("publish_batch {params}")).await["answers"].as_array().unwrap().iter().map(describe).collect()
+}
+
+#[test]
+fn a_batch_that_fails_in_one_partition_is_resent_whole_or_in_part_and_stored_once() {
+    paused(async {
+        let server = TestServer::start().await;
+        server.room.create(TopicOptions::default().partitions(2)).await.unwrap();
+        let mut socket = server.login(ALL).await;
+        let messages = [0, 1, 2, 3].map(|number| json!({"value": "v", "spread": number}));
+
+        server.kv.fail(Failure::new(ErrorKind::Timeout).transactions().outcome(Outcome::Unknown).after_the_fact());
+        let first = send_batch(&mut socket, json!({"id": "x", "messages": messages})).await;
+        assert_eq!(first, ["Timeout Unknown", "1/0", "Timeout Unknown", "1/1"]);
+
+        let part = json!({"id": "x", "resend": true, "messages": [messages[0], messages[2]]});
+        assert_eq!(send_batch(&mut socket, part).await, ["0/0", "0/1"]);
+        let whole = json!({"id": "x", "resend": true, "messages": messages});
+        assert_eq!(send_batch(&mut socket, whole).await, ["0/0", "1/0", "0/1", "1/1"]);
+        assert_eq!(server.room.describe().await.unwrap().messages(), 4);
+    });
+}
+
+#[test]
+fn no_message_of_a_batch_overtakes_one_that_has_failed() {
+    paused(async {
+        let server = TestServer::with_room().await;
+        let mut socket = server.login(ADA).await;
+        let batch = json!({"messages": [{"value": "1", "id": "x"}, {"value": "2", "id": "y"}]});
+
+        server.kv.fail(Failure::new(ErrorKind::Timeout).transactions().outcome(Outcome::Unknown));
+        assert_eq!(send_batch(&mut socket, batch.clone()).await, ["Timeout Unknown", "untried"]);
+        assert_eq!(send_batch(&mut socket, batch).await, ["0/0", "0/1"]);
+        assert_eq!(socket.call(RESEND).await["duplicate"], true);
+    });
+}
+
+#[test]
+fn each_message_of_a_batch_counts_for_the_users_rate() {
+    paused(async {
+        let server = TestServer::limited(|limits| limits.user_calls_per_sec = 10).await;
+        let mut socket = server.login(ADA).await;
+        for count in [0, 33] {
+            let params = json!({"topic": "room.7", "messages": vec![json!({"value": "1"}); count]});
+            socket.script(&format!("publish_batch {params} -> Invalid")).await;
+        }
+
+        send_batch(&mut socket, json!({"id": "x", "messages": vec![json!({"value": "1"}); 32]})).await;
+        socket.script(&format!("{FIRST} -> Overloaded")).await;
     });
 }

@@ -19,7 +19,11 @@ const CALLS: &str = r#"
     subscribe subscribe {"topic":"room.7"}
     subscribe history {"topic":"room.7"}
     publish publish {"topic":"room.7","value":"1"}
+    publish publish_batch {"topic":"room.7","messages":[{"value":"1"}]}
 
+    all publish_batch {"topic":"room.7","id":"x","messages":[{"value":"1"},{"value":"2","key":"bob"}]}
+    all publish_batch {"topic":"room.7","messages":[{"value":"1","delay":"1h"}]}
+    all publish {"topic":"room.7","value":"1","spread":1}
     all publish {"topic":"room.7","value":"1","key":"bob"}
     all publish {"topic":"room.7","value":"1","key64":"Ym9i"}
     all publish {"topic":"room.7","value":"1","key":""}
@@ -136,5 +140,26 @@ fn a_place_to_resume_widens_no_right() {
             "#
         );
         server.login(ADA).await.script(&script).await;
+    });
+}
+
+#[test]
+fn a_right_to_one_key_covers_no_neighbour() {
+    const RIGHTS: &str = r#"{"user":"ada","read_keys":["r/7"],"write_keys":["w/7"]}"#;
+    const SCRIPT: &str = r#"
+        get {"key":"r/7"} -> null
+        watch {"key":"r/7"} -> ok
+        put {"key":"w/7","value":"1"} -> ok
+        get {"key":"r/71"} -> Denied
+        get {"key":"w/7"} -> Denied
+        scan {"prefix":"r/7"} -> Denied
+        watch {"from":"r/7","to":"r/70"} -> Denied
+        put {"key":"w/71","value":"1"} -> Denied
+        delete {"key":"r/7"} -> Denied
+    "#;
+    paused(async {
+        for rights in [RIGHTS, &RIGHTS.replace("_keys", "Keys")] {
+            TestServer::start().await.login(rights).await.script(SCRIPT).await;
+        }
     });
 }

@@ -151,3 +151,36 @@ fn tickets_expire_and_are_revoked_without_a_watch() {
         assert_eq!(renewed.answers.len(), 1);
     });
 }
+
+#[test]
+fn reads_wait_for_memory_but_hanging_ones_hold_it_for_only_a_second() {
+    paused(async {
+        let kv = MemoryKv::new();
+        let client = Client::relayed(SlowCluster(kv.client()), 5 * SECOND);
+        let server = TestServer::on(&kv, client, |limits| limits.memory_bytes = 16 << 20).await;
+        let mut socket = server.login(ALL).await;
+        let began = Instant::now();
+        for _ in 0..5 {
+            socket.send(r#"get {"key":"a"}"#).await;
+        }
+
+        for seconds in [2, 2, 2, 2, 3] {
+            socket.answer().await;
+            assert_eq!(began.elapsed().as_secs(), seconds);
+        }
+    });
+}
+
+#[test]
+fn the_last_beat_of_an_expired_ticket_comes_only_if_all_open_calls_are_answered() {
+    paused(async {
+        let server = slow_server().await;
+        for (timeout, count) in [("11s", 1), ("30s", 0)] {
+            let (mut socket, _) = login_for(&server, 10).await;
+            socket.send(&SLOW_PUT.replace("30s", timeout)).await;
+            assert_eq!(socket.closed().await, 1008);
+            assert_eq!(socket.answers.len(), count);
+            assert_eq!(socket.count("beat"), count);
+        }
+    });
+}
