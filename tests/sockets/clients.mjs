@@ -19,6 +19,8 @@ import { WebSocket } from "./ws.mjs";
 const plan = JSON.parse(process.argv[2] ?? "");
 
 const PUBLISHES_PER_CUT = 100;
+/** Some batches exceed the short room, and are then stored message by message. */
+const MOST_IN_BURST = 7;
 const MODULUS = 2 ** 31 - 1;
 
 let isWriting = true;
@@ -47,10 +49,14 @@ class FaultySocket extends WebSocket {
    */
   send(text) {
     const call = JSON.parse(text);
-    if (call.method !== "publish") return super.send(text);
+    if (!call.method.startsWith("publish")) return super.send(text);
 
-    if (call.params.resend) record("resend", { value: call.params.value });
-    if (!plan.deduplicates) call.params.id = randomUUID();
+    const messages = call.params.messages ?? [call.params];
+    if (call.params.messages) record("batch");
+    if (call.params.resend) record("resend", { value: messages[0].value });
+    for (const holder of call.params.id ? [call.params] : messages) {
+      if (!plan.deduplicates) holder.id = randomUUID();
+    }
     super.send(JSON.stringify(call));
 
     if (plan.cuts && randomBelow(PUBLISHES_PER_CUT) === 0) {
@@ -92,7 +98,7 @@ async function write(type, fields, call) {
  */
 async function publish(kv, { name, timeout }, room) {
   for (let number = 0; isWriting; ) {
-    const burst = Array.from({ length: 1 + randomBelow(3) }, () => {
+    const burst = Array.from({ length: 1 + randomBelow(MOST_IN_BURST) }, () => {
       const value = `${name} ${++number} in ${room}`;
       return write("publish", { user: name, room, number, value }, kv.topic(room).publish(value, { timeout }));
     });

@@ -60,7 +60,7 @@ class Clients:
 def started_clients(cluster: Cluster, servers: list[SocketServer], options: Namespace) -> Iterator[Clients]:
     users = []
     for index, name in enumerate(USERS):
-        rights = f"--subscribe room.* --publish room.* --read counters/ --write counters/{name}"
+        rights = f"--subscribe room.* --publish room.* --read counters/ --write-key counters/{name}"
         ticket = cluster.kv(f"ticket issue {name} {rights} --ttl {options.secs + 3600}s")["ticket"]
         timeout = TIMEOUTS_MS[index % len(TIMEOUTS_MS) if options.may_fail else 1]
         users.append({"name": name, "ticket": ticket, "timeout": timeout})
@@ -134,7 +134,7 @@ def summary(history: list[Event], options: Namespace) -> str:
     counts.update(event["outcome"] for event in history if "outcome" in event)
     counts["duplicate"] = sum(event.get("duplicate", False) for event in history)
 
-    needed = ["publish", "increment", "message", "put"]
+    needed = ["publish", "batch", "increment", "message", "put"]
     # A server that has never restarted may still have all messages in its buffer.
     if set(options.faults) - {"pause", "cut"}:
         needed.append("dropped")
@@ -144,9 +144,9 @@ def summary(history: list[Event], options: Namespace) -> str:
         raise Failure(f"the history has no {absent[0]}: raise --secs")
 
     return (
-        "{publish} publishes, {increment} increments, {Unknown} Unknown, {NotApplied} NotApplied, {cut} cuts, "
-        "{resend} resends, {duplicate} deduplicated, {message} deliveries, {dropped} drops, {put} watched changes, "
-        "{history_lost} lost histories"
+        "{publish} publishes, {batch} batches, {increment} increments, {Unknown} Unknown, {NotApplied} NotApplied, "
+        "{cut} cuts, {resend} resends, {duplicate} deduplicated, {message} deliveries, {dropped} drops, "
+        "{put} watched changes, {history_lost} lost histories"
     ).format_map(counts)
 
 

@@ -4,6 +4,7 @@ export type Bytes = string | Uint8Array;
 const encoder = new TextEncoder();
 // Despite its name, this option keeps a byte order mark in the text.
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+const strictDecoder = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
 /** Engines limit the number of a function's arguments. */
 const CHUNK_BYTES = 8192;
 
@@ -13,6 +14,15 @@ export function toBytes(data: Bytes): Uint8Array {
 
 export function toText(data: Bytes): string {
   return typeof data === "string" ? data : decoder.decode(data);
+}
+
+/** The text of these bytes, or the bytes themselves if they are not UTF-8. */
+export function preferText(bytes: Uint8Array): Bytes {
+  try {
+    return strictDecoder.decode(bytes);
+  } catch {
+    return bytes;
+  }
 }
 
 export function toBase64(bytes: Uint8Array): string {

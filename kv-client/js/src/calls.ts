@@ -4,14 +4,16 @@
 // also true if its caller has given up, because the server still counts the call.
 //
 // A refused call is repeated. After a break only reads and publishes are, since the server deduplicates no other write.
-// The publishes to a topic form a lane, of which only the first is under way. Otherwise a later publish could overtake
-// one that must be repeated.
+// lanes.ts keeps writes in order, and requests.ts lets several calls share a request and its slot.
 
 import { toBytes } from "./bytes.js";
+import { type Call, isWrite, type Manner, mayRepeat, READY, type Receiver } from "./call.js";
 import { Connection, type Listener, requestText } from "./connection.js";
 import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
+import { Lanes, laneNames } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
+import { pack, type Request } from "./requests.js";
 import { readError } from "./results.js";
 import { backoffMs, stopwatch, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
@@ -22,58 +24,21 @@ const MOST_CALLS = 10_000;
 const MOST_CHARACTERS = 64 << 20;
 /** The server must answer by this share of the time earlier, so that a definite refusal arrives before the timeout. */
 const MARGIN = 0.1;
-/** An answer is overdue so long after the timeout. Each attempt adds this again, in case the network is just slow. */
+/** An answer is overdue so long after the timeout. Each break adds this again, in case the network is just slow. */
 const GRACE_MS = 5_000;
-const READS = ["get", "scan", "watch", "subscribe", "history", "describe_topic"];
-/** This call is not sent. It ends as soon as it could be. */
-export const READY = "ready";
+/** A request probes the connection after a quarter of its time, within these bounds. The probe gets as long again. */
+const LEAST_PROBE_MS = 1_000;
+const MOST_PROBE_MS = 2_500;
+/** A probe queues behind the requests, which a slow link sends at this rate. */
+const CHARACTERS_PER_MS = 16;
 
-/** A stream, as the calls see it. */
-export interface Receiver {
-  opened(id: number, place: wire.Place): void;
-  received(events: wire.Event[], size: number): void;
-  interrupted(): void;
-  abort(reason: unknown): void;
-}
-
-interface Manner {
-  /** The call has no timeout unless its options give one. */
-  patient?: boolean;
-  /** The call continues a stream or a scan, which a full queue must not end. */
-  continues?: boolean;
-  receiver?: Receiver;
-}
-
-interface Call extends Manner {
-  method: string;
-  params: Params;
-  signal: AbortSignal | undefined;
+interface Sent extends Request {
   characters: number;
-  timeoutMs: number;
-  elapsedMs(): number;
-  resolve(result: unknown): void;
-  reject(reason: unknown): void;
-  /** Removes the call's timer and its listener for an abort. */
-  disarm(): void;
-  attempts: number;
-  refusals: number;
-  refusal?: KvError;
-  pause?: Timer;
-  lane?: Set<Call>;
-  isSent?: boolean;
-  isAbandoned?: boolean;
-  /** An earlier attempt of this write may have taken effect. */
-  isUncertain?: boolean;
-  /** The ticket's user at the last attempt. */
-  user?: string;
+  probe?: Timer;
 }
 
-function isWrite(call: Call): boolean {
-  return !READS.includes(call.method);
-}
-
-function mayRepeat(call: Call): boolean {
-  return !call.isAbandoned && (!call.isUncertain || call.method === "publish");
+function timeLeftMs(call: Call): number {
+  return call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
 }
 
 export class Calls implements Listener {
@@ -83,15 +48,19 @@ export class Calls implements Listener {
 
   readonly #timeoutMs: number;
   readonly #unfinished = new Set<Call>();
-  readonly #lanes = new Map<unknown, Set<Call>>();
-  readonly #sent = new Map<number, Call>();
+  readonly #lanes = new Lanes();
+  readonly #sent = new Map<number, Sent>();
   /** Refused calls keep their slots while they pause, so that a long queue does not storm a busy server. */
   readonly #pausing = new Set<Call>();
   readonly #streams = new Map<number, Receiver>();
   #ready = new Set<Call>();
   #characters = 0;
   #lastId = 0;
-  #isLeaving = false;
+  #sentCharacters = 0;
+  /** The user of the latest connection. */
+  #user: string | undefined;
+  /** Ends the connection once all requests are answered. No new ones are sent meanwhile. */
+  #leave: (() => void) | undefined;
 
   constructor(urls: string[], options: ConnectOptions) {
     this.#timeoutMs = options.timeout ?? DEFAULT_TIMEOUT_MS;
@@ -127,7 +96,9 @@ export class Calls implements Listener {
         characters,
         timeoutMs,
         elapsedMs: stopwatch(),
-        attempts: 0,
+        lanes: laneNames(method, params),
+        user: this.#user,
+        breaks: 0,
         refusals: 0,
         resolve,
         reject,
@@ -146,7 +117,15 @@ export class Calls implements Listener {
     this.connection.send(requestText(++this.#lastId, "cancel", { stream }));
   }
 
-  connected(): void {
+  /** Moves to a new connection without failing a call. */
+  renewConnection(): void {
+    this.#leave = () => this.connection.restart();
+    if (this.#sent.size === 0) this.#leave();
+  }
+
+  connected({ user }: wire.Hello): void {
+    this.#user = user;
+    for (const call of this.#unfinished) call.user ??= user;
     this.#pump();
   }
 
@@ -156,34 +135,34 @@ export class Calls implements Listener {
       return;
     }
 
-    if (frame.method === "leave") this.#isLeaving = true;
+    if (frame.method === "leave") this.#leave ??= () => this.connection.giveUp("the server is draining");
     else if (typeof frame.id === "number") this.#answered(frame.id, frame);
     // An error without an id leaves some call unanswered for good.
     else if (frame.error) this.connection.reconnect(readError(frame.error));
 
-    if (this.#isLeaving && this.#sent.size === 0) {
-      this.connection.reconnect(new KvError("Unavailable", "the server is draining"));
-    }
+    if (this.#sent.size === 0) this.#leave?.();
     this.#pump();
   }
 
-  disconnected(cause: KvError): void {
-    const repeated = [];
-    for (const call of this.#sent.values()) {
+  disconnected(cause: KvError, isClean: boolean): void {
+    const interrupted = [...this.#sent.keys()].flatMap((id) => this.#take(id));
+    for (const call of interrupted) {
       call.isSent = false;
-      call.isUncertain = isWrite(call);
-      if (mayRepeat(call)) repeated.push(call);
-      else this.#fail(call, cause);
+      call.breaks++;
+      call.isUncertain ||= isWrite(call) && !isClean;
+      if (!mayRepeat(call)) this.#fail(call, cause);
     }
-    this.#sent.clear();
+
+    const repeated = interrupted.filter((call) => mayRepeat(call) && this.#lanes.isFirst(call));
     this.#ready = new Set([...repeated, ...this.#ready]);
-    this.#isLeaving = false;
+    this.#leave = undefined;
 
     for (const receiver of this.#streams.values()) receiver.interrupted();
     this.#streams.clear();
   }
 
   closed(cause: KvError): void {
+    for (const id of this.#sent.keys()) this.#take(id);
     for (const call of this.#unfinished) this.#fail(call, cause);
     for (const receiver of this.receivers) receiver.abort(cause);
   }
@@ -191,19 +170,18 @@ export class Calls implements Listener {
   #enqueue(call: Call): void {
     this.#unfinished.add(call);
     this.#characters += call.characters;
+    this.#lanes.join(call);
+    this.#offer(call);
+  }
 
-    if (call.method === "publish") {
-      call.lane = this.#lanes.get(call.params.topic) ?? new Set();
-      this.#lanes.set(call.params.topic, call.lane.add(call));
-      if (call.lane.size > 1) return;
-    }
-    this.#ready.add(call);
+  #offer(call: Call): void {
+    if (!call.isSent && this.#lanes.isFirst(call)) this.#ready.add(call);
   }
 
   /** Sends ready calls while the server has slots for them. */
   #pump(): void {
     const { hello, isOpen } = this.connection;
-    if (!hello || !isOpen || this.#isLeaving) return;
+    if (!hello || !isOpen || this.#leave) return;
 
     for (const call of this.#ready) {
       if (this.#sent.size + this.#pausing.size >= hello.limits.open_calls) return;
@@ -218,21 +196,34 @@ export class Calls implements Listener {
     }
   }
 
-  #send(call: Call, { user, limits }: wire.Hello): void {
+  /** The reason why a call must not be sent any more. */
+  #obstacle(call: Call): KvError | undefined {
+    // The call's timer is late if the machine has slept, and the topic may have forgotten a publish's id by now.
+    const leftMs = timeLeftMs(call);
+    if (leftMs <= 0) return this.#timedOut(call);
+    if (!isWrite(call)) return;
+
+    // A write that is sent at the last moment would turn a clean failure into an unknown outcome.
+    if (!call.isUncertain && leftMs < call.timeoutMs * MARGIN) return this.#timedOut(call);
+    if (call.user !== this.#user) return new KvError("Denied", "the new ticket names another user than the write's");
+  }
+
+  #send(call: Call, hello: wire.Hello): void {
     // Calls that share a signal hear of its abort one after the other.
     this.throwIfEnded(call.signal);
+    const obstacle = this.#obstacle(call);
+    if (obstacle) throw obstacle;
 
-    // The call's timer is late if the machine has slept, and the topic may have forgotten a publish's id by now.
-    const leftMs = call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
-    if (leftMs <= 0) throw this.#timedOut(call);
-    // A write that is sent at the last moment would turn a clean failure into an unknown outcome.
-    if (isWrite(call) && !call.isUncertain && leftMs < call.timeoutMs * MARGIN) throw this.#timedOut(call);
-    // Each user has separate deduplication ids.
-    if (call.isUncertain && call.user !== user) throw new KvError("Denied", "the new ticket names another user");
+    const maySend = (other: Call) => !other.signal?.aborted && !this.#obstacle(other);
+    const request = pack(call, this.#lanes.queueOf(call), hello, maySend);
+    // After a timeout a batch is resent for the calls that have time left. Other writes have only this attempt.
+    const isPublish = call.method === "publish";
+    const leftMs = isPublish ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));
 
+    const { limits } = hello;
     const id = ++this.#lastId;
-    const timeout = `${Math.ceil(leftMs * (1 - MARGIN))}ms`;
-    const text = requestText(id, call.method, { ...call.params, timeout, resend: call.isUncertain || undefined });
+    const timeout = `${Math.max(1, Math.ceil(leftMs * (1 - MARGIN)))}ms`;
+    const text = requestText(id, request.method, { ...request.params, timeout, resend: call.isUncertain || undefined });
     // The server would close the socket. A character has at most three bytes, so most requests need no count.
     if (3 * text.length > limits.request_bytes && toBytes(text).length > limits.request_bytes) {
       throw new KvError("Invalid", `the request is longer than the server's ${limits.request_bytes} bytes; send less`);
@@ -245,34 +236,65 @@ export class Calls implements Listener {
       this.receivers.add(call.receiver);
     }
 
-    call.attempts++;
+    const sent = { ...request, characters: text.length };
     this.connection.send(text);
-    this.connection.expectFrame(leftMs + GRACE_MS * call.attempts);
-    this.#sent.set(id, call);
-    call.isSent = true;
-    call.user = user;
+    this.connection.expectFrame(leftMs + GRACE_MS * (1 + call.breaks));
+    this.#sent.set(id, sent);
+    this.#sentCharacters += text.length;
+    for (const member of request.calls) member.isSent = true;
+
+    // Leaving early helps only a call that can be resent. An older server's long answer would look like silence.
+    if (isPublish || (!isWrite(call) && limits.batch_messages)) {
+      this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), sent);
+    }
+  }
+
+  #probeEvery(ms: number, sent: Sent): void {
+    sent.probe = setTimeout(() => {
+      this.connection.probe(ms + this.#sentCharacters / CHARACTERS_PER_MS);
+      this.#probeEvery(ms, sent);
+    }, ms);
+  }
+
+  /** Frees the slot of a request, and returns its calls. */
+  #take(id: number): Call[] {
+    const { calls, characters, probe } = this.#sent.get(id) as Sent;
+    clearTimeout(probe);
+    this.#sentCharacters -= characters;
+    this.#sent.delete(id);
+    return calls;
   }
 
   #answered(id: number, frame: wire.Frame): void {
-    const call = this.#sent.get(id);
-    if (!call) return;
+    const request = this.#sent.get(id);
+    const first = request?.calls[0];
+    if (!first) return;
 
-    const error = frame.error && readError(frame.error);
-    if (call.receiver && !error) {
+    // These lines throw if the answer is malformed. The request then still counts as under way.
+    const answers = frame.error ? request.calls.map(() => frame) : request.split(frame.result);
+    const errors = answers.map((answer) => answer?.error && readError(answer.error));
+    if (first.receiver && !frame.error) {
       // The stream's first events may be handled before any promise settles.
-      this.#streams.set(id, call.receiver);
-      if (call.isAbandoned) this.cancel(id);
-      else call.receiver.opened(id, frame.result as wire.Place);
+      this.#streams.set(id, first.receiver);
+      if (first.isAbandoned) this.cancel(id);
+      else first.receiver.opened(id, frame.result as wire.Place);
     }
 
-    this.#sent.delete(id);
-    call.isSent = false;
-    if (error) this.#refused(call, error);
-    else this.#succeed(call, frame.result);
+    for (const [index, call] of this.#take(id).entries()) {
+      const answer = answers[index];
+      const error = errors[index];
+      call.isSent = false;
+      if (error) this.#refused(call, error);
+      else if (answer) this.#succeed(call, answer.result);
+      else if (call.isAbandoned) this.#finish(call);
+      else this.#offer(call);
+    }
   }
 
   #refused(call: Call, error: KvError): void {
-    const pauseMs = (error.retryAfterMs ?? 0) + backoffMs(call.refusals++);
+    // The first of a lane pauses for all.
+    const isFirst = this.#lanes.isFirst(call);
+    const pauseMs = (error.retryAfterMs ?? 0) + (isFirst ? backoffMs(call.refusals++) : 0);
     const hasTime = call.elapsedMs() + pauseMs < call.timeoutMs * (1 - MARGIN);
     const isUseful = call.patient ? mayPass(error) : isTemporary(error);
     if (error.outcome === "Unknown") call.isUncertain = isWrite(call);
@@ -281,11 +303,13 @@ export class Calls implements Listener {
       return;
     }
 
+    call.refusal = error;
+    if (!isFirst) return;
+
     // A patient call may be refused forever, so it must neither go unnoticed nor keep a slot.
     if (call.patient) this.connection.report(error);
     else this.#pausing.add(call);
 
-    call.refusal = error;
     call.pause = setTimeout(() => {
       this.#pausing.delete(call);
       this.#ready = new Set([call, ...this.#ready]);
@@ -314,19 +338,16 @@ export class Calls implements Listener {
     else this.#finish(call);
   }
 
-  /** Frees all that the call holds, and lets the next publish of its lane go. */
+  /** Frees all that the call holds, and lets the next calls of its lanes go. */
   #finish(call: Call): void {
+    // A resent batch can have calls that have ended.
+    if (!this.#unfinished.delete(call)) return;
+
     call.disarm();
     clearTimeout(call.pause);
-    this.#unfinished.delete(call);
     this.#ready.delete(call);
     this.#pausing.delete(call);
     this.#characters -= call.characters;
-    if (!call.lane) return;
-
-    const [first, second] = call.lane;
-    call.lane.delete(call);
-    if (!second) this.#lanes.delete(call.params.topic);
-    else if (call === first) this.#ready.add(second);
+    for (const next of this.#lanes.leave(call)) this.#offer(next);
   }
 }

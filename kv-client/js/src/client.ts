@@ -1,7 +1,9 @@
 import { type Bytes, randomHex } from "./bytes.js";
-import { Calls, READY } from "./calls.js";
+import { READY } from "./call.js";
+import { Calls } from "./calls.js";
 import { KvError } from "./errors.js";
 import type {
+  CallbackOptions,
   CallOptions,
   ConnectOptions,
   Duration,
@@ -29,17 +31,20 @@ import {
   optional,
   type Params,
   type Rule,
+  type Rules,
   record,
   text,
   timeout,
 } from "./params.js";
 import { type Committed, Entry, readPublished, readWatchEvent, type WatchEvent } from "./results.js";
-import { openStream, type Stream } from "./stream.js";
-import { readTicket, ticketKey, ticketValue } from "./tickets.js";
+import { followStream, openStream, type Source, type Stream } from "./stream.js";
+import { openPrefixes, readTicket, ticketKey, ticketValue } from "./tickets.js";
 import { Topic } from "./topic.js";
 import type * as wire from "./wire.js";
 
 const PAGE_SIZE = 100;
+/** A backend issues tickets all day, so a client warns of only so many prefixes. */
+const MOST_WARNINGS = 10;
 
 const ARGUMENTS = { key: bytes, value: bytes, by: integer, ttl: duration };
 const CONDITION = { ifRevision: integer };
@@ -87,12 +92,28 @@ function socketUrl(address: string | URL): string {
   return new URL(address, globalThis.location?.href).href.replace(/^http/, "ws");
 }
 
+function watchSource(options: WatchOptions, rules?: Rules): Source<WatchEvent> {
+  const params = encodeOptions(
+    options,
+    { ...RANGE, initial: flag, after: text, ...rules },
+    { key: bytes, prefix: bytes },
+  );
+  // A token also says how far the initial listing has come.
+  return { method: "watch", params, resume: (after) => ({ after, initial: undefined }), read: readWatchEvent };
+}
+
 /** The keys, topics and tickets of a cluster, over one socket. */
 export class Client {
   readonly #calls: Calls;
+  readonly #warned = new Set<string>();
 
   constructor(calls: Calls) {
     this.#calls = calls;
+  }
+
+  /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
+  get [Symbol.toStringTag](): string {
+    return "Client";
   }
 
   /** The latest report to `onStatus`. */
@@ -104,6 +125,13 @@ export class Client {
   async ready(options: CallOptions = {}): Promise<{ user: string }> {
     const { user } = await this.#calls.run<wire.Hello>(READY, encodeOptions(options), options);
     return { user };
+  }
+
+  /** Fetches a new ticket, and reconnects with it. Calls under way finish first, and streams resume. */
+  async refreshTicket(options: CallOptions = {}): Promise<{ user: string }> {
+    this.#calls.throwIfEnded(options.signal);
+    this.#calls.renewConnection();
+    return this.ready(options);
   }
 
   /** Ends the client at once. Unfinished calls and loops throw, so await your writes first. */
@@ -122,7 +150,7 @@ export class Client {
     return entry ? new Entry(entry) : undefined;
   }
 
-  /** Returns the key's new revision. */
+  /** Returns the key's new revision. Puts that wait for an earlier write to their key are merged into the last. */
   put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<bigint> {
     return this.#write("put", { key, value }, options, LIFETIME);
   }
@@ -163,12 +191,15 @@ export class Client {
     }
   }
 
+  /** Calls `onEvent` for each event, and returns at once. The returned function ends the watch. */
+  watch(onEvent: (event: WatchEvent) => unknown, options: WatchOptions & CallbackOptions): () => void;
   /** Once this resolves, no later change is missed. `timeout` bounds only the opening, and has no default. */
-  async watch(options: WatchOptions): Promise<Stream<WatchEvent>> {
-    const params = encodeOptions(options, { ...RANGE, initial: flag, after: text }, { key: bytes, prefix: bytes });
-    // A token also says how far the initial listing has come.
-    const resume = (after: string) => ({ after, initial: undefined });
-    return openStream(this.#calls, { method: "watch", params, resume, read: readWatchEvent }, options);
+  watch(options: WatchOptions): Promise<Stream<WatchEvent>>;
+  watch(first: WatchOptions | ((event: WatchEvent) => unknown), second?: WatchOptions) {
+    if (typeof first !== "function") return this.#openWatch(first, second);
+
+    check(second !== undefined, "the options", 'given, such as { key: "a" }');
+    return followStream(this.#calls, watchSource(second, { onError: callback }), first, second);
   }
 
   /** Applies all parts or none. Needs the right `all`. */
@@ -190,6 +221,14 @@ export class Client {
     const { ttl } = encodeOptions(options, { ttl: duration });
     check(Boolean(ttl || rights.all), "ttl", 'given for a ticket, such as { ttl: "1h" }');
 
+    for (const prefix of openPrefixes(rights)) {
+      if (this.#warned.has(prefix) || this.#warned.size >= MOST_WARNINGS) continue;
+
+      this.#warned.add(prefix);
+      const [given, neighbour] = [prefix, `${prefix}1`].map((key) => JSON.stringify(key));
+      this.#calls.connection.log(`the prefix ${given} also covers ${neighbour}; for one key use readKeys or writeKeys`);
+    }
+
     const ticket = randomHex(32);
     await this.put(await ticketKey(ticket), value, options);
     return ticket;
@@ -203,6 +242,11 @@ export class Client {
   /** Deletes a ticket, which closes its sockets. Returns whether it existed. */
   async revokeTicket(ticket: string, options: CallOptions = {}): Promise<boolean> {
     return (await this.delete(await ticketKey(ticket), options)) !== 0n;
+  }
+
+  async #openWatch(options: WatchOptions, surplus: unknown): Promise<Stream<WatchEvent>> {
+    check(typeof surplus !== "function", "a callback", "the first argument");
+    return openStream(this.#calls, watchSource(options), options);
   }
 
   async #write(method: string, given: Params, options: WriteOptions, rules = {}): Promise<bigint> {

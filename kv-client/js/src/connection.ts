@@ -1,7 +1,8 @@
 // Keeps one socket open and authenticated. An attempt fetches a ticket, opens a socket to the next server, and says
 // hello. The ticket comes first, because a server waits only briefly for it.
 //
-// The client sends no heartbeats, since browsers slow down the timers of hidden pages. It only listens to the server's.
+// The client sends no heartbeats, since browsers slow down the timers of hidden pages. It listens to the server's,
+// and probes a connection only while a call waits on it.
 
 import { KvError } from "./errors.js";
 import type { ConnectOptions, Status } from "./options.js";
@@ -15,14 +16,19 @@ const ATTEMPT_MS = 10_000;
 const SILENCE_MS = 40_000;
 /** A connection that ends sooner counts as a failed attempt, so that the pauses keep growing. */
 const STABLE_MS = 2_000;
+/** The same for a connection that has ended with its ticket. */
+const STABLE_TICKET_MS = 250;
 /** A server repeats its reports of trouble, but does not report the end. */
 const TROUBLE_MS = 45_000;
 const HELLO_ID = 0;
+/** Every release answers this at once, beyond any limit. No stream has the id of the hello. */
+const PROBE = requestText(HELLO_ID, "cancel", { stream: HELLO_ID });
 
 export interface Listener {
-  connected(): void;
+  connected(hello: wire.Hello): void;
   received(frame: wire.Frame, size: number): void;
-  disconnected(cause: KvError): void;
+  /** After a clean end, no unanswered call has had an effect. */
+  disconnected(cause: KvError, isClean: boolean): void;
   closed(cause: KvError): void;
 }
 
@@ -49,8 +55,15 @@ export class Connection {
   #timer: Timer | undefined;
   #trouble: Timer | undefined;
   #overdue: Timer | undefined;
+  #probe: Timer | undefined;
+  /** What the server's latest message has announced. */
+  #next: "long" | "close" | undefined;
   #silentMs = stopwatch();
   #connectedMs = stopwatch();
+
+  // A browser can be wrong about being offline, and a local server still works. So the attempts go on.
+  readonly #onOffline = () => this.hello && this.giveUp("the device is offline");
+  readonly #onOnline = () => this.hello || this.restart();
 
   constructor(urls: string[], options: ConnectOptions, listener: Listener) {
     this.#urls = urls;
@@ -58,6 +71,8 @@ export class Connection {
     this.#listener = listener;
     this.#turn = Math.floor(Math.random() * urls.length);
     this.status = { state: "connecting", url: this.#url };
+    globalThis.addEventListener?.("offline", this.#onOffline);
+    globalThis.addEventListener?.("online", this.#onOnline);
 
     // The application's callbacks may refer to the client, so they must not run before `connect` returns.
     queueMicrotask(() => this.#connect());
@@ -78,12 +93,33 @@ export class Connection {
 
   /** Leaves a frozen server sooner than its missing heartbeats would. An earlier expectation stays as it is. */
   expectFrame(withinMs: number): void {
-    this.#overdue ??= setTimeout(() => this.#giveUp("the server's answer is overdue"), withinMs);
+    this.#overdue ??= setTimeout(() => this.giveUp("the server's answer is overdue"), withinMs);
+  }
+
+  /** Leaves the connection unless it shows a sign of life in time. That tells a dead link from a slow cluster. */
+  probe(withinMs: number): void {
+    if (this.#probe || this.#next === "long") return;
+
+    this.send(PROBE);
+    this.#probe = setTimeout(() => this.giveUp("the connection has fallen silent"), withinMs);
+  }
+
+  /** Begins a new attempt at once. */
+  restart(): void {
+    this.#failures = 0;
+    this.#release();
+    this.#listener.disconnected(new KvError("Unavailable", "the client has reconnected"), false);
+    this.#connect();
+  }
+
+  giveUp(reason: string): void {
+    this.reconnect(new KvError("Unavailable", reason));
   }
 
   /** Gives up the socket or the attempt, and tries the next server after a pause. */
   reconnect(cause: KvError): void {
-    if (this.hello && this.#connectedMs() >= STABLE_MS) this.#failures = 0;
+    const isClean = this.#next === "close";
+    if (this.hello && this.#connectedMs() >= (isClean ? STABLE_TICKET_MS : STABLE_MS)) this.#failures = 0;
     this.#release();
     this.outage = cause;
     this.#after(backoffMs(this.#failures++), () => {
@@ -91,7 +127,7 @@ export class Connection {
       this.#connect();
     });
 
-    this.#listener.disconnected(cause);
+    this.#listener.disconnected(cause, isClean);
     this.report(cause, "disconnected");
   }
 
@@ -99,14 +135,21 @@ export class Connection {
     if (this.ended) return;
 
     this.ended = cause;
+    globalThis.removeEventListener?.("offline", this.#onOffline);
+    globalThis.removeEventListener?.("online", this.#onOnline);
     this.#release();
     this.#listener.closed(cause);
     this.report(cause, "closed");
   }
 
+  log(line: string): void {
+    const { logger = console.warn } = this.#options;
+    logger(`kv: ${line}`);
+  }
+
   /** Tells the application. The callbacks run later, so that they neither see nor interrupt a half-done change. */
   report(cause?: KvError, state = this.status.state): void {
-    const { onStatus, logger = console.warn } = this.#options;
+    const { onStatus } = this.#options;
     const status = { state, url: this.#url, cause };
     this.status = status;
 
@@ -114,11 +157,11 @@ export class Connection {
     if (cause && state === "connected") this.#trouble = setTimeout(() => this.recovered(cause), TROUBLE_MS);
 
     queueMicrotask(() => {
-      if (cause && cause.kind !== "Closed") logger(`kv: ${state} (${status.url}): ${cause.message}`);
+      if (cause && cause.kind !== "Closed") this.log(`${state} (${status.url}): ${cause.message}`);
       try {
         onStatus?.(status);
       } catch (error) {
-        logger(`kv: onStatus threw ${error}`);
+        this.log(`onStatus threw ${error}`);
       }
     });
   }
@@ -131,12 +174,13 @@ export class Connection {
   async #connect(): Promise<void> {
     if (this.ended) return;
 
+    this.#release();
     this.#attempt = new AbortController();
     const { signal } = this.#attempt;
     const { ticket } = this.#options;
     const ageMs = stopwatch();
     this.report(undefined, "connecting");
-    this.#after(ATTEMPT_MS, () => this.#giveUp("the function `ticket` did not return in time"));
+    this.#after(ATTEMPT_MS, () => this.giveUp("the function `ticket` did not return in time"));
 
     try {
       const fetched = typeof ticket === "string" ? ticket : await ticket(signal);
@@ -152,7 +196,7 @@ export class Connection {
   #open(ticket: string, ageMs: () => number): void {
     const socket = new (this.#options.WebSocket ?? WebSocket)(this.#url, "kv.v1") as WebSocket;
     this.#socket = socket;
-    this.#after(ATTEMPT_MS, () => this.#giveUp("the server did not answer in time"));
+    this.#after(ATTEMPT_MS, () => this.giveUp("the server did not answer in time"));
 
     const on = <Name extends keyof WebSocketEventMap>(name: Name, handle: (event: WebSocketEventMap[Name]) => void) => {
       socket.addEventListener(name, (event) => {
@@ -160,11 +204,11 @@ export class Connection {
       });
     };
     on("open", () => socket.send(requestText(HELLO_ID, "hello", { ticket })));
-    on("close", ({ code, reason }) => this.#giveUp(`the connection closed with ${code} ${reason}`.trim()));
+    on("close", ({ code, reason }) => this.giveUp(`the connection closed with ${code} ${reason}`.trim()));
     on("error", (event) => {
       // Browsers hide the reason from pages.
       const reason = (event as ErrorEvent).message || "check the address, the certificate and the server's --origins";
-      this.#giveUp(`the connection failed: ${reason}`);
+      this.giveUp(`the connection failed: ${reason}`);
     });
 
     on("message", ({ data }) => {
@@ -172,10 +216,11 @@ export class Connection {
       this.#expectNothing();
       try {
         const frame: wire.Frame = JSON.parse(data);
+        this.#next = frame.params?.next;
         if (this.hello) this.#listener.received(frame, data.length);
         else if (frame.error) this.#refused(readError(frame.error), ageMs());
         else if (frame.id === HELLO_ID) this.#greeted(frame.result as wire.Hello);
-        else if (frame.method === "leave") this.#giveUp("the server is draining");
+        else if (frame.method === "leave") this.giveUp("the server is draining");
       } catch (cause) {
         this.reconnect(new KvError("Internal", `the server's message can't be read: ${cause}`, { cause }));
       }
@@ -195,22 +240,21 @@ export class Connection {
     this.#connectedMs = stopwatch();
     this.#watchSilence();
     this.report(undefined, "connected");
-    this.#listener.connected();
+    this.#listener.connected(hello);
   }
 
   #watchSilence(): void {
     const leftMs = SILENCE_MS - this.#silentMs();
     if (leftMs > 0) this.#after(leftMs, () => this.#watchSilence());
-    else this.#giveUp("the server has fallen silent");
+    else this.giveUp("the server has fallen silent");
   }
 
   #expectNothing(): void {
     clearTimeout(this.#overdue);
+    clearTimeout(this.#probe);
     this.#overdue = undefined;
-  }
-
-  #giveUp(reason: string): void {
-    this.reconnect(new KvError("Unavailable", reason));
+    this.#probe = undefined;
+    this.#next = undefined;
   }
 
   /** Sets the deadline of the current state, in place of the last state's. */

@@ -39,6 +39,11 @@ export interface CallOptions {
   signal?: AbortSignal;
 }
 
+export interface CallbackOptions {
+  /** Gets the error that ends a subscription or a watch. Without this, the client's `logger` gets a line. */
+  onError?: (error: KvError) => void;
+}
+
 export interface GetOptions extends CallOptions {
   consistency?: Consistency;
   /** Fills in the entry's `ttlMs`. */
@@ -107,9 +112,12 @@ export interface Rights {
   /** Names of topics. A final `*` matches any rest. */
   subscribe?: readonly string[];
   publish?: readonly string[];
-  /** Prefixes of keys. `write` does not include `read`. */
+  /** Prefixes of keys: `profile/7` also covers `profile/71`. `write` does not include `read`. */
   read?: readonly string[];
   write?: readonly string[];
+  /** Single keys. Socket servers of release 0.1.4 refuse a ticket that has any. */
+  readKeys?: readonly string[];
+  writeKeys?: readonly string[];
   /** Allows everything, and is refused in browsers. */
   all?: boolean;
 }
@@ -135,7 +143,7 @@ export interface TopicOptions extends CallOptions {
 export interface PublishOptions extends CallOptions {
   /** The deduplication id, random unless given. With your own, you can repeat a publish after `OutcomeUnknown`. */
   id?: string;
-  /** Replaces the ticket's user as the message's key. Needs the right `all`. */
+  /** Replaces the ticket's user as the message's key, and chooses the partition. Needs the right `all`. */
   key?: Bytes;
   /** Needs the right `all`. */
   delay?: Duration;

@@ -1,40 +1,70 @@
 // The results of the public calls, and how they are read from the wire.
 
-import { type Bytes, fromBase64, toBytes, toText } from "./bytes.js";
+import { type Bytes, fromBase64, preferText, toBase64, toBytes, toText } from "./bytes.js";
 import { KvError, OutcomeUnknown } from "./errors.js";
 import type * as wire from "./wire.js";
 
 function field(pair: wire.Pair, name: "key" | "value"): Bytes | undefined {
   const base64 = pair[`${name}64`];
-  return base64 === undefined ? pair[name] : fromBase64(base64);
+  return base64 === undefined ? pair[name] : preferText(fromBase64(base64));
 }
 
-/** A key and its value. As in a `Response`, text has U+FFFD in place of bytes that are not UTF-8. */
+/** JSON has no `bigint` and no bytes. As on the wire, they become decimal strings, and Base64 under names with `64`. */
+function toJSON(this: object): Record<string, unknown> {
+  const properties = Object.entries(this).map(([name, value]) =>
+    value instanceof Uint8Array
+      ? [`${name.replace("Bytes", "")}64`, toBase64(value)]
+      : [name, typeof value === "bigint" ? String(value) : value],
+  );
+  return Object.fromEntries(properties);
+}
+
+/** The method is hidden, since `structuredClone` would refuse it. */
+function withJson<const Result extends object>(result: Result): Result {
+  return Object.defineProperty(result, "toJSON", { value: toJSON });
+}
+
+/** Spares a loop over `bytes` from encoding the value again and again. */
+const encoded = new WeakMap<Pair, Uint8Array>();
+
+function presentValue({ value }: Pair): Bytes {
+  if (value === undefined) throw new TypeError("there is no value: the key is gone, or was read with keysOnly");
+  return value;
+}
+
+/**
+ * A key and its value. As in a `Response`, text has U+FFFD in place of bytes that are not UTF-8.
+ *
+ * All data is in plain properties, because copies lose private fields, and proxies can't read them.
+ */
 export class Pair {
   /** The key as text. A message's key is its sender, or empty if the message has no key. */
   readonly key: string;
-  readonly #key: Bytes;
-  #value: Bytes | undefined;
+  /** The exact value: a string if it is UTF-8, and bytes otherwise. It is `undefined` with `keysOnly`. */
+  readonly value: Bytes | undefined;
 
   constructor(pair: wire.Pair) {
-    this.#key = field(pair, "key") ?? "";
-    this.#value = field(pair, "value");
-    this.key = toText(this.#key);
+    const key = field(pair, "key") ?? "";
+    this.key = toText(key);
+    this.value = field(pair, "value");
+    if (typeof key !== "string")
+      Object.defineProperty(this, "keyBytes", { value: key, enumerable: true, configurable: true });
   }
 
   /** The exact key. */
   get keyBytes(): Uint8Array {
-    return toBytes(this.#key);
+    return toBytes(this.key);
   }
 
   /** The exact value. */
   get bytes(): Uint8Array {
-    this.#value = toBytes(this.#present());
-    return this.#value;
+    const bytes = encoded.get(this) ?? toBytes(presentValue(this));
+    encoded.set(this, bytes);
+    return bytes;
   }
 
   text(): string {
-    return toText(this.#present());
+    return toText(presentValue(this));
   }
 
   /** Parses the value. Nothing checks that it is a `T`. */
@@ -42,9 +72,8 @@ export class Pair {
     return JSON.parse(this.text());
   }
 
-  #present(): Bytes {
-    if (this.#value === undefined) throw new TypeError("there is no value: the key is gone, or was read with keysOnly");
-    return this.#value;
+  toJSON(): Record<string, unknown> {
+    return toJSON.call(this);
   }
 }
 
@@ -142,7 +171,7 @@ export function readError({ message, data }: wire.Failure): KvError {
 }
 
 export function readPublished(published: wire.Published): Published {
-  return { ...published, offset: BigInt(published.offset) };
+  return withJson({ ...published, offset: BigInt(published.offset) });
 }
 
 export function readTopicEvent(event: wire.Event): TopicEvent | undefined {
@@ -150,7 +179,12 @@ export function readTopicEvent(event: wire.Event): TopicEvent | undefined {
     case "message":
       return Object.assign(new Message(event), { type: event.event, position: event.position });
     case "dropped":
-      return { type: event.event, position: event.position, partition: event.partition, count: BigInt(event.count) };
+      return withJson({
+        type: event.event,
+        position: event.position,
+        partition: event.partition,
+        count: BigInt(event.count),
+      });
   }
 }
 

@@ -1,9 +1,10 @@
 // A subscription or a watch, which outlives connections. It knows two places: the server continues behind the last
 // event that was received, and the application sees the place of the last event that it has read.
 
-import type { Calls, Receiver } from "./calls.js";
+import type { Receiver } from "./call.js";
+import type { Calls } from "./calls.js";
 import { type KvError, mayPass } from "./errors.js";
-import type { CallOptions } from "./options.js";
+import type { CallbackOptions, CallOptions } from "./options.js";
 import type { Params } from "./params.js";
 import { readError } from "./results.js";
 import { backoffMs, type Timer } from "./time.js";
@@ -20,7 +21,7 @@ export interface Stream<Event> extends AsyncIterableIterator<Event> {
   close(): void;
 }
 
-interface Source<Event> {
+export interface Source<Event> {
   method: "subscribe" | "watch";
   params: Params;
   /** The parameters that change when the stream resumes. */
@@ -38,6 +39,44 @@ export async function openStream<Event>(
   const stream = new ResumingStream(calls, source, options.signal);
   await stream.open(options.timeout);
   return stream;
+}
+
+/** Passes a stream's events to a callback. The returned function ends that at once, even before the stream is open. */
+export function followStream<Event>(
+  calls: Calls,
+  source: Source<Event>,
+  onEvent: (event: Event) => unknown,
+  { timeout, signal, onError }: CallOptions & CallbackOptions,
+): () => void {
+  const { connection } = calls;
+  const stream = new ResumingStream(calls, source, signal);
+  let isStopped = false;
+  const isWanted = () => !isStopped && !signal?.aborted && connection.ended?.kind !== "Closed";
+
+  async function follow(): Promise<void> {
+    await stream.open(timeout);
+    for await (const event of stream) {
+      try {
+        if (isWanted()) await onEvent(event);
+      } catch (error) {
+        // One sender's malformed message must not end the subscription.
+        connection.log(`the callback of ${source.method} threw ${error}`);
+      }
+    }
+  }
+
+  function report(error: KvError): void {
+    if (!isWanted()) return;
+
+    if (onError) onError(error);
+    else connection.log(`${source.method} has ended: ${error}`);
+  }
+
+  if (!signal?.aborted) follow().catch(report);
+  return () => {
+    isStopped = true;
+    stream.close();
+  };
 }
 
 class ResumingStream<Event> implements Stream<Event>, Receiver {
@@ -65,6 +104,11 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     this.#source = source;
     this.#signal = signal;
     signal?.addEventListener("abort", this.#onAbort);
+  }
+
+  /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
+  get [Symbol.toStringTag](): string {
+    return "Stream";
   }
 
   async open(timeout: number | undefined): Promise<void> {

@@ -25,7 +25,21 @@ const prefixes = listOf((value, name) => {
   return prefix;
 });
 
-const RIGHTS = record({ user }, { all: flag, subscribe: topics, publish: topics, read: prefixes, write: prefixes });
+const key: Rule = (value, name) => {
+  check(!/^($|topics\/|tickets\/)/.test(text(value, name)), name, "a key outside topics/ and tickets/");
+  return value;
+};
+
+/** An empty list is left out, so that release 0.1.4 still accepts the ticket. */
+const keys: Rule = (value, name) => {
+  const list = listOf(key)(value, name) as string[];
+  return list.length > 0 ? list : undefined;
+};
+
+const RIGHTS = record(
+  { user },
+  { all: flag, subscribe: topics, publish: topics, read: prefixes, write: prefixes, readKeys: keys, writeKeys: keys },
+);
 
 /** Takes a ticket from the text of a file or a response. The error never quotes that text, which may be secret. */
 export function readTicket(value: unknown): string {
@@ -41,8 +55,14 @@ export async function ticketKey(ticket: string): Promise<string> {
 /** The server checks the rights too, but would tell the ticket's holder, who can't mend them. */
 export function ticketValue(rights: Rights): string {
   const value = JSON.stringify(RIGHTS(rights, "the rights"));
-  const isNarrow = [rights.subscribe, rights.publish, rights.read, rights.write].some((list) => list?.length);
+  const lists = [rights.subscribe, rights.publish, rights.read, rights.write, rights.readKeys, rights.writeKeys];
+  const isNarrow = lists.some((list) => list?.length);
   check(!(rights.all && isNarrow), "all", "the only right");
   check(toBytes(value).length <= MOST_RIGHTS_BYTES, "the rights", `at most ${MOST_RIGHTS_BYTES} bytes of JSON`);
   return value;
+}
+
+/** The prefixes that end in a letter or a digit. Such a one is mostly meant as a single key. */
+export function openPrefixes({ read = [], write = [] }: Rights): string[] {
+  return [...read, ...write].filter((prefix) => /[\p{L}\p{N}]$/u.test(prefix));
 }

@@ -1,8 +1,17 @@
 import { type Bytes, randomHex } from "./bytes.js";
 import type { Calls } from "./calls.js";
-import type { CallOptions, HistoryOptions, PublishOptions, SubscribeOptions, TopicOptions } from "./options.js";
+import type {
+  CallbackOptions,
+  CallOptions,
+  HistoryOptions,
+  PublishOptions,
+  SubscribeOptions,
+  TopicOptions,
+} from "./options.js";
 import {
   bytes,
+  callback,
+  check,
   count,
   duration,
   encode,
@@ -24,7 +33,7 @@ import {
   type TopicDescription,
   type TopicEvent,
 } from "./results.js";
-import { openStream, type Stream } from "./stream.js";
+import { followStream, openStream, type Source, type Stream } from "./stream.js";
 import type * as wire from "./wire.js";
 
 const TOPIC_OPTIONS = {
@@ -51,21 +60,31 @@ export class Topic {
     this.#calls = calls;
   }
 
-  /** Stores a message once, even if the connection breaks. A client's publishes to a topic keep their order. */
+  /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
+  get [Symbol.toStringTag](): string {
+    return "Topic";
+  }
+
+  /** Stores a message once, even if the connection breaks. A client's publishes to a partition keep their order. */
   async publish(value: Bytes, options: PublishOptions = {}): Promise<Published> {
     const params = {
       id: randomHex(16),
       ...encode({ value }, { value: bytes }),
       ...this.#params(options, { id: text, key: bytes, delay: duration }),
     };
-    return readPublished(await this.#calls.run("publish", params, options));
+    // Only one partition knows an id, so a message that the application may repeat must not go to a random one.
+    const hasId = options.id !== undefined;
+    const manner = { keepsId: hasId || options.delay !== undefined, spreads: !hasId && !options.key?.length };
+    return readPublished(await this.#calls.run("publish", params, options, manner));
   }
 
+  /** Calls `onEvent` for each event, and returns at once. The returned function unsubscribes. */
+  subscribe(onEvent: (event: TopicEvent) => unknown, options?: SubscribeOptions & CallbackOptions): () => void;
   /** Once this resolves, no later message is missed. `timeout` bounds only the opening, and has no default. */
-  async subscribe(options: SubscribeOptions = {}): Promise<Stream<TopicEvent>> {
-    const params = this.#params(options, { from: text });
-    const resume = (from: string) => ({ from });
-    return openStream(this.#calls, { method: "subscribe", params, resume, read: readTopicEvent }, options);
+  subscribe(options?: SubscribeOptions): Promise<Stream<TopicEvent>>;
+  subscribe(first: SubscribeOptions | ((event: TopicEvent) => unknown) = {}, options = {}) {
+    if (typeof first !== "function") return this.#open(first, options);
+    return followStream(this.#calls, this.#source(options, { onError: callback }), first, options);
   }
 
   /** The newest messages below `before`, oldest first. Only an empty list means that there are no more. */
@@ -88,6 +107,16 @@ export class Topic {
   /** Deletes the topic with its messages. Needs the right `all`. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#calls.run("delete_topic", this.#params(options), options);
+  }
+
+  async #open(options: SubscribeOptions, surplus: unknown): Promise<Stream<TopicEvent>> {
+    check(typeof surplus !== "function", "a callback", "the first argument");
+    return openStream(this.#calls, this.#source(options), options);
+  }
+
+  #source(options: SubscribeOptions, rules?: Rules): Source<TopicEvent> {
+    const params = this.#params(options, { from: text, ...rules });
+    return { method: "subscribe", params, resume: (from) => ({ from }), read: readTopicEvent };
   }
 
   #params(options: CallOptions, rules?: Rules): Params {

@@ -2,17 +2,27 @@
 
 import type { ErrorKind } from "./errors.js";
 
-export interface Frame {
-  id?: number | null;
+export interface Answer {
   result?: unknown;
   error?: Failure;
-  method?: string;
-  params?: { stream: number; events: Event[] };
 }
 
+export interface Frame extends Answer {
+  id?: number | null;
+  method?: string;
+  /** Those of `events`, or `next` of a beat. */
+  params?: { stream: number; events: Event[]; next?: "long" | "close" };
+}
+
+/** Release 0.1.4 lacks the optional fields, and with them batches and the beats that have `next`. */
 export interface Hello {
   user: string;
-  limits: { request_bytes: number; open_calls: number; streams: number };
+  all?: boolean;
+  limits: { request_bytes: number; open_calls: number; streams: number; batch_messages?: number };
+}
+
+export interface Batch {
+  answers: (Answer | null)[];
 }
 
 export interface Pair {

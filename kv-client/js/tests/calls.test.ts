@@ -6,9 +6,9 @@ scripted("after a break reads are resent, and writes are unknown", async (script
   const socket = await script.accept();
   const writes = [
     kv.put("a", "1"),
-    kv.delete("a"),
-    kv.increment("a"),
-    kv.renew("a", 1),
+    kv.delete("b"),
+    kv.increment("c"),
+    kv.renew("d", 1),
     kv.transact({}),
     kv.topic("a").create(),
     kv.topic("a").delete(),
@@ -67,6 +67,14 @@ scripted("a publish is not resent under another user's name", async (script, kv)
 
   assert.deepEqual((await script.accept({}, "grace")).requests, []);
   await assert.rejects(publish, OutcomeUnknown);
+});
+
+scripted("a waiting write is not sent under the next user's name", async (script, kv) => {
+  (await script.accept()).break();
+  const writes = [later(kv.topic("room").publish("1")), later(kv.put("a", "1"))];
+
+  assert.deepEqual((await script.accept({}, "grace")).requests, []);
+  for (const write of writes) await assert.rejects(write, { kind: "Denied", outcome: "NotApplied" });
 });
 
 scripted("a machine that wakes sends nothing old", async (script, kv) => {
@@ -184,6 +192,9 @@ scripted("mistaken arguments throw, and send nothing", async (script, kv) => {
     [() => kv.get("a", { timeout: 60_001 }), /timeout/],
     [() => kv.get("a", { timeout: "5s" as never }), /a number of/],
     [() => kv.createTicket({ user: "ada", read: ["a/*"] }, { ttl: "1h" }), /plain prefix/],
+    [() => kv.createTicket({ user: "ada", writeKeys: ["tickets/0"] }, { ttl: "1h" }), /outside/],
+    [() => kv.createTicket({ user: "ada", all: true, readKeys: ["a"] }), /only right/],
+    [async () => kv.topic("a").subscribe({} as never, (() => {}) as never), /first argument/],
     [() => kv.createTicket({ user: "ada" }), /ttl/],
     [() => kv.createTicket({ user: "" }, { ttl: "1h" }), /user/],
     [() => kv.createTicket({ user: "ada", read: ["t"] }, { ttl: "1h" }), /overlaps/],

@@ -145,3 +145,59 @@ scripted("a drain notice moves the client once its calls are answered", async (s
   assert.notEqual(next.url, draining.url);
   assert.deepEqual(await Promise.all([before, after]), [1n, 2n]);
 });
+
+scripted("a publish is resent in time if its link dies in silence, even after a sign of life", async (script, kv) => {
+  const socket = await script.accept();
+  later(kv.topic("room").publish("1"));
+  socket.say({ method: "beat" });
+  await script.pass(5_100);
+  assert.equal((await script.accept()).take("publish").params.resend, true);
+});
+
+scripted("neither a slow cluster nor a long answer is taken for a dead link", async (script, kv) => {
+  const socket = await script.accept({ batch_messages: 32 });
+  later(kv.get("a", { timeout: 60_000 }));
+  socket.take("get");
+  for (let probe = 0; probe < 5; probe++) {
+    await script.pass(2_500);
+    socket.take("cancel").answer({});
+  }
+
+  socket.say({ method: "beat", params: { next: "long" } });
+  await script.pass(30_000);
+  assert.equal(socket.readyState, 1);
+});
+
+scripted("writes wait while the device is offline, and go as soon as it is back", async (script, kv) => {
+  await script.accept();
+  script.window.dispatchEvent(new Event("offline"));
+  assert.equal(kv.status.state, "disconnected");
+  later(kv.put("a", "1"));
+
+  script.window.dispatchEvent(new Event("online"));
+  (await script.accept()).take("put");
+  assert.equal(script.now, 0);
+});
+
+scripted("a write that the server has not read before the ticket's end is sent again", async (script, kv) => {
+  const socket = await script.accept();
+  const increment = kv.increment("a");
+  socket.say({ method: "beat", params: { next: "close" } });
+  socket.break(1008);
+
+  (await script.accept()).take("increment").answer({ value: "1" });
+  assert.equal(await increment, 1n);
+});
+
+scripted("a refresh of the ticket fails no write, and keeps the streams", async (script, kv) => {
+  const { socket } = await script.subscribe();
+  const put = kv.put("a", "1");
+  const refreshed = kv.refreshTicket();
+  socket.take("put").answer({ revision: "1" });
+  assert.equal(await put, 1n);
+
+  assert.equal((await script.accept({}, "grace")).take("subscribe").params.from, "p0");
+  assert.deepEqual(await refreshed, { user: "grace" });
+  assert.equal(script.tickets, 2);
+  assert.deepEqual(script.log, []);
+});

@@ -6,6 +6,7 @@ import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
 import { after, test } from "node:test";
 import { type Client, connect, type ScanOptions } from "kv-client";
+import { WebSocket as RawSocket } from "ws";
 import { chatBackend } from "../examples/chat/backend.js";
 import { startPlayground, WebSocket } from "../examples/playground.js";
 import { later, read } from "./script.js";
@@ -184,6 +185,78 @@ test("a ticket names its sender, grants only its rights, and ends loops when it 
   await assert.rejects(kv.renewTicket(ticket, "1h"), { kind: "Conflict" });
 });
 
+test("a ticket names single keys, and its issuer hears once of a prefix that looks like one", async () => {
+  const log: string[] = [];
+  const issuer = connect(playground.sockets, {
+    ticket: playground.ticket,
+    WebSocket,
+    timeout: 60_000,
+    logger: (line) => log.push(line),
+  });
+  cleanups.push(() => issuer.close());
+  const rights = { user: "7", readKeys: ["p/7"], writeKeys: ["p/7"], read: ["q/", "r/7"], write: ["r/7"] };
+  const holder = client(await issuer.createTicket(rights, { ttl: "1h" }));
+  assert.deepEqual(log.join().match(/also covers "\S+"/g), ['also covers "r/71"']);
+
+  await holder.put("p/7", "mine");
+  assert.equal((await holder.get("p/7"))?.value, "mine");
+  await assert.rejects(holder.put("p/71", "mine"), { kind: "Denied" });
+});
+
+test("apps and extensions connect from their listed origins", async () => {
+  const origins = ["capacitor://localhost", "tauri://localhost", "chrome-extension://abcdef", "moz-extension://0a-1b"];
+  const server = await startSocketServer(playground, "--origins", origins.join());
+  cleanups.push(server.stop);
+  const open = (origin: string) => once(new RawSocket(server.url, "kv.v1", { origin }), "open");
+
+  for (const origin of origins) await open(origin);
+  for (const origin of ["ionic://localhost", "chrome-extension://other", "null"]) await assert.rejects(open(origin));
+});
+
+test("a backend's 5,000 publishes at once reach all partitions, each in order", async () => {
+  const topic = await created("burst", { partitions: 4 });
+  const places = await Promise.all(Array.from({ length: 5_000 }, (_, number) => topic.publish(String(number))));
+
+  for (const partition of [0, 1, 2, 3]) {
+    const own = [...places.entries()].filter(([, place]) => place.partition === partition);
+    assert.ok(own.length > 0);
+    assert.deepEqual(
+      own.map(([, { offset }]) => Number(offset)),
+      [...own.keys()],
+    );
+    const stored = await topic.history({ partition });
+    assert.deepEqual(
+      stored.map((message) => message.json()),
+      own.slice(-50).map(([number]) => number),
+    );
+  }
+});
+
+test("a key, an id and an ordered topic each keep messages in one partition", async () => {
+  const wide = await created("wide", { partitions: 4 });
+  const ordered = await created("ordered", { partitions: 4, queue: true, ordered: true });
+  for (const publish of [
+    () => wide.publish("", { key: "a" }),
+    () => wide.publish("", { id: "a" }),
+    () => ordered.publish(""),
+  ]) {
+    const places = await Promise.all(Array.from({ length: 20 }, publish));
+    assert.equal(new Set(places.map(({ partition }) => partition)).size, 1);
+  }
+});
+
+test("a burst fills a small topic to its last place", async () => {
+  for (const values of ["abcd", "abcdefgh"]) {
+    const topic = await created(`small.${values}`, { maxMessages: 3, whenFull: "refuse" });
+    const publishes = [...values].map((value) => later(topic.publish(value)));
+    for (const publish of publishes.slice(3)) await assert.rejects(publish, { kind: "Full", outcome: "NotApplied" });
+    assert.deepEqual(
+      (await topic.history()).map(({ value }) => value),
+      [..."abc"],
+    );
+  }
+});
+
 for (const signal of ["SIGKILL", "SIGTERM"] as const) {
   test(`each message comes once and in order when its server gets ${signal}`, async () => {
     await created(signal);
@@ -199,7 +272,7 @@ for (const signal of ["SIGKILL", "SIGTERM"] as const) {
 
     const values = [..."abcdefgh"];
     const publishes = values.map((value) => moving.topic(signal).publish(value));
-    await publishes[2];
+    await publishes[0];
     await server.stop(signal);
     await moving.topic(signal).publish("last");
     assert.deepEqual(await read(stream, 9), [...values, "last"]);

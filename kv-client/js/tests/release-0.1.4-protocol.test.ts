@@ -288,6 +288,30 @@ test("mistakes get the codes of 0.1.4", async () => {
   assert.equal(await stranger.closed, 1009);
 });
 
+test("an overloaded server names a pause, and closes with the code of 0.1.4", async (context) => {
+  const server = await startSocketServer(playground, "--user-sockets", "1");
+  context.after(() => server.stop());
+  const backend = await openBackend();
+  await backend.play(`
+    > {"jsonrpc":"2.0","id":1,"method":"put","params":
+        {"key":"tickets/a8ae6e6ee929abea3afcfc5258c8ccd6f85273e0d4626d26c7279f3250f77c8e",
+        "value":${JSON.stringify('{"user":"ada"}')},"ttl":"1h","timeout":"60s"}}
+    < {"jsonrpc":"2.0","id":1,"result":{"revision":"<decimal>"}}
+  `);
+
+  const hello = `> {"jsonrpc":"2.0","id":2,"method":"hello","params":{"ticket":"${"0123456789abcdef".repeat(4)}"}}`;
+  const first = await open(server.url);
+  await first.play(`${hello}
+    < {"jsonrpc":"2.0","id":2,"result":{"user":"ada"}}
+  `);
+  const second = await open(server.url);
+  await second.play(`${hello}
+    < {"jsonrpc":"2.0","id":2,"error":{"code":-32000,"message":"<text>",
+        "data":{"kind":"Overloaded","outcome":"NotApplied","retry_after_ms":"<number>"}}}
+  `);
+  assert.equal(await second.closed, 1013);
+});
+
 test("a server beats, and asks its sockets to leave, as in 0.1.4", async (context) => {
   const server = await startSocketServer(playground);
   context.after(() => server.stop());

@@ -110,7 +110,7 @@ class Script {
   tickets = 0;
   ticket: Exclude<ConnectOptions["ticket"], string> = () => nthTicket(++this.tickets);
 
-  constructor() {
+  constructor(readonly window: EventTarget) {
     const { sockets } = this;
     this.kv = connect(["ws://a.invalid", "ws://b.invalid"], {
       ticket: (signal) => this.ticket(signal),
@@ -171,10 +171,12 @@ class Script {
 /** A test in scripted time. It also checks that the closed client leaves no timer and no socket. */
 export function scripted(name: string, body: (script: Script, kv: Client) => Promise<void>): void {
   test(name, async () => {
-    const real = { setTimeout, clearTimeout };
+    const real = { setTimeout, clearTimeout, addEventListener: globalThis.addEventListener };
     const wall = Date.now;
     const monotonic = performance.now;
-    const script = new Script();
+    const window = new EventTarget();
+    globalThis.addEventListener = window.addEventListener.bind(window);
+    const script = new Script(window);
 
     Date.now = () => script.now + script.slept;
     performance.now = () => script.now;

@@ -1,0 +1,66 @@
+// The state of one call, from its start to its end.
+
+import type { KvError } from "./errors.js";
+import type { Params } from "./params.js";
+import type { Timer } from "./time.js";
+import type * as wire from "./wire.js";
+
+/** This call is not sent. It ends as soon as it could be. */
+export const READY = "ready";
+const READS = [READY, "get", "scan", "watch", "subscribe", "history", "describe_topic"];
+
+/** A stream, as the calls see it. */
+export interface Receiver {
+  opened(id: number, place: wire.Place): void;
+  received(events: wire.Event[], size: number): void;
+  interrupted(): void;
+  abort(reason: unknown): void;
+}
+
+export interface Manner {
+  /** The call has no timeout unless its options give one. */
+  patient?: boolean;
+  /** The call continues a stream or a scan, which a full queue must not end. */
+  continues?: boolean;
+  receiver?: Receiver;
+  /** The message can't be stored under the id of a batch. */
+  keepsId?: boolean;
+  /** The message may go to any partition, if its sender is a backend. */
+  spreads?: boolean;
+}
+
+export interface Call extends Manner {
+  method: string;
+  params: Params;
+  signal: AbortSignal | undefined;
+  characters: number;
+  timeoutMs: number;
+  elapsedMs(): number;
+  resolve(result: unknown): void;
+  reject(reason: unknown): void;
+  /** Removes the call's timer and its listener for an abort. */
+  disarm(): void;
+  /** The names of the call's lanes. */
+  lanes: string[];
+  /** The user who made the call. It is unknown until the client's first connection. */
+  user: string | undefined;
+  /** The connections that have ended while the call was under way. */
+  breaks: number;
+  refusals: number;
+  refusal?: KvError;
+  pause?: Timer;
+  isSent?: boolean;
+  isAbandoned?: boolean;
+  /** An earlier attempt of this write may have taken effect. */
+  isUncertain?: boolean;
+  /** The id under which the message was last sent, and the messages of that id that may need a resend. */
+  batch?: { id: string; calls: Set<Call> };
+}
+
+export function isWrite(call: Call): boolean {
+  return !READS.includes(call.method);
+}
+
+export function mayRepeat(call: Call): boolean {
+  return !call.isAbandoned && (!call.isUncertain || call.method === "publish");
+}
