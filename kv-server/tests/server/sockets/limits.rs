@@ -98,9 +98,10 @@ fn a_users_sockets_share_its_rates() {
                 backend.call(call).await;
             }
 
+            // The cancel's answer counts as read bytes, so it comes before the refusal that names the pause.
+            sockets[0].call(r#"cancel {"stream":1}"#).await;
             let refusal = sockets[0].ask(call).await;
             assert_eq!(verdict(&refusal), "Overloaded", "{call:.40}");
-            sockets[0].call(r#"cancel {"stream":1}"#).await;
             server.login(&ADA.replace("ada", "bob")).await.call(GET).await;
             assert_eq!(server.connect().await.hello(&issue(&server.client, ADA).await).await, "Overloaded");
 
