@@ -90,8 +90,8 @@ def completed(result: object) -> object:
 
 
 def caller() -> object:
-    """Tells concurrent callers apart."""
-    return threading.get_ident()
+    """Tells concurrent callers apart. A thread's id would not, since a later thread may get the same."""
+    return threading.current_thread()
 
 
 def chunks_of(source: Source) -> Iterator[Data]:

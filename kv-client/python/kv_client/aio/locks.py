@@ -5,11 +5,10 @@ from __future__ import annotations
 import sys
 from contextlib import suppress
 from typing import Literal, overload
-from weakref import ref
+from weakref import WeakSet, ref
 
 from kv_client import _native
 from kv_client._asyncio import caller, run
-from kv_client._references import count_references
 from kv_client._report import warn
 from kv_client.aio.streams import EndlessStream, Stream
 from kv_client.arguments import Data, Time
@@ -26,7 +25,7 @@ class Guard:
 
     def __init__(self, native: _native.Guard) -> None:
         self._native = native
-        self._is_released = False
+        self._hold = _Hold(self)
 
     @property
     def name(self) -> bytes:
@@ -52,24 +51,38 @@ class Guard:
 
         After any error the renewals end too, so the lock is free after its time to live.
         """
-        if not self._is_released:
+        await self._hold.release()
+
+    def __repr__(self) -> str:
+        return f"<Guard of {self.name!r} with token {self.token}>"
+
+
+class _Hold:
+    """One acquisition, which lasts while its `Guard` or its `Lock` is alive."""
+
+    def __init__(self, guard: Guard) -> None:
+        self._native = guard._native
+        self.guard = ref(guard)
+        self.is_released = False
+        self.is_released_by_another = False
+
+    async def release(self) -> None:
+        if not self.is_released:
             call = self._native.release()
-            self._is_released = True
+            self.is_released = True
             await run(call)
 
-    def _is_held(self) -> bool:
+    def is_held(self) -> bool:
         try:
-            return not self.is_lost
+            return not self._native.is_lost
         except Invalid:
             # The parent of a fork holds it.
             return False
 
     def __del__(self) -> None:
-        if not sys.is_finalizing() and self._is_held():
-            warn(f"the lock {self.name!r} is released, since nothing refers to it; keep it until you call release()")
-
-    def __repr__(self) -> str:
-        return f"<Guard of {self.name!r} with token {self.token}>"
+        if not sys.is_finalizing() and self.is_held():
+            name = self._native.name
+            warn(f"the lock {name!r} is released, since nothing refers to it; keep it until you call release()")
 
 
 class Lock:
@@ -87,8 +100,10 @@ class Lock:
         self._wait = wait
         self._value = value
         # Several callers may share this object, and one may enter before another has noticed its loss.
-        self._guards: dict[object, Guard] = {}
+        self._holds: dict[object, _Hold] = {}
         self._in_blocks: list[object] = []
+        # The callers whose last `acquire` has not succeeded.
+        self._contenders: WeakSet[object] = WeakSet()
         # Whether the application holds the lock through this object, as in `threading`, and not through its guards.
         self._is_used_as_holder = False
 
@@ -108,6 +123,7 @@ class Lock:
         With `blocking=False` or a `timeout`, it returns false if another holds the lock, as in `threading`. Otherwise
         it raises `Conflict` at the end of the lock's own `wait`. `blocking_timeout` is redis-py's name for `timeout`.
         """
+        self._contenders.add(caller())
         if not isinstance(blocking, bool):
             raise TypeError("blocking is True or False; give a time as timeout=")
         waits = [wait for wait in (None if blocking else 0, timeout, blocking_timeout) if wait not in (None, -1)]
@@ -127,33 +143,44 @@ class Lock:
                 return False
             raise
 
-        for owner, earlier in self._guards.copy().items():
-            if earlier._is_released:
-                self._guards.pop(owner, None)
-        self._guards[caller()] = guard
+        for owner, earlier in self._holds.copy().items():
+            if earlier.is_released and owner not in self._in_blocks:
+                self._holds.pop(owner, None)
+        self._holds[caller()] = guard._hold
+        self._contenders.discard(caller())
         return guard
 
     async def _avoid_own_guard(self) -> None:
         """A caller that has dropped its guard in order to release the lock must not wait for itself."""
-        is_dropped = caller() in self._guards and count_references(ref(self._guards[caller()])) == 1
+        is_dropped = caller() in self._holds and self._holds[caller()].guard() is None
         if not is_dropped or self._is_used_as_holder or caller() in self._in_blocks:
             warn(f"the caller waits for the lock {self._name!r}, which it has acquired itself; call release() first")
             return
 
         warn(f"the lock {self._name!r} is released and acquired anew, since its guard was dropped; call release()")
         with suppress(Conflict):
-            await self._guards[caller()].release()
+            await self._holds[caller()].release()
 
     async def release(self) -> None:
-        """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it."""
+        """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it.
+
+        As in `threading`, a thread or task may release what another has acquired, unless its own `acquire` has failed.
+        """
         self._is_used_as_holder = True
 
-        # As in `threading`, one caller may release what another has acquired. Some of the guards may be lost.
-        guards = self._guards.copy()
-        guard = guards.get(caller()) or max(guards.values(), key=Guard._is_held, default=None)
-        if guard is None or guard._is_released:
+        holds = self._holds.copy()
+        if caller() in self._contenders and caller() not in holds:
+            raise Invalid(
+                "this caller does not hold the lock, since its acquire() has failed, and nothing was released; "
+                "check the result of acquire(), or release the holder's Guard"
+            )
+
+        # Some of the holds may be lost.
+        hold = holds.get(caller()) or max(holds.values(), key=_Hold.is_held, default=None)
+        if hold is None or hold.is_released:
             raise Invalid("this object does not hold the lock; release the one whose acquire() has succeeded")
-        await guard.release()
+        hold.is_released_by_another = caller() not in holds
+        await hold.release()
 
     async def locked(self) -> bool:
         """Asks the cluster whether anybody holds the lock."""
@@ -161,8 +188,8 @@ class Lock:
 
     async def owned(self) -> bool:
         """Whether this thread or task has acquired the lock through this object, and knows of no loss."""
-        guard = self._guards.get(caller())
-        return guard is not None and guard._is_held()
+        hold = self._holds.get(caller())
+        return hold is not None and hold.is_held()
 
     async def __aenter__(self) -> Guard:
         guard = await self.acquire()
@@ -173,16 +200,18 @@ class Lock:
         # Frameworks may leave a block in another task than the one that has entered it.
         owner = caller() if caller() in self._in_blocks else self._in_blocks[0]
         self._in_blocks.remove(owner)
-        guard = self._guards.pop(owner, None)
-        if guard is None:
+        hold = self._holds.pop(owner, None)
+        if hold is None:
             # The block has released the lock itself.
             return
 
-        if error_type is None:
-            await guard.release()
-        else:
+        if error_type is not None:
             with suppress(KvError):
-                await guard.release()
+                await hold.release()
+        elif hold.is_released_by_another and owner is caller():
+            raise Conflict(f"the lock {self._name!r} was lost inside its block: another thread or task has released it")
+        else:
+            await hold.release()
 
 
 class Election:

@@ -4,6 +4,8 @@ import asyncio
 import io
 import pickle
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 
 import pytest
 from support import PATIENCE, until
@@ -112,6 +114,51 @@ def test_a_third_caller_releases_the_guard_that_is_held(kv_memory):
         assert not await lock.locked()
 
     asyncio.run(main())
+
+
+def on_new_thread(function):
+    with ThreadPoolExecutor() as pool:
+        return pool.submit(function).result(PATIENCE)
+
+
+@pytest.mark.parametrize("options", [{}, {"blocking": False}, {"timeout": 0.01}])
+def test_a_thread_that_has_failed_to_acquire_releases_nothing(kv_memory, options):
+    def contend():
+        with suppress(Conflict):
+            lock.acquire(**options)
+        lock.release()
+
+    lock = kv_memory.client().lock("a", wait=0)
+    guard = on_new_thread(lock.acquire)
+    with pytest.raises(Invalid, match="nothing was released"):
+        on_new_thread(contend)
+    assert not guard.is_lost
+
+    on_new_thread(lock.release)
+    assert guard.is_lost
+
+
+def test_a_task_whose_acquire_was_cancelled_releases_nothing(kv_memory):
+    async def main():
+        lock = kv_memory.aio_client().lock("a")
+        guard = await asyncio.create_task(lock.acquire())
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0.01):
+                await lock.acquire()
+        with pytest.raises(Invalid, match="nothing was released"):
+            await lock.release()
+        await guard.release()
+
+    asyncio.run(main())
+
+
+def test_a_block_learns_that_another_thread_has_released_its_lock(kv_memory):
+    lock = kv_memory.client().lock("a")
+    with pytest.raises(Conflict, match="another thread"), lock:
+        on_new_thread(lock.release)
+        successor = on_new_thread(lock.acquire)
+    assert not successor.is_lost
+    successor.release()
 
 
 def test_a_lost_lock_is_logged(faulty, kv_memory, caplog):
