@@ -20,6 +20,7 @@ from kv_client import Conflict, KvError
 from kv_client._shared import client_for, delete_all, warn_of_options
 from kv_client.django.keys import KeySet, keys_of_alias, keys_of_pattern, stored_key
 from kv_client.django.lock import Lock
+from kv_client.django.outages import outage_of
 from kv_client.django.settings import check_session_engine, ignores_outages, is_session, url_of
 from kv_client.django.values import decode, encode, is_counter
 
@@ -29,6 +30,7 @@ _VALUE_BYTES_MAX = 1 << 20
 
 # The longest time to live that kv takes. A longer timeout means for ever.
 _TTL_MAX = 100 * 365 * 24 * 3_600
+_TTL_MIN = 0.001
 
 
 class Cache(BaseCache):
@@ -46,16 +48,17 @@ class Cache(BaseCache):
         self._prefix: str = options.get("prefix", "django/")
         if not self._prefix:
             raise ImproperlyConfigured("the option prefix is empty, so clear() could delete every key; name one")
+        self._outage = outage_of(self._kv, self._prefix)
 
     def get(self, key: str, default: Any = None, version: int | None = None) -> Any:
-        with self._tolerance(key):
-            if (entry := self._kv.get(self._key(key, version))) is not None:
+        with self._tolerance(key) as wait:
+            if (entry := self._kv.get(self._key(key, version), timeout=wait)) is not None:
                 return decode(entry)
         return default
 
     def has_key(self, key: str, version: int | None = None) -> bool:
-        with self._tolerance(key):
-            return self._kv.get(self._key(key, version)) is not None
+        with self._tolerance(key) as wait:
+            return self._kv.get(self._key(key, version), timeout=wait) is not None
         return False
 
     def set(
@@ -83,17 +86,17 @@ class Cache(BaseCache):
             self.delete(key, version)
             return False
 
-        with self._tolerance(key):
+        with self._tolerance(key) as wait:
             if xx:
-                return self._replace(self._key(key, version), encoded, ttl)
-            self._kv.put(self._key(key, version), encoded, ttl=ttl)
+                return self._replace(self._key(key, version), encoded, ttl, wait)
+            self._kv.put(self._key(key, version), encoded, ttl=ttl, timeout=wait)
             return True
         return False
 
-    def _replace(self, stored: bytes, encoded: bytes, ttl: float | None) -> bool:
-        while (entry := self._kv.get(stored)) is not None:
+    def _replace(self, stored: bytes, encoded: bytes, ttl: float | None, wait: float | None) -> bool:
+        while (entry := self._kv.get(stored, timeout=wait)) is not None:
             with suppress(Conflict):
-                self._kv.put(stored, encoded, ttl=ttl, if_revision=entry.revision)
+                self._kv.put(stored, encoded, ttl=ttl, if_revision=entry.revision, timeout=wait)
                 return True
         return False
 
@@ -106,8 +109,8 @@ class Cache(BaseCache):
         if _is_left_out(key, encoded):
             return False
 
-        with self._tolerance(key), suppress(Conflict):
-            self._kv.put(self._key(key, version), encoded, ttl=ttl, if_absent=True)
+        with self._tolerance(key) as wait, suppress(Conflict):
+            self._kv.put(self._key(key, version), encoded, ttl=ttl, if_absent=True, timeout=wait)
             return True
         return False
 
@@ -116,31 +119,33 @@ class Cache(BaseCache):
         if ttl == 0:
             return self.delete(key, version)
 
-        with self._tolerance(key), suppress(Conflict):
+        with self._tolerance(key) as wait, suppress(Conflict):
             if ttl is None:
-                self._kv.remove_ttl(self._key(key, version))
+                self._kv.remove_ttl(self._key(key, version), timeout=wait)
             else:
-                self._kv.renew(self._key(key, version), ttl)
+                self._kv.renew(self._key(key, version), ttl, timeout=wait)
             return True
         return False
 
     def delete(self, key: str, version: int | None = None) -> bool:
-        with self._tolerance(key):
-            return bool(self._kv.delete(self._key(key, version)).revision)
+        with self._tolerance(key) as wait:
+            return bool(self._kv.delete(self._key(key, version), timeout=wait).revision)
         return False
 
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Adds atomically. With `ignore_key_check`, an absent key becomes a permanent counter."""
         stored = self._key(key, version)
-        entry = self._kv.get(stored)
+        entry = self._kv.ttl(stored)
         if entry is None and not ignore_key_check:
             raise ValueError(f"Key {key!r} not found")
         if entry is not None and not is_counter(entry):
             raise TypeError(f"the value of {key!r} is no int of 64 bits, so it can't be incremented")
 
-        # If the key has just gone, this makes it anew. It must not live for ever by accident.
-        ttl = None if ignore_key_check else self._ttl(DEFAULT_TIMEOUT)
-        return self._kv.increment(stored, delta, ttl=1 if ttl == 0 else ttl)
+        # If the key has just gone, the increment makes it anew. It must not outlive the old one, or live for ever.
+        ttl = None if entry is None else entry.ttl
+        if ttl is None and not ignore_key_check:
+            ttl = self._ttl(DEFAULT_TIMEOUT)
+        return self._kv.increment(stored, delta, ttl=None if ttl is None else max(ttl, _TTL_MIN))
 
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
         """Keeps the key's timeout, as django-redis does. Django's own method deletes the key even if `set` fails."""
@@ -156,8 +161,8 @@ class Cache(BaseCache):
 
     def get_many(self, keys: Iterable[str], version: int | None = None) -> dict[str, Any]:
         keys = list(keys)
-        with self._tolerance():
-            entries = self._kv.get_many(self._key(key, version) for key in keys)
+        with self._tolerance() as wait:
+            entries = self._kv.get_many([self._key(key, version) for key in keys], timeout=wait)
             return {key: decode(entry) for key, entry in zip(keys, entries, strict=True) if entry is not None}
         return {}
 
@@ -179,8 +184,8 @@ class Cache(BaseCache):
             else:
                 items[self._key(key, version)] = encoded
 
-        with self._tolerance():
-            self._kv.put_many(items, ttl=ttl)
+        with self._tolerance() as wait:
+            self._kv.put_many(items, ttl=ttl, timeout=wait)
             if left_out:
                 self.delete_many(left_out, version)
             return left_out
@@ -188,9 +193,9 @@ class Cache(BaseCache):
 
     def delete_many(self, keys: Iterable[str], version: int | None = None) -> int | None:
         """Returns how many keys have existed, as django-redis does. Without keys, Django expects `None`."""
-        with self._tolerance():
+        with self._tolerance() as wait:
             if stored := [self._key(key, version) for key in keys]:
-                return self._kv.delete_many(stored)
+                return self._kv.delete_many(stored, timeout=wait)
         return None
 
     def clear(self) -> None:
@@ -209,8 +214,9 @@ class Cache(BaseCache):
 
         # A key that fits several aliases belongs to the one with the longest prefix.
         nested = [keys for keys in aliases.values() if len(keys.prefix) > len(own.prefix)]
-        with self._tolerance():
-            delete_all(self._kv, (key for key, _ in own.scan(self._kv) if not any(keys.match(key) for keys in nested)))
+        with self._tolerance() as wait:
+            found = own.scan(self._kv, wait)
+            delete_all(self._kv, (key for key, _ in found if not any(keys.match(key) for keys in nested)))
 
     def _aliases_of_cluster(self) -> Iterator[tuple[str, KeySet]]:
         for alias in caches if settings.configured else ():
@@ -259,15 +265,16 @@ class Cache(BaseCache):
         return list(self.iter_keys(search, version=version))
 
     def iter_keys(self, search: str, itersize: int | None = None, *, version: int | None = None) -> Iterator[str]:
-        with self._tolerance():
-            yield from (name for _, name in self._matching(search, version).scan(self._kv))
+        with self._tolerance() as wait:
+            yield from (name for _, name in self._matching(search, version).scan(self._kv, wait))
 
     def delete_pattern(
         self, pattern: str, version: int | None = None, prefix: str | None = None, *, itersize: int | None = None
     ) -> int:
         """Deletes the keys that match, and returns their number. `prefix` stands in for `KEY_PREFIX`."""
-        with self._tolerance():
-            return delete_all(self._kv, (key for key, _ in self._matching(pattern, version, prefix).scan(self._kv)))
+        with self._tolerance() as wait:
+            found = self._matching(pattern, version, prefix).scan(self._kv, wait)
+            return delete_all(self._kv, (key for key, _ in found))
         return 0
 
     def _matching(self, pattern: str, version: int | None, key_prefix: str | None = None) -> KeySet:
@@ -282,8 +289,8 @@ class Cache(BaseCache):
         return None if milliseconds is None else round(milliseconds / 1_000)
 
     def pttl(self, key: str, version: int | None = None) -> int | None:
-        with self._tolerance():
-            if (entry := self._kv.ttl(self._key(key, version))) is not None:
+        with self._tolerance() as wait:
+            if (entry := self._kv.ttl(self._key(key, version), timeout=wait)) is not None:
                 return None if entry.ttl is None else round(entry.ttl * 1_000)
         return 0
 
@@ -305,13 +312,18 @@ class Cache(BaseCache):
     # For all methods
 
     @contextmanager
-    def _tolerance(self, key: str = "") -> Iterator[None]:
-        """With `IGNORE_EXCEPTIONS`, an outage or a full disk only ends the block, unless the key is a session."""
+    def _tolerance(self, key: str = "") -> Iterator[float | None]:
+        """With `IGNORE_EXCEPTIONS`, an outage or a full disk only ends the block, unless the key is a session.
+
+        Gives the timeout for the block's calls to kv.
+        """
+        wait = self._outage.timeout if self._ignores_outages else None
         try:
-            yield
+            yield None if wait is None or is_session(key) else wait
         except KvError as error:
             if not (self._ignores_outages and error.may_pass) or is_session(key):
                 raise
+            self._outage.begin()
             _log.warning("a call of the cache has failed, and IGNORE_EXCEPTIONS is set: %s", error)
 
     def _key(self, key: str, version: int | None) -> bytes:

@@ -46,9 +46,9 @@ class KeySet:
     def match(self, key: bytes) -> re.Match[str] | None:
         return re.fullmatch(self.expression, key.decode(errors="replace"), re.DOTALL)
 
-    def scan(self, kv: Client) -> Iterator[tuple[bytes, str]]:
+    def scan(self, kv: Client, timeout: float | None) -> Iterator[tuple[bytes, str]]:
         """Each stored key, with the name that the application has for it."""
-        with kv.scan(self.prefix, keys_only=True) as entries:
+        with kv.scan(self.prefix, keys_only=True, timeout=timeout) as entries:
             for entry in entries:
                 if found := self.match(entry.key):
                     yield entry.key, found["name"]

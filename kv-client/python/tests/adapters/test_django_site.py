@@ -19,6 +19,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpResponse
 from django.test import RequestFactory, override_settings
 from django.views.decorators.cache import cache_page
+from support import until
 
 from kv_client import Conflict, Denied, DiskFull, Invalid, Timeout, Unavailable
 from kv_client.django import Cache
@@ -378,3 +379,44 @@ def test_a_new_version_without_room_loses_no_value(configure, kv_memory):
     with pytest.raises(DiskFull):
         cache.incr_version("a")
     assert cache.get("a") == "tea"
+
+
+@pytest.mark.parametrize("ignore_key_check", [False, True])
+@pytest.mark.parametrize("default", [3_600, None])
+def test_a_counter_that_expires_inside_incr_gets_no_longer_life(
+    configure, kv_memory, monkeypatch, default, ignore_key_check
+):
+    cache = configure(default={"TIMEOUT": default})
+    cache.set("hits", 7, timeout=100)
+    increment = cache._kv.increment
+
+    def expire_and_increment(*arguments, **options):
+        kv_memory.advance(100)
+        return increment(*arguments, **options)
+
+    monkeypatch.setattr(cache._kv, "increment", expire_and_increment)
+    assert cache.incr("hits", ignore_key_check=ignore_key_check) == 1
+    kv_memory.advance(101)
+    assert cache.get("hits") is None
+
+
+@pytest.mark.parametrize(("error", "only"), [(Unavailable, None), (DiskFull, "puts")])
+def test_calls_have_a_short_timeout_until_an_ignored_outage_ends(configure, kv_memory, monkeypatch, error, only):
+    cache = configure(default=TOLERANT, second=TOLERANT, strict={})
+    timeouts = []
+    monkeypatch.setattr(cache._kv, "get", lambda _, timeout=None: timeouts.append(timeout))
+
+    def timeout_of(read):
+        read("a")
+        return timeouts.pop()
+
+    kv_memory.fail(error, only=only, times=None)
+    assert not cache.set("a", 1)
+    assert timeout_of(caches["second"].get) == pytest.approx(0.1)
+    assert timeout_of(caches["strict"].get) is None
+    assert timeout_of(session_of("visitor7").get) is None
+
+    kv_memory.heal()
+    assert cache.set("a", 2)
+    until(lambda: timeout_of(cache.get) is None)
+    assert kv_memory.client().count("django/").keys == 1
