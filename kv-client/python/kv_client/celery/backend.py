@@ -7,9 +7,10 @@ import math
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 from typing import Any
 
-from celery import current_task, states
+from celery import current_task, signals, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.exceptions import BackendStoreError, TaskRevokedError
 from celery.exceptions import TimeoutError as CeleryTimeoutError
@@ -26,6 +27,9 @@ logger = logging.getLogger("kv_client.celery")
 # The bounds of the timeout of each call within a wait for a result.
 _CALL_SECS_MIN = 1
 _CALL_SECS_MAX = 5
+
+# Celery calls `store_result` alike for the end of a task and for its `update_state`.
+_is_ending = ContextVar("is_ending", default=False)
 
 
 class Backend(KeyValueStoreBackend):
@@ -96,6 +100,10 @@ class Backend(KeyValueStoreBackend):
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: Any = None, request: Any = None, **options: Any
     ) -> Any:
+        if state in states.READY_STATES and self._is_running(task_id):
+            self.chords.mark_running(task_id)
+            return super().store_result(task_id, result, state, traceback, request, **options)
+
         # A task that succeeds outside of any group is spared the search for its chord.
         is_alone = state == states.SUCCESS and request is not None and not getattr(request, "group", None)
 
@@ -106,18 +114,26 @@ class Backend(KeyValueStoreBackend):
             self.chords.end_part(task_id, places, state, result)
         return stored
 
+    def _is_running(self, task_id: str) -> bool:
+        task = None if _is_ending.get() else self.app.current_worker_task
+        return task is not None and task.request.id == task_id
+
+    def mark_as_done(self, *arguments: Any, **options: Any) -> None:
+        with _ending():
+            super().mark_as_done(*arguments, **options)
+
     def mark_as_failure(
         self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, *arguments: Any, **options: Any
     ) -> None:
         """It also sends the task's errbacks."""
-        with patient_in_worker():
+        with patient_in_worker(), _ending():
             super().mark_as_failure(task_id, exc, traceback, request, *arguments, **options)
             self.chords.break_chain(getattr(request, "chain", None), exc)
 
     def mark_as_revoked(
         self, task_id: str, reason: str = "", request: Any = None, *arguments: Any, **options: Any
     ) -> None:
-        with patient_in_worker():
+        with patient_in_worker(), _ending():
             super().mark_as_revoked(task_id, reason, request, *arguments, **options)
             self.chords.break_chain(getattr(request, "chain", None), TaskRevokedError(reason))
 
@@ -125,6 +141,7 @@ class Backend(KeyValueStoreBackend):
 
     def apply_chord(self, header_result_args: Any, body: Any, **options: Any) -> None:
         header = self.app.GroupResult(*header_result_args)
+        self._forget_earlier_run(header)
 
         # `max_retries` limits the polls of Celery's task `chord_unlock`, so only that task can obey it.
         if options.get("max_retries") is not None or not tasks_of(header) or self._has_older_worker():
@@ -136,6 +153,17 @@ class Backend(KeyValueStoreBackend):
         with repeatable():
             self.chords.begin(header, body, not_before=time.time() + countdown if countdown > 1 else 0)
 
+    def _forget_earlier_run(self, parts: Any) -> None:
+        """These tasks are not sent yet. A sweep or a poll would take an old result with the same id for their end."""
+        ids = tasks_of(parts)
+        with repeatable():
+            entries = self._kv.get_many(self._prefix + self.get_key_for_task(task_id) for task_id in ids)
+            if earlier := [task_id for task_id, entry in zip(ids, entries, strict=True) if entry is not None]:
+                self._kv.delete_many(self._prefix + self.get_key_for_task(task_id) for task_id in earlier)
+
+        for task_id in earlier:
+            self._cache.pop(task_id, None)
+
     def _has_older_worker(self) -> bool:
         # The broker may be elsewhere, and this user may have rights only for results.
         with suppress(Denied):
@@ -143,6 +171,7 @@ class Backend(KeyValueStoreBackend):
         return False
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
+        self._forget_earlier_run(result)
         if not self.chords.extend(current_task.request.id, result):
             raise NotImplementedError("no task was added: this chord is polled, or has counted the calling task before")
 
@@ -242,6 +271,33 @@ class Backend(KeyValueStoreBackend):
                 if watch is None:
                     time.sleep(min(left, interval))
                 yield None
+
+
+@contextmanager
+def _ending() -> Iterator[None]:
+    token = _is_ending.set(True)
+    try:
+        yield
+    finally:
+        _is_ending.reset(token)
+
+
+def _count_own_state(task: Any, task_id: str, state: str | None = None, retval: Any = None, **_: Any) -> None:
+    """Counts a part that has set its final state itself, and kept Celery from storing one by `Ignore` or `Reject`."""
+    if state not in (states.IGNORED, states.REJECTED) or task.request.is_eager or not isinstance(task.backend, Backend):
+        return
+
+    # Another run with this id follows. `Task.replace` says so only by these words.
+    if getattr(retval, "requeue", False) or str(retval) == "Replaced by new task":
+        return
+
+    if places := task.backend.chords.places_of(task_id):
+        meta = task.backend.get_task_meta(task_id, cache=False)
+        if meta["status"] in states.READY_STATES:
+            task.backend.chords.end_part(task_id, places, meta["status"], meta["result"])
+
+
+signals.task_postrun.connect(_count_own_state)
 
 
 def _go_on(end: float, on_interval: Callable[[], None] | None) -> None:

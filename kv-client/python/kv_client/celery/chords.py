@@ -6,7 +6,7 @@
 | `{CHORD}/left` | the number of parts that have not ended |
 | `{CHORD}/parts/PLACE` | the id, state and result of a part that has ended |
 | `{CHORD}/lock` | held while the body is sent |
-| `tasks/{TASK}/CHORD/PLACE` | nothing: the chord waits for this task |
+| `tasks/{TASK}/CHORD/PLACE` | the chord waits for this task: nothing, or `running` if its stored result is early |
 
 A chord has its own copy of each result, so results may expire or be ignored. It finds its parts by their ids, because
 Celery names no chord when it fails an unknown task, or the body of an inner chord. These are stored formats.
@@ -28,6 +28,7 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import ResultSet
 from kombu import serialization
+from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from kv_client import Client, Conflict, KvError, Transaction
@@ -42,6 +43,8 @@ _TTL_SECS = 365 * 24 * 3_600
 _LOCK_WAIT_SECS = 60
 # A sweep holds up its worker, so it leaves further parts to the next one.
 _SWEPT_MAX = 256
+
+_RUNNING = b"running"
 
 
 def tasks_of(result: Any) -> list[str]:
@@ -72,15 +75,22 @@ class Chords:
     def _task_prefix(self, task_id: object) -> str:
         return f"{self._prefix}tasks/{{{quoted(str(task_id))}}}/"
 
-    def places_of(self, task_id: str) -> list[list[str]]:
+    def places_of(self, task_id: str, *, unless_running: bool = False) -> list[list[str]]:
         """Each chord that waits for a task, with the task's place in it."""
-        return [entry.key.decode().split("/")[-2:] for entry in self._kv.scan(self._task_prefix(task_id))]
+        entries = self._kv.scan(self._task_prefix(task_id))
+        return [one.key.decode().split("/")[-2:] for one in entries if not (unless_running and one.value == _RUNNING)]
+
+    def mark_running(self, task_id: str) -> None:
+        """Keeps sweeps from counting a task that is about to store a final state before its end."""
+        for entry in self._kv.scan(self._task_prefix(task_id)):
+            with suppress(Conflict):
+                self._kv.put(entry.key, _RUNNING, if_revision=entry.revision, keep_ttl=True)
 
     def begin(self, header: Any, body: Any, not_before: float) -> None:
         """Stores a chord before its first part is sent. `not_before` is the earliest Unix time for its body."""
         chord = uuid.uuid4().hex
         ids = tasks_of(header)
-        content_type, encoding, payload = serialization.dumps(body, self._backend.app.conf.task_serializer)
+        content_type, encoding, payload = self._serialized(body)
         fields = {"shape": _shape_of(header), "not_before": not_before, "type": content_type, "encoding": encoding}
 
         steps = Transaction()
@@ -90,6 +100,19 @@ class Chords:
 
         awaited = {f"{self._task_prefix(task_id)}{chord}/{place:08}": b"" for place, task_id in enumerate(ids)}
         self._kv.put_many(awaited, ttl=self._ttl)
+
+    def _serialized(self, body: Any) -> Any:
+        app = self._backend.app
+        default = app.conf.task_serializer
+        own = next((name for name in _serializers_of(body, app) if name and name != default), default)
+        content_type, encoding, payload = serialization.dumps(body, own)
+
+        # The worker of a part reads the body, and may accept less than the worker that runs it.
+        accepted = serialization.prepare_accept_content(app.conf.accept_content)
+        if accepted is not None and content_type not in accepted:
+            with suppress(EncodeError):
+                return serialization.dumps(body, default)
+        return content_type, encoding, payload
 
     def extend(self, running_id: str, result: Any) -> bool:
         """Adds tasks to the chord of a running part, and says whether there is such a chord."""
@@ -136,7 +159,8 @@ class Chords:
                     # The count waits out an outage, but must not begin on a full disk.
                     queues.check_room()
                     with patient_in_worker():
-                        self.end_part(task_id, self.places_of(task_id), meta["status"], meta["result"])
+                        places = self.places_of(task_id, unless_running=True)
+                        self.end_part(task_id, places, meta["status"], meta["result"])
             except KvError:
                 raise
             except Exception:
@@ -211,6 +235,20 @@ def _ids_of(signatures: Any) -> Iterator[str]:
                 yield from _ids_of(tasks)
             case {"options": {"task_id": task_id}}:
                 yield task_id
+
+
+def _serializers_of(canvas: Any, app: Any) -> Iterator[str | None]:
+    """The serializers that a signature or a list of them names, also in its inner and following tasks."""
+    if not isinstance(canvas, dict):
+        for signature in canvas if isinstance(canvas, list | tuple) else ():
+            yield from _serializers_of(signature, app)
+        return
+
+    options = canvas.get("options", {})
+    yield options.get("serializer") or getattr(app.tasks.get(canvas["task"]), "serializer", None)
+    if canvas.get("subtask_type"):
+        yield from _serializers_of([canvas["kwargs"].get(name) for name in ("tasks", "header", "body")], app)
+    yield from _serializers_of([options.get(name) for name in ("chain", "chord", "link", "link_error")], app)
 
 
 def _shape_of(result: Any) -> Any:

@@ -2,16 +2,19 @@
 
 import base64
 import json
+import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import kombu
 import pytest
 from celery import chain, chord, group
 from celery.app.task import Context
-from celery.exceptions import ChordError
+from celery.app.trace import build_tracer
+from celery.exceptions import ChordError, Ignore, Reject
 from support import PATIENCE
 
 from kv_client import DiskFull, Unavailable
+from kv_client.celery.queues import Queues
 
 
 @pytest.fixture
@@ -165,3 +168,62 @@ def test_a_chain_that_breaks_fails_its_chord(app, app_kv, work, take, is_revoked
             app.backend.mark_as_failure(request.id, KeyError("tea"), request=request)
     assert result.state == "FAILURE"
     assert list(app_kv.scan("celery/results/chords/")) == []
+
+
+def sweep(app):
+    app.backend.chords.sweep(Queues(app.conf.broker_url, {}))
+
+
+@pytest.mark.parametrize(
+    ("error", "bodies"), [(None, ["returned"]), (Ignore(), ["set"]), (Reject(), ["set"]), (Reject(requeue=True), [])]
+)
+def test_a_part_that_sets_a_final_state_counts_at_its_end(app, work, take, error, bodies):
+    early = []
+
+    @app.task(bind=True, shared=False, lazy=False)
+    def report(task):
+        task.update_state(state="SUCCESS", meta="set")
+        sweep(app)
+        early.extend(take())
+        if error:
+            raise error
+        return "returned"
+
+    chord([report.s()], app=app)(work.s())
+    [part] = take()
+    build_tracer(report.name, report, app=app)(part.id, (), {}, vars(part))
+    assert early == []
+    assert [body.args[0][0] for body in take()] == bodies
+
+
+def test_a_chord_takes_no_result_of_an_earlier_run(app, work, take):
+    for number in (1, 2):
+        chord([work.s(number).set(task_id="nightly")], app=app)(work.s())
+        sweep(app)
+        [part] = take()
+        succeed(app, part)
+        assert [body.args for body in take()] == [[[number]]]
+        assert app.AsyncResult("nightly").result == number
+
+
+@pytest.mark.parametrize("named_by", ["option", "task", "chain", "group"])
+@pytest.mark.parametrize("value", [{1, 2}, {1: (2, 3)}], ids=["no JSON", "changed by JSON"])
+def test_a_body_is_stored_with_its_own_serializer(app, app_kv, work, named_by, value):
+    app.conf.accept_content = ["json", "pickle"]
+    body = work.s(value)
+    if named_by == "task":
+        work.serializer = "pickle"
+    else:
+        body.set(serializer="pickle")
+    body = {"chain": chain(body, work.s()), "group": group([body])}.get(named_by, body)
+
+    chord([work.s(1).set(task_id="part", serializer="pickle")], app=app)(body)
+    app.backend.mark_as_done("part", 1)
+    sent = app_kv.topic("celery.celery").history()[-1]
+    assert list(pickle.loads(base64.b64decode(sent.json()["body"]))[0]) == [[1], value]
+
+
+def test_a_part_need_not_accept_the_serializer_of_its_body(app, app_kv, work, take):
+    chord([work.s(1)], app=app)(work.s().set(serializer="pickle"))
+    succeed(app, *take())
+    assert app_kv.topic("celery.celery").history()[-1].json()["content-type"] == "application/x-python-serialize"
