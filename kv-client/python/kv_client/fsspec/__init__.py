@@ -163,7 +163,7 @@ class BlobFileSystem(AbstractFileSystem):
         if (changes := self._changes) is None:
             with os_errors(path, conflict=errno.EEXIST if if_absent else errno.ESTALE):
                 bucket.put(name, content, if_absent=if_absent)
-        elif if_absent and self.isfile(path):
+        elif if_absent and self._will_exist(path):
             raise os_error(errno.EEXIST, path)
         else:
             changes.write(bucket, name, chunks_of(content), if_absent)
@@ -172,11 +172,12 @@ class BlobFileSystem(AbstractFileSystem):
         bucket, name = self._split(path)
         removal = Removal(bucket, name)
         changes = self._changes
-        has_existed = bool(name) and (self.isfile(path) if changes else removal.commit())
+        has_existed = bool(name) and (self._will_exist(path) if changes else removal.commit())
         if not has_existed:
             raise os_error(errno.EISDIR if self.isdir(path) else errno.ENOENT, path)
         if changes:
             changes.add(removal)
+            changes.discard_closed(bucket, name)
 
     def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
         path = stringify_path(path)
@@ -208,7 +209,7 @@ class BlobFileSystem(AbstractFileSystem):
         try:
             if codec is not None:
                 file = CompressedWriter(file, compr[codec](file, mode="w"))
-            return file if "b" in mode else TextWriter(file, write_through=True, **text_options)
+            return file if "b" in mode else TextWriter(file, **text_options)
         except BaseException:
             file.discard()
             raise
@@ -216,9 +217,13 @@ class BlobFileSystem(AbstractFileSystem):
     def _open(self, path: str, mode: str = "rb", **options: Any) -> BlobFile:
         if mode not in ("rb", "wb", "xb"):
             raise NotImplementedError(f"a blob is written whole, so it has no mode {mode!r}; use 'w' or 'x'")
-        if mode == "xb" and self.isfile(path):
+        if mode == "xb" and self._will_exist(path):
             raise os_error(errno.EEXIST, path)
-        return BlobFile(self, path, mode, **options)
+
+        file = BlobFile(self, path, mode, **options)
+        if mode != "rb" and not file.autocommit and (changes := self._changes):
+            changes.note_opened(*self._split(path), file)
+        return file
 
     # The store as it looks after the changes of the open transaction.
 
@@ -233,6 +238,10 @@ class BlobFileSystem(AbstractFileSystem):
     @property
     def _pending(self) -> dict[tuple[str, str], Draft | Removal]:
         return changes.latest if (changes := self._changes) else {}
+
+    def _will_exist(self, path: str) -> bool:
+        changes = self._changes
+        return bool(changes and changes.closed_files(*self._split(path))) or self.isfile(path)
 
     def _is_removed(self, bucket: Bucket, name: str) -> bool:
         return isinstance(self._pending.get((bucket.name, name)), Removal)

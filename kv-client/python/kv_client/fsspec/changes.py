@@ -18,7 +18,7 @@ from kv_client import Bucket, Conflict, Data
 from kv_client._blocking import READ_BYTES
 from kv_client._report import warn
 from kv_client.fsspec.errors import os_errors
-from kv_client.fsspec.files import abandon_at_exit
+from kv_client.fsspec.files import BlobFile, abandon_at_exit
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +72,7 @@ class Changes:
     def __init__(self) -> None:
         self.latest: dict[tuple[str, str], Draft | Removal] = {}
         """By the names of the bucket and the blob."""
+        self._opened: dict[tuple[str, str], list[BlobFile]] = {}
         self._is_open = True
         self._steps: list[Draft | Removal] = []
         self._spool: IO[bytes] | None = None
@@ -94,6 +95,19 @@ class Changes:
 
             size = self._spool.tell() - offset
             self.add(Draft(bucket, name, if_absent, self._spool, offset, size, digest.digest(), datetime.now(UTC)))
+            self.discard_closed(bucket, name)
+
+    def note_opened(self, bucket: Bucket, name: str, file: BlobFile) -> None:
+        self._opened.setdefault((bucket.name, name), []).append(file)
+
+    def closed_files(self, bucket: Bucket, name: str) -> list[BlobFile]:
+        """The files that `open` has written under a name, and that wait for the commit."""
+        return [file for file in self._opened.get((bucket.name, name), ()) if file.closed and file._is_pending]
+
+    def discard_closed(self, bucket: Bucket, name: str) -> None:
+        """Such files are committed last, so they would undo a later write or deletion."""
+        for file in self.closed_files(bucket, name):
+            file.discard()
 
     def add(self, step: Draft | Removal) -> None:
         with self._lock:
@@ -107,6 +121,11 @@ class Changes:
     def commit(self) -> None:
         with self._lock:
             try:
+                # This comes first, so that a refusal leaves all files as they were.
+                for files in list(self._opened.values()):
+                    for file in files:
+                        file.close_for_transaction()
+
                 for step in self._steps:
                     step.commit()
             finally:
@@ -117,6 +136,7 @@ class Changes:
             self._is_open = False
             self._steps.clear()
             self.latest.clear()
+            self._opened.clear()
             if self._spool is not None:
                 self._spool.close()
                 self._spool = None

@@ -7,7 +7,6 @@ to it. It is dropped, except for a text file, which Python closes when it collec
 from __future__ import annotations
 
 import errno
-import gc
 import io
 import os
 import weakref
@@ -38,6 +37,8 @@ class BlobFile(AbstractBufferedFile):
         self._is_pending = False
         self._is_forgotten = False
         self._process = os.getpid()
+        # Those of this module, innermost first.
+        self._wrappers: list[weakref.ref[Any]] = []
         if mode == "rb":
             self.details = fs.info(path)
             if self.details["type"] != "file":
@@ -76,11 +77,33 @@ class BlobFile(AbstractBufferedFile):
         if final and self.autocommit:
             self.commit()
 
+    def close_for_transaction(self) -> None:
+        """Closes a file that is still open. A wrapper that another library has put around it may hold back data."""
+        if self.closed:
+            return
+
+        layers = self._layers()
+        binary = next(layer for layer in layers if not isinstance(layer, TextWriter))
+        if binary.loc == 0:
+            raise ValueError(
+                f"kvblob://{self.path} is still open and has got no data, so its transaction has stored nothing; "
+                "close the file inside the transaction"
+            )
+        if binary is layers[0]:
+            self._warn("was not closed; its transaction stores it, but it may be incomplete")
+
+        for layer in layers:
+            layer.close()
+
+    def _layers(self) -> list[Any]:
+        """The file with its wrappers, outermost first. A text wrapper that was detached has no buffer."""
+        wrappers = [weak() for weak in reversed(self._wrappers)]
+        return [*(one for one in wrappers if one is not None and getattr(one, "buffer", self) is not None), self]
+
     def commit(self) -> None:
-        # A transaction of fsspec may commit a file that is still open.
         if not (self.forced or self.closed):
-            for file in (*_wrappers_of(self), self):
-                file.close()
+            for layer in self._layers():
+                layer.close()
 
         self._is_pending = False
         if self._upload is not None:
@@ -140,12 +163,13 @@ class BlobFile(AbstractBufferedFile):
 class CompressedWriter(io.BufferedIOBase):
     """Closes the blob after its compressor. Most compressors leave their file open, which would never be committed."""
 
-    # With a slot, this object itself refers to the file, as `_wrappers_of` needs.
-    __slots__ = ("_file",)
-
     def __init__(self, file: BlobFile, compressor: Any) -> None:
         self._file = file
         self._compressor = compressor
+        self._wrappers = file._wrappers
+        self._wrappers.append(weakref.ref(self))
+        # The bytes written, as in a `BlobFile`. Not every compressor can `tell`.
+        self.loc = 0
 
     @property
     def closed(self) -> bool:
@@ -155,6 +179,7 @@ class CompressedWriter(io.BufferedIOBase):
         return True
 
     def write(self, data: Any) -> int:
+        self.loc += memoryview(data).nbytes
         return int(self._compressor.write(data))
 
     def tell(self) -> int:
@@ -194,18 +219,14 @@ class TextWriter(io.TextIOWrapper):
 
     buffer: Any
 
+    def __init__(self, file: Any, **options: Any) -> None:
+        super().__init__(file, write_through=True, **options)
+        file._wrappers.append(weakref.ref(self))
+
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
         if error_type is not None and not self.closed:
             self.buffer.discard()
         self.close()
-
-
-def _wrappers_of(file: object) -> list[Any]:
-    """What may hold back data for a file, outermost first. fsspec wraps files too, so only the collector knows all."""
-    for wrapper in gc.get_referrers(file):
-        if isinstance(wrapper, io.TextIOWrapper | CompressedWriter):
-            return [*_wrappers_of(wrapper), wrapper]
-    return []
 
 
 def abandon_at_exit(writer: BlobFile | Changes) -> None:

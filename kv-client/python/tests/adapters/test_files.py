@@ -1,6 +1,7 @@
 """fsspec loses no file: in moves, in transactions, and if nobody closes it."""
 
 import glob
+import io
 import pickle
 import warnings
 from contextlib import suppress
@@ -118,6 +119,12 @@ def test_every_change_waits_for_its_transaction(files, outsider):
         lambda fs, top: (fs.rm(f"{top}/d/one"), fs.pipe_file(f"{top}/d/one", b"4", mode="create")),
         lambda fs, top: (fs.rm(f"{top}/d/one"), fs.open(f"{top}/d/one", "xb").close()),
         lambda fs, top: (fs.pipe(f"{top}/t", b"tea"), fs.pipe(f"{top}/u", fs.cat_file(f"{top}/t", -2))),
+        lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.pipe(f"{top}/t", b"5")),
+        lambda fs, top: (fs.pipe(f"{top}/t", b"4"), fs.write_text(f"{top}/t", "5")),
+        lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.copy(f"{top}/d/one", f"{top}/t")),
+        lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.mv(f"{top}/d/one", f"{top}/t")),
+        lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.rm_file(f"{top}/t")),
+        lambda fs, top: (fs.write_text(f"{top}/d/one", "4"), fs.rm(f"{top}/d", recursive=True)),
     ],
 )
 def test_a_transaction_sees_its_own_changes(files, change):
@@ -132,6 +139,31 @@ def test_a_transaction_sees_its_own_changes(files, change):
     with files.transaction:
         change(files, "b")
     assert dict(files.get_mapper("b")) == dict(files.get_mapper("plain"))
+
+
+def test_an_exclusive_write_spares_an_opened_file_of_its_transaction(files):
+    with files.transaction:
+        files.write_text("b/new", "first")
+        with pytest.raises(FileExistsError):
+            files.pipe_file("b/new", b"second", mode="create")
+    assert files.cat("b/new") == b"first"
+
+
+@pytest.mark.parametrize(("wrap", "data"), [(io.BufferedWriter, b"tea"), (io.TextIOWrapper, "tea")])
+def test_a_transaction_refuses_an_open_file_whose_data_is_held_back(files, wrap, data):
+    with pytest.raises(ValueError, match="b/d/one is still open"), files.transaction:
+        files.pipe("b/new", b"4")
+        file = wrap(files.open("b/d/one", "wb"))
+        file.write(data)
+    assert tree_of(files) == TREE
+
+
+@pytest.mark.parametrize("compression", [None, "bz2", "zip"])
+def test_a_transaction_stores_an_open_binary_file_with_a_warning(files, compression):
+    with pytest.warns(RuntimeWarning, match="may be incomplete"), files.transaction:
+        file = files.open("b/new", "wb", compression=compression)
+        file.write(b"tea")
+    assert files.read_text("b/new", compression=compression) == "tea"
 
 
 def test_the_opened_files_of_a_transaction_come_last(files):
