@@ -24,7 +24,10 @@ def is_failure(error: BaseException | None) -> bool:
     """Tells a crash from a request to stop, such as Ctrl-C, a cancellation or `sys.exit(0)`."""
     if isinstance(error, SystemExit):
         return error.code not in _STATUSES_OF_A_STOP
-    return isinstance(error, Exception)
+
+    # The timeout of gevent is no `Exception`.
+    gevent = sys.modules.get("gevent")
+    return isinstance(error, Exception) or (gevent is not None and isinstance(error, gevent.Timeout))
 
 
 def is_generator_closed(error: BaseException | None) -> bool:

@@ -2,13 +2,7 @@
 //!
 //! Invariant: a clean stop costs no attempt. A crash does, or a message that crashes its consumers would never die.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::FutureExt;
 use kv_client::{
@@ -44,14 +38,12 @@ pub(crate) fn nack_of((reason, pause, is_dead): Failure) -> Nack {
     Nack::new(reason.0).with(pause, |nack, pause| nack.retry_after(pause.0)).when(is_dead, Nack::dead)
 }
 
-#[pyclass(frozen, module = "kv_client._native")]
+#[pyclass(frozen, weakref, module = "kv_client._native")]
 pub(crate) struct Delivery(Owned<(Arc<Held>, Lifeline)>);
 
 struct Held {
     delivery: topics::Delivery,
     stage: watch::Sender<Stage>,
-    /// Whether its consumer was closed without an exception.
-    is_closed_cleanly: AtomicBool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,25 +58,27 @@ enum Stage {
     Left,
     /// A stop has ended its loop, so it is given back at once.
     Returned,
-    /// A crash has closed its consumer, so the attempt counts. Another thread may still work on it.
-    Counted,
+    /// A stop has closed its consumer. Another thread may still work on it, so it is given back when Python drops it.
+    Stopped,
+    /// Its consumer was closed without an exception, or else for a reason that is not known yet.
+    Closed { is_clean: bool },
     /// It is settled, or the runtime lets it time out.
     Over,
 }
 
 impl Stage {
     fn is_extended(self) -> bool {
-        !matches!(self, Self::Returned | Self::Over)
+        matches!(self, Self::Untried | Self::HandedOut | Self::Latest | Self::Left)
     }
 
-    fn is_final(self) -> bool {
-        matches!(self, Self::Returned | Self::Counted | Self::Over)
+    fn awaits_client(self) -> bool {
+        matches!(self, Self::Latest | Self::Left | Self::Closed { .. })
     }
 }
 
 impl Held {
     fn new(delivery: topics::Delivery, stage: Stage) -> Arc<Self> {
-        Arc::new(Self { delivery, stage: watch::Sender::new(stage), is_closed_cleanly: AtomicBool::new(false) })
+        Arc::new(Self { delivery, stage: watch::Sender::new(stage) })
     }
 
     /// Extends the delivery while the application has it, and then gives it back or lets it time out.
@@ -102,19 +96,21 @@ impl Held {
         // Python ends loops and frees variables before it closes the client. Only that close tells a stop from a crash.
         tokio::select! {
             biased;
-            () = stages.wait_for(|stage| !matches!(stage, Stage::Latest | Stage::Left)).map(drop) => {}
+            () = stages.wait_for(|stage| !stage.awaits_client()).map(drop) => {}
             closed = timeout(visibility, stop.client_closed()) => cause = closed.ok().flatten(),
         }
 
+        if *stages.borrow() == Stage::Stopped {
+            cause = timeout(visibility, stop.wait()).await.ok();
+        }
+
         // The program may have caught an exception, and may end with `sys.exit(1)`. In doubt, the attempt counts.
-        let is_clean = match cause {
-            Some(Cause::ProgramEnded) => !is_abandoned || self.is_closed_cleanly.load(Ordering::Relaxed),
-            cause => cause == Some(Cause::ClientClosed),
-        };
-        let is_given_back = match *stages.borrow() {
-            Stage::Untried | Stage::Returned => true,
-            Stage::HandedOut | Stage::Latest | Stage::Left => is_clean,
-            Stage::Counted | Stage::Over => false,
+        let is_given_back = match (*stages.borrow(), cause) {
+            (Stage::Over, _) => false,
+            (Stage::Untried | Stage::Returned, _) | (Stage::Stopped, Some(_)) => true,
+            (Stage::Closed { is_clean }, Some(Cause::ProgramEnded)) => is_clean,
+            (_, Some(Cause::ProgramEnded)) => !is_abandoned,
+            (_, cause) => cause == Some(Cause::ClientClosed),
         };
         if is_given_back {
             let _or_after_its_visibility_time = self.delivery.release().await;
@@ -188,8 +184,9 @@ impl Delivery {
     /// Marks it as one of the last that its consumer has handed out.
     fn custody(&self) -> Result<Custody> {
         let held = Arc::clone(&self.0.get()?.0);
-        held.stage.send_replace(Stage::Latest);
-        Ok(Custody(Owned::new(self.0.runtime, held)))
+        let custody = Custody(Owned::new(self.0.runtime, held));
+        custody.change(|stage| if stage == Stage::HandedOut { Stage::Latest } else { stage });
+        Ok(custody)
     }
 
     /// Whether the runtime still extends it.
@@ -233,7 +230,7 @@ impl Custody {
     fn change(&self, next: impl FnOnce(Stage) -> Stage) {
         let Ok(held) = self.0.get() else { return };
         held.stage.send_modify(|stage| {
-            if !stage.is_final() {
+            if stage.is_extended() {
                 *stage = next(*stage);
             }
         });
@@ -252,22 +249,17 @@ impl Custody {
         self.change(|_| Stage::Left);
     }
 
-    /// Its consumer is closed without an exception.
-    fn close(&self) {
-        if let Ok(held) = self.0.get() {
-            held.is_closed_cleanly.store(true, Ordering::Relaxed);
-        }
+    /// Its consumer is closed: cleanly, or with a generator whose caller may have crashed.
+    fn close(&self, is_clean: bool) {
+        self.change(|_| Stage::Closed { is_clean });
     }
 
     /// An exception has closed its consumer: a failure, or a request to stop.
-    ///
-    /// A delivery is shared if code that the exception has not ended may still work on it.
-    fn interrupt(&self, has_failed: bool, is_shared: bool) {
+    fn interrupt(&self, has_failed: bool) {
         self.change(|stage| match stage {
-            _ if has_failed && is_shared => Stage::Counted,
             _ if has_failed => Stage::Over,
-            Stage::Left if !is_shared => Stage::Returned,
-            _ => Stage::Untried,
+            Stage::Left => Stage::Returned,
+            _ => Stage::Stopped,
         });
     }
 }

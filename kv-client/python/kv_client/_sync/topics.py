@@ -151,7 +151,7 @@ class Topic:
         call = _native.consume(
             self._client, (self.name, group), visibility=visibility, hold=hold, batch=batch, max_bytes=max_bytes
         )
-        return Consumer(run(call), self.group(group), batch)
+        return Consumer(run(call), self.group(group), batch, visibility)
 
     def group(self, name: str) -> Group:
         """The group with this name. Its first consumer creates it."""

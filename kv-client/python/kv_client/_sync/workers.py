@@ -4,24 +4,30 @@
 from __future__ import annotations
 
 import inspect
+import os
 import threading
+import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from datetime import timedelta
 from typing import Any
 
 from kv_client import _native
 from kv_client._blocking import RUNS_COROUTINES, Pool, completed, give_way, run
 from kv_client._exit import is_failure
+from kv_client._forks import running_workers
 from kv_client._report import logger
 from kv_client._sync.consumers import Delivery, text_of
-from kv_client.arguments import check_has_run
-from kv_client.errors import Internal, Invalid, KvError, Timeout
+from kv_client.arguments import Time, check_has_run
+from kv_client.errors import Conflict, Internal, Invalid, KvError, Timeout
 from kv_client.results import Worked, message_fields
 
 # Python handles a signal that has come just before a wait, or to another thread, only after that wait.
 _WAIT_SECS = 0.5
+# A handler hangs if it still runs so long after its `hold` and `grace`.
+_HUNG_SECS = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +70,14 @@ class Worker:
         self._exit: BaseException | None = None
         # By the id of each job whose handler is running.
         self._running: dict[str, _Running] = {}
+        self._started_count = 0
+        self._last_end = 0.0
 
     def run(self) -> Worked:
         """Works until `stop`, or until an error that can't pass, such as `NotFound` for a deleted topic.
 
         Ctrl-C, `sys.exit` or a cancellation stop it too, and are raised after the drain. A second one ends the drain.
+        Raises `Timeout` if hung handlers keep the worker from working or ending.
         """
         if self._native is not None:
             raise Invalid("a worker runs once; make a new one")
@@ -77,6 +86,7 @@ class Worker:
             self.stop()
 
         pool = Pool(self._options["concurrency"])
+        running_workers.add(self)
         try:
             worked = self._serve(events, pool)
         except (KvError, GeneratorExit):
@@ -87,6 +97,7 @@ class Worker:
                 self._serve(events, pool)
             raise
         finally:
+            running_workers.discard(self)
             self._native.stop(drains=False)
             for running in self._running.copy().values():
                 running.job._cancellation.set()
@@ -109,6 +120,7 @@ class Worker:
         while not events.is_ended:
             match events.pop():
                 case None:
+                    self._check_progress()
                     with suppress(Timeout):
                         run(events.wait(_WAIT_SECS))
                 case ("start", delivery, attempt):
@@ -120,9 +132,27 @@ class Worker:
                     return Worked(*numbers)
         raise Internal("the worker has ended without a result; please report this")
 
+    def _check_progress(self) -> None:
+        """Only the end of the process frees a hung thread, so its supervisor must get an error."""
+        options = self._options
+        now = time.monotonic()
+        hung_secs = _seconds(options["hold"]) + _seconds(options["grace"]) + _HUNG_SECS
+        running = self._running.copy().values()
+        if self._is_stopped or not running or any(now - one.began < hung_secs for one in running):
+            return
+
+        is_full = len(running) >= options["concurrency"]
+        is_idle = options["until_idle"] is not None and now - self._last_end > _seconds(options["until_idle"])
+        if is_full or is_idle or self._started_count == options["limit"]:
+            raise Timeout(
+                f"the worker of {self._names[0]!r} has ended, since all its running handlers hang beyond their `hold`; "
+                "restart the process, and give the handler's calls a timeout. No job is lost"
+            )
+
     def _start(self, delivery: _native.Delivery, attempt: _native.Attempt, pool: Pool) -> None:
         message, attempts, name = delivery.hand_out()
         job = Job(*message_fields(message), attempts, name, delivery)
+        self._started_count += 1
 
         # A thread may end the job before `start` returns.
         running = self._running[name] = _Running(job)
@@ -136,27 +166,53 @@ class Worker:
             reason = text_of("".join(traceback.format_exception_only(error)).strip())
             self._report(job, error, reason)
         finally:
+            self._last_end = time.monotonic()
             del self._running[job.id]
             attempt.end(reason)
 
     def _report(self, job: Job, error: BaseException, reason: str) -> None:
-        if is_failure(error):
-            message = "a job of %r has failed: partition %d, offset %d, attempt %d"
-            logger.error(message, self._names[0], job.partition, job.offset, job.attempts, exc_info=error)
-
         if isinstance(error, SystemExit | KeyboardInterrupt):
-            # After the stop, the worker would give the job back untried.
-            if is_failure(error):
-                with suppress(KvError):
-                    job.fail(reason)
-            self._exit = error
-            self.stop()
-        elif not isinstance(error, Exception | GeneratorExit):
+            try:
+                self._count_exit(job, error, reason)
+            finally:
+                self._exit = error
+                self.stop()
+        elif is_failure(error):
+            self._log_failure(job, error)
+        elif not isinstance(error, GeneratorExit):
             # An event loop that ends cancels all its tasks. `run` must see that first, so that it costs no attempt.
             give_way()
+            if not (self._is_stopped or job.is_cancelled):
+                self._log_failure(job, error)
+
+    def _count_exit(self, job: Job, error: BaseException, reason: str) -> None:
+        """Fails the attempt, which the stop would give back untried. Such a job would end every worker, for ever.
+
+        Even the status 0 acknowledges nothing, since the handler may have left halfway.
+        """
+        is_ctrl_c = isinstance(error, KeyboardInterrupt) and threading.get_native_id() == os.getpid()
+        if (is_ctrl_c or self._is_stopped) and not is_failure(error):
+            return
+
+        try:
+            job.fail(reason)
+        except KvError as refusal:
+            # The handler has settled its job before a clean exit.
+            if isinstance(refusal, Conflict) and not is_failure(error):
+                return
+        self._log_failure(job, error)
+
+    def _log_failure(self, job: Job, error: BaseException) -> None:
+        message = "a job of %r has failed: partition %d, offset %d, attempt %d"
+        logger.error(message, self._names[0], job.partition, job.offset, job.attempts, exc_info=error)
 
 
 @dataclass(slots=True)
 class _Running:
     job: Job
+    began: float = field(default_factory=time.monotonic)
     cancel: Callable[[], object] = lambda: None
+
+
+def _seconds(span: Time) -> float:
+    return span.total_seconds() if isinstance(span, timedelta) else float(span)

@@ -8,12 +8,11 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
-from weakref import ref
+from weakref import WeakValueDictionary
 
 from kv_client import _native
-from kv_client._asyncio import give_way, run
+from kv_client._asyncio import caller, give_way, run
 from kv_client._exit import is_failure, is_generator_closed
-from kv_client._references import interrupted_variables, is_shared, loop_variables
 from kv_client._report import logger, warn
 from kv_client.aio.streams import Stream
 from kv_client.arguments import Start, Time, listed, native_start
@@ -22,8 +21,8 @@ from kv_client.results import Message, message_fields
 
 # The pause of a loop after a claim that has failed.
 _PAUSE_SECS = 0.5
-# How often a waiting loop checks whether the application has dropped its last job.
-_CHECK_SECS = 1
+# A loop warns once it has waited so long beside an unsettled job.
+_WARNING_SECS = 1
 
 
 @dataclass(frozen=True, slots=True, weakref_slot=True)
@@ -67,9 +66,6 @@ class Delivery(Message):
         await run(self._native.settle("extend", time))
 
 
-_Tracked = tuple[ref[Delivery], _native.Custody]
-
-
 def hand_out(native: _native.Delivery) -> Delivery:
     """Gives a delivery to the application. Until then, dropping it gives it back without the loss of an attempt."""
     message, attempts, name = native.hand_out()
@@ -79,19 +75,22 @@ def hand_out(native: _native.Delivery) -> Delivery:
 class Consumer:
     """An iterator over deliveries. It claims messages only when it is asked for one.
 
-    A delivery is kept while the application refers to it, for up to `hold`. The variable of a `for` loop counts only
-    until the loop goes on. A delivery that is no longer kept comes again after the visibility time, as a further
-    attempt. A clean stop gives the deliveries in hand back untried. A `for` loop waits out outages.
+    A delivery stays hidden until it is settled, Python frees it, this consumer closes, or `hold` ends. An unsettled one
+    then comes again within the visibility time. A clean stop costs it no attempt. A `for` loop waits out outages.
 
     It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
     """
 
-    def __init__(self, native: _native.Consumer, group: Group, batch: int) -> None:
+    def __init__(self, native: _native.Consumer, group: Group, batch: int, visibility: Time) -> None:
         self._native = native
         self._group = group
         self._batch = batch
+        self._visibility = visibility
         self._unread: deque[_native.Delivery] = deque()
-        self._latest: deque[_Tracked] = deque()
+        self._latest: deque[_native.Custody] = deque()
+        # By the hash of the caller, and the delivery's id. A task itself could keep its delivery alive.
+        self._handed_out: WeakValueDictionary[tuple[int, str], _native.Delivery] = WeakValueDictionary()
+        self._has_warned = False
         self._is_closed = False
 
     async def next(self, timeout: Time | None = None) -> Delivery | None:
@@ -115,13 +114,15 @@ class Consumer:
         return self._track(self._take(count))
 
     async def _begin_read(self) -> None:
-        for _, custody in _drained(self._latest):
+        for custody in _drained(self._latest):
             custody.supersede()
         if self._unread:
             await give_way()
 
     def _track(self, deliveries: list[Delivery]) -> list[Delivery]:
-        self._latest.extend([(ref(delivery), delivery._native.custody()) for delivery in deliveries])
+        for delivery in deliveries:
+            self._latest.append(delivery._native.custody())
+            self._handed_out[hash(caller()), delivery.id] = delivery._native
         return deliveries
 
     async def _claim(self, count: int, wait: Time | None) -> bool:
@@ -140,18 +141,16 @@ class Consumer:
         return taken
 
     async def close(self) -> None:
-        """Ends a wait at once, and gives back the messages that it has not handed out."""
+        """Ends a wait at once, gives back the messages that it has not handed out, and stops extending the others."""
         await self._close(sys.exception())
 
     async def _close(self, error: BaseException | None) -> None:
-        if error is None:
-            for _, custody in _drained(self._latest):
-                custody.close()
-        # After a generator, only the close of the client can tell a stop from a crash.
-        elif self._latest and not is_generator_closed(error):
-            variables = interrupted_variables(Delivery, error)
-            for delivery, custody in _drained(self._latest):
-                custody.interrupt(is_failure(error), _is_in_use(delivery, variables))
+        for custody in self._custodies():
+            # After a generator, only the close of the client can tell a stop from a crash.
+            if error is None or is_generator_closed(error):
+                custody.close(is_clean=error is None)
+            else:
+                custody.interrupt(is_failure(error))
 
         self._is_closed = True
         closing = self._native.close()
@@ -160,13 +159,20 @@ class Consumer:
             if unread := self._take(len(self._unread)):
                 await self._group.release(unread)
 
+    def _custodies(self) -> Iterator[_native.Custody]:
+        yield from _drained(self._latest)
+
+        # The deliveries may belong to the parent of a fork.
+        with suppress(Invalid):
+            yield from [native.custody() for weak in self._handed_out.valuerefs() if (native := weak())]
+
     def __aiter__(self) -> _Loop:
         return _Loop(self)
 
     async def __anext__(self) -> Delivery:
         while True:
             try:
-                await self._wait_beside_last_job()
+                await self._wait_beside_unsettled()
                 delivery = await self.next()
                 break
             except KvError as error:
@@ -179,22 +185,30 @@ class Consumer:
             raise StopAsyncIteration
         return delivery
 
-    async def _wait_beside_last_job(self) -> None:
-        """Waits for messages while the loop's variable has an unsettled job, which it alone must not keep hidden."""
-        if self._unread:
+    async def _wait_beside_unsettled(self) -> None:
+        """Begins the wait of a loop, and warns if the loop may be waiting for a job that it hides itself."""
+        if self._unread or self._has_warned or not self._handed_out:
             return
         await self._begin_read()
+        if await self._claim(self._batch, _WARNING_SECS) or self._is_closed:
+            return
 
-        variables = loop_variables(Delivery)
-        waits = 0
-        while not (self._unread or self._is_closed) and _keep_only_used(variables):
-            if waits == 1:
-                warn(
-                    "the loop has gone on, but its last job stays hidden while anything else refers to it; "
-                    "settle each job in its turn, or use Topic.worker or Consumer.claim for several at once"
-                )
-            await self._claim(self._batch, _CHECK_SECS)
-            waits += 1
+        # Only the cluster knows whether a transaction, a `Group` or another process has settled them.
+        ids = self._kept_by_caller()
+        if ids and len(await self._group.extend(ids, self._visibility)) < len(ids):
+            self._has_warned = True
+            warn(
+                "the loop waits beside an unsettled job, which stays hidden while any variable refers to it; "
+                "call ack, fail or retry_after for each job, or use Topic.worker for several at once"
+            )
+
+    def _kept_by_caller(self) -> list[str]:
+        ids = []
+        for weak in self._handed_out.valuerefs():
+            owner, name = weak.key
+            if owner == hash(caller()) and (native := weak()) and native.is_kept:
+                ids.append(name)
+        return ids
 
     async def __aenter__(self) -> Self:
         return self
@@ -315,31 +329,7 @@ class Group:
         return await run(_native.tend_dead(self._client, self._names, retries=False, only=(partition, offset))) > 0
 
 
-def _keep_only_used(variables: list[ref[Delivery]]) -> bool:
-    """Lets the deliveries time out that only these variables refer to. Says whether any other is still kept."""
-    uses = [_is_in_use(variable, variables) for variable in variables]
-    is_any_kept = False
-    for variable, is_used in zip(variables, uses, strict=True):
-        if (delivery := variable()) is None:
-            continue
-        if not is_used:
-            delivery._native.let_go()
-            continue
-        # The delivery may belong to the parent of a fork.
-        with suppress(Invalid):
-            is_any_kept |= delivery._native.is_kept
-    return is_any_kept
-
-
-def _is_in_use(weak: ref[Delivery], variables: list[ref[Delivery]]) -> bool:
-    if is_shared(weak, variables):
-        return True
-    # A copy, as of `dataclasses.replace`, shares the native object. The field and the argument make two references.
-    delivery = weak()
-    return delivery is not None and sys.getrefcount(delivery._native) > 2
-
-
-def _drained(custodies: deque[_Tracked]) -> Iterator[_Tracked]:
+def _drained(custodies: deque[_native.Custody]) -> Iterator[_native.Custody]:
     # Threads may share a consumer.
     with suppress(IndexError):
         while True:

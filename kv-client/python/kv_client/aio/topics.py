@@ -150,7 +150,7 @@ class Topic:
         call = _native.consume(
             self._client, (self.name, group), visibility=visibility, hold=hold, batch=batch, max_bytes=max_bytes
         )
-        return Consumer(await run(call), self.group(group), batch)
+        return Consumer(await run(call), self.group(group), batch, visibility)
 
     def group(self, name: str) -> Group:
         """The group with this name. Its first consumer creates it."""

@@ -9,11 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from itertools import islice
 
+import gevent
 import pytest
 from support import PATIENCE, finish, start_script, until
 
 import kv_client
-from kv_client import NotFound, Transaction, Unavailable
+from kv_client import NotFound, Timeout, Transaction, Unavailable
 
 
 @pytest.fixture
@@ -99,11 +100,92 @@ def test_a_handler_that_hangs_loses_its_job_and_keeps_its_slot(jobs, background)
     may_end.set()
 
 
-@pytest.mark.parametrize(("status", "attempt"), [(0, 1), (1, 2)])
-def test_an_exit_in_a_handler_ends_the_worker(jobs, status, attempt):
-    with pytest.raises(SystemExit):
-        jobs.worker("g", lambda _: sys.exit(status)).run()
+@pytest.mark.parametrize("options", [{}, {"limit": 1}, {"concurrency": 3, "until_idle": 0}])
+def test_a_worker_whose_handlers_all_hang_ends(jobs, background, monkeypatch, options):
+    monkeypatch.setattr("kv_client._sync.workers._HUNG_SECS", 0)
+    may_end = threading.Event()
+    worker = jobs.worker("g", lambda _: may_end.wait(), hold=0.01, grace=0, **{"concurrency": 2, **options})
+    with pytest.raises(Timeout, match="restart the process"):
+        background(worker.run).result(PATIENCE)
+    may_end.set()
+
+
+def test_a_worker_with_a_free_thread_works_beside_hung_ones(jobs, monkeypatch):
+    monkeypatch.setattr("kv_client._sync.workers._HUNG_SECS", 0)
+    may_end = threading.Event()
+
+    def handle(job):
+        if job.value == b"last":
+            worker.stop()
+            may_end.set()
+        may_end.wait(PATIENCE)
+
+    jobs.publish("last", delay=1.5)
+    worker = jobs.worker("g", handle, hold=0.01, grace=0, concurrency=3)
+    worker.run()
+    assert may_end.is_set()
+
+
+def throw(error):
+    raise error
+
+
+@pytest.mark.parametrize("error", [SystemExit(0), SystemExit(1), SystemExit(143), KeyboardInterrupt()], ids=repr)
+def test_an_exit_in_a_handler_ends_the_worker_and_costs_an_attempt(jobs, caplog, error):
+    with pytest.raises(type(error)):
+        jobs.worker("g", lambda _: throw(error)).run()
+    assert next_attempt(jobs) == 2
+    assert "has failed" in caplog.text
+
+
+@pytest.mark.parametrize(("error", "attempt"), [(SystemExit, 2), (KeyboardInterrupt, 1)])
+def test_only_ctrl_c_in_an_async_handler_costs_no_attempt(jobs, kv_memory, error, attempt):
+    with pytest.raises(error):
+        asyncio.run(kv_memory.aio_client().topic("jobs").worker("g", lambda _: throw(error)).run())
     assert next_attempt(jobs) == attempt
+
+
+def test_an_exit_after_an_acknowledgement_is_no_failure(jobs, caplog):
+    with pytest.raises(SystemExit):
+        jobs.worker("g", lambda job: sys.exit(job.ack())).run()
+    assert "has failed" not in caplog.text
+
+
+@pytest.mark.parametrize("error", [asyncio.CancelledError, gevent.Timeout, gevent.GreenletExit])
+def test_a_failure_that_is_no_exception_is_logged(jobs, faulty, caplog, error):
+    assert faulty.topic("jobs").worker("g", lambda _: throw(error), limit=1).run().failed == 1
+    assert error.__name__ in caplog.text
+
+
+@pytest.mark.parametrize("way", ["blocking", "asyncio"])
+def test_sigterm_ends_the_children_of_a_worker(way):
+    script = """
+        import asyncio, multiprocessing, signal, sys, time, kv_client
+
+        def handle(job):
+            for pause in (0, 0, 0.2):
+                child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(20,))
+                child.start()
+                time.sleep(pause)
+                child.terminate()
+                child.join()
+                assert child.exitcode == -signal.SIGTERM
+            signal.raise_signal(signal.SIGTERM)
+
+        async def main():
+            worker = store.aio_client().topic("jobs").worker("g", handle)
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop)
+            return await worker.run()
+
+        store = kv_client.testing.MemoryKv()
+        jobs = store.client().topic("jobs")
+        jobs.create(queue=True, max_attempts=1)
+        jobs.publish("render")
+        worker = jobs.worker("g", handle)
+        signal.signal(signal.SIGTERM, lambda *_: worker.stop())
+        print((worker.run() if sys.argv[1] == "blocking" else asyncio.run(main())).done)
+    """
+    assert finish(start_script(script, "", way)) == "1\n"
 
 
 def test_a_worker_waits_out_an_outage_and_ends_without_its_topic(jobs, kv_memory, background, caplog):
@@ -188,18 +270,13 @@ def test_only_a_crash_costs_an_attempt(jobs, kv_memory, keeps_variable, read, er
     assert next_attempt(jobs) == attempt
 
 
-@pytest.mark.parametrize(("error", "attempt"), [(KeyboardInterrupt, 1), (OSError, 2)])
+@pytest.mark.parametrize(("error", "attempt"), [(KeyboardInterrupt, 1), (OSError, 2), (gevent.Timeout, 2)])
 def test_the_block_of_a_consumer_sees_an_error_that_is_caught_later(jobs, kv_memory, error, attempt):
     with kv_memory.client() as kv, suppress(error), kv.topic("jobs").consume("g", visibility=600) as consumer:
         for _job in consumer:
             raise error
     kv_memory.advance(601)
     assert next_attempt(jobs) == attempt
-
-
-def relayed(consumer):
-    for job in consumer:  # noqa: UP028 (a second variable has the job)
-        yield job
 
 
 @pytest.fixture
@@ -212,37 +289,51 @@ def consumer(jobs):
         timer.cancel()
 
 
-@pytest.mark.parametrize("read", [iter, relayed])
-def test_a_job_that_the_loop_skips_comes_again(consumer, read):
-    for job in read(consumer):
-        if job.attempts == 1:
-            continue
-        break
-    assert job.attempts == 2
+@pytest.mark.parametrize("is_one_loop", [True, False])
+def test_a_skipped_job_warns_and_comes_again_after_its_hold(jobs, is_one_loop):
+    with jobs.consume("g", visibility=1, hold=3) as consumer, pytest.warns(RuntimeWarning, match="stays hidden"):
+        job = None if is_one_loop else next(iter(consumer))
+        for job in consumer:
+            if job.attempts == 2:
+                break
 
 
-def test_a_job_that_an_earlier_loop_has_left_comes_again(consumer):
-    for _ in range(2):
-        for _job in consumer:
-            break
-    assert _job.attempts == 2
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("end", ["ack", "group", "transaction", "extend", "freed"])
+def test_a_loop_waits_quietly_after_a_job_that_it_does_not_hide(jobs, kv_memory, end):
+    jobs.publish("last", delay=1.5)
+    for job in jobs.consume("g", visibility=600):
+        match end:
+            case _ if job.value == b"last":
+                break
+            case "ack":
+                job.ack()
+            case "group":
+                jobs.group("g").ack([job.id])
+            case "transaction":
+                kv_memory.client().transact(Transaction().ack(job))
+            case "extend":
+                job.extend(600)
+            case "freed":
+                del job
 
 
-@pytest.mark.filterwarnings("ignore:the loop has gone on")
-@pytest.mark.parametrize("has_task", [False, True])
-def test_a_job_that_an_async_loop_or_its_task_drops_comes_again(jobs, kv_memory, has_task):
-    async def drop(_job):
-        await asyncio.sleep(0.1)
+@pytest.mark.filterwarnings("error")
+def test_a_loop_waits_quietly_beside_the_job_of_another_reader(jobs, consumer, background):
+    held = background(consumer.next).result(PATIENCE)
+    jobs.publish("last", delay=1.5)
+    assert next(consumer).value == b"last"
+    held.ack()
 
+
+def test_a_job_that_an_async_loop_frees_comes_again(jobs, kv_memory):
     async def main():
-        async with asyncio.timeout(PATIENCE), asyncio.TaskGroup() as tasks:
-            async for job in await kv_memory.aio_client().topic("jobs").consume("g", visibility=0.3):
-                if job.attempts == 2:
-                    break
-                if has_task:
-                    tasks.create_task(drop(job))
+        async for job in await kv_memory.aio_client().topic("jobs").consume("g", visibility=0.3):
+            if job.attempts == 2:
+                break
+            del job
 
-    asyncio.run(main())
+    asyncio.run(asyncio.wait_for(main(), PATIENCE))
 
 
 def assert_hidden(jobs, held):
@@ -282,17 +373,47 @@ def test_the_job_of_another_thread_stays_hidden_while_the_loop_waits(jobs, consu
     handled.result(PATIENCE)
 
 
-@pytest.mark.parametrize("error", [OSError, KeyboardInterrupt])
-def test_an_exception_leaves_other_threads_their_jobs(jobs, error):
-    jobs.publish("2")
-    with suppress(error), jobs.consume("g", visibility=1) as consumer:
-        held = consumer.claim()
-        raise error
-    with suppress(error), jobs.consume("g", visibility=1) as consumer:
+def test_a_job_that_only_a_closure_has_stays_hidden(consumer, background):
+    def handle():
+        time.sleep(3)
+        with consumer:
+            job.ack()
+
+    with pytest.warns(RuntimeWarning, match="stays hidden"):
         for job in consumer:
-            held.append(job)
+            assert job.attempts == 1
+            handled = background(handle)
+    handled.result(PATIENCE)
+
+
+@pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])
+def test_a_closed_consumer_hides_no_job(jobs, error):
+    jobs.publish("2")
+    with suppress(OSError, KeyboardInterrupt), jobs.consume("g", visibility=1) as consumer:
+        held = [copy.copy(consumer.next()), consumer.next()]
+        if error:
             raise error
-    assert_hidden(jobs, held)
+
+    other = jobs.consume("g")
+    assert {other.next(PATIENCE).value for _ in held} == {b"1", b"2"}
+
+
+@pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])
+def test_a_job_can_be_finished_within_its_visibility_after_the_close(jobs, error):
+    with suppress(OSError, KeyboardInterrupt), jobs.consume("g", visibility=600) as consumer:
+        held = consumer.next()
+        if error:
+            raise error
+    assert not jobs.consume("g").claim(wait=0.2)
+    held.ack()
+
+
+def test_a_job_that_is_freed_after_a_stop_goes_back_untried(jobs):
+    with suppress(KeyboardInterrupt), jobs.consume("g", visibility=600) as consumer:
+        held = consumer.claim()
+        raise KeyboardInterrupt
+    held.clear()
+    assert next_attempt(jobs) == 1
 
 
 @pytest.mark.parametrize(("error", "attempt"), [(KeyboardInterrupt, 1), (OSError, 2)])
